@@ -1,5 +1,5 @@
 //! Measures calls of the poll in a new instance and in a restored one, with their SQL but without a commit. Takes the poll in Rust,
-//! and the files in the variable `POLLS`, separated by colons: the poll of `telegraft module new` in other languages.
+//! and the files in the variable `POLL_POLICY`, separated by colons: the poll of `telegraft module new` in other languages.
 //! Before it measures a call, it checks that both instances give the same reply for the same fuel.
 
 use std::path::Path;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use telegraft_ports::Digest;
 use telegraft_sqlite::{Database, SqlLimits};
-use telegraft_wasm::{Ask, Compiler, CompilerOptions, Context, InstanceLimits, Prepared, label};
+use telegraft_wasm::{Compiler, CompilerOptions, Context, GuestRequest, InstanceLimits, PreparedModule, label};
 
 const LIMITS: SqlLimits = SqlLimits {
     sql_steps: 1 << 24,
@@ -19,14 +19,17 @@ const LIMITS: SqlLimits = SqlLimits {
 };
 
 /// Creates the poll "Tea?" with the options "yes" and "no".
-const CREATE: Ask<'_> =
-    Ask::Apply { method: "poll.v1.Polls/CreatePoll", payload: b"\x0a\x04Tea?\x12\x03yes\x12\x02no", caller: None };
+const CREATE: GuestRequest<'_> = GuestRequest::Apply {
+    method: "poll.v1.Polls/CreatePoll",
+    payload: b"\x0a\x04Tea?\x12\x03yes\x12\x02no",
+    caller: None,
+};
 
-const LIST: Ask<'_> = Ask::Query { method: "poll.v1.Polls/ListPolls", payload: b"", caller: None };
+const LIST: GuestRequest<'_> = GuestRequest::Query { method: "poll.v1.Polls/ListPolls", payload: b"", caller: None };
 
 /// A poll module with its database.
 struct Polls {
-    module: Prepared,
+    module: PreparedModule,
     /// `None` during a call, which has the database.
     database: Option<Box<Database>>,
     /// Number of calls that were committed.
@@ -41,12 +44,12 @@ impl Polls {
         let database = Database::open_writer(&folder.path().join("machine.db")).expect("a database");
         database.host().execute_batch("CREATE TABLE _telegraft_meta(id INTEGER)").expect("a table");
         let mut polls = Polls { module, database: Some(Box::new(database)), index: 0, _folder: folder };
-        polls.call(compiler, &Ask::Init { from_schema: None }, true);
+        polls.call(compiler, &GuestRequest::Init { from_schema: None }, true);
         polls
     }
 
     /// Returns the reply and the fuel, and whether the instance was a restored one.
-    fn call(&mut self, compiler: &Compiler, ask: &Ask<'_>, commit: bool) -> ((Bytes, u64), bool) {
+    fn call(&mut self, compiler: &Compiler, ask: &GuestRequest<'_>, commit: bool) -> ((Bytes, u64), bool) {
         let index = self.index;
         let context = Context { index, time_us: 1_700_000_000_000_000 + index * 1_000, entropy: (index, !index) };
         let mut database = self.database.take().expect("the database");

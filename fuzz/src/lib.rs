@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use self::{
     probe::{PROBE, Probe, Rig, call, set, whole},
-    transfer::Taken,
+    transfer::SnapshotInTransit,
 };
 
 /// A JWK set, which also has JWTs that its keys have signed.
@@ -76,7 +76,7 @@ pub fn machine() -> (Rig, TempDir) {
 }
 
 /// A snapshot of a [`machine`].
-pub static SOUND: LazyLock<Taken> = LazyLock::new(|| {
+pub static SOUND: LazyLock<SnapshotInTransit> = LazyLock::new(|| {
     let (rig, _folder) = machine();
     rig.take()
 });

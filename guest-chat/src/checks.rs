@@ -17,7 +17,7 @@ const DAYS_MAX: u64 = 3_650;
 /// # Errors
 ///
 /// INVALID_ARGUMENT, with the violated rule.
-pub fn label(field: &str, text: &str, max: usize) -> Result<(), Failure> {
+pub fn check_label(field: &str, text: &str, max: usize) -> Result<(), Failure> {
     let characters = text.chars().count();
     let message = if characters == 0 {
         format!("{field} is empty: it must have 1 to {max} characters")
@@ -38,7 +38,7 @@ pub fn label(field: &str, text: &str, max: usize) -> Result<(), Failure> {
 /// # Errors
 ///
 /// INVALID_ARGUMENT, with the violated rule.
-pub fn content(text: &str) -> Result<(), Failure> {
+pub fn check_content(text: &str) -> Result<(), Failure> {
     match text.len() {
         0 => Err(Failure::invalid_argument(format!("content is empty: it must have 1 to {CONTENT_BYTES_MAX} bytes"))),
         1..=CONTENT_BYTES_MAX => Ok(()),
@@ -53,7 +53,7 @@ pub fn content(text: &str) -> Result<(), Failure> {
 /// # Errors
 ///
 /// INVALID_ARGUMENT if it is longer than [`DAYS_MAX`].
-pub fn span(what: &str, span_us: u64) -> Result<(), Failure> {
+pub fn check_time_span(what: &str, span_us: u64) -> Result<(), Failure> {
     if span_us <= DAYS_MAX * 86_400_000_000 {
         return Ok(());
     }

@@ -16,13 +16,13 @@ pub fn subscribe(cx: &Query<'_>, request: SubscribeRequest) -> Result<Selection,
 }
 
 /// Tells the members of a chat what has happened in it.
-pub fn tell_chat(cx: &Command<'_>, chat: &Uuid, what: What) {
+pub fn emit_to_chat(cx: &Command<'_>, chat: &Uuid, what: What) {
     let event = ChatEvent { position: String::new(), chat_id: chat.to_string(), what: Some(what) };
     ChatService::SUBSCRIBE.emit(cx, &event.chat_id, &event);
 }
 
 /// Tells one user what has happened.
-pub fn tell_user(cx: &Command<'_>, user: &Uuid, what: What) {
+pub fn emit_to_user(cx: &Command<'_>, user: &Uuid, what: What) {
     ChatService::SUBSCRIBE.emit(cx, &user.to_string(), &ChatEvent { what: Some(what), ..Default::default() });
 }
 

@@ -39,7 +39,7 @@ telegraft_guest::module!(Chat {
 
 impl proto::Chat for Chat {
     fn create_user(cx: &Command<'_>, request: CreateUserRequest) -> Result<CreateUserReply, Failure> {
-        checks::label("name", &request.name, NAME_CHARACTERS_MAX)?;
+        checks::check_label("name", &request.name, NAME_CHARACTERS_MAX)?;
         mode::require_name(cx, &request.name)?;
         let id = cx.new_id();
         let created = cx.execute(
@@ -121,7 +121,7 @@ impl proto::Chat for Chat {
     }
 
     fn set_search(cx: &Command<'_>, request: SetSearchRequest) -> Result<Done, Failure> {
-        search::set(cx, request.indexed).map(|changed| Done { changed })
+        search::set_indexed(cx, request.indexed).map(|changed| Done { changed })
     }
 
     fn find_messages(cx: &Query<'_>, request: FindMessagesRequest) -> Result<FindMessagesReply, Failure> {
@@ -155,7 +155,7 @@ fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
     match (id(alarms::EXPIRE), id(alarms::REMIND), Uuid::from_slice(&alarm.payload)) {
         (Some(message), _, Ok(chat)) => messages::expire(cx, &chat, &message),
         (_, Some(reminder), Ok(user)) => reminders::remind(cx, &user, &reminder),
-        _ if alarm.name == search::ALARM => search::step(cx, &alarm),
+        _ if alarm.name == search::ALARM => search::index_next_batch(cx, &alarm),
         _ => Ok(()),
     }
 }

@@ -96,7 +96,7 @@ pub fn get_chats(cx: &Query<'_>, request: GetChatsRequest) -> Result<ChatList, F
     let before = read_cursor(&page, &request.page_token)?;
     mode::require_self(cx, &user)?;
     let rows = cx.query_as(MY_CHATS, params![user, before, limit + 1])?;
-    Ok(list(rows, limit, limit, &page, None))
+    Ok(chat_page(rows, limit, limit, &page, None))
 }
 
 pub fn find_chats(cx: &Query<'_>, request: FindChatsRequest) -> Result<ChatList, Failure> {
@@ -109,7 +109,7 @@ pub fn find_chats(cx: &Query<'_>, request: FindChatsRequest) -> Result<ChatList,
     let sql = if mode::is_on(cx)? { PUBLIC_CHATS } else { ALL_CHATS };
     let searched = if words.is_some() { SEARCHED_PER_PAGE } else { limit };
     let rows = cx.query_as(sql, params![user, before, searched + 1])?;
-    Ok(list(rows, searched, limit, &page, words))
+    Ok(chat_page(rows, searched, limit, &page, words))
 }
 
 /// The id before which a page begins.
@@ -119,7 +119,7 @@ fn read_cursor(page: &Page, token: &str) -> Result<Uuid, Failure> {
 
 /// Makes a page of at most `limit` chats with these words in their titles, from the first `searched` rows. If a row is
 /// left over, the page gets a token that continues after the last row that was examined, whether or not it matched.
-fn list(rows: Vec<ChatRow>, searched: usize, limit: usize, page: &Page, mut words: Option<Words>) -> ChatList {
+fn chat_page(rows: Vec<ChatRow>, searched: usize, limit: usize, page: &Page, mut words: Option<Words>) -> ChatList {
     let mut list = ChatList::default();
     let mut last = Uuid::max();
     for (number, row) in rows.into_iter().enumerate() {
@@ -128,7 +128,7 @@ fn list(rows: Vec<ChatRow>, searched: usize, limit: usize, page: &Page, mut word
             break;
         }
         last = row.chat;
-        if words.as_mut().is_none_or(|words| words.are_in(&row.title)) {
+        if words.as_mut().is_none_or(|words| words.all_occur_in(&row.title)) {
             list.chats.push(row.into());
         }
     }

@@ -60,7 +60,7 @@ impl Member {
     pub fn announce(&self, cx: &Command<'_>, what: fn(ChatUser) -> What) {
         let user_id = self.user.to_string();
         let name = self.name.clone();
-        events::tell_chat(
+        events::emit_to_chat(
             cx,
             &self.chat,
             what(ChatUser { user_id, name, role: self.role.into(), read_us: self.read_us }),
@@ -102,7 +102,7 @@ fn store_role(cx: &Command<'_>, user: &Uuid, chat: &Uuid, role: Role) -> Result<
 }
 
 /// Adds a user to a chat. Returns false if the user is in it already, or banned from it, or if there is no such chat.
-fn add(cx: &Command<'_>, user: Uuid, chat: Uuid, role: Role) -> Result<bool, Failure> {
+fn add_member(cx: &Command<'_>, user: Uuid, chat: Uuid, role: Role) -> Result<bool, Failure> {
     let sql = "INSERT INTO members (user, chat, name) \
                SELECT users.id, chats.id, users.name FROM users, chats WHERE users.id = ?1 AND chats.id = ?2 \
                AND NOT EXISTS (SELECT 1 FROM bans WHERE chat = ?2 AND user = ?1) \
@@ -115,11 +115,11 @@ fn add(cx: &Command<'_>, user: Uuid, chat: Uuid, role: Role) -> Result<bool, Fai
 
 pub fn create_chat(cx: &Command<'_>, request: CreateChatRequest) -> Result<CreateChatReply, Failure> {
     let creator = parse_id("creator_id", &request.creator_id)?;
-    checks::label("title", &request.title, TITLE_CHARACTERS_MAX)?;
+    checks::check_label("title", &request.title, TITLE_CHARACTERS_MAX)?;
     require_self(cx, &creator)?;
     let id = cx.new_id();
     cx.execute("INSERT INTO chats (id, title) VALUES (?1, ?2)", params![id, request.title])?;
-    add(cx, creator, id, Role::Owner)?;
+    add_member(cx, creator, id, Role::Owner)?;
     store_role(cx, &creator, &id, Role::Owner)?;
     Ok(CreateChatReply { chat_id: id.to_string() })
 }
@@ -128,7 +128,7 @@ pub fn join_chat(cx: &Command<'_>, request: JoinChatRequest) -> Result<JoinChatR
     let user = parse_id("user_id", &request.user_id)?;
     let chat = parse_id("chat_id", &request.chat_id)?;
     require_self(cx, &user)?;
-    let joined = add(cx, user, chat, Role::Member)?;
+    let joined = add_member(cx, user, chat, Role::Member)?;
     if !joined && Member::find(cx, &user, &chat)?.is_none() {
         require_chat(cx, &chat)?;
         return Err(Failure::permission_denied(format!("user {user} is banned from chat {chat}")));

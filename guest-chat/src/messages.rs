@@ -14,7 +14,7 @@ pub const BY_ID: &str = "SELECT sender, time_us, entry, coalesce(expires_us, 0) 
      WHERE chat = ?1 AND time_us = ?2 AND id = ?3";
 
 /// A stored message, without its content.
-struct Stored {
+struct StoredMessage {
     id: Uuid,
     chat: Uuid,
     sender: Uuid,
@@ -23,7 +23,7 @@ struct Stored {
     expires_us: u64,
 }
 
-impl Stored {
+impl StoredMessage {
     fn find(cx: &Query<'_>, chat: &Uuid, id: &Uuid) -> Result<Option<Self>, Failure> {
         let row = cx.query_optional(BY_ID, params![chat, time_of(id), id])?;
         Ok(row.map(|(sender, time_us, entry, expires_us)| Self {
@@ -37,7 +37,7 @@ impl Stored {
     }
 
     /// The message that a request names; NOT_FOUND if it is not in the chat.
-    fn named(cx: &Query<'_>, chat: &Uuid, message_id: &str) -> Result<Self, Failure> {
+    fn require(cx: &Query<'_>, chat: &Uuid, message_id: &str) -> Result<Self, Failure> {
         let id = parse_id("message_id", message_id)?;
         Self::find(cx, chat, &id)?.ok_or_else(|| Failure::not_found(format!("there is no message {id} in chat {chat}")))
     }
@@ -64,7 +64,7 @@ impl Stored {
         let sql = "DELETE FROM messages WHERE chat = ?1 AND time_us = ?2 AND entry = ?3";
         cx.execute(sql, params![self.chat, self.time_us, self.entry])?;
         cx.execute("DELETE FROM details WHERE id = ?1", params![self.id])?;
-        events::tell_chat(cx, &self.chat, What::Deleted(Deletion { message_id: self.id.to_string(), expired }));
+        events::emit_to_chat(cx, &self.chat, What::Deleted(Deletion { message_id: self.id.to_string(), expired }));
         Ok(())
     }
 }
@@ -84,11 +84,11 @@ fn time_of(id: &Uuid) -> u64 {
 pub fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<SendMessageReply, Failure> {
     let sender = parse_id("user_id", &request.user_id)?;
     let chat = parse_id("chat_id", &request.chat_id)?;
-    checks::content(&request.content)?;
+    checks::check_content(&request.content)?;
     let id = cx.new_id();
     let time_us = cx.now_us();
     let entry = cx.index();
-    let mut message = Stored { id, chat, sender, time_us, entry, expires_us: 0 };
+    let mut message = StoredMessage { id, chat, sender, time_us, entry, expires_us: 0 };
     let written = cx.execute(
         "INSERT INTO messages (chat, time_us, entry, id, sender, content) \
          SELECT chat, ?3, ?4, ?5, user, ?6 FROM members WHERE user = ?1 AND chat = ?2 \
@@ -101,14 +101,14 @@ pub fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<Sen
     }
     let sent = message.to_event(request.content, 0);
     let reply = SendMessageReply { message_id: sent.message_id.clone(), time_us };
-    events::tell_chat(cx, &chat, What::Sent(sent));
+    events::emit_to_chat(cx, &chat, What::Sent(sent));
     Ok(reply)
 }
 
 /// Refuses a message with the reason, or writes it by the rules of its chat.
-fn send_by_rules(cx: &Command<'_>, request: &SendMessageRequest, message: &mut Stored) -> Result<(), Failure> {
+fn send_by_rules(cx: &Command<'_>, request: &SendMessageRequest, message: &mut StoredMessage) -> Result<(), Failure> {
     let member = Member::acting(cx, &request.user_id, &request.chat_id)?;
-    let rules = rules::of_chat(cx, &member.chat)?;
+    let rules = rules::rules_of_chat(cx, &member.chat)?;
     rules::count_message(cx, &member, &rules)?;
     cx.execute(
         "INSERT INTO messages (chat, time_us, entry, id, sender, content) VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
@@ -123,9 +123,9 @@ fn send_by_rules(cx: &Command<'_>, request: &SendMessageRequest, message: &mut S
 }
 
 pub fn edit_message(cx: &Command<'_>, request: EditMessageRequest) -> Result<Done, Failure> {
-    checks::content(&request.content)?;
+    checks::check_content(&request.content)?;
     let member = Member::acting(cx, &request.user_id, &request.chat_id)?;
-    let message = Stored::named(cx, &member.chat, &request.message_id)?;
+    let message = StoredMessage::require(cx, &member.chat, &request.message_id)?;
     if message.sender != member.user {
         return Err(Failure::permission_denied("only its sender can edit a message"));
     }
@@ -133,15 +133,15 @@ pub fn edit_message(cx: &Command<'_>, request: EditMessageRequest) -> Result<Don
     if cx.execute(sql, params![message.chat, message.time_us, message.entry, request.content])? == 0 {
         return Ok(Done { changed: false });
     }
-    rules::count_message(cx, &member, &rules::of_chat(cx, &member.chat)?)?;
+    rules::count_message(cx, &member, &rules::rules_of_chat(cx, &member.chat)?)?;
     message.store_details(cx, cx.now_us())?;
-    events::tell_chat(cx, &member.chat, What::Edited(message.to_event(request.content, cx.now_us())));
+    events::emit_to_chat(cx, &member.chat, What::Edited(message.to_event(request.content, cx.now_us())));
     Ok(Done { changed: true })
 }
 
 pub fn delete_message(cx: &Command<'_>, request: DeleteMessageRequest) -> Result<Done, Failure> {
     let member = Member::acting(cx, &request.user_id, &request.chat_id)?;
-    let message = Stored::named(cx, &member.chat, &request.message_id)?;
+    let message = StoredMessage::require(cx, &member.chat, &request.message_id)?;
     if message.sender != member.user {
         member.require(Role::Moderator, "only the owner and moderators can delete the messages of others")?;
     }
@@ -154,12 +154,12 @@ pub fn delete_message(cx: &Command<'_>, request: DeleteMessageRequest) -> Result
 
 /// Handles the alarm of a message.
 pub fn expire(cx: &Command<'_>, chat: &Uuid, id: &Uuid) -> Result<(), Failure> {
-    Stored::find(cx, chat, id)?.map_or(Ok(()), |message| message.delete(cx, true))
+    StoredMessage::find(cx, chat, id)?.map_or(Ok(()), |message| message.delete(cx, true))
 }
 
 pub fn mark_read(cx: &Command<'_>, request: MarkReadRequest) -> Result<Done, Failure> {
     let mut member = Member::acting(cx, &request.user_id, &request.chat_id)?;
-    let message = Stored::named(cx, &member.chat, &request.message_id)?;
+    let message = StoredMessage::require(cx, &member.chat, &request.message_id)?;
     let sql = "INSERT INTO markers VALUES (?1, ?2, ?3, ?4) \
                ON CONFLICT DO UPDATE SET time_us = ?3, entry = ?4 WHERE (time_us, entry) < (?3, ?4)";
     let changed = cx.execute(sql, params![member.chat, member.user, message.time_us, message.entry])? > 0;

@@ -20,7 +20,7 @@ pub fn is_on(cx: &Query<'_>) -> Result<bool, Failure> {
 /// Refuses a caller that may not create or find a user with this name.
 pub fn require_name(cx: &Query<'_>, name: &str) -> Result<(), Failure> {
     if name != cx.caller().principal && is_on(cx)? {
-        Err(refused(cx, "cannot create or find a user with another name"))
+        Err(refusal(cx, "cannot create or find a user with another name"))
     } else {
         Ok(())
     }
@@ -31,7 +31,7 @@ pub fn require_self(cx: &Query<'_>, user: &Uuid) -> Result<(), Failure> {
     let sql = "SELECT name = ?2 OR NOT EXISTS (SELECT 1 FROM self_only) FROM users WHERE id = ?1";
     match cx.query_value::<i64>(sql, params![user, cx.caller().principal])? {
         None => Err(unknown_user(user)),
-        Some(0) => Err(refused(cx, "is not this user")),
+        Some(0) => Err(refusal(cx, "is not this user")),
         Some(_) => Ok(()),
     }
 }
@@ -40,14 +40,14 @@ pub fn require_self(cx: &Query<'_>, user: &Uuid) -> Result<(), Failure> {
 pub fn require_member(cx: &Query<'_>, chat: &Uuid) -> Result<(), Failure> {
     let sql = "SELECT 1 FROM self_only WHERE NOT EXISTS (SELECT 1 FROM members WHERE chat = ?1 AND name = ?2)";
     match cx.query_value::<i64>(sql, params![chat, cx.caller().principal])? {
-        Some(_) => Err(refused(cx, "is not in this chat")),
+        Some(_) => Err(refusal(cx, "is not in this chat")),
         None => Ok(()),
     }
 }
 
 /// Refuses an anonymous caller while the mode is on.
 pub fn require_known(cx: &Query<'_>) -> Result<(), Failure> {
-    if cx.caller().is_anonymous() && is_on(cx)? { Err(refused(cx, "is not known")) } else { Ok(()) }
+    if cx.caller().is_anonymous() && is_on(cx)? { Err(refusal(cx, "is not known")) } else { Ok(()) }
 }
 
 /// Refuses a downgrade while the mode is on: versions without it would let any caller act as any user.
@@ -60,7 +60,7 @@ pub fn require_off(cx: &Query<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-fn refused(cx: &Query<'_>, why: &str) -> Failure {
+fn refusal(cx: &Query<'_>, why: &str) -> Failure {
     let caller = cx.caller();
     if caller.is_anonymous() {
         return Failure::unauthenticated("users act only as themselves here: call with a token or a certificate");

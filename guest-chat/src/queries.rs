@@ -151,7 +151,7 @@ fn list_messages(
         // One more row than the page needs shows whether there is a next page.
         let wanted = (limit + 1 - messages.len()).min(ROWS_PER_QUERY);
         let rows: Vec<Message> =
-            cx.query_as(sql, params![user_or_chat, stored(after.time_us), stored(after.entry), wanted])?;
+            cx.query_as(sql, params![user_or_chat, sql_bound(after.time_us), sql_bound(after.entry), wanted])?;
         let exhausted = rows.len() < wanted;
         for row in rows {
             if messages.len() == limit || bytes >= PAGE_BYTES {
@@ -191,7 +191,7 @@ pub fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result
     for _ in 0..SEARCHED_PER_PAGE / ROWS_PER_QUERY {
         let rows: Vec<Message> = cx.query_as(
             NEWEST_OF_MY_CHATS,
-            params![user, stored(before.time_us), stored(before.entry), ROWS_PER_QUERY],
+            params![user, sql_bound(before.time_us), sql_bound(before.entry), ROWS_PER_QUERY],
         )?;
         let exhausted = rows.len() < ROWS_PER_QUERY;
         for row in rows {
@@ -200,7 +200,7 @@ pub fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result
             }
             bytes += row.content.len();
             before = Position { time_us: row.time_us, entry: row.entry };
-            if words.are_in(&row.content) {
+            if words.all_occur_in(&row.content) {
                 messages.push(ChatMessage::from(row));
             }
         }
@@ -243,7 +243,7 @@ pub fn get_chat_users(cx: &Query<'_>, request: GetChatUsersRequest) -> Result<Ge
 
 /// Converts a bound of a listing to a SQLite integer. Stored times and entries never exceed SQLite's integers, so a
 /// larger bound becomes the largest one.
-fn stored(bound: u64) -> i64 {
+fn sql_bound(bound: u64) -> i64 {
     i64::try_from(bound).unwrap_or(i64::MAX)
 }
 

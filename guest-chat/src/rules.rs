@@ -10,25 +10,25 @@ use crate::{
 
 pub fn set_rules(cx: &Command<'_>, request: SetRulesRequest) -> Result<Done, Failure> {
     let rules = request.rules.unwrap_or_default();
-    checks::span("rate_window_us", rules.rate_window_us)?;
-    checks::span("expire_after_us", rules.expire_after_us)?;
+    checks::check_time_span("rate_window_us", rules.rate_window_us)?;
+    checks::check_time_span("expire_after_us", rules.expire_after_us)?;
     if (rules.rate_messages == 0) != (rules.rate_window_us == 0) {
         return Err(Failure::invalid_argument("a rate limit needs both rate_messages and rate_window_us"));
     }
     let owner = Member::acting(cx, &request.user_id, &request.chat_id)?;
     owner.require(Role::Owner, "only the owner can set its rules")?;
-    if rules == of_chat(cx, &owner.chat)? {
+    if rules == rules_of_chat(cx, &owner.chat)? {
         return Ok(Done { changed: false });
     }
     cx.execute(
         "INSERT OR REPLACE INTO rules VALUES (?1, ?2, ?3, ?4, ?5)",
         params![owner.chat, rules.rate_messages, rules.rate_window_us, rules.expire_after_us, rules.is_public],
     )?;
-    events::tell_chat(cx, &owner.chat, What::RulesChanged(rules));
+    events::emit_to_chat(cx, &owner.chat, What::RulesChanged(rules));
     Ok(Done { changed: true })
 }
 
-pub fn of_chat(cx: &Query<'_>, chat: &Uuid) -> Result<Rules, Failure> {
+pub fn rules_of_chat(cx: &Query<'_>, chat: &Uuid) -> Result<Rules, Failure> {
     let sql = "SELECT rate_messages, rate_window_us, expire_after_us, is_public FROM rules WHERE chat = ?1";
     let (rate_messages, rate_window_us, expire_after_us, is_public) =
         cx.query_optional(sql, params![chat])?.unwrap_or_default();

@@ -90,7 +90,7 @@ pub fn downgrade(cx: &Command<'_>, to_schema: u32) -> Result<(), Failure> {
         mode::require_off(cx)?;
     }
     // The next upgrade may replace the table of messages.
-    crate::search::remove(cx)?;
+    crate::search::drop_index(cx)?;
     if to_schema < 3 {
         alarms::cancel_all(cx)?;
     }

@@ -36,13 +36,13 @@ fn is_indexed(cx: &Query<'_>) -> Result<bool, Failure> {
 }
 
 /// Creates or drops the index. Returns whether that has changed anything.
-pub fn set(cx: &Command<'_>, indexed: bool) -> Result<bool, Failure> {
+pub fn set_indexed(cx: &Command<'_>, indexed: bool) -> Result<bool, Failure> {
     if mode::is_on(cx)? {
         cx.require_role("admin")?;
     }
     let changed = is_indexed(cx)? != indexed;
     if !indexed {
-        return remove(cx).map(|()| changed);
+        return drop_index(cx).map(|()| changed);
     }
     cx.execute("CREATE TEXT INDEX IF NOT EXISTS messages_text ON messages (content) DEFERRED", params![])?;
     cx.set_alarm(ALARM, cx.now_us(), &[0; 32]);
@@ -50,7 +50,7 @@ pub fn set(cx: &Command<'_>, indexed: bool) -> Result<bool, Failure> {
 }
 
 /// Drops the text index if it exists, and stops adding older messages to it.
-pub fn remove(cx: &Command<'_>) -> Result<(), Failure> {
+pub fn drop_index(cx: &Command<'_>) -> Result<(), Failure> {
     if is_indexed(cx)? {
         cx.cancel_alarm(ALARM);
         cx.execute("DROP TEXT INDEX messages_text", params![])?;
@@ -62,7 +62,7 @@ pub fn remove(cx: &Command<'_>) -> Result<(), Failure> {
 /// failed attempt cuts the batch to a quarter, because the batch may have exceeded a limit of the call.
 ///
 /// The alarm's payload is the key of the last indexed message: the chat (16 bytes), the time and the entry (8 each).
-pub fn step(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
+pub fn index_next_batch(cx: &Command<'_>, alarm: &Alarm) -> Result<(), Failure> {
     let ([chat, position], _) = alarm.payload.as_chunks() else { return Ok(()) };
     let chat = Uuid::from_bytes(*chat);
     let position = u128::from_be_bytes(*position);

@@ -37,7 +37,7 @@ impl Words {
     }
 
     /// Whether the text contains every word, even as a part of a longer one.
-    pub fn are_in(&mut self, text: &str) -> bool {
+    pub fn all_occur_in(&mut self, text: &str) -> bool {
         self.text.clear();
         self.text.extend(upper(text));
         self.words.iter().all(|word| self.text.contains(word))

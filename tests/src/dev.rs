@@ -240,7 +240,7 @@ impl Dev {
     /// Waits for the exit.
     async fn end(&mut self) -> Result<ExitStatus> {
         until("the end of telegraft dev", PATIENCE, async || {
-            self.child.ended().with_context(|| format!("it is still running: {}", self.errors()))
+            self.child.exit_status().with_context(|| format!("it is still running: {}", self.errors()))
         })
         .await
     }

@@ -351,7 +351,7 @@ impl HostProcess {
 
     /// The exit status, if the process has exited by itself.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.ended()
+        self.child.exit_status()
     }
 
     /// Sends SIGKILL, and waits until the process has ended.

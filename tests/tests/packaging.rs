@@ -89,7 +89,7 @@ async fn systemd_never_waits_for_a_cluster_and_learns_what_the_host_waits_for() 
 
     one.child.signal(Signal::SIGTERM)?;
     one.says("STOPPING=1").await?;
-    let ended = until("the end", PATIENCE, async || one.child.ended().context("the host runs")).await?;
+    let ended = until("the end", PATIENCE, async || one.child.exit_status().context("the host runs")).await?;
     ensure!(ended.success(), "{ended}");
 
     // A member reports READY too.

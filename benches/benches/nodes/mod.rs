@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use telegraft_log::{RocksReader, RocksWriter};
 use telegraft_node::{AppliedEntry, Input, Node, NodeConfig, ReadOutcome, Responder, Write, WriteOutcome};
-use telegraft_ports::{ConfAt, LogWrite, LogWriter as _, Machine as _, Ports};
+use telegraft_ports::{IndexedConfState, LogWrite, LogWriter as _, Machine as _, Ports};
 use telegraft_raft::{ConfState, Config, Entry, Message, NodeId, Raft, Snapshot};
 
 use crate::chat::Chat;
@@ -74,7 +74,8 @@ fn batches<T>(queue: Receiver<T>) -> impl Iterator<Item = Vec<T>> {
 fn node(id: NodeId, folder: &std::path::Path) -> (Node<RocksReader, Client>, RocksWriter) {
     let (store, mut writer) = telegraft_log::open(&folder.join(id.to_string()), Default::default()).expect("a log");
     let reader = store.group(0).expect("a group's log");
-    let conf_state = Some(ConfAt { index: 0, conf_state: ConfState { voters: NODES.into(), ..ConfState::default() } });
+    let conf_state =
+        Some(IndexedConfState { index: 0, conf_state: ConfState { voters: NODES.into(), ..ConfState::default() } });
     writer.write(&[LogWrite { conf_state, must_sync: true, ..LogWrite::default() }]).expect("a write");
     let mut raft = Raft::new(Config { async_storage_writes: true, ..Config::new(id, id) }, reader).expect("a core");
     if id == NODES[0] {

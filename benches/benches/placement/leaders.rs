@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use rand::{SeedableRng as _, rngs::StdRng, seq::IteratorRandom as _};
-use telegraft_directory::{State, first_leader, is_everywhere};
+use telegraft_directory::{State, first_leader, is_on_all_hosts};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
-use telegraft_server_cluster::balance::choice::Round;
-use telegraft_server_member::host::leading::Led;
+use telegraft_server_cluster::balance::choice::BalanceRound;
+use telegraft_server_member::host::leading::LeaderLoad;
 
 /// The columns of [`Leaders::balance`].
 pub const HEADINGS: &str =
@@ -25,8 +25,8 @@ type ByHost<'a> = BTreeMap<NodeId, Vec<&'a MachineRecord>>;
 impl Leaders {
     /// Replaces the leaders that no longer vote, and those on a host that has `restarted`, as elections would.
     fn elect<'a>(&self, state: &'a State, restarted: Option<NodeId>, rng: &mut StdRng) -> ByHost<'a> {
-        let mut led: ByHost = state.active().map(|host| (host.id, Vec::new())).collect();
-        for record in state.machines.values().filter(|record| !is_everywhere(record)) {
+        let mut led: ByHost = state.active_hosts().map(|host| (host.id, Vec::new())).collect();
+        for record in state.machines.values().filter(|record| !is_on_all_hosts(record)) {
             let able = || record.voters.iter().copied().filter(|id| led.contains_key(id) && Some(*id) != restarted);
             let old = self.0.get(&record.group).copied().or_else(|| first_leader(&record.first_voters, record.group));
             let leader = able().find(|id| Some(*id) == old).or_else(|| able().choose(rng)).unwrap();
@@ -62,13 +62,14 @@ impl Leaders {
 
 /// Returns the number of leaders that have moved.
 fn round(led: &mut ByHost, rng: &mut StdRng) -> usize {
-    let said: Vec<_> = led.iter().map(|(id, records)| (*id, Led { groups: records.len() as u32, load: 0 })).collect();
+    let said: Vec<_> =
+        led.iter().map(|(id, records)| (*id, LeaderLoad { groups: records.len() as u32, load: 0 })).collect();
     let mut transfers = Vec::new();
     for (&(id, own), records) in said.iter().zip(led.values_mut()) {
         let others = said.iter().copied().filter(|(other, _)| *other != id).collect();
         let idle = records.iter().map(|record| (0, *record)).collect();
         let chosen =
-            Round { own, others, moves_busy: false }.choose(idle, |record, id| record.voters.contains(&id), rng);
+            BalanceRound { own, others, moves_busy: false }.choose(idle, |record, id| record.voters.contains(&id), rng);
         records.retain(|record| chosen.iter().all(|(gone, _)| !std::ptr::eq(*gone, *record)));
         transfers.extend(chosen);
     }

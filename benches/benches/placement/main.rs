@@ -50,7 +50,7 @@ fn host(id: NodeId, zone: u64) -> HostRecord {
 }
 
 fn votes(state: &State) -> BTreeMap<NodeId, usize> {
-    let mut votes: BTreeMap<_, _> = state.active().map(|host| (host.id, 0)).collect();
+    let mut votes: BTreeMap<_, _> = state.active_hosts().map(|host| (host.id, 0)).collect();
     state.machines.values().flat_map(|machine| &machine.voters).for_each(|id| *votes.entry(*id).or_default() += 1);
     votes
 }
@@ -95,8 +95,13 @@ impl Cluster {
 
     /// Drains or removes the first hosts of a zone, one after the other.
     fn take(&mut self, count: usize, zone: u64, to: HostState) {
-        let ids: Vec<_> =
-            self.state.active().filter(|host| host.zone == zone.to_string()).map(|host| host.id).take(count).collect();
+        let ids: Vec<_> = self
+            .state
+            .active_hosts()
+            .filter(|host| host.zone == zone.to_string())
+            .map(|host| host.id)
+            .take(count)
+            .collect();
         if to == HostState::Removed {
             self.lost.extend(&ids);
         }

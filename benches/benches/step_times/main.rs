@@ -81,7 +81,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let end = match answer {
             Ok(_) => "it came to its end".to_owned(),
             Err(SqlEnd::Guest(error)) => format!("{error:?}"),
-            Err(SqlEnd::Ended(ended)) => ended.rejected()?.message(),
+            Err(SqlEnd::Ended(ended)) => ended.into_rejection()?.message(),
         };
         let with_defaults = |seconds: f64| seconds * Limits::DEFAULT.sql_steps as f64;
         // SQLite counts no steps for compiling.

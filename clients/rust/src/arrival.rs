@@ -16,13 +16,13 @@ use tonic::{
 
 /// Wraps the channel for one request, and records when the response's headers arrive. Clones share that record.
 #[derive(Clone)]
-pub(crate) struct Arrival {
+pub(crate) struct ResponseTracker {
     channel: Channel,
     has_begun: Arc<AtomicBool>,
 }
 
-impl Arrival {
-    pub fn on(channel: &Channel) -> Self {
+impl ResponseTracker {
+    pub fn new(channel: &Channel) -> Self {
         Self { channel: channel.clone(), has_begun: Arc::default() }
     }
 
@@ -32,7 +32,7 @@ impl Arrival {
     }
 }
 
-impl Service<http::Request<Body>> for Arrival {
+impl Service<http::Request<Body>> for ResponseTracker {
     type Response = http::Response<Body>;
     type Error = Error;
     type Future = BoxFuture<Self::Response, Error>;

@@ -20,13 +20,13 @@ use tonic::{
 
 use crate::{
     error::{Applied, Error, OptionsError},
-    host::{Host, Limit, channel},
-    leaders::Leaders,
+    host::{AttemptLimits, Host, channel},
+    host_choice::HostChoice,
+    leaders::LeaderCache,
     lock::locked,
-    place::Place,
-    reach::REMEMBERED,
-    seen::Seen,
-    token::{Token, Tokens},
+    log_position::LogPosition,
+    reachability::OBSERVATION_TTL,
+    token::{Token, TokenSource},
     uplink::Uplink,
 };
 
@@ -39,7 +39,7 @@ pub(crate) const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A retry begins only if this much time is left, or a tenth of the call's time limit if that is less. A retry that the
 /// deadline cuts short would hide the host's last answer, and leave a write in doubt.
-const RETRY_TIME: Duration = Duration::from_millis(500);
+const RETRY_TIME_MIN: Duration = Duration::from_millis(500);
 /// Longer time limits count as this one, so that a deadline cannot overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -96,15 +96,15 @@ pub struct Client {
 pub(crate) struct Cluster {
     pub hosts: Vec<Host>,
     pub options: Options,
-    pub tokens: Tokens,
-    leaders: Arc<Leaders>,
+    pub tokens: TokenSource,
+    leaders: Arc<LeaderCache>,
     uplink: Uplink,
     client_id: String,
     last_request_id: AtomicU64,
 }
 
 impl Cluster {
-    fn new(hosts: Vec<Host>, options: Options, tokens: Tokens, leaders: Arc<Leaders>) -> Arc<Self> {
+    fn new(hosts: Vec<Host>, options: Options, tokens: TokenSource, leaders: Arc<LeaderCache>) -> Arc<Self> {
         let client_id = format!("{:032x}", rand::random::<u128>());
         Arc::new(Self {
             hosts,
@@ -119,13 +119,17 @@ impl Cluster {
 
     /// The limits of one attempt. A reply that has begun is given up for its host's silence only if there is another
     /// host.
-    pub fn limit(&self, attempt: Instant, call: Instant, silence: Duration) -> Limit {
-        Limit { attempt, call, silence: (self.hosts.len() > 1).then_some(silence) }
+    pub fn attempt_limits(&self, attempt: Instant, call: Instant, silence: Duration) -> AttemptLimits {
+        AttemptLimits {
+            first_byte_deadline: attempt,
+            call_deadline: call,
+            probe_timeout: (self.hosts.len() > 1).then_some(silence),
+        }
     }
 }
 
 /// A call, and what its attempts so far mean for the next one.
-struct Calling {
+struct CallState {
     call: Call,
     /// Whether an attempt may have been applied.
     in_doubt: bool,
@@ -135,9 +139,9 @@ struct Calling {
 
 /// When one attempt has started, and how long it may take.
 #[derive(Clone, Copy)]
-struct Time {
-    begun: Instant,
-    limit: Duration,
+struct AttemptTiming {
+    started_at: Instant,
+    timeout: Duration,
     /// The deadline of the whole call, with all its attempts.
     deadline: Instant,
 }
@@ -146,8 +150,8 @@ struct Time {
 #[derive(Default)]
 pub(crate) struct Machine {
     pub name: String,
-    pub seen: Mutex<Seen>,
-    place: Mutex<Place>,
+    pub seen: Mutex<LogPosition>,
+    place: Mutex<HostChoice>,
     /// When a host has last answered `Locate`; `None` if the next write must ask again.
     located_at: Mutex<Option<Instant>>,
 }
@@ -169,7 +173,7 @@ impl Client {
             Ok(Host::new(address.to_owned(), channel(address, tls)?, channel(address, tls)?))
         };
         let hosts: Vec<_> = hosts.into_iter().map(|address| open(address.as_ref())).collect::<Result<_, _>>()?;
-        Self::of_hosts(hosts, options)
+        Self::from_hosts(hosts, options)
     }
 
     /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has
@@ -184,11 +188,11 @@ impl Client {
         options: Options,
     ) -> Result<Self, OptionsError> {
         let hosts = hosts.into_iter().map(|(name, channel)| Host::new(name, channel.clone(), channel));
-        Self::of_hosts(hosts.collect(), options)
+        Self::from_hosts(hosts.collect(), options)
     }
 
-    fn of_hosts(hosts: Vec<Host>, options: Options) -> Result<Self, OptionsError> {
-        let tokens = Tokens::fixed(options.token.as_deref())?;
+    fn from_hosts(hosts: Vec<Host>, options: Options) -> Result<Self, OptionsError> {
+        let tokens = TokenSource::fixed(options.token.as_deref())?;
         if hosts.is_empty() {
             return Err(OptionsError::NoHosts);
         }
@@ -209,7 +213,7 @@ impl Client {
         R: Future<Output = Result<String, E>> + Send + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        let tokens = Tokens::fresh(Box::new(move || {
+        let tokens = TokenSource::fresh(Box::new(move || {
             let token = fresh_token();
             Box::pin(async move { token.await.map_err(Into::into) })
         }));
@@ -222,7 +226,9 @@ impl Client {
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
     pub fn machine(&self, name: &str) -> Self {
-        let place = Mutex::new(Place::at(self.current().0).toward(self.cluster.leaders.of(name), &self.cluster.hosts));
+        let place = Mutex::new(
+            HostChoice::at(self.current_host().0).prefer_leader(self.cluster.leaders.get(name), &self.cluster.hosts),
+        );
         let machine = Arc::new(Machine { name: name.to_owned(), place, ..Machine::default() });
         Self { machine, oldest_read: None, ..self.clone() }
     }
@@ -264,18 +270,18 @@ impl Client {
         locked(&self.machine.seen).observe(index, origin);
     }
 
-    pub(crate) fn seen(&self) -> Seen {
+    pub(crate) fn seen(&self) -> LogPosition {
         locked(&self.machine.seen).clone()
     }
 
     /// Updates the client's index from the refusal of a call that was made with `origin`. If the refusal says that the
     /// machine now has another log, as after a restore, the client starts over in that log.
-    pub(crate) fn learn(&self, origin: &str, error: &Error) {
+    pub(crate) fn observe_refusal(&self, origin: &str, error: &Error) {
         let index = error.metadata.get("index").and_then(|index| index.parse().ok()).unwrap_or(0);
         if error.reason == "OTHER_ORIGIN"
             && let Some(current) = error.metadata.get("origin")
         {
-            locked(&self.machine.seen).start_over(origin, Seen { index, origin: current.clone() });
+            locked(&self.machine.seen).start_over(origin, LogPosition { index, origin: current.clone() });
         } else {
             self.observe_in(origin, index);
         }
@@ -283,7 +289,7 @@ impl Client {
 
     /// The address of the host that gets the next call, unless it has failed.
     pub fn host(&self) -> &str {
-        &self.current().1.address
+        &self.current_host().1.address
     }
 
     /// Sends calls to this one of the client's hosts, such as the nearest, until it fails or a write finds the leader.
@@ -291,7 +297,7 @@ impl Client {
     pub fn prefer(&self, address: &str) {
         if let Some(position) = self.cluster.hosts.iter().position(|host| host.address == address) {
             self.cluster.hosts[position].reach.forget_silence();
-            *locked(&self.machine.place) = Place::at(position);
+            *locked(&self.machine.place) = HostChoice::at(position);
         }
     }
 
@@ -303,7 +309,7 @@ impl Client {
     /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
     /// [`Error::applied`] says whether the write has taken effect.
     pub async fn write<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
-        decoded(self.write_bytes(method, request.encode_to_vec().into(), None).await?, Applied::Yes)
+        decode_reply(self.write_bytes(method, request.encode_to_vec().into(), None).await?, Applied::Yes)
     }
 
     /// Like [`Client::write`], with encoded messages. The reply has the write's index. Without `id`, the write is a new
@@ -329,7 +335,7 @@ impl Client {
     ///
     /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
     pub async fn read<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
-        decoded(self.read_bytes(method, request.encode_to_vec().into()).await?, Applied::No)
+        decode_reply(self.read_bytes(method, request.encode_to_vec().into()).await?, Applied::No)
     }
 
     /// Like [`Client::read`], with encoded messages. The reply has the index that it reflects.
@@ -352,8 +358,8 @@ impl Client {
     }
 
     /// The time that must be left before the deadline for a retry to begin.
-    pub(crate) fn retry_time(&self) -> Duration {
-        (self.time_limit() / 10).min(RETRY_TIME)
+    pub(crate) fn retry_time_min(&self) -> Duration {
+        (self.time_limit() / 10).min(RETRY_TIME_MIN)
     }
 
     /// Makes attempts of a call until one succeeds, one fails in a way that no retry can change, or the time is up.
@@ -361,19 +367,19 @@ impl Client {
         let deadline = Instant::now() + self.time_limit();
         let mut attempt_timeout = self.cluster.options.attempt_timeout.min(TIMEOUT_MAX);
         let mut backoff = BACKOFF_FIRST;
-        let retry_time = self.retry_time();
-        let mut state = Calling { call, in_doubt: false, sent_with: None };
+        let retry_time = self.retry_time_min();
+        let mut state = CallState { call, in_doubt: false, sent_with: None };
         let mut previous_error = None;
         let mut was_token_refused = false;
         let latest_start = deadline - retry_time;
         loop {
             let choose_until =
                 if self.retries { latest_start } else { latest_start.min(Instant::now() + attempt_timeout) };
-            self.choose(choose_until).await;
+            self.choose_host(choose_until).await;
             let applied = if state.in_doubt { Applied::Unknown } else { Applied::No };
             let token = self.cluster.tokens.get(deadline).await.map_err(|error| Error { applied, ..error })?;
             let started_at = Instant::now();
-            let timing = Time { begun: started_at, limit: attempt_timeout, deadline };
+            let timing = AttemptTiming { started_at, timeout: attempt_timeout, deadline };
             let (host, mut error) = match self.attempt(&mut state, &token, timing).await {
                 Ok(reply) => {
                     self.observe_in(&reply.origin, reply.index);
@@ -391,10 +397,10 @@ impl Client {
             }
             state.in_doubt = error.applied != Applied::No;
             let (Call::Write(WriteCall { origin, .. }) | Call::Read(ReadCall { origin, .. })) = &state.call;
-            self.learn(origin, &error);
+            self.observe_refusal(origin, &error);
 
             // If the token was refused, retry at once with a new one, but not twice in a row.
-            let is_token_refused = self.cluster.tokens.replaces(&token, &error);
+            let is_token_refused = self.cluster.tokens.invalidate_if_refused(&token, &error);
             let tries_new_token = is_token_refused && !was_token_refused && self.retries;
             was_token_refused = is_token_refused;
             if tries_new_token {
@@ -407,7 +413,7 @@ impl Client {
             if !starts_over && !error.is_transient() {
                 return Err(error);
             }
-            self.move_on(host, &error);
+            self.record_failure(host, &error);
             if !self.retries {
                 return Err(error);
             }
@@ -415,7 +421,7 @@ impl Client {
             let wait =
                 backoff.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
             // A failed connection tells the caller less than the error of an earlier attempt, so that one is reported.
-            if error.is_of_connecting()
+            if error.is_connect_error()
                 && let Some(previous) = previous_error
             {
                 error = Error { applied: error.applied, ..previous };
@@ -437,11 +443,11 @@ impl Client {
     /// that host's position in the client's list.
     async fn attempt(
         &self,
-        state: &mut Calling,
+        state: &mut CallState,
         token: &Arc<Token>,
-        timing: Time,
+        timing: AttemptTiming,
     ) -> Result<CallReply, (usize, Error)> {
-        let Calling { call, in_doubt, sent_with } = state;
+        let CallState { call, in_doubt, sent_with } = state;
         match call {
             // Once an attempt may have been applied, the write keeps its expiry index and its origin. With a later
             // expiry, a repetition could arrive after the machine has forgotten the session.
@@ -452,18 +458,18 @@ impl Client {
                 // Another principal has other sessions, so the machine would take the write for a new one.
                 if sent_with.as_ref().is_some_and(|before| before.principal != token.principal) {
                     let message = "the new token is that of another principal, which cannot repeat the write";
-                    return Err((self.current().0, Error::new(Code::Unauthenticated, message, Applied::Unknown)));
+                    return Err((self.current_host().0, Error::new(Code::Unauthenticated, message, Applied::Unknown)));
                 }
             }
             Call::Write(write) => {
                 self.locate(token, timing).await?;
                 *sent_with = Some(token.clone());
-                let Seen { index, origin } = self.seen();
+                let LogPosition { index, origin } = self.seen();
                 write.expires_index = index.saturating_add(self.expiry_entries);
                 write.origin = origin;
             }
             Call::Read(read) => {
-                let Seen { index, origin } = self.seen();
+                let LogPosition { index, origin } = self.seen();
                 // Hosts refuse `AtLeast` without an index.
                 let has_no_index = self.consistency == Consistency::AtLeast && index == 0;
                 read.set_consistency(if has_no_index { Consistency::Local } else { self.consistency });
@@ -471,11 +477,11 @@ impl Client {
                 read.origin = origin;
             }
         }
-        let (position, host) = self.current();
+        let (position, host) = self.current_host();
         let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &*call;
-        let _sending = self.cluster.uplink.send(payload.len());
-        let (deadline, host_gone) = self.ends(host, timing);
-        let limit = self.cluster.limit(deadline, timing.deadline, timing.limit);
+        let _sending = self.cluster.uplink.track_upload(payload.len());
+        let (deadline, host_gone) = self.deadline_and_watchdog(host, timing);
+        let limit = self.cluster.attempt_limits(deadline, timing.deadline, timing.timeout);
         tokio::select! {
             biased;
             reply = host.send(call.clone(), self.cluster.options.stream, token, limit) => {
@@ -490,23 +496,31 @@ impl Client {
     /// While large calls are being sent, the deadline is extended by the time that they may need. The host is then
     /// probed, so that a dead host does not use up that time. Otherwise, or without another host to try, the future
     /// never completes.
-    fn ends<'a>(&self, host: &'a Host, time: Time) -> (Instant, impl Future<Output = Error> + use<'a>) {
+    fn deadline_and_watchdog<'a>(
+        &self,
+        host: &'a Host,
+        time: AttemptTiming,
+    ) -> (Instant, impl Future<Output = Error> + use<'a>) {
         let allowance = self.cluster.uplink.allowance();
         let is_watched = !allowance.is_zero() && self.cluster.hosts.len() > 1;
         let gone = async move {
-            if is_watched { Box::pin(host.gone(time.limit)).await } else { std::future::pending().await }
+            if is_watched {
+                Box::pin(host.wait_until_unresponsive(time.timeout)).await
+            } else {
+                std::future::pending().await
+            }
         };
-        (time.deadline.min(time.begun + time.limit + allowance), gone)
+        (time.deadline.min(time.started_at + time.timeout + allowance), gone)
     }
 
     /// Asks for the leader, a recent index and the token's principal, unless it has done so lately.
-    async fn locate(&self, token: &Token, time: Time) -> Result<(), (usize, Error)> {
+    async fn locate(&self, token: &Token, time: AttemptTiming) -> Result<(), (usize, Error)> {
         let is_recent = locked(&self.machine.located_at).is_some_and(|at| at.elapsed() < LOCATION_AGE_MAX);
         if is_recent && token.principal.get().is_some() {
             return Ok(());
         }
-        let (position, host) = self.current();
-        let (deadline, gone) = self.ends(host, time);
+        let (position, host) = self.current_host();
+        let (deadline, gone) = self.deadline_and_watchdog(host, time);
         let location = tokio::select! {
             biased;
             location = host.locate(&self.machine.name, token, deadline) => location,
@@ -514,7 +528,7 @@ impl Client {
         };
         let location = location.map_err(|error| (position, Error { applied: Applied::No, ..error }))?;
         self.observe_in(&location.origin, location.index);
-        self.follow(&location.leader);
+        self.follow_leader(&location.leader);
         token.principal.get_or_init(|| location.principal);
         *locked(&self.machine.located_at) = Some(Instant::now());
         Ok(())
@@ -522,9 +536,9 @@ impl Client {
 
     /// Chooses the host of the next attempt. If the current host has failed, waits at most `until` then for one that
     /// answers.
-    async fn choose(&self, until: Instant) {
+    async fn choose_host(&self, until: Instant) {
         let before = *locked(&self.machine.place);
-        let chosen = before.chosen(&self.cluster.hosts, until).await;
+        let chosen = before.for_next_attempt(&self.cluster.hosts, until).await;
         let mut place = locked(&self.machine.place);
         // If a concurrent call has changed the host meanwhile, its choice stays.
         if chosen != before && place.host == before.host {
@@ -534,36 +548,36 @@ impl Client {
 
     /// Records a failed attempt at the host with the position `failed`, so that the next attempt prefers another host,
     /// or the leader that the error names.
-    fn move_on(&self, failed: usize, error: &Error) {
+    fn record_failure(&self, failed: usize, error: &Error) {
         // These are not the host's fault, and another host would only forward the write to the same leader.
         if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED" | "OTHER_ORIGIN") {
             let hosts = &self.cluster.hosts;
-            hosts[failed].reach.fail();
+            hosts[failed].reach.record_failure();
             *locked(&self.machine.located_at) = None;
             let mut place = locked(&self.machine.place);
             if place.host == failed {
-                place.leave(hosts);
+                place.mark_failed(hosts);
             }
         }
         if let Some(leader) = error.metadata.get("leader") {
-            self.follow(leader);
+            self.follow_leader(leader);
         }
     }
 
     /// Directs calls to the leader, as soon as it has answered a probe. An address that is not among the client's hosts
     /// is ignored, because the token must not be sent anywhere else.
-    fn follow(&self, leader: &str) {
+    fn follow_leader(&self, leader: &str) {
         let is_usable = |host: &Host| host.address == leader && !host.reach.has_failed_lately();
         if let Some(position) = self.cluster.hosts.iter().position(is_usable) {
-            self.cluster.leaders.note(&self.machine.name, position);
-            self.cluster.hosts[position].reach.probe(REMEMBERED);
+            self.cluster.leaders.insert(&self.machine.name, position);
+            self.cluster.hosts[position].reach.probe(OBSERVATION_TTL);
             let mut place = locked(&self.machine.place);
-            *place = place.toward(Some(position), &self.cluster.hosts);
+            *place = place.prefer_leader(Some(position), &self.cluster.hosts);
         }
     }
 
     /// The host that gets the next call, with its position in the client's list.
-    pub(crate) fn current(&self) -> (usize, &Host) {
+    pub(crate) fn current_host(&self) -> (usize, &Host) {
         let position = locked(&self.machine.place).host;
         (position, &self.cluster.hosts[position])
     }
@@ -577,7 +591,7 @@ impl fmt::Debug for Client {
     }
 }
 
-fn decoded<R: Message + Default>(reply: CallReply, applied: Applied) -> Result<R, Error> {
+fn decode_reply<R: Message + Default>(reply: CallReply, applied: Applied) -> Result<R, Error> {
     R::decode(reply.payload)
         .map_err(|error| Error::new(Code::Internal, "the reply is not the expected message", applied).caused_by(error))
 }

@@ -56,13 +56,13 @@ impl Error {
         Self { source: Some(Arc::new(source)), ..self }
     }
 
-    pub(crate) fn of_failure(CallFailure { code, message, details }: CallFailure) -> Self {
-        Self::of_status(&Status::with_details(code.into(), message, details))
+    pub(crate) fn from_call_failure(CallFailure { code, message, details }: CallFailure) -> Self {
+        Self::from_status(&Status::with_details(code.into(), message, details))
     }
 
     /// Converts a gRPC status. A host's refusal has its reason and `applied` in the details. For any other status the
     /// write may have been applied, unless no connection could be opened.
-    pub(crate) fn of_status(status: &Status) -> Self {
+    pub(crate) fn from_status(status: &Status) -> Self {
         let retry_delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
         if let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) {
             let applied = match info.metadata.get("applied").map(String::as_str) {
@@ -81,7 +81,7 @@ impl Error {
     }
 
     /// Whether the attempt has failed because no connection could be opened.
-    pub(crate) fn is_of_connecting(&self) -> bool {
+    pub(crate) fn is_connect_error(&self) -> bool {
         std::iter::successors(self.source(), |&cause| cause.source()).any(|cause| cause.is::<ConnectError>())
     }
 

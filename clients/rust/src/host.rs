@@ -18,11 +18,11 @@ use tonic::{
 };
 
 use crate::{
-    arrival::Arrival,
+    arrival::ResponseTracker,
     error::{Applied, Error, OptionsError},
     lock::locked,
-    reach::{Reach, answers_within},
-    stream::{Stream, ended},
+    reachability::{Reachability, answers_within},
+    stream::{Stream, stream_ended_error},
     token::Token,
 };
 
@@ -35,13 +35,13 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The time limits of one attempt.
 #[derive(Clone, Copy)]
-pub(crate) struct Limit {
+pub(crate) struct AttemptLimits {
     /// By when the reply must have begun.
-    pub attempt: Instant,
+    pub first_byte_deadline: Instant,
     /// By when it must be complete.
-    pub call: Instant,
+    pub call_deadline: Instant,
     /// If set, an attempt whose reply has begun ends when the host leaves a probe unanswered for this long.
-    pub silence: Option<Duration>,
+    pub probe_timeout: Option<Duration>,
 }
 
 /// One host. Connects on first use, and again after the connection has broken.
@@ -51,9 +51,9 @@ pub(crate) struct Host {
     channel: Channel,
     /// The stream of calls, with the token that has opened it.
     stream: Mutex<Option<(Arc<Stream>, Arc<Token>)>>,
-    pub reach: Reach,
+    pub reach: Reachability,
     /// A second connection, on which a probe does not wait behind large calls.
-    aside: Channel,
+    probe_channel: Channel,
 }
 
 /// A channel to an address, which connects on first use.
@@ -79,8 +79,8 @@ impl Host {
             service: TelegraftClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
             channel: channel.clone(),
             stream: Mutex::default(),
-            reach: Reach::new(channel),
-            aside,
+            reach: Reachability::new(channel),
+            probe_channel: aside,
         }
     }
 
@@ -95,65 +95,78 @@ impl Host {
             channel,
             stream: Mutex::default(),
             reach: self.reach.clone(),
-            aside: self.aside.clone(),
+            probe_channel: self.probe_channel.clone(),
         }
     }
 
     pub async fn locate(&self, machine: &str, token: &Token, deadline: Instant) -> Result<MachineLocation, Error> {
-        let request = request(LocateMachine { machine: machine.to_owned() }, token, Some(deadline));
-        let location = async { message(self.service.clone().locate(request).await) };
-        self.noted(timeout_at(deadline, location).await.unwrap_or_else(|_| Err(self.late())), deadline)
+        let request = authorized_request(LocateMachine { machine: machine.to_owned() }, token, Some(deadline));
+        let location = async { into_message(self.service.clone().locate(request).await) };
+        self.record_outcome(
+            timeout_at(deadline, location).await.unwrap_or_else(|_| Err(self.timeout_error())),
+            deadline,
+        )
     }
 
     /// Makes one attempt of a call: in the host's stream if `streamed` and the call is small, otherwise as a request of
     /// its own.
-    pub async fn send(&self, call: Call, streamed: bool, token: &Arc<Token>, limit: Limit) -> Result<CallReply, Error> {
+    pub async fn send(
+        &self,
+        call: Call,
+        streamed: bool,
+        token: &Arc<Token>,
+        limit: AttemptLimits,
+    ) -> Result<CallReply, Error> {
         let bytes = match &call {
             Call::Write(write) => write.encoded_len(),
             Call::Read(read) => read.encoded_len(),
         };
-        let arrival = Arrival::on(&self.channel);
-        let deadline = limit.attempt;
+        let arrival = ResponseTracker::new(&self.channel);
+        let deadline = limit.first_byte_deadline;
         let mut service = TelegraftClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let reply = async {
             match call {
                 call if streamed && bytes <= STREAMED_BYTES_MAX => self.stream(token).send(call, deadline).await,
-                Call::Write(write) => message(service.client_request(request(write, token, Some(deadline))).await),
-                Call::Read(read) => message(service.client_query(request(read, token, Some(deadline))).await),
+                Call::Write(write) => {
+                    into_message(service.client_request(authorized_request(write, token, Some(deadline))).await)
+                }
+                Call::Read(read) => {
+                    into_message(service.client_query(authorized_request(read, token, Some(deadline))).await)
+                }
             }
         };
-        self.until(limit, &arrival, reply).await
+        self.run_with_limits(limit, &arrival, reply).await
     }
 
     /// Opens a stream, and waits for its first message.
-    pub async fn open<A: Opening>(
+    pub async fn open<A: StreamRequest>(
         &self,
         opening_request: A,
         token: &Token,
-        limit: Limit,
+        limit: AttemptLimits,
     ) -> Result<(A::Message, Streaming<A::Message>), Error> {
-        let request = request(opening_request, token, None);
-        let arrival = Arrival::on(&self.channel);
+        let request = authorized_request(opening_request, token, None);
+        let arrival = ResponseTracker::new(&self.channel);
         let events = EventsClient::new(arrival.clone()).max_decoding_message_size(REPLY_BYTES_MAX);
         let open = async {
-            let mut stream = message(A::call(events, request).await)?;
+            let mut stream = into_message(A::call(events, request).await)?;
             Ok((next_message(&mut stream).await?, stream))
         };
-        self.until(limit, &arrival, open).await
+        self.run_with_limits(limit, &arrival, open).await
     }
 
     /// Returns when the host has left a probe unanswered for `limit`. That tells a host that is gone from a slow link.
-    pub async fn gone(&self, limit: Duration) -> Error {
+    pub async fn wait_until_unresponsive(&self, limit: Duration) -> Error {
         loop {
             sleep(limit / 4).await;
-            if !answers_within(self.aside.clone(), limit).await {
-                self.reach.note(false);
-                return self.late();
+            if !answers_within(self.probe_channel.clone(), limit).await {
+                self.reach.record_attempt(false);
+                return self.timeout_error();
             }
         }
     }
 
-    fn late(&self) -> Error {
+    fn timeout_error(&self) -> Error {
         Error::new(Code::DeadlineExceeded, format!("{}: no answer in time", self.address), Applied::Unknown)
     }
 
@@ -162,41 +175,41 @@ impl Host {
     fn stream(&self, token: &Arc<Token>) -> Arc<Stream> {
         let mut stream = locked(&self.stream);
         stream.take_if(|(stream, its_token)| stream.has_ended() || !Arc::ptr_eq(its_token, token));
-        let open = || Arc::new(Stream::open(self.service.clone(), |calls| request(calls, token, None)));
+        let open = || Arc::new(Stream::open(self.service.clone(), |calls| authorized_request(calls, token, None)));
         stream.get_or_insert_with(|| (open(), token.clone())).0.clone()
     }
 
     /// Runs an attempt within its limits. They are enforced here, because a paused host neither answers nor closes the
     /// connection.
-    async fn until<T>(
+    async fn run_with_limits<T>(
         &self,
-        limit: Limit,
-        arrival: &Arrival,
+        limit: AttemptLimits,
+        arrival: &ResponseTracker,
         attempt: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let gone = async {
-            sleep_until(limit.attempt).await;
-            match limit.silence {
-                _ if !arrival.has_begun() => self.late(),
-                Some(silence) => Box::pin(self.gone(silence)).await,
+            sleep_until(limit.first_byte_deadline).await;
+            match limit.probe_timeout {
+                _ if !arrival.has_begun() => self.timeout_error(),
+                Some(silence) => Box::pin(self.wait_until_unresponsive(silence)).await,
                 None => pending().await,
             }
         };
         let outcome = tokio::select! {
             biased;
-            outcome = timeout_at(limit.call, attempt) => outcome.unwrap_or_else(|_| Err(self.late())),
+            outcome = timeout_at(limit.call_deadline, attempt) => outcome.unwrap_or_else(|_| Err(self.timeout_error())),
             error = gone => Err(error),
         };
-        self.noted(outcome, if arrival.has_begun() { limit.call } else { limit.attempt })
+        self.record_outcome(outcome, if arrival.has_begun() { limit.call_deadline } else { limit.first_byte_deadline })
     }
 
     /// Records whether the host has answered an attempt. An error that is not the host's answer gets the host's
     /// address.
-    fn noted<T>(&self, outcome: Result<T, Error>, deadline: Instant) -> Result<T, Error> {
-        self.reach.note(outcome.as_ref().err().is_none_or(Error::is_answer));
+    fn record_outcome<T>(&self, outcome: Result<T, Error>, deadline: Instant) -> Result<T, Error> {
+        self.reach.record_attempt(outcome.as_ref().err().is_none_or(Error::is_answer));
         outcome.map_err(|error| match &*error.reason {
             // This is how the transport reports the same deadline.
-            "" if deadline <= Instant::now() => self.late(),
+            "" if deadline <= Instant::now() => self.timeout_error(),
             "" => Error { message: format!("{}: {}", self.address, error.message), ..error },
             _ => error,
         })
@@ -204,39 +217,39 @@ impl Host {
 }
 
 /// The request that opens a stream.
-pub(crate) trait Opening: Clone + Send + Sync {
+pub(crate) trait StreamRequest: Clone + Send + Sync {
     type Message: Send;
 
     fn call(
-        events: EventsClient<Arrival>,
+        events: EventsClient<ResponseTracker>,
         request: Request<Self>,
-    ) -> impl Future<Output = Opened<Self::Message>> + Send;
+    ) -> impl Future<Output = StreamResponse<Self::Message>> + Send;
 }
 
-type Opened<M> = Result<Response<Streaming<M>>, Status>;
+type StreamResponse<M> = Result<Response<Streaming<M>>, Status>;
 
-impl Opening for WatchEvents {
+impl StreamRequest for WatchEvents {
     type Message = Event;
 
-    async fn call(mut events: EventsClient<Arrival>, request: Request<Self>) -> Opened<Event> {
+    async fn call(mut events: EventsClient<ResponseTracker>, request: Request<Self>) -> StreamResponse<Event> {
         events.watch(request).await
     }
 }
 
-impl Opening for LiveReads {
+impl StreamRequest for LiveReads {
     type Message = LiveResults;
 
-    async fn call(mut events: EventsClient<Arrival>, request: Request<Self>) -> Opened<LiveResults> {
+    async fn call(mut events: EventsClient<ResponseTracker>, request: Request<Self>) -> StreamResponse<LiveResults> {
         events.live(request).await
     }
 }
 
 /// Waits for the next message of a stream. Pings end the wait if the host is gone.
 pub(crate) async fn next_message<M>(stream: &mut Streaming<M>) -> Result<M, Error> {
-    stream.message().await.map_err(|status| Error::of_status(&status))?.ok_or_else(ended)
+    stream.message().await.map_err(|status| Error::from_status(&status))?.ok_or_else(stream_ended_error)
 }
 
-fn request<T>(message: T, token: &Token, deadline: Option<Instant>) -> Request<T> {
+fn authorized_request<T>(message: T, token: &Token, deadline: Option<Instant>) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(deadline) = deadline {
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -247,6 +260,6 @@ fn request<T>(message: T, token: &Token, deadline: Option<Instant>) -> Request<T
     request
 }
 
-fn message<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {
-    answer.map(Response::into_inner).map_err(|status| Error::of_status(&status))
+fn into_message<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {
+    answer.map(Response::into_inner).map_err(|status| Error::from_status(&status))
 }

@@ -10,14 +10,14 @@ const MACHINES_MAX: usize = 10_001;
 
 /// Positions among the client's hosts, by the machines' names.
 #[derive(Default)]
-pub(crate) struct Leaders(Mutex<BTreeMap<String, usize>>);
+pub(crate) struct LeaderCache(Mutex<BTreeMap<String, usize>>);
 
-impl Leaders {
-    pub fn of(&self, machine: &str) -> Option<usize> {
+impl LeaderCache {
+    pub fn get(&self, machine: &str) -> Option<usize> {
         locked(&self.0).get(machine).copied()
     }
 
-    pub fn note(&self, machine: &str, host: usize) {
+    pub fn insert(&self, machine: &str, host: usize) {
         let mut leaders = locked(&self.0);
         if leaders.len() >= MACHINES_MAX && !leaders.contains_key(machine) {
             leaders.clear();
@@ -32,10 +32,10 @@ mod tests {
 
     #[test]
     fn all_machines_of_a_cluster_are_remembered_and_no_more() {
-        let leaders = Leaders::default();
-        (0..MACHINES_MAX).chain([7]).for_each(|number| leaders.note(&number.to_string(), number % 30));
-        assert_eq!([leaders.of("1"), leaders.of("10000")], [Some(1), Some(10)]);
-        leaders.note("one more", 3);
-        assert_eq!([leaders.of("1"), leaders.of("one more")], [None, Some(3)]);
+        let leaders = LeaderCache::default();
+        (0..MACHINES_MAX).chain([7]).for_each(|number| leaders.insert(&number.to_string(), number % 30));
+        assert_eq!([leaders.get("1"), leaders.get("10000")], [Some(1), Some(10)]);
+        leaders.insert("one more", 3);
+        assert_eq!([leaders.get("1"), leaders.get("one more")], [None, Some(3)]);
     }
 }

@@ -10,15 +10,21 @@ use crate::{
     client::Client,
     error::{Applied, Error},
     host::next_message,
+    log_position::LogPosition,
     route::Route,
-    seen::Seen,
     token::Token,
 };
 
 impl Client {
     /// Creates an empty set of live reads.
     pub fn live(&self) -> LiveReads {
-        LiveReads { route: Route::new(self), reads: BTreeMap::new(), last_key: 0, seen: Seen::default(), stream: None }
+        LiveReads {
+            route: Route::new(self),
+            reads: BTreeMap::new(),
+            last_key: 0,
+            seen: LogPosition::default(),
+            stream: None,
+        }
     }
 }
 
@@ -38,7 +44,7 @@ pub struct LiveReads {
     /// Each read with its newest result, in the order of the stream.
     reads: BTreeMap<u64, (LiveRead, Option<Result<Bytes, Error>>)>,
     last_key: u64,
-    seen: Seen,
+    seen: LogPosition,
     /// With the token that has opened it.
     stream: Option<(Streaming<LiveResults>, Arc<Token>)>,
 }
@@ -109,7 +115,7 @@ impl LiveReads {
     ///
     /// Those of [`Self::next`].
     pub async fn catch_up(&mut self) -> Result<u64, Error> {
-        let Seen { index, origin } = self.route.client.seen();
+        let LogPosition { index, origin } = self.route.client.seen();
         if self.stream.is_none() || self.seen.index < index || self.seen.origin != origin {
             // The first message of a new stream reflects at least the client's index.
             self.stream = None;
@@ -133,7 +139,7 @@ impl LiveReads {
                 Err(error) => {
                     let token = token.clone();
                     self.stream = None;
-                    return self.route.ended(&token, error).map(|_| false);
+                    return self.route.handle_stream_end(&token, error).map(|_| false);
                 }
             },
         };
@@ -146,7 +152,7 @@ impl LiveReads {
             read.digest = digest;
             *result = outcome.map(|outcome| match outcome {
                 Outcome::Payload(reply) => Ok(reply),
-                Outcome::Failure(failure) => Err(Error::of_failure(failure)),
+                Outcome::Failure(failure) => Err(Error::from_call_failure(failure)),
             });
         }
         Ok(has_changed)
@@ -154,7 +160,7 @@ impl LiveReads {
 
     /// Opens the stream, and returns its first message; `None` if the client has started over with another machine.
     async fn open(&mut self) -> Result<Option<LiveResults>, Error> {
-        let Seen { index, origin } = self.route.client.seen();
+        let LogPosition { index, origin } = self.route.client.seen();
         let machine = self.route.client.machine.name.clone();
         let min_index = if origin == self.seen.origin { index.max(self.seen.index) } else { index };
         let reads = self.reads.values().map(|(read, _)| read.clone()).collect();
@@ -165,7 +171,7 @@ impl LiveReads {
                 Ok(Some(first))
             }
             Err(error) if error.reason == "OTHER_ORIGIN" => {
-                self.route.client.learn(&origin, &error);
+                self.route.client.observe_refusal(&origin, &error);
                 Ok(None)
             }
             Err(error) => Err(error),

@@ -7,15 +7,15 @@ use tokio::time::{Instant, sleep};
 use crate::{
     client::{BACKOFF_FIRST, BACKOFF_MAX, Client, TIMEOUT_MAX},
     error::{Applied, Error},
-    host::Opening,
-    place::Place,
+    host::StreamRequest,
+    host_choice::HostChoice,
     token::Token,
 };
 
 /// Chooses the host of one stream, independently of the client's calls.
 pub(crate) struct Route {
     pub client: Client,
-    place: Place,
+    place: HostChoice,
     /// When the stream may be opened again after it has ended. It is a time and not a duration, so that a caller who
     /// drops the future and calls again does not start the pause over.
     resume_at: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Route {
 
 impl Route {
     pub fn new(client: &Client) -> Self {
-        Self { client: client.clone(), place: Place::at(client.current().0), resume_at: Instant::now() }
+        Self { client: client.clone(), place: HostChoice::at(client.current_host().0), resume_at: Instant::now() }
     }
 
     pub fn address(&self) -> &str {
@@ -32,7 +32,7 @@ impl Route {
 
     /// Opens a stream at the first host that accepts it within the client's time limit. Also returns the token that has
     /// opened it.
-    pub async fn open<A: Opening>(
+    pub async fn open<A: StreamRequest>(
         &mut self,
         request: &A,
     ) -> Result<(A::Message, tonic::Streaming<A::Message>, Arc<Token>), Error> {
@@ -46,7 +46,7 @@ impl Route {
         let mut slow_hosts = Vec::new();
         let mut was_token_refused = false;
         loop {
-            self.place = self.place.chosen(&cluster.hosts, deadline - self.client.retry_time()).await;
+            self.place = self.place.for_next_attempt(&cluster.hosts, deadline - self.client.retry_time_min()).await;
             let host = self.place.host;
             // The timeout doubles only when a slow host is tried again, so that a few frozen hosts do not use up the
             // time.
@@ -56,19 +56,19 @@ impl Route {
             }
             let token = cluster.tokens.get(deadline).await?;
             let started_at = Instant::now();
-            let limits = cluster.limit(deadline.min(started_at + attempt_timeout), deadline, attempt_timeout);
+            let limits = cluster.attempt_limits(deadline.min(started_at + attempt_timeout), deadline, attempt_timeout);
             let error = match cluster.hosts[host].open(request.clone(), &token, limits).await {
                 Ok((first, stream)) => return Ok((first, stream, token)),
                 Err(error) => error,
             };
             // If the token was refused, retry at once with a new one, but not twice in a row.
-            let is_token_refused = cluster.tokens.replaces(&token, &error);
+            let is_token_refused = cluster.tokens.invalidate_if_refused(&token, &error);
             let tries_new_token = is_token_refused && !was_token_refused;
             was_token_refused = is_token_refused;
             if tries_new_token {
                 continue;
             }
-            let error = self.move_on(error)?;
+            let error = self.leave_host(error)?;
             let wait =
                 backoff.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
             if deadline.saturating_duration_since(Instant::now()) <= wait {
@@ -84,21 +84,21 @@ impl Route {
 
     /// Handles the end of the stream that `token` had opened. Returns the error as `Ok` if the stream can be resumed,
     /// at another host or with a new token, and as `Err` if it cannot.
-    pub fn ended(&mut self, token: &Arc<Token>, error: Error) -> Result<Error, Error> {
+    pub fn handle_stream_end(&mut self, token: &Arc<Token>, error: Error) -> Result<Error, Error> {
         self.resume_at = Instant::now() + BACKOFF_FIRST.mul_f64(rand::random_range(0.5..1.0));
-        if self.client.cluster.tokens.replaces(token, &error) { Ok(error) } else { self.move_on(error) }
+        if self.client.cluster.tokens.invalidate_if_refused(token, &error) { Ok(error) } else { self.leave_host(error) }
     }
 
     /// Marks the host as failed and returns the error as `Ok` if it is transient. Otherwise returns it as `Err`,
     /// because every host would give the same answer.
-    fn move_on(&mut self, error: Error) -> Result<Error, Error> {
+    fn leave_host(&mut self, error: Error) -> Result<Error, Error> {
         let error = Error { applied: Applied::No, ..error };
         if !error.is_transient() {
             return Err(error);
         }
         let hosts = &self.client.cluster.hosts;
-        hosts[self.place.host].reach.note(error.is_answer());
-        self.place.leave(hosts);
+        hosts[self.place.host].reach.record_attempt(error.is_answer());
+        self.place.mark_failed(hosts);
         Ok(error)
     }
 }

@@ -29,10 +29,10 @@ pub(crate) struct Stream {
 }
 
 #[derive(Clone, Default)]
-struct Callers(Arc<Mutex<Waiting>>);
+struct Callers(Arc<Mutex<PendingCalls>>);
 
 #[derive(Default)]
-struct Waiting {
+struct PendingCalls {
     by_id: HashMap<u64, oneshot::Sender<Result<CallReply, Error>>>,
     last_id: u64,
     /// Why the stream has ended.
@@ -40,9 +40,9 @@ struct Waiting {
 }
 
 /// A caller's entry among the pending calls, with its id. Dropping it removes the entry, also if the call is canceled.
-struct Place<'a>(&'a Callers, u64);
+struct CallerGuard<'a>(&'a Callers, u64);
 
-impl Drop for Place<'_> {
+impl Drop for CallerGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().by_id.remove(&self.1);
     }
@@ -74,7 +74,7 @@ impl Stream {
                 call: Some(call),
             });
         }
-        reply.await.unwrap_or_else(|_| Err(ended()))
+        reply.await.unwrap_or_else(|_| Err(stream_ended_error()))
     }
 }
 
@@ -85,11 +85,11 @@ impl Drop for Stream {
 }
 
 impl Callers {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, PendingCalls> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn add(&self, caller: oneshot::Sender<Result<CallReply, Error>>) -> Result<Place<'_>, Error> {
+    fn add(&self, caller: oneshot::Sender<Result<CallReply, Error>>) -> Result<CallerGuard<'_>, Error> {
         let mut waiting = self.lock();
         if let Some(end) = &waiting.end {
             return Err(end.clone());
@@ -97,15 +97,15 @@ impl Callers {
         waiting.last_id += 1;
         let id = waiting.last_id;
         waiting.by_id.insert(id, caller);
-        Ok(Place(self, id))
+        Ok(CallerGuard(self, id))
     }
 
     /// The stream's task: delivers replies until the stream ends, and then fails all calls that are still pending.
     async fn serve(self, service: TelegraftClient<Channel>, request: Request<Calls>) {
         // The status is about the stream. It does not tell what has become of a call without a reply.
         let end = match self.deliver(service, request).await {
-            Ok(()) => ended(),
-            Err(status) => Error { applied: Applied::Unknown, ..Error::of_status(&status) },
+            Ok(()) => stream_ended_error(),
+            Err(status) => Error { applied: Applied::Unknown, ..Error::from_status(&status) },
         };
         let mut waiting = self.lock();
         for (_, caller) in waiting.by_id.drain() {
@@ -119,7 +119,7 @@ impl Callers {
         while let Some(reply) = replies.message().await? {
             let outcome = match reply.outcome {
                 Some(Outcome::Reply(reply)) => Ok(reply),
-                Some(Outcome::Failure(failure)) => Err(Error::of_failure(failure)),
+                Some(Outcome::Failure(failure)) => Err(Error::from_call_failure(failure)),
                 None => return Err(Status::internal("a reply of the stream has no outcome")),
             };
             if let Some(caller) = self.lock().by_id.remove(&reply.id) {
@@ -130,6 +130,6 @@ impl Callers {
     }
 }
 
-pub(crate) fn ended() -> Error {
+pub(crate) fn stream_ended_error() -> Error {
     Error::new(Code::Unavailable, "the stream has ended", Applied::Unknown)
 }

@@ -82,7 +82,7 @@ type Decode<M> = Box<dyn Fn(Event) -> Result<M, DecodeError> + Send + Sync>;
 pub struct Subscription<M> {
     route: Route,
     /// The request that opens the stream. Its `after` is kept at the current position, with the origin.
-    asked: WatchEvents,
+    request: WatchEvents,
     /// Names the machine's log, as a host has last said.
     origin: String,
     decode: Decode<M>,
@@ -105,8 +105,7 @@ pub enum Step<M> {
 impl<M> Subscription<M> {
     async fn begin(client: &Client, request: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
         let request = WatchEvents { machine: client.machine.name.clone(), ..request };
-        let mut subscription =
-            Self { route: Route::new(client), asked: request, origin: String::new(), decode, stream: None };
+        let mut subscription = Self { route: Route::new(client), request, origin: String::new(), decode, stream: None };
         subscription.open().await?;
         Ok(subscription)
     }
@@ -114,7 +113,7 @@ impl<M> Subscription<M> {
     /// The position up to which all events have been returned. Another subscription can continue after it. It names its
     /// log, so it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery.
     pub fn position(&self) -> &str {
-        &self.asked.after
+        &self.request.after
     }
 
     /// The address of the host that has the stream, or is asked next.
@@ -157,7 +156,7 @@ impl<M> Subscription<M> {
                     let undecodable = |e| Error::new(Code::Internal, format!("the event {position}: {e}"), Applied::No);
                     let message = message.map_err(undecodable);
                     // Advance before reporting an undecodable event, so that the next call continues after it.
-                    self.pass(&position);
+                    self.advance_to(&position);
                     if let Some(message) = message? {
                         return Ok(Step::Event(message));
                     }
@@ -166,7 +165,7 @@ impl<M> Subscription<M> {
                     let host = self.route.address().to_owned();
                     let token = token.clone();
                     self.stream = None;
-                    return Ok(Step::Ended(host, self.route.ended(&token, error)?));
+                    return Ok(Step::Ended(host, self.route.handle_stream_end(&token, error)?));
                 }
             }
         }
@@ -193,22 +192,22 @@ impl<M> Subscription<M> {
     {
         self.stream = None;
         // The client must not observe the position before a host has accepted it: it could not read if that is ahead.
-        after.clone_into(&mut self.asked.after);
+        after.clone_into(&mut self.request.after);
         WithState { events: self, read, needs_state: after.is_empty() }
     }
 
     async fn open(&mut self) -> Result<(), Error> {
-        let (first, stream, token) = self.route.open(&self.asked).await?;
+        let (first, stream, token) = self.route.open(&self.request).await?;
         self.origin = first.origin;
-        self.pass(&first.position);
+        self.advance_to(&first.position);
         self.stream = Some((stream, token));
         Ok(())
     }
 
     /// Moves the subscription to a position, and makes the client's later reads reflect that position's entry.
-    fn pass(&mut self, position: &str) {
+    fn advance_to(&mut self, position: &str) {
         self.route.client.observe_in(&self.origin, index_of(position));
-        self.asked.after = format!("{position}@{}", self.origin);
+        self.request.after = format!("{position}@{}", self.origin);
     }
 }
 
@@ -266,7 +265,7 @@ where
                     self.needs_state = true;
                 }
                 Err(error) if error.reason == "OTHER_ORIGIN" => {
-                    self.events.route.client.learn(&self.events.origin, &error);
+                    self.events.route.client.observe_refusal(&self.events.origin, &error);
                     self.needs_state = true;
                 }
                 other => return other.map(Update::Event),
@@ -288,7 +287,7 @@ where
             return Err(Error::new(Code::FailedPrecondition, message, Applied::No));
         }
         self.events.origin = origin;
-        self.events.pass(&index.to_string());
+        self.events.advance_to(&index.to_string());
         self.needs_state = false;
         Ok(Update::State(state))
     }

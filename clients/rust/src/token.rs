@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(crate) type Cause = Box<dyn std::error::Error + Send + Sync>;
-type Function = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Result<String, Cause>> + Send>> + Send + Sync>;
+type TokenProvider = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Result<String, Cause>> + Send>> + Send + Sync>;
 
 /// One token, or the lack of one.
 #[derive(Default)]
@@ -37,31 +37,31 @@ impl Token {
 }
 
 /// Where a client gets its token.
-pub(crate) enum Tokens {
+pub(crate) enum TokenSource {
     Fixed(Arc<Token>),
     Fresh {
-        function: Function,
+        function: TokenProvider,
         current: Mutex<Option<Arc<Token>>>,
         /// Held while the function runs.
-        turn: tokio::sync::Mutex<()>,
+        refresh_lock: tokio::sync::Mutex<()>,
     },
 }
 
-impl Tokens {
+impl TokenSource {
     pub fn fixed(text: Option<&str>) -> Result<Self, OptionsError> {
         let token = text.map(Token::new).transpose()?.unwrap_or_default();
         Ok(Self::Fixed(Arc::new(Token { principal: String::new().into(), ..token })))
     }
 
-    pub fn fresh(function: Function) -> Self {
-        Self::Fresh { function, current: Mutex::default(), turn: tokio::sync::Mutex::default() }
+    pub fn fresh(function: TokenProvider) -> Self {
+        Self::Fresh { function, current: Mutex::default(), refresh_lock: tokio::sync::Mutex::default() }
     }
 
     /// The token for the next attempt.
     pub async fn get(&self, deadline: Instant) -> Result<Arc<Token>, Error> {
         let (function, current, turn) = match self {
             Self::Fixed(token) => return Ok(token.clone()),
-            Self::Fresh { function, current, turn } => (function, current, turn),
+            Self::Fresh { function, current, refresh_lock: turn } => (function, current, turn),
         };
         let usable = || locked(current).clone().filter(|token| !token.is_refused.load(Relaxed));
         if let Some(token) = usable() {
@@ -87,7 +87,7 @@ impl Tokens {
 
     /// Marks `token` as refused if `error` says so and a new token can be fetched. Returns whether it has done so: the
     /// next [`Self::get`] then fetches a new token.
-    pub fn replaces(&self, token: &Token, error: &Error) -> bool {
+    pub fn invalidate_if_refused(&self, token: &Token, error: &Error) -> bool {
         let is_refused = error.reason == "UNAUTHENTICATED" && matches!(self, Self::Fresh { .. });
         token.is_refused.fetch_or(is_refused, Relaxed);
         is_refused

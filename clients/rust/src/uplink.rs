@@ -15,13 +15,13 @@ const BYTES_PER_MILLISECOND: u64 = 8;
 pub(crate) struct Uplink(AtomicU64);
 
 /// Counts a call until it is dropped.
-pub(crate) struct Sending<'a>(&'a Uplink, u64);
+pub(crate) struct UploadGuard<'a>(&'a Uplink, u64);
 
 impl Uplink {
-    pub fn send(&self, bytes: usize) -> Sending<'_> {
+    pub fn track_upload(&self, bytes: usize) -> UploadGuard<'_> {
         let counted = if bytes < LARGE_BYTES { 0 } else { bytes as u64 };
         self.0.fetch_add(counted, Relaxed);
-        Sending(self, counted)
+        UploadGuard(self, counted)
     }
 
     /// What an attempt that begins now gets in addition to its time limit.
@@ -30,7 +30,7 @@ impl Uplink {
     }
 }
 
-impl Drop for Sending<'_> {
+impl Drop for UploadGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(self.1, Relaxed);
     }

@@ -32,7 +32,7 @@ impl proto::Beacon for Beacon {
         for step in script.steps {
             let Some(action) = step.action else { continue };
             for repetition in 0..=step.repeats {
-                carry_out(cx, &action, (step.repeats > 0).then_some(repetition))?;
+                run_action(cx, &action, (step.repeats > 0).then_some(repetition))?;
             }
         }
         Ok(Done { index: cx.index(), time_us: cx.now_us() })
@@ -40,7 +40,7 @@ impl proto::Beacon for Beacon {
 
     fn r#try(cx: &Query<'_>, script: Script) -> Result<Done, Failure> {
         let context = Context { index: cx.index(), time_us: cx.now_us(), entropy: (0, 0), caller: None };
-        Self::run(&Command::new(&Reading(cx), &context), script)
+        Self::run(&Command::new(&ReadOnlyStore(cx), &context), script)
     }
 
     fn listen(cx: &Query<'_>, request: ListenRequest) -> Result<Selection, Failure> {
@@ -80,7 +80,7 @@ fn check_key(cx: &Query<'_>, key: &str) -> Result<(), Failure> {
 }
 
 /// Carries out one step. `repetition` is the number of its repetition, if it has any.
-fn carry_out(cx: &Command<'_>, action: &Action, repetition: Option<u32>) -> Result<(), Failure> {
+fn run_action(cx: &Command<'_>, action: &Action, repetition: Option<u32>) -> Result<(), Failure> {
     let numbered = |name: &str| repetition.map_or_else(|| name.to_owned(), |repetition| format!("{name}{repetition}"));
     match action {
         Action::Emit(emit) => cx.emit(&emit.topic, &emit.payload),
@@ -131,9 +131,9 @@ fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
 }
 
 /// The store of a read, with which `Try` gets a `Command`, and so can attempt what only writes may do.
-struct Reading<'a>(&'a Query<'a>);
+struct ReadOnlyStore<'a>(&'a Query<'a>);
 
-impl Store for Reading<'_> {
+impl Store for ReadOnlyStore<'_> {
     fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, StoreError> {
         self.select(sql, params).map(|_| 0)
     }

@@ -84,7 +84,7 @@ impl proto::Kv for Kv {
 
         // Read the sizes first, to know how many pairs fit on the page before any value is copied.
         let mut sizes: Vec<(Vec<u8>, u64)> =
-            cx.query_as(SIZES_IN_RANGE, params![after, prefix, beyond(prefix), limit + 1])?;
+            cx.query_as(SIZES_IN_RANGE, params![after, prefix, prefix_end(prefix), limit + 1])?;
         let found = sizes.len();
         let mut bytes = 0;
         let fitting = sizes.iter().take(limit).take_while(|(key, size)| {
@@ -110,7 +110,7 @@ impl proto::Kv for Kv {
 
 /// The smallest byte string after all that begin with `prefix`. No byte of UTF-8 is 0xff, so the last byte can be
 /// incremented.
-fn beyond(prefix: &[u8]) -> Vec<u8> {
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut beyond = prefix.to_vec();
     match beyond.last_mut() {
         Some(last) => *last = last.saturating_add(1),

@@ -59,14 +59,14 @@ fn open(cx: &Command<'_>) -> Result<(), Failure> {
 
 impl proto::Teller for Teller {
     fn deposit(cx: &Command<'_>, request: DepositRequest) -> Result<Done, Failure> {
-        add(cx, request.amount)?;
+        add_to_balance(cx, request.amount)?;
         Ok(Done { index: cx.index(), first_call: 0 })
     }
 
     fn transfer(cx: &Command<'_>, request: TransferRequest) -> Result<Done, Failure> {
         let TransferRequest { to, amount, reject, repeats, fail } = request;
-        let done = repeat(cx, repeats, Some(amount), |ticket| {
-            add(cx, amount.saturating_neg())?;
+        let done = make_calls(cx, repeats, Some(amount), |ticket| {
+            add_to_balance(cx, amount.saturating_neg())?;
             let next =
                 "INSERT INTO receivers VALUES (?1, 1) ON CONFLICT DO UPDATE SET number = number + 1 RETURNING number";
             let (number,) = if reject { (0,) } else { cx.query_one(next, params![to])? };
@@ -95,7 +95,7 @@ impl proto::Teller for Teller {
             "INSERT INTO senders VALUES (?1, ?2, 1) ON CONFLICT DO UPDATE SET number = ?2, credits = credits + 1",
             params![machine, number.max(last)],
         )?;
-        let balance = add(cx, request.amount)?;
+        let balance = add_to_balance(cx, request.amount)?;
         let roles = cx.caller().roles.clone();
         Ok(CreditReply { balance, machine: machine.to_owned(), roles, index: cx.index() })
     }
@@ -119,7 +119,7 @@ impl proto::Teller for Teller {
                 request.with_secret_header(name, value, secret)
             };
         }
-        let done = repeat(cx, call.repeats, (!call.without_callback).then_some(0), |ticket| {
+        let done = make_calls(cx, call.repeats, (!call.without_callback).then_some(0), |ticket| {
             let mut request = request.clone();
             if !call.number_header.is_empty() {
                 request = request.with_header(&call.number_header, ticket.call.to_string());
@@ -137,7 +137,7 @@ impl proto::Teller for Teller {
     fn call(cx: &Command<'_>, call: MachineCall) -> Result<Done, Failure> {
         let method = Method::new(&call.method);
         let request = Encoded(call.request);
-        repeat(cx, call.repeats, (!call.without_callback).then_some(0), |ticket| {
+        make_calls(cx, call.repeats, (!call.without_callback).then_some(0), |ticket| {
             if call.without_callback {
                 cx.call(&call.machine, &method, &request);
             } else {
@@ -156,7 +156,7 @@ impl proto::Teller for Teller {
         };
         request.machines.rotate_left(1);
         request.count = request.count.saturating_sub(1);
-        repeat(cx, 0, None, |_| {
+        make_calls(cx, 0, None, |_| {
             cx.call(&next, &TellerService::BOUNCE, &request);
             Ok(())
         })
@@ -206,7 +206,7 @@ impl proto::Teller for Teller {
 
 /// Runs `call` once, and `repeats` more times. With an `amount`, each call gets a numbered ticket, and is recorded in
 /// the table `awaited` until its result arrives. Without one, the calls get empty tickets.
-fn repeat(
+fn make_calls(
     cx: &Command<'_>,
     repeats: u32,
     amount: Option<i64>,
@@ -229,10 +229,10 @@ fn repeat(
 fn credited(cx: &Command<'_>, ticket: Ticket, result: Result<CreditReply, CallError>) -> Result<(), Failure> {
     match &result {
         Ok(_) => {}
-        Err(error) if error.may_have_arrived => doubt(cx, ticket.amount)?,
-        Err(_) => drop(add(cx, ticket.amount)?),
+        Err(error) if error.may_have_arrived => record_in_doubt(cx, ticket.amount)?,
+        Err(_) => drop(add_to_balance(cx, ticket.amount)?),
     }
-    record(cx, ticket, result.map(|reply| Ended { body: reply.encode_to_vec(), ..Ended::default() }))
+    record_result(cx, ticket, result.map(|reply| Ended { body: reply.encode_to_vec(), ..Ended::default() }))
 }
 
 fn responded(cx: &Command<'_>, ticket: Ticket, result: Result<HttpResponse, CallError>) -> Result<(), Failure> {
@@ -243,15 +243,15 @@ fn responded(cx: &Command<'_>, ticket: Ticket, result: Result<HttpResponse, Call
         let headers = headers.into_iter().map(|(name, value)| Header { name, value, secret: String::new() }).collect();
         Ended { status: status.into(), headers, body, ..Ended::default() }
     };
-    record(cx, ticket, result.map(ended))
+    record_result(cx, ticket, result.map(ended))
 }
 
 fn replied(cx: &Command<'_>, ticket: Ticket, result: Result<Encoded, CallError>) -> Result<(), Failure> {
-    record(cx, ticket, result.map(|Encoded(body)| Ended { body, ..Ended::default() }))
+    record_result(cx, ticket, result.map(|Encoded(body)| Ended { body, ..Ended::default() }))
 }
 
 /// Counts a result and keeps it, unless a switch says otherwise.
-fn record(cx: &Command<'_>, ticket: Ticket, result: Result<Ended, CallError>) -> Result<(), Failure> {
+fn record_result(cx: &Command<'_>, ticket: Ticket, result: Result<Ended, CallError>) -> Result<(), Failure> {
     let switches = switches(cx)?;
     if switches.trap_handlers {
         std::process::abort();
@@ -273,15 +273,15 @@ fn record(cx: &Command<'_>, ticket: Ticket, result: Result<Ended, CallError>) ->
 }
 
 /// Adds to the balance, and returns it.
-fn add(cx: &Command<'_>, amount: i64) -> Result<i64, Failure> {
+fn add_to_balance(cx: &Command<'_>, amount: i64) -> Result<i64, Failure> {
     let (balance,) = cx.query_one("UPDATE totals SET balance = balance + ?1 RETURNING balance", params![amount])?;
     Ok(balance)
 }
 
 /// Records an amount whose transfer may or may not have been applied. The injected bug `bug.refund` refunds it instead.
-fn doubt(cx: &Command<'_>, amount: i64) -> Result<(), Failure> {
+fn record_in_doubt(cx: &Command<'_>, amount: i64) -> Result<(), Failure> {
     if cx.setting("bug.refund").is_some() {
-        return add(cx, amount).map(drop);
+        return add_to_balance(cx, amount).map(drop);
     }
     cx.execute("UPDATE totals SET in_doubt = in_doubt + ?1", params![amount])?;
     Ok(())

@@ -8,8 +8,8 @@ use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use telegraft_fuzz::{Damage, SOUND, damaged, folder, probe::compiler};
 use telegraft_machine::{
-    BackupFile, BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment, SnapshotFolder, engine_name, found,
-    inspect_backup, inspect_cluster_backup, open, read_backup, verify_cluster_backup,
+    BackupFile, BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment, SnapshotFolder, bootstrap_from_backup,
+    engine_name, inspect_backup, inspect_cluster_backup, open, read_backup, verify_cluster_backup,
 };
 use telegraft_ports::{Digest, Queries as _};
 
@@ -160,10 +160,10 @@ fuzz_target!(|input: Input<'_>| {
     let folder = folder();
     let restored = folder.path().join("restored");
     let Ok(info) = read_backup(&*backup, Some((&restored, 0))) else { return };
-    if found(&restored, &info, 1, 0).is_ok()
+    if bootstrap_from_backup(&restored, &info, 1, 0).is_ok()
         && let Ok((_machine, reader)) = open(compiler(), &restored)
     {
         let _ = reader.query("q", b"SELECT count(*) FROM t");
-        let _ = SnapshotFolder::of(&restored).take(&reader, 0);
+        let _ = SnapshotFolder::new(&restored).take(&reader, 0);
     }
 });

@@ -13,7 +13,7 @@ use telegraft_fuzz::JWTS;
 use telegraft_ports::Digest;
 use telegraft_server::{
     ClaimedByJwt, JwtKeys,
-    signature::{Signed, sign},
+    signature::{SignedModule, sign},
 };
 
 static KEY: LazyLock<Ed25519KeyPair> = LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("a key"));
@@ -36,7 +36,7 @@ static ACCEPTED: LazyLock<Vec<String>> = LazyLock::new(|| {
 fn identify(keys: &str, jwts: &[String]) {
     let Ok(keys) = JwtKeys::parse(keys) else { return };
     for jwt in jwts {
-        let _ = ClaimedByJwt::by(jwt).map(|claimed| claimed.is_for(&SETTINGS) && keys.lack_key_of(&claimed));
+        let _ = ClaimedByJwt::parse(jwt).map(|claimed| claimed.is_for(&SETTINGS) && keys.lack_key_for(&claimed));
         if let Ok(identity) = keys.identify(jwt, Digest::of(jwt.as_bytes()).0, &SETTINGS) {
             assert!(identity.grants.iter().all(|grant| Grant::parse(grant).is_ok()), "{identity:?}");
             assert!(identity.actor.as_ref().is_some_and(|actor| !actor.principal.is_empty()), "{identity:?}");
@@ -45,8 +45,8 @@ fn identify(keys: &str, jwts: &[String]) {
 }
 
 fuzz_target!(|input: &[u8]| {
-    let _ = Signed::of(input).map(|signed| signed.is_valid());
-    assert!(Signed::of(&sign(input, &KEY)).is_some_and(|signed| signed.is_valid()));
+    let _ = SignedModule::parse(input).map(|signed| signed.is_valid());
+    assert!(SignedModule::parse(&sign(input, &KEY)).is_some_and(|signed| signed.is_valid()));
 
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let content = format!("{}.{}", encode(br#"{"alg":"EdDSA"}"#), encode(input));

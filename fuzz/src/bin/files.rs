@@ -6,7 +6,7 @@ use http::{Request, header};
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 use telegraft_proto::v1::FileStorage;
-use telegraft_site::files::{Link, Offer, Served, check, true_type};
+use telegraft_site::files::{FileDownload, Link, UploadRequest, check, detect_type};
 
 fuzz_target!(|input: &[u8]| {
     if let Ok(storage) = FileStorage::decode(input) {
@@ -18,11 +18,11 @@ fuzz_target!(|input: &[u8]| {
         return;
     };
     assert!(Link::parse(head.uri.path()).is_none_or(|link| link.path() == head.uri.path()));
-    let Ok(Offer { name, content_type, size, .. }) = Offer::read(&head) else { return };
+    let Ok(UploadRequest { name, content_type, size, .. }) = UploadRequest::read(&head) else { return };
     assert!((1..=255).contains(&name.len()) && !name.contains(['/', '\\', '\r', '\n']) && content_type.len() <= 255);
-    let content_type = true_type(&content_type, start);
-    let response =
-        Served { name: &name, content_type, sha256: "0", size, is_download: false, left_s: 1 }.response(&head);
+    let content_type = detect_type(&content_type, start);
+    let response = FileDownload { name: &name, content_type, sha256: "0", size, is_download: false, remaining_s: 1 }
+        .response(&head);
     assert!(response.body().start <= response.body().end && response.body().end <= size);
     if response.status().is_success() {
         let text = |name: &str| response.headers()[name].to_str().expect("ASCII");

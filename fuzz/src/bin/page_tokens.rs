@@ -37,7 +37,7 @@ fuzz_target!(|input: (&[u8], &str, &str)| {
     }
     let made = page.token(token.as_bytes());
     assert_eq!(page.cursor(&made).ok().flatten().as_deref(), Some(token.as_bytes()));
-    for machine in DIRECTORY.named(prefix, Some(token)) {
+    for machine in DIRECTORY.machines_with_prefix(prefix, Some(token)) {
         assert!(machine.name.starts_with(prefix) && *machine.name > *token, "{} is not after {token}", machine.name);
     }
 });

@@ -43,8 +43,8 @@ fuzz_target!(|input: &[u8]| {
         id_field: "id".to_owned(),
         ..v1::Route::default()
     };
-    for route in route::checked(&[of], &["team/*".to_owned(), "one".to_owned()]).unwrap_or_default() {
-        let _ = delivery::id(&route, &head, value.as_bytes());
+    for route in route::parse_routes(&[of], &["team/*".to_owned(), "one".to_owned()]).unwrap_or_default() {
+        let _ = delivery::request_id(&route, &head, value.as_bytes());
         let Some(params) = route.matches(head.uri.path()) else { continue };
         if let Some(name) = route.machine(&params) {
             assert!(name == "one" || name.starts_with("team/"), "{name} is not the project's");

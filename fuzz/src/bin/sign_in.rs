@@ -26,12 +26,12 @@ fuzz_target!(|input: &[u8]| {
     }
     let Ok(text) = str::from_utf8(input) else { return };
     if let Ok(json) = serde_json::from_str::<Value>(text) {
-        let _ = Endpoints::of(ISSUER, &json);
-        for user in [User::of(ISSUER, &json), User::of_github(&json, &json["emails"])].into_iter().flatten() {
+        let _ = Endpoints::from_configuration(ISSUER, &json);
+        for user in [User::from_claims(ISSUER, &json), User::of_github(&json, &json["emails"])].into_iter().flatten() {
             assert!(telegraft_site::sign_in::is_user_id(&user.id));
             let says_one = json["email_verified"] == "1" || json["xms_edov"] == "1";
             assert!(user.email().is_empty() || says_one || json.to_string().contains("true"));
-            let _ = user.chosen(&["email".to_owned(), "a.b".to_owned()]);
+            let _ = user.chosen_claims(&["email".to_owned(), "a.b".to_owned()]);
         }
     }
     let markup = |text: &str| {

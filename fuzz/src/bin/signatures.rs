@@ -5,7 +5,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderName, HeaderValue, Request};
 use libfuzzer_sys::fuzz_target;
-use telegraft_site::signature::{Signature, standard};
+use telegraft_site::signature::{Signature, standard_signature};
 
 const SECRET: &str = "whsec_bm8gaW5wdXQgaGFzIHRoaXMgc2VjcmV0";
 const NOW: u64 = 1_700_000_000;
@@ -29,7 +29,7 @@ fuzz_target!(|input: &[u8]| {
     }
 
     let (Ok(given), Ok(time), Ok(id)) = (given.to_str(), time.to_str(), id.to_str()) else { return };
-    let signed = format!("{given} v1,{}", STANDARD.encode(standard(SECRET.as_bytes(), id, time, body)));
+    let signed = format!("{given} v1,{}", STANDARD.encode(standard_signature(SECRET.as_bytes(), id, time, body)));
     head.headers.insert("webhook-signature", HeaderValue::try_from(signed).expect("visible characters"));
     let is_recent = time.parse().is_ok_and(|time: u64| time.abs_diff(NOW) <= 300);
     assert_eq!(Signature::Standard.verify(&secrets, &head, body, NOW).is_ok(), is_recent);

@@ -8,9 +8,9 @@ use libfuzzer_sys::fuzz_target;
 use telegraft_fuzz::{
     Damage, SOUND, damaged, folder,
     probe::{Rig, call, command, entry},
-    transfer::Taken,
+    transfer::SnapshotInTransit,
 };
-use telegraft_machine::{SnapshotFolder, files_of};
+use telegraft_machine::{SnapshotFolder, decode_snapshot_info};
 use telegraft_ports::{Machine as _, Queries as _};
 use telegraft_raft::Snapshot;
 
@@ -22,7 +22,7 @@ enum Input<'a> {
 }
 
 /// Lets a new machine restore a snapshot with this data, after the files of `taken` have arrived.
-fn restore(taken: &Taken, data: Bytes) {
+fn restore(taken: &SnapshotInTransit, data: Bytes) {
     let folder = folder();
     let rig = Rig::at(folder.path());
     // A host stops here if the files are refused. The restoration must be safe without them too.
@@ -36,13 +36,13 @@ fn restore(taken: &Taken, data: Bytes) {
     let _ = reader.state_digest();
     let next = machine.applied_index() + 1;
     let _ = machine.apply(&[entry(next, command(next, call("e", "UPDATE t SET v = v || '!'")))]);
-    let _ = SnapshotFolder::of(folder.path()).take(&reader, 0);
+    let _ = SnapshotFolder::new(folder.path()).take(&reader, 0);
 }
 
 /// The files that `data` describes, each with a sound database. The sound snapshot if it describes none.
-fn described(data: &Bytes) -> Taken {
+fn described(data: &Bytes) -> SnapshotInTransit {
     let mut taken = SOUND.clone();
-    if let Some(info) = files_of(data) {
+    if let Some(info) = decode_snapshot_info(data) {
         taken.meta.index = info.index;
         taken.files = info.files.into_iter().map(|file| (file.name, SOUND.database().to_vec())).collect();
     }
@@ -55,7 +55,7 @@ fuzz_target!(|input: Input<'_>| {
         Input::Damaged(damage) => restore(&SOUND.with(damaged(&damage)), sound),
         Input::Any(bytes) => {
             restore(
-                &Taken { meta: SOUND.meta.clone(), files: vec![("states".to_owned(), bytes.to_vec())] },
+                &SnapshotInTransit { meta: SOUND.meta.clone(), files: vec![("states".to_owned(), bytes.to_vec())] },
                 sound.clone(),
             );
             for data in [bytes.to_vec(), [&*sound, bytes].concat()].map(Bytes::from) {

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use telegraft_fuzz::world::{DEFAULT_LIMITS, Entry, How, Reply, Report, Statement, World};
+use telegraft_fuzz::world::{DEFAULT_LIMITS, Entry, Reply, Report, RunMethod, Statement, World};
 use telegraft_sqlite::{SqlLimits, Stamp, Value};
 
 /// Maximum number of statements in one input.

@@ -4,7 +4,7 @@
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use telegraft_backup::names::{Archived, Kept};
+use telegraft_backup::names::{SegmentFile, StoredBackup};
 use telegraft_machine::{EntryEvents, Position, Subscription};
 use telegraft_proto::{internal::StoredEvents, v1::TopicSelection};
 use telegraft_server::webhook_urls;
@@ -13,7 +13,10 @@ fuzz_target!(|input: &[u8]| {
     let (line, rest) = input.split_at(input.iter().position(|byte| *byte == b'\n').map_or(input.len(), |at| at + 1));
     let text = String::from_utf8_lossy(line);
     let text = text.trim_end_matches('\n');
-    let _ = (Kept::named(text).map(|kept| kept.name()), Archived::named(text).map(|segment| segment.name()));
+    let _ = (
+        StoredBackup::from_name(text).map(|kept| kept.name()),
+        SegmentFile::from_name(text).map(|segment| segment.name()),
+    );
     if let Ok((url, _)) = webhook_urls(text) {
         assert!(url.starts_with("http://") || url.starts_with("https://"), "{url}");
     }
@@ -26,7 +29,7 @@ fuzz_target!(|input: &[u8]| {
     for mut subscription in [of_topics, Subscription::of_method("m", selection, after.complete_through())] {
         let mut newest = subscription.position();
         for index in [after.index, after.index, after.index.saturating_add(1)] {
-            subscription.take(&EntryEvents { index, time_us: 0, events: events.clone() }, |position, _| {
+            subscription.advance(&EntryEvents { index, time_us: 0, events: events.clone() }, |position, _| {
                 assert!(position > newest, "an event is delivered twice, or out of order");
                 newest = position;
             });

@@ -94,7 +94,7 @@ impl Backfill {
     ///
     /// The store's errors.
     pub fn is_done(&self, query: &Query<'_>) -> Result<bool, Failure> {
-        Ok(unfinished(query)?.iter().all(|progress| progress.name != self.name))
+        Ok(unfinished_backfills(query)?.iter().all(|progress| progress.name != self.name))
     }
 
     fn cursor<'a>(&self, command: &'a Command<'a>) -> Cursor<'a> {
@@ -102,7 +102,7 @@ impl Backfill {
     }
 
     /// Does the backfill's work on the rows that the SQL condition `batch` selects.
-    fn work(&self, command: &Command<'_>, batch: &str) -> Result<(), Failure> {
+    fn process_batch(&self, command: &Command<'_>, batch: &str) -> Result<(), Failure> {
         match self.work {
             Work::Update(set) => {
                 command.execute(&format!("UPDATE {} SET {set}\nWHERE {batch}", self.table), params![])?;
@@ -112,35 +112,37 @@ impl Backfill {
         }
     }
 
-    fn enter(&self, command: &Command<'_>, phase: &str) -> Result<(), Failure> {
+    fn set_phase(&self, command: &Command<'_>, phase: &str) -> Result<(), Failure> {
         command.execute("UPDATE telegraft_backfills SET phase = ?2 WHERE name = ?1", params![self.name, phase])?;
         Ok(())
     }
 
     /// Adds the next batch to the total number of rows. After the last batch, it rewinds the cursor and starts the
     /// work.
-    fn count(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
+    fn count_next_batch(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
         let cursor = self.cursor(command);
         let sql = "UPDATE telegraft_backfills SET rows_total = rows_total + ?2, step_rows = ?3 WHERE name = ?1";
-        command
-            .execute(sql, params![self.name, cursor.select(rows.saturating_mul(COUNT_FACTOR))?, self.grown(rows)])?;
-        if cursor.advance()? { Ok(()) } else { cursor.rewind().and_then(|()| self.enter(command, "running")) }
+        command.execute(
+            sql,
+            params![self.name, cursor.select_batch(rows.saturating_mul(COUNT_FACTOR))?, self.next_step_rows(rows)],
+        )?;
+        if cursor.advance()? { Ok(()) } else { cursor.rewind().and_then(|()| self.set_phase(command, "running")) }
     }
 
     /// The size of the step that follows a successful step of `rows`. After failures have shrunk the steps, they grow
     /// back by only a sixteenth at a time, because each new failure would delay the alarm.
-    fn grown(&self, rows: u32) -> u32 {
+    fn next_step_rows(&self, rows: u32) -> u32 {
         rows.saturating_add(rows / 16 + 1).min(self.step_rows)
     }
 
     /// Does the work on the next `rows` rows, records the progress, and marks the backfill as done after its last row.
-    fn step(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
+    fn run_next_batch(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
         let cursor = self.cursor(command);
-        let handled = cursor.select(rows)?;
-        self.work(command, &cursor.batch())?;
+        let handled = cursor.select_batch(rows)?;
+        self.process_batch(command, &cursor.batch_condition())?;
         let sql = "UPDATE telegraft_backfills SET rows_done = rows_done + ?2, step_rows = ?3 WHERE name = ?1";
-        command.execute(sql, params![self.name, handled, self.grown(rows)])?;
-        if cursor.advance()? { Ok(()) } else { self.enter(command, "done") }
+        command.execute(sql, params![self.name, handled, self.next_step_rows(rows)])?;
+        if cursor.advance()? { Ok(()) } else { self.set_phase(command, "done") }
     }
 }
 
@@ -152,7 +154,7 @@ struct Progress {
 }
 
 /// The unfinished backfills, in their order.
-fn unfinished(query: &Query<'_>) -> Result<Vec<Progress>, Failure> {
+fn unfinished_backfills(query: &Query<'_>) -> Result<Vec<Progress>, Failure> {
     let values = match query.query_rows(UNFINISHED, params![]) {
         // The table exists only while there are any.
         Err(StoreError::Invalid(_)) => return Ok(Vec::new()),
@@ -193,15 +195,15 @@ impl Backfills {
     /// Registers all backfills as waiting, and sets the alarm for the first step. Fails if the store has an unfinished
     /// backfill that is not among them, because its progress would be lost.
     fn start_all(&self, command: &Command<'_>) -> Result<(), Failure> {
-        for progress in unfinished(command)? {
-            self.named(&progress.name)?;
+        for progress in unfinished_backfills(command)? {
+            self.find_by_name(&progress.name)?;
         }
         command.execute(CREATE, params![])?;
         command.execute("DELETE FROM telegraft_backfills", params![])?;
         for (position, backfill) in self.all.iter().enumerate() {
             // Run the work on no rows, so that a mistake in its SQL fails the activation and every test, instead of
             // a later alarm.
-            backfill.work(command, &backfill.cursor(command).no_rows())?;
+            backfill.process_batch(command, &backfill.cursor(command).empty_condition())?;
             let sql = "INSERT INTO telegraft_backfills VALUES (?1, ?2, 'waiting', 0, 0, ?3)";
             command.execute(sql, params![position, backfill.name, backfill.step_rows])?;
         }
@@ -218,10 +220,10 @@ impl Backfills {
             // The total only serves to report progress, so counting is skipped here.
             if progress.phase == "counting" {
                 backfill.cursor(command).rewind()?;
-                backfill.enter(command, "running")?;
+                backfill.set_phase(command, "running")?;
             }
             let rows = if matches!(backfill.work, Work::Update(_)) { u32::MAX } else { progress.step_rows };
-            backfill.step(command, rows).map_err(|Failure { code, message }| {
+            backfill.run_next_batch(command, rows).map_err(|Failure { code, message }| {
                 Failure::new(
                     code,
                     format!("the backfill {} must end before the next migration: {message}", backfill.name),
@@ -242,7 +244,7 @@ impl Backfills {
 
     /// Whether the store lists any of these backfills as unfinished.
     fn is_unfinished(&self, query: &Query<'_>) -> Result<bool, Failure> {
-        Ok(unfinished(query)?.iter().any(|progress| self.names().any(|name| name == progress.name)))
+        Ok(unfinished_backfills(query)?.iter().any(|progress| self.names().any(|name| name == progress.name)))
     }
 
     /// Takes a step if `alarm` is the one for that; otherwise `None`.
@@ -253,7 +255,8 @@ impl Backfills {
         let reduced = |rows: u32| rows.checked_shr(failures.saturating_mul(2)).unwrap_or(0).max(1);
         let step = || {
             if let Some((backfill, progress)) = self.current(command)? {
-                let run_step = if progress.phase == "counting" { Backfill::count } else { Backfill::step };
+                let run_step =
+                    if progress.phase == "counting" { Backfill::count_next_batch } else { Backfill::run_next_batch };
                 run_step(backfill, command, reduced(progress.step_rows.min(backfill.step_rows)))?;
             }
             self.schedule(command)
@@ -273,17 +276,17 @@ impl Backfills {
     /// The first unfinished backfill with its progress; `None` if all are done. If that backfill is still waiting, this
     /// starts it. A backfill of an empty table is done at once, and the next one is tried.
     fn current(&self, command: &Command<'_>) -> Result<Option<(&Backfill, Progress)>, Failure> {
-        while let Some(progress) = unfinished(command)?.into_iter().next() {
-            let backfill = self.named(&progress.name)?;
+        while let Some(progress) = unfinished_backfills(command)?.into_iter().next() {
+            let backfill = self.find_by_name(&progress.name)?;
             if progress.phase != "waiting" {
                 return Ok(Some((backfill, progress)));
             }
-            backfill.enter(command, if backfill.cursor(command).begin()? { "counting" } else { "done" })?;
+            backfill.set_phase(command, if backfill.cursor(command).begin()? { "counting" } else { "done" })?;
         }
         Ok(None)
     }
 
-    fn named(&self, name: &str) -> Result<&Backfill, Failure> {
+    fn find_by_name(&self, name: &str) -> Result<&Backfill, Failure> {
         self.all.iter().find(|backfill| backfill.name == name).ok_or_else(|| {
             Failure::failed_precondition(format!(
                 "the backfill {name} is unfinished, and this module does not have it: let the module that began it finish it"

@@ -7,7 +7,7 @@ use crate::{
     calls::Outcome,
     http::REPEATED,
     random::mix,
-    testing::{Node, START_US, micros},
+    testing::{NetworkMachine, START_US, micros},
 };
 
 /// The time that a request or an answer takes, and with a seed at most, in microseconds.
@@ -22,10 +22,10 @@ const FAULT_ONE_IN: u64 = 6;
 const STEPS_MAX: usize = 1_000_000;
 
 /// As on a host: the statuses that are retried, and the defaults of a request.
-const RETRIED: [u16; 6] = [408, 429, 500, 502, 503, 504];
+const RETRIED_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 /// How long a repeated request is retried while the server answers it with the status 409.
-const CONFLICT_TIME: Duration = Duration::from_secs(600);
-const TIMEOUT: Duration = Duration::from_secs(30);
+const CONFLICT_RETRY_WINDOW: Duration = Duration::from_secs(600);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 const GIVE_UP_AFTER: Duration = Duration::from_secs(86_400);
@@ -49,21 +49,21 @@ pub struct TestNetwork {
     faults: Option<Random>,
     now_us: u64,
     /// The calls on their way, by the time of their next step, and a number that keeps the order at equal times.
-    flights: BTreeMap<(u64, u64), Flight>,
+    flights: BTreeMap<(u64, u64), InFlightCall>,
     last_flight: u64,
 }
 
 struct Member {
-    machine: Box<dyn Node>,
+    machine: Box<dyn NetworkMachine>,
     /// The number of the newest call that the network has seen.
-    seen: u64,
+    last_seen_call: u64,
     /// For each receiver, the time at which this machine's newest call arrives there. A later call must not arrive
     /// earlier.
     arrivals: BTreeMap<String, u64>,
 }
 
 /// A call on its way.
-struct Flight {
+struct InFlightCall {
     sender: String,
     id: u64,
     attempts: u32,
@@ -98,7 +98,7 @@ impl TestNetwork {
     pub fn add<M: Module + 'static>(&mut self, name: &str, mut machine: TestMachine<M>) -> &mut TestMachine<M> {
         assert!(!self.members.contains_key(name), "the network has a machine {name:?} already");
         machine.salt = name.bytes().fold(0, |salt, byte| mix(salt ^ u64::from(byte)));
-        let member = Member { machine: Box::new(machine), seen: 0, arrivals: BTreeMap::new() };
+        let member = Member { machine: Box::new(machine), last_seen_call: 0, arrivals: BTreeMap::new() };
         self.members.insert(name.to_owned(), member);
         self.machine(name)
     }
@@ -131,7 +131,7 @@ impl TestNetwork {
     pub fn serve<R: Into<Option<HttpResponse>>>(&mut self, mut server: impl FnMut(&HttpRequest) -> R + 'static) {
         self.server = Some(Box::new(move |request| server(request).into()));
         // Find the requests again that had no server.
-        self.members.values_mut().for_each(|member| member.seen = 0);
+        self.members.values_mut().for_each(|member| member.last_seen_call = 0);
     }
 
     /// Advances the time until no call is on its way. Alarms that become due meanwhile fire.
@@ -176,7 +176,7 @@ impl TestNetwork {
             match self.flights.first_entry().filter(|first| first.key().0 == next_event_us) {
                 Some(first) => {
                     let flight = first.remove();
-                    self.step(flight);
+                    self.deliver(flight);
                 }
                 None => return,
             }
@@ -188,10 +188,10 @@ impl TestNetwork {
     fn send_new_calls(&mut self) {
         let mut new_flights = Vec::new();
         for (name, member) in &mut self.members {
-            let is_rescan = member.seen == 0;
+            let is_rescan = member.last_seen_call == 0;
             // After `serve` has reset the number, all pending calls are listed again, also those that are in flight.
-            for call in member.machine.calls_after(member.seen) {
-                member.seen = call.id;
+            for call in member.machine.calls_after(member.last_seen_call) {
+                member.last_seen_call = call.id;
                 let due_us = self.now_us.saturating_add(delay_us(&mut self.faults));
                 let is_in_flight = is_rescan && self.flights.values().any(|it| it.sender == *name && it.id == call.id);
                 let due_us = match call.callee {
@@ -204,7 +204,7 @@ impl TestNetwork {
                 };
                 new_flights.push((
                     due_us,
-                    Flight {
+                    InFlightCall {
                         sender: name.clone(),
                         id: call.id,
                         attempts: 0,
@@ -215,16 +215,16 @@ impl TestNetwork {
                 ));
             }
         }
-        new_flights.into_iter().for_each(|(due_us, flight)| self.plan(due_us, flight));
+        new_flights.into_iter().for_each(|(due_us, flight)| self.schedule(due_us, flight));
     }
 
-    fn plan(&mut self, due_us: u64, flight: Flight) {
+    fn schedule(&mut self, due_us: u64, flight: InFlightCall) {
         self.last_flight += 1;
         self.flights.insert((due_us, self.last_flight), flight);
     }
 
     /// Lets a request or a result arrive, unless the test has answered the call itself.
-    fn step(&mut self, mut flight: Flight) {
+    fn deliver(&mut self, mut flight: InFlightCall) {
         let Some(Member { machine, .. }) = self.members.get_mut(&flight.sender) else { return };
         let Some(call) = machine.unanswered(flight.id) else { return };
         if let Some(outcome) = flight.outcome {
@@ -238,18 +238,18 @@ impl TestNetwork {
                 flight.outcome = Some(HttpResponse::new(204).into());
                 0
             }
-            Callee::Http(request) => self.attempt(&mut flight, request, call.time_us),
+            Callee::Http(request) => self.attempt_http_request(&mut flight, request, call.time_us),
             Callee::Machine { name, method, request } => {
-                flight.outcome = Some(self.write(&flight.sender, name, &method, &request));
+                flight.outcome = Some(self.apply_machine_call(&flight.sender, name, &method, &request));
                 0
             }
         };
         let due_us = self.now_us.saturating_add(wait_us).saturating_add(delay_us(&mut self.faults));
-        self.plan(due_us, flight);
+        self.schedule(due_us, flight);
     }
 
     /// Applies one machine's call on the receiving machine, with the roles that the sender was granted there.
-    fn write(&mut self, sender: &str, receiver: String, method: &str, request: &[u8]) -> Outcome {
+    fn apply_machine_call(&mut self, sender: &str, receiver: String, method: &str, request: &[u8]) -> Outcome {
         if method == crate::calls::DROP_MACHINE.name() && self.members.remove(&receiver).is_some() {
             self.flights.retain(|_, flight| flight.sender != receiver);
             return Outcome::Reply(Vec::new());
@@ -269,7 +269,7 @@ impl TestNetwork {
     ///
     /// If the attempt is the last one, this sets the flight's outcome and returns how long the attempt took. Otherwise
     /// it returns the time until the next attempt. Both are in microseconds.
-    fn attempt(&mut self, flight: &mut Flight, mut request: HttpRequest, made_us: u64) -> u64 {
+    fn attempt_http_request(&mut self, flight: &mut InFlightCall, mut request: HttpRequest, made_us: u64) -> u64 {
         if request.header(IDEMPOTENCY_KEY_HEADER).is_none() {
             request = request.with_header(IDEMPOTENCY_KEY_HEADER, format!("{}-{}", flight.sender, flight.id));
         }
@@ -295,12 +295,12 @@ impl TestNetwork {
         // A server may answer a repetition with 409 while it still works on the first request. Such a conflict is
         // retried for a while, even if no attempts are left.
         let is_conflict = response.as_ref().is_some_and(|it| it.status == 409 && it.is_repeated())
-            && self.now_us - *flight.conflict_us.get_or_insert(self.now_us) < micros(CONFLICT_TIME);
+            && self.now_us - *flight.conflict_us.get_or_insert(self.now_us) < micros(CONFLICT_RETRY_WINDOW);
 
         let retry = &request.retry;
         let micros_or = |time: Duration, default| micros(if time.is_zero() { default } else { time });
         // A connection fails at once, but a missing answer takes the whole timeout.
-        let taken_us = if is_lost || response.is_some() { 0 } else { micros_or(request.timeout, TIMEOUT) };
+        let taken_us = if is_lost || response.is_some() { 0 } else { micros_or(request.timeout, DEFAULT_TIMEOUT) };
         let backoff_us = micros_or(retry.first_pause, FIRST_PAUSE).saturating_mul(1 << (flight.attempts - 1).min(32));
         let retry_after_seconds = response.as_ref().and_then(|response| response.header("retry-after")?.parse().ok());
         let pause_us = backoff_us
@@ -308,7 +308,7 @@ impl TestNetwork {
             .max(micros(Duration::from_secs(retry_after_seconds.unwrap_or(0))));
         let wait_us = taken_us.saturating_add(pause_us);
 
-        let is_retried = |status| RETRIED.contains(status) || retry.statuses.contains(status);
+        let is_retried = |status| RETRIED_STATUSES.contains(status) || retry.statuses.contains(status);
         let is_retryable = response.as_ref().is_none_or(|response| is_retried(&response.status));
         let has_attempts_left = retry.attempts == 0 || flight.attempts < retry.attempts;
         let deadline_us = made_us.saturating_add(micros_or(retry.give_up_after, GIVE_UP_AFTER));

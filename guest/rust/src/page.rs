@@ -49,7 +49,7 @@ impl Page {
 
     /// The token that continues after `cursor`.
     pub fn token(&self, cursor: &[u8]) -> String {
-        let check = self.check(cursor);
+        let check = self.checksum(cursor);
         let mut token = String::with_capacity(2 * (1 + cursor.len() + CHECK_BYTES));
         for byte in [FORMAT].iter().chain(cursor).chain(&check) {
             token.extend([byte >> 4, byte & 15].map(|digit| char::from_digit(digit.into(), 16).unwrap_or('0')));
@@ -69,7 +69,7 @@ impl Page {
         let cursor = decode_hex(token).and_then(|bytes| {
             let (body, check) = bytes.split_last_chunk::<CHECK_BYTES>()?;
             let (format, cursor) = body.split_first()?;
-            (*format == FORMAT && *check == self.check(cursor)).then(|| cursor.to_vec())
+            (*format == FORMAT && *check == self.checksum(cursor)).then(|| cursor.to_vec())
         });
         cursor.map(Some).ok_or_else(Self::foreign_token)
     }
@@ -83,7 +83,7 @@ impl Page {
     }
 
     /// The checksum that binds a cursor to this listing.
-    fn check(&self, cursor: &[u8]) -> [u8; CHECK_BYTES] {
+    fn checksum(&self, cursor: &[u8]) -> [u8; CHECK_BYTES] {
         let [.., a, b, c, d] = fnv1a(self.scope, cursor).to_be_bytes();
         [a, b, c, d]
     }

@@ -25,7 +25,7 @@ pub struct MemoryStore {
     number: i64,
     is_in_call: Cell<bool>,
     /// Whether the next entry has the limits of a migration.
-    pub(crate) migrates: Cell<bool>,
+    pub(crate) is_next_entry_migration: Cell<bool>,
     /// The events, alarms and calls of the newest call.
     outputs: RefCell<Outputs>,
     /// Why the store has refused an output or a request about a file in the running call. The module's functions for
@@ -43,25 +43,25 @@ impl MemoryStore {
     pub fn open() -> Result<Self, StoreError> {
         static NEXT: AtomicI64 = AtomicI64::new(1);
         let number = NEXT.fetch_add(1, Relaxed);
-        process::ask("open", number, &[]).map_err(Refusal::into_error)?;
+        process::send_request("open", number, &[]).map_err(Refusal::into_error)?;
         Ok(Self {
             number,
             is_in_call: Cell::new(false),
-            migrates: Cell::new(false),
+            is_next_entry_migration: Cell::new(false),
             outputs: RefCell::default(),
             refusal: RefCell::default(),
             settings: BTreeMap::new(),
         })
     }
 
-    /// Sets `sql_steps`, `rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not have the
+    /// Sets `sql_steps`, `decode_rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not have the
     /// default.
     ///
     /// # Errors
     ///
     /// If there is no such limit.
     pub fn set_limit(&self, name: &str, value: u64) -> Result<(), StoreError> {
-        self.ask("limit", &[Param::Text(name), Param::Integer(value as i64)]).map(drop).map_err(Refusal::into_error)
+        self.request("limit", &[Param::Text(name), Param::Integer(value as i64)]).map(drop).map_err(Refusal::into_error)
     }
 
     /// Sets the maximum size of a value, for machines whose limit `value_bytes` is not the default of 1 MiB.
@@ -78,7 +78,7 @@ impl MemoryStore {
     pub fn begin(&self, context: &Context) {
         let stamp = [context.time_us, context.entropy.0, context.entropy.1];
         // If the child process is gone, the next request says so.
-        let _ = self.ask("stamp", &stamp.map(|number| Param::Integer(number as i64)));
+        let _ = self.request("stamp", &stamp.map(|number| Param::Integer(number as i64)));
     }
 
     /// Runs a call like the host runs an entry: its changes are rolled back if it fails. A call within another shares
@@ -89,7 +89,7 @@ impl MemoryStore {
     /// The call's failure, or that with which a host would end it: for a limit, or a foreign key that is violated at
     /// the end.
     pub fn entry<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
-        self.call(if self.migrates.take() { "migration" } else { "write" }, call)
+        self.call(if self.is_next_entry_migration.take() { "migration" } else { "write" }, call)
     }
 
     /// Runs a call like the host runs a read: statements that write are refused.
@@ -104,7 +104,7 @@ impl MemoryStore {
     /// Runs `call` between the requests `begin` and `end`. `kind` is "read", "write" or "migration", and selects the
     /// limits. The changes are kept only if `call` succeeds and none of its outputs was refused.
     fn call<T>(&self, kind: &str, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
-        self.ask("begin", &[Param::Text(kind)]).map_err(Refusal::into_failure)?;
+        self.request("begin", &[Param::Text(kind)]).map_err(Refusal::into_failure)?;
         self.take_outputs();
         let was_in_call = self.is_in_call.replace(true);
         let outer_refusal = self.refusal.take();
@@ -113,7 +113,7 @@ impl MemoryStore {
         let refusal = self.refusal.replace(outer_refusal);
         self.is_in_call.set(was_in_call);
         let has_succeeded = refusal.is_none() && matches!(outcome, Ok(Ok(_)));
-        let end_result = self.ask("end", &[Param::Integer(i64::from(has_succeeded))]);
+        let end_result = self.request("end", &[Param::Integer(i64::from(has_succeeded))]);
         let outcome = outcome.unwrap_or_else(|payload| panic::resume_unwind(payload));
         end_result.map_err(Refusal::into_failure)?;
         refusal.map_or(outcome, Err)
@@ -128,7 +128,12 @@ impl MemoryStore {
         uploader: &str,
     ) -> Result<String, StoreError> {
         let arguments = [Param::Text(name), Param::Text(content_type), Param::Blob(content), Param::Text(uploader)];
-        Ok(self.ask("upload", &arguments).map_err(Refusal::into_error)?.into_iter().find_map(text).unwrap_or_default())
+        Ok(self
+            .request("upload", &arguments)
+            .map_err(Refusal::into_error)?
+            .into_iter()
+            .find_map(into_text)
+            .unwrap_or_default())
     }
 
     /// Returns the outputs of the newest call.
@@ -143,17 +148,17 @@ impl MemoryStore {
     ///
     /// If SQLite does not accept the statement.
     pub fn plan(&self, sql: &str) -> Result<Vec<String>, StoreError> {
-        let plan = rows(self.run("inspect", &format!("EXPLAIN QUERY PLAN {sql}"), &[])?);
-        Ok(plan.values.into_iter().filter_map(text).collect())
+        let plan = decode_rows(self.run("inspect", &format!("EXPLAIN QUERY PLAN {sql}"), &[])?);
+        Ok(plan.values.into_iter().filter_map(into_text).collect())
     }
 
-    fn ask(&self, name: &str, arguments: &[Param<'_>]) -> Result<Vec<Value>, Refusal> {
-        process::ask(name, self.number, arguments)
+    fn request(&self, name: &str, arguments: &[Param<'_>]) -> Result<Vec<Value>, Refusal> {
+        process::send_request(name, self.number, arguments)
     }
 
     fn run(&self, name: &str, sql: &str, params: &[Param<'_>]) -> Result<Vec<Value>, StoreError> {
         let arguments = [[Param::Text(sql)].as_slice(), params].concat();
-        self.ask(name, &arguments).map_err(Refusal::into_error)
+        self.request(name, &arguments).map_err(Refusal::into_error)
     }
 
     /// Runs a statement that returns rows. Modules may not read the schema or use EXPLAIN, but a test may do so outside
@@ -165,30 +170,30 @@ impl MemoryStore {
         };
         match self.run(name, sql, params) {
             Err(StoreError::Denied(_)) if !self.is_in_call.get() && is_about_schema() => {
-                self.run("inspect", sql, params).map(rows)
+                self.run("inspect", sql, params).map(decode_rows)
             }
-            result => result.map(rows),
+            result => result.map(decode_rows),
         }
     }
 }
 
 impl Drop for MemoryStore {
     fn drop(&mut self) {
-        let _ = self.ask("close", &[]);
+        let _ = self.request("close", &[]);
     }
 }
 
 impl Store for MemoryStore {
     fn record(&self, output: Output<'_>) {
-        let (name, arguments) = outputs::check(output);
-        match self.ask(name, &arguments) {
+        let (name, arguments) = outputs::validation_request(output);
+        match self.request(name, &arguments) {
             Ok(_) => self.outputs.borrow_mut().push(output),
             Err(refusal) => *self.refusal.borrow_mut() = Some(refusal.into_failure()),
         }
     }
 
     fn use_file(&self, name: &str, arguments: &[Param<'_>]) -> Vec<Value> {
-        self.ask(name, arguments).unwrap_or_else(|refusal| {
+        self.request(name, arguments).unwrap_or_else(|refusal| {
             self.refusal.replace(Some(refusal.into_failure()));
             Vec::new()
         })
@@ -199,7 +204,7 @@ impl Store for MemoryStore {
     }
 
     fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, StoreError> {
-        self.run("execute", sql, params).map(|result| count(result.first()))
+        self.run("execute", sql, params).map(|result| as_count(result.first()))
     }
 
     fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError> {
@@ -212,16 +217,16 @@ impl Store for MemoryStore {
 }
 
 /// Decodes a reply with rows: the number of columns, their names, and then the values, row by row.
-fn rows(result: Vec<Value>) -> Rows {
-    let width = count(result.first()) as usize;
+fn decode_rows(result: Vec<Value>) -> Rows {
+    let width = as_count(result.first()) as usize;
     let mut values = result.into_iter().skip(1);
-    Rows { columns: values.by_ref().take(width).filter_map(text).collect(), values: values.collect() }
+    Rows { columns: values.by_ref().take(width).filter_map(into_text).collect(), values: values.collect() }
 }
 
-fn count(value: Option<&Value>) -> u64 {
+fn as_count(value: Option<&Value>) -> u64 {
     if let Some(Value::Integer(count)) = value { *count as u64 } else { 0 }
 }
 
-fn text(value: Value) -> Option<String> {
+fn into_text(value: Value) -> Option<String> {
     if let Value::Text(text) = value { Some(text) } else { None }
 }

@@ -43,13 +43,13 @@ thread_local! {
     /// The time and the entropy of the running call, and the number of its sequence.
     static ENTRY: Cell<(u64, (u64, u64), u64)> = const { Cell::new((0, (0, 0), 0)) };
     /// The call's sequence, from its first use on.
-    static RANDOM: RefCell<Option<Random>> = const { RefCell::new(None) };
+    static RANDOM_EVENT_TIMERS: RefCell<Option<Random>> = const { RefCell::new(None) };
 }
 
 /// Begins a call.
 pub(crate) fn enter(context: &Context, is_read: bool) {
     ENTRY.set((context.time_us, context.entropy, if is_read { STREAM_OF_READS } else { STREAM_OF_WRITES }));
-    RANDOM.set(None);
+    RANDOM_EVENT_TIMERS.set(None);
 }
 
 /// The text of a panic, with advice if something was used that modules do not have.
@@ -75,7 +75,7 @@ unsafe fn __getrandom_v03_custom(start: *mut u8, length: usize) -> Result<(), No
     };
     let (time_us, entropy, stream) = ENTRY.get();
     let first = || Random::new(&Context { index: 0, time_us, entropy, caller: None }, stream);
-    RANDOM.with_borrow_mut(|random| random.get_or_insert_with(first).fill(bytes));
+    RANDOM_EVENT_TIMERS.with_borrow_mut(|random| random.get_or_insert_with(first).fill(bytes));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::{any::Any, marker::PhantomData, time::Duration};
 
 use prost::Message;
 
-use self::{calls::Calls, live::Live};
+use self::{calls::PendingCalls, live::EventsAndAlarms};
 pub use self::{
     calls::{FailedHandler, PendingCall},
     live::{Event, PendingAlarm, Subscriber},
@@ -85,8 +85,8 @@ pub struct TestMachine<M> {
     context: Context,
     /// Time of the next entry, in microseconds since the Unix epoch.
     next_us: u64,
-    live: Live,
-    calls: Calls,
+    live: EventsAndAlarms,
+    calls: PendingCalls,
     /// Makes the entropy differ from that of other machines.
     pub(crate) salt: u64,
     module: PhantomData<M>,
@@ -121,13 +121,13 @@ impl<M: Module> TestMachine<M> {
             store,
             context,
             next_us: START_US,
-            live: Live::default(),
-            calls: Calls::default(),
+            live: EventsAndAlarms::default(),
+            calls: PendingCalls::default(),
             salt: 0,
             module: PhantomData,
         };
         settings.iter().for_each(|(name, value)| machine.set_setting(name, value));
-        if let Err(failure) = machine.entry(|store, context| M::init(store, context, None)) {
+        if let Err(failure) = machine.apply_entry(|store, context| M::init(store, context, None)) {
             panic!("the init of module {} failed on an empty store: {failure:?}", M::NAME);
         }
         machine
@@ -162,7 +162,7 @@ impl<M: Module> TestMachine<M> {
     ///
     /// The module's failure.
     pub fn apply_bytes(&mut self, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        self.entry(|store, context| M::apply(store, context, method, request))
+        self.apply_entry(|store, context| M::apply(store, context, method, request))
     }
 
     /// Runs a read. `method` is the full gRPC method name.
@@ -190,7 +190,7 @@ impl<M: Module> TestMachine<M> {
     ///
     /// The method's failure.
     pub fn command<T>(&mut self, run: impl FnOnce(&Command<'_>) -> Result<T, Failure>) -> Result<T, Failure> {
-        self.entry(|store, context| run(&Command::new(store, context)))
+        self.apply_entry(|store, context| run(&Command::new(store, context)))
     }
 
     /// Calls one method as a read: `machine.read(|cx| Poll::get_poll(cx, request))`. Also gives access to the tables.
@@ -211,7 +211,7 @@ impl<M: Module> TestMachine<M> {
     pub fn upgrade<Newer: Module>(self) -> Result<TestMachine<Newer>, Failure> {
         let mut machine = self.with_module::<Newer>();
         if Newer::SCHEMA != M::SCHEMA {
-            machine.store.migrates.set(true);
+            machine.store.is_next_entry_migration.set(true);
             machine.without_caller(|store, context| Newer::init(store, context, Some(M::SCHEMA)))?;
         }
         Ok(machine)
@@ -227,7 +227,7 @@ impl<M: Module> TestMachine<M> {
         M: Downgrade,
     {
         if Older::SCHEMA != M::SCHEMA {
-            self.store.migrates.set(true);
+            self.store.is_next_entry_migration.set(true);
             self.without_caller(|store, context| M::downgrade(store, context, Older::SCHEMA))?;
         }
         Ok(self.with_module())
@@ -327,7 +327,7 @@ impl<M: Module> TestMachine<M> {
         request: &Request,
     ) -> Result<Subscriber<Item>, Failure> {
         let selection = self.query(stream.method(), request)?;
-        let call = live::Asked {
+        let call = live::SubscribeCall {
             method: stream.method(),
             request: request.encode_to_vec(),
             caller: self.context.caller.clone(),
@@ -342,7 +342,7 @@ impl<M: Module> TestMachine<M> {
     /// If the payload of a selected event is not a message of the stream.
     #[track_caller]
     pub fn receive<Item: Message + Default>(&self, subscriber: &mut Subscriber<Item>) -> Vec<Item> {
-        let reselect = |live::Asked { method, request, caller }: &live::Asked| {
+        let reselect = |live::SubscribeCall { method, request, caller }: &live::SubscribeCall| {
             let context = Context { caller: caller.clone(), ..self.context.clone() };
             self.store.begin(&context);
             let reply = self.store.read(|store| M::query(store, &context, method, request))?;
@@ -381,7 +381,7 @@ impl<M: Module> TestMachine<M> {
             }
         } else if let Some((call, outcome)) = self.calls.take_next() {
             // The call keeps the failure.
-            let _ = self.handle(call, outcome);
+            let _ = self.run_result_handler(call, outcome);
         }
     }
 
@@ -390,11 +390,11 @@ impl<M: Module> TestMachine<M> {
         let is_waiting = self.calls.unanswered(id).is_some();
         let call = if is_waiting { self.calls.pending.remove(&id) } else { None };
         let call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for a result")))?;
-        self.handle(call, outcome)
+        self.run_result_handler(call, outcome)
     }
 
     /// Runs the handler of a call that is no longer among the pending ones. Puts it back if the handler fails.
-    fn handle(&mut self, call: PendingCall, outcome: Outcome) -> Result<(), Failure> {
+    fn run_result_handler(&mut self, call: PendingCall, outcome: Outcome) -> Result<(), Failure> {
         let Some(command) = call.result(&outcome).map(|result| result.encode_to_vec()) else { return Ok(()) };
         let handled = self.without_caller(|store, context| M::apply(store, context, ON_RESULT, &command));
         handled
@@ -404,7 +404,10 @@ impl<M: Module> TestMachine<M> {
 
     /// Applies `run` as the next entry. The index and the time advance even if it fails, but its events, alarms and
     /// calls are kept only if it succeeds.
-    fn entry<T>(&mut self, run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>) -> Result<T, Failure> {
+    fn apply_entry<T>(
+        &mut self,
+        run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let index = self.context.index + 1;
         // The entropy of consecutive entries has no pattern, as on a cluster.
         let caller = self.context.caller.take();
@@ -424,7 +427,7 @@ impl<M: Module> TestMachine<M> {
         run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let caller = self.context.caller.take();
-        let outcome = self.entry(run);
+        let outcome = self.apply_entry(run);
         self.context.caller = caller;
         outcome
     }
@@ -442,7 +445,7 @@ impl<M: Module> Default for TestMachine<M> {
 }
 
 /// A machine with any module, as a [`TestNetwork`](crate::TestNetwork) uses it.
-pub(crate) trait Node: Any {
+pub(crate) trait NetworkMachine: Any {
     /// The time of the next entry.
     fn now_us(&self) -> u64;
     fn wait_until(&mut self, time_us: u64);
@@ -456,7 +459,7 @@ pub(crate) trait Node: Any {
     fn apply_as(&mut self, caller: Caller, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure>;
 }
 
-impl<M: Module + 'static> Node for TestMachine<M> {
+impl<M: Module + 'static> NetworkMachine for TestMachine<M> {
     fn now_us(&self) -> u64 {
         self.next_us
     }

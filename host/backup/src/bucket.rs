@@ -34,8 +34,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::{
-    patience::{Awaited, patiently},
-    refused::{Connector, innermost, refusal},
+    errors::{Connector, error_response, root_cause},
+    retry::{RetryPolicy, with_retries},
 };
 
 /// Size of a part of an upload or a download. Larger ones take more memory, and must be sent again as a whole.
@@ -49,9 +49,9 @@ const REQUEST_TIMEOUT: &str = "120s";
 /// How often `object_store` itself repeats a request that got no answer, in about a second.
 const RETRIES_MAX: usize = 5;
 /// Maximum size of a draft's marker, in bytes. A larger object under that key is not parsed.
-const UPLOAD_BYTES_MAX: u64 = 64 << 10;
+const MARKER_BYTES_MAX: u64 = 64 << 10;
 /// The error message for a malformed URL of a bucket.
-const FORM: &str = "must have the form s3://BUCKET or s3://BUCKET/PREFIX. Credentials, region and server come from the \
+const URL_FORM_MESSAGE: &str = "must have the form s3://BUCKET or s3://BUCKET/PREFIX. Credentials, region and server come from the \
                     environment (AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL)";
 
 /// The bytes of a file, as they are read.
@@ -59,7 +59,7 @@ pub type Chunks = BoxStream<'static, anyhow::Result<Bytes>>;
 
 /// A file in a location.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct ListedFile {
     /// Its name.
     pub name: String,
     /// When it was written.
@@ -68,8 +68,8 @@ pub struct Listed {
     pub bytes: u64,
 }
 
-impl Listed {
-    fn of(object: &ObjectMeta) -> Option<Self> {
+impl ListedFile {
+    fn from_metadata(object: &ObjectMeta) -> Option<Self> {
         Some(Self {
             name: object.location.filename()?.to_owned(),
             modified: object.last_modified.into(),
@@ -84,15 +84,15 @@ pub struct Bucket {
     store: Arc<AmazonS3>,
     builder: Arc<AmazonS3Builder>,
     /// A client that sends checksums, once the bucket has demanded them. Not all servers accept them.
-    checksummed: Arc<OnceLock<AmazonS3>>,
+    checksum_client: Arc<OnceLock<AmazonS3>>,
     name: Arc<str>,
     prefix: Path,
     /// Which failures are retried while an object is written or streamed.
-    outage: Awaited,
+    transfer_retries: RetryPolicy,
 }
 
 /// Explicit connection settings for a bucket, used instead of the `AWS_…` environment variables.
-pub struct Access<'a> {
+pub struct BucketAccess<'a> {
     /// The server, as `SCHEME://HOST[:PORT]`.
     pub endpoint: &'a str,
     /// The bucket's region.
@@ -105,7 +105,7 @@ pub struct Access<'a> {
 
 /// A multipart upload that has begun. The default value, with an empty id, stands for an upload that has not begun yet.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Upload {
+pub struct MultipartUpload {
     /// The key of the object, once the upload is complete.
     key: String,
     /// The store's id of the upload.
@@ -113,11 +113,11 @@ pub struct Upload {
 }
 
 /// Splits a URL, given without its `s3://`, into the bucket's name and the prefix of its keys.
-pub fn parse(rest: &str) -> anyhow::Result<(&str, Path)> {
+pub fn parse_url(rest: &str) -> anyhow::Result<(&str, Path)> {
     let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     // The text may contain a password, so no message repeats it.
-    ensure!(bucket.len() >= 3 && bucket.chars().all(allowed), FORM);
+    ensure!(bucket.len() >= 3 && bucket.chars().all(allowed), URL_FORM_MESSAGE);
     let prefix = Path::parse(prefix).map_err(|_| anyhow!("has a prefix that cannot be a part of a key"))?;
     Ok((bucket, prefix))
 }
@@ -129,16 +129,16 @@ impl Bucket {
     ///
     /// If one of these is missing or wrong. Sends no request.
     pub fn open(rest: &str) -> anyhow::Result<Self> {
-        let (name, prefix) = parse(rest)?;
+        let (name, prefix) = parse_url(rest)?;
         // Installing fails if the process has a crypto provider already, which is harmless.
         #[expect(
             deprecated,
             reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile"
         )]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = environment();
-        check_texts(&builder)?;
-        check_server(&builder)?;
+        let builder = builder_from_environment();
+        check_header_values(&builder)?;
+        check_endpoint(&builder)?;
         let builder = builder
             .with_bucket_name(name)
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
@@ -149,10 +149,17 @@ impl Bucket {
         let store = builder
             .clone()
             .build()
-            .map_err(|e| anyhow!("cannot be used with the AWS_… variables of the environment: {}", innermost(&e)))?;
+            .map_err(|e| anyhow!("cannot be used with the AWS_… variables of the environment: {}", root_cause(&e)))?;
         let store = Arc::new(store);
         let builder = Arc::new(builder);
-        Ok(Self { store, builder, checksummed: Arc::default(), name: name.into(), prefix, outage: Awaited::AnyOutage })
+        Ok(Self {
+            store,
+            builder,
+            checksum_client: Arc::default(),
+            name: name.into(),
+            prefix,
+            transfer_retries: RetryPolicy::AnyOutage,
+        })
     }
 
     /// The bucket of a URL without `s3://`. It takes nothing from the environment, and never asks a service for
@@ -163,9 +170,9 @@ impl Bucket {
     /// If a text is malformed. Sends no request.
     pub fn with_access(
         rest: &str,
-        Access { endpoint, region, credentials, client }: Access<'_>,
+        BucketAccess { endpoint, region, credentials, client }: BucketAccess<'_>,
     ) -> anyhow::Result<Self> {
-        let (name, prefix) = parse(rest)?;
+        let (name, prefix) = parse_url(rest)?;
         // `object_store` panics at a text that does not fit into a header or a URL.
         let is_plain = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
         let Some((id, key)) = credentials.split_once(':').filter(|(id, key)| is_plain(id) && is_plain(key)) else {
@@ -184,16 +191,16 @@ impl Bucket {
             .with_retry(RetryConfig { max_retries: 1, ..RetryConfig::default() })
             .with_disable_bulk_delete(true)
             .with_http_connector(Connector(Some(client)));
-        let store = builder.clone().build().map_err(|e| anyhow!("the bucket cannot be used: {}", innermost(&e)))?;
+        let store = builder.clone().build().map_err(|e| anyhow!("the bucket cannot be used: {}", root_cause(&e)))?;
         let store = Arc::new(store);
         let builder = Arc::new(builder);
         Ok(Self {
             store,
             builder,
-            checksummed: Arc::default(),
+            checksum_client: Arc::default(),
             name: name.into(),
             prefix,
-            outage: Awaited::ShortOutage,
+            transfer_retries: RetryPolicy::ShortOutage,
         })
     }
 
@@ -203,7 +210,7 @@ impl Bucket {
     }
 
     /// The same bucket, with the last segment of the prefix removed.
-    pub fn outer(&self) -> Self {
+    pub fn parent(&self) -> Self {
         let mut parts: Vec<_> = self.prefix.parts().collect();
         parts.pop();
         Self { prefix: parts.into_iter().collect(), ..self.clone() }
@@ -215,13 +222,13 @@ impl Bucket {
     }
 
     /// The client for uploads.
-    fn writer(&self) -> &AmazonS3 {
-        self.checksummed.get().unwrap_or(&self.store)
+    fn upload_client(&self) -> &AmazonS3 {
+        self.checksum_client.get().unwrap_or(&self.store)
     }
 
     /// The error of a request: what failed, and the store's reason.
-    fn failed(&self, action: &str, key: &Path, error: &object_store::Error) -> anyhow::Error {
-        anyhow!("cannot {action} s3://{}/{key}: {}", self.name, innermost(error))
+    fn request_error(&self, action: &str, key: &Path, error: &object_store::Error) -> anyhow::Error {
+        anyhow!("cannot {action} s3://{}/{key}: {}", self.name, root_cause(error))
     }
 
     /// The objects whose keys have no further `/` after the prefix.
@@ -229,8 +236,8 @@ impl Bucket {
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached, or there are no credentials.
-    pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
-        Ok(self.level().await?.objects.iter().filter_map(Listed::of).collect())
+    pub async fn list(&self) -> anyhow::Result<Vec<ListedFile>> {
+        Ok(self.list_one_level().await?.objects.iter().filter_map(ListedFile::from_metadata).collect())
     }
 
     /// The last parts of all keys with the prefix, as they arrive.
@@ -238,7 +245,7 @@ impl Bucket {
         let bucket = self.clone();
         let objects = self.store.list(Some(&self.prefix));
         let names = objects.map_ok(|object| object.location.filename().unwrap_or_default().to_owned());
-        names.map_err(move |error| bucket.failed("list", &bucket.prefix, &error)).boxed()
+        names.map_err(move |error| bucket.request_error("list", &bucket.prefix, &error)).boxed()
     }
 
     /// The names of the "folders" directly below the prefix: the parts of keys between the prefix and the next `/`.
@@ -246,28 +253,28 @@ impl Bucket {
     /// # Errors
     ///
     /// Like [`Self::list`].
-    pub async fn inner(&self) -> anyhow::Result<Vec<String>> {
-        Ok(self.level().await?.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    pub async fn list_children(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.list_one_level().await?.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     /// Lists the objects and the common prefixes directly below the prefix.
-    async fn level(&self) -> anyhow::Result<ListResult> {
-        match patiently(Awaited::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
+    async fn list_one_level(&self) -> anyhow::Result<ListResult> {
+        match with_retries(RetryPolicy::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
             Ok(listed) => Ok(listed),
             Err(error) => {
                 // If the store has not answered at all, missing credentials may be the cause, which deserves its own
                 // advice.
-                if refusal(&error).is_none()
+                if error_response(&error).is_none()
                     && let Err(why) = self.store.credentials().get_credential().await
                 {
                     bail!(
                         "there are no credentials for s3://{}: {}. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give \
                          this computer a role",
                         self.name,
-                        innermost(&why)
+                        root_cause(&why)
                     );
                 }
-                Err(self.failed("list", &self.prefix, &error))
+                Err(self.request_error("list", &self.prefix, &error))
             }
         }
     }
@@ -277,11 +284,15 @@ impl Bucket {
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached.
-    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
+    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<ListedFile>> {
         let after = self.key(name);
         let list = || self.store.list_with_offset(Some(&self.prefix), &after).try_collect::<Vec<_>>();
-        let objects = patiently(Awaited::Throttling, list).await;
-        Ok(objects.map_err(|e| self.failed("list", &self.prefix, &e))?.iter().filter_map(Listed::of).collect())
+        let objects = with_retries(RetryPolicy::Throttling, list).await;
+        Ok(objects
+            .map_err(|e| self.request_error("list", &self.prefix, &e))?
+            .iter()
+            .filter_map(ListedFile::from_metadata)
+            .collect())
     }
 
     /// Removes an object. It may be missing.
@@ -291,8 +302,8 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn remove(&self, name: &str) -> anyhow::Result<()> {
         let key = self.key(name);
-        match patiently(Awaited::Throttling, || self.store.delete(&key)).await {
-            Err(error) if !is_missing(&error) => Err(self.failed("remove", &key, &error)),
+        match with_retries(RetryPolicy::Throttling, || self.store.delete(&key)).await {
+            Err(error) if !is_missing(&error) => Err(self.request_error("remove", &key, &error)),
             _ => Ok(()),
         }
     }
@@ -302,7 +313,7 @@ impl Bucket {
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached.
-    pub async fn mark(&self, draft: &str, upload: &Upload) -> anyhow::Result<()> {
+    pub async fn write_marker(&self, draft: &str, upload: &MultipartUpload) -> anyhow::Result<()> {
         self.put(&self.key(draft), serde_json::to_vec(upload)?.into()).await
     }
 
@@ -327,28 +338,28 @@ impl Bucket {
     /// after any permanent HTTP 400, the write is tried once more with a checksum. If that succeeds, all later uploads
     /// have one.
     async fn put(&self, key: &Path, content: PutPayload) -> anyhow::Result<()> {
-        let has_checksum = self.checksummed.get().is_some();
+        let has_checksum = self.checksum_client.get().is_some();
         let put = || {
-            let store = self.writer().clone();
+            let store = self.upload_client().clone();
             let key = key.clone();
             let content = content.clone();
-            signed_aside(async move { store.put(&key, content).await })
+            sign_on_blocking_thread(async move { store.put(&key, content).await })
         };
-        let Err(error) = patiently(self.outage, put).await else { return Ok(()) };
-        let is_bad_request =
-            refusal(&error).is_some_and(|refused| refused.status == StatusCode::BAD_REQUEST && !refused.may_pass);
+        let Err(error) = with_retries(self.transfer_retries, put).await else { return Ok(()) };
+        let is_bad_request = error_response(&error)
+            .is_some_and(|refused| refused.status == StatusCode::BAD_REQUEST && !refused.is_transient);
         if is_bad_request && !has_checksum {
             let store = AmazonS3Builder::clone(&self.builder).with_checksum_algorithm(Checksum::SHA256).build()?;
-            let put = patiently(self.outage, || store.put(key, content.clone())).await;
-            let first = innermost(&error).to_string();
-            put.map_err(|second| match innermost(&second).to_string() {
-                second if second == first => self.failed("write", key, &error),
-                second => anyhow!("{}; with a checksum: {second}", self.failed("write", key, &error)),
+            let put = with_retries(self.transfer_retries, || store.put(key, content.clone())).await;
+            let first = root_cause(&error).to_string();
+            put.map_err(|second| match root_cause(&second).to_string() {
+                second if second == first => self.request_error("write", key, &error),
+                second => anyhow!("{}; with a checksum: {second}", self.request_error("write", key, &error)),
             })?;
-            self.checksummed.get_or_init(|| store);
+            self.checksum_client.get_or_init(|| store);
             return Ok(());
         }
-        Err(self.failed("write", key, &error))
+        Err(self.request_error("write", key, &error))
     }
 
     /// Aborts the upload of a draft whose writer has ended, and removes the draft. It may be missing.
@@ -358,23 +369,24 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn discard(&self, draft: &str) -> anyhow::Result<()> {
         let key = self.key(draft);
-        let marker = match patiently(Awaited::Throttling, || self.store.get(&key)).await {
+        let marker = match with_retries(RetryPolicy::Throttling, || self.store.get(&key)).await {
             // Amazon refuses to say that an object is missing if the credentials may only list some prefixes.
             Err(error) if is_missing(&error) || status(&error) == Some(StatusCode::FORBIDDEN) => return Ok(()),
-            Err(error) => return Err(self.failed("read", &key, &error)),
-            Ok(response) if response.meta.size > UPLOAD_BYTES_MAX => Bytes::new(),
-            Ok(response) => response.bytes().await.map_err(|e| self.failed("read", &key, &e))?,
+            Err(error) => return Err(self.request_error("read", &key, &error)),
+            Ok(response) if response.meta.size > MARKER_BYTES_MAX => Bytes::new(),
+            Ok(response) => response.bytes().await.map_err(|e| self.request_error("read", &key, &e))?,
         };
-        let upload: Upload = serde_json::from_slice(&marker).unwrap_or_default();
+        let upload: MultipartUpload = serde_json::from_slice(&marker).unwrap_or_default();
         if let Ok(target) = Path::parse(&upload.key)
             && !upload.id.is_empty()
-            && let Err(error) = patiently(Awaited::Throttling, || self.store.abort_multipart(&target, &upload.id)).await
+            && let Err(error) =
+                with_retries(RetryPolicy::Throttling, || self.store.abort_multipart(&target, &upload.id)).await
         {
             // Servers refuse to abort an upload that is complete or already aborted, each with another client error.
             let has_ended =
-                refusal(&error).is_some_and(|refused| refused.status.is_client_error() && !refused.may_pass);
+                error_response(&error).is_some_and(|refused| refused.status.is_client_error() && !refused.is_transient);
             if !has_ended {
-                return Err(self.failed("abort the upload of", &target, &error));
+                return Err(self.request_error("abort the upload of", &target, &error));
             }
         }
         self.remove(draft).await
@@ -386,11 +398,11 @@ impl Bucket {
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached.
-    pub async fn begin(&self, name: &str) -> anyhow::Result<Upload> {
+    pub async fn begin_multipart(&self, name: &str) -> anyhow::Result<MultipartUpload> {
         let key = self.key(name);
-        let id = patiently(self.outage, || self.writer().create_multipart(&key)).await;
-        let id = id.map_err(|e| self.failed("write", &key, &e))?;
-        Ok(Upload { key: key.into(), id })
+        let id = with_retries(self.transfer_retries, || self.upload_client().create_multipart(&key)).await;
+        let id = id.map_err(|e| self.request_error("write", &key, &e))?;
+        Ok(MultipartUpload { key: key.into(), id })
     }
 
     /// Uploads a file, and checks that the store has all of it. The store checks each part: its SHA-256 is signed with
@@ -399,7 +411,12 @@ impl Bucket {
     /// # Errors
     ///
     /// If the file cannot be read, or the store refuses it or cannot be reached.
-    pub async fn send(&self, upload: &Upload, file: File, on_part_sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
+    pub async fn send_multipart(
+        &self,
+        upload: &MultipartUpload,
+        file: File,
+        on_part_sent: &(dyn Fn(u64) + Sync),
+    ) -> anyhow::Result<()> {
         let bytes = file.metadata()?.len();
         let file = Arc::new(file);
         let part_bytes = PART_BYTES.max(bytes.div_ceil(PARTS_MAX));
@@ -417,31 +434,41 @@ impl Bucket {
         };
         let parts = stream::iter((0..bytes.div_ceil(part_bytes)).map(send)).buffered(PARTS_AT_ONCE);
         let parts: Vec<PartId> = parts.try_collect().await?;
-        self.complete(upload, parts, bytes).await
+        self.complete_multipart(upload, parts, bytes).await
     }
 
     /// Sends one part of a multipart upload. Parts are numbered from 0.
-    pub(crate) async fn send_part(&self, upload: &Upload, number: usize, part: Vec<u8>) -> anyhow::Result<PartId> {
+    pub(crate) async fn send_part(
+        &self,
+        upload: &MultipartUpload,
+        number: usize,
+        part: Vec<u8>,
+    ) -> anyhow::Result<PartId> {
         let key = &Path::parse(&upload.key)?;
         let part = PutPayload::from(part);
         let put = || {
-            let store = self.writer().clone();
+            let store = self.upload_client().clone();
             let key = key.clone();
             let id = upload.id.clone();
             let part = part.clone();
-            signed_aside(async move { store.put_part(&key, &id, number, part).await })
+            sign_on_blocking_thread(async move { store.put_part(&key, &id, number, part).await })
         };
-        patiently(self.outage, put).await.map_err(|error| self.failed("write", key, &error))
+        with_retries(self.transfer_retries, put).await.map_err(|error| self.request_error("write", key, &error))
     }
 
     /// Completes a multipart upload, and checks that the object has the size `bytes`. Removes an object of another
     /// size.
-    pub(crate) async fn complete(&self, upload: &Upload, parts: Vec<PartId>, bytes: u64) -> anyhow::Result<()> {
+    pub(crate) async fn complete_multipart(
+        &self,
+        upload: &MultipartUpload,
+        parts: Vec<PartId>,
+        bytes: u64,
+    ) -> anyhow::Result<()> {
         let key = &Path::parse(&upload.key)?;
-        let failed = |error| self.failed("write", key, &error);
-        let complete = || self.writer().complete_multipart(key, &upload.id, parts.clone());
-        patiently(self.outage, complete).await.map_err(failed)?;
-        let stored = patiently(self.outage, || self.store.head(key)).await.map_err(failed)?.size;
+        let failed = |error| self.request_error("write", key, &error);
+        let complete = || self.upload_client().complete_multipart(key, &upload.id, parts.clone());
+        with_retries(self.transfer_retries, complete).await.map_err(failed)?;
+        let stored = with_retries(self.transfer_retries, || self.store.head(key)).await.map_err(failed)?.size;
         if stored != bytes {
             let _ = self.store.delete(key).await;
             bail!("s3://{}/{key} has {stored} bytes instead of {bytes}, and was removed", self.name);
@@ -456,8 +483,8 @@ impl Bucket {
     /// If they cannot be read.
     pub async fn read_range(&self, name: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
         let key = self.key(name);
-        let read = patiently(Awaited::AnyOutage, || self.store.get_range(&key, range.clone())).await;
-        read.map_err(|error| self.failed("read", &key, &error))
+        let read = with_retries(RetryPolicy::AnyOutage, || self.store.get_range(&key, range.clone())).await;
+        read.map_err(|error| self.request_error("read", &key, &error))
     }
 
     /// Some bytes of an object, as they arrive; `None` if it is missing.
@@ -465,11 +492,13 @@ impl Bucket {
         let bucket = self.clone();
         let key = self.key(name);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range)));
-        let response = patiently(self.outage, || self.store.get_opts(&key, options.clone())).await;
+        let response = with_retries(self.transfer_retries, || self.store.get_opts(&key, options.clone())).await;
         match response {
-            Ok(response) => Ok(Some(response.into_stream().map_err(move |e| bucket.failed("read", &key, &e)).boxed())),
+            Ok(response) => {
+                Ok(Some(response.into_stream().map_err(move |e| bucket.request_error("read", &key, &e)).boxed()))
+            }
             Err(error) if is_missing(&error) => Ok(None),
-            Err(error) => Err(self.failed("read", &key, &error)),
+            Err(error) => Err(self.request_error("read", &key, &error)),
         }
     }
 
@@ -478,17 +507,17 @@ impl Bucket {
     /// # Errors
     ///
     /// If it cannot be read.
-    pub async fn read(&self, name: &str) -> anyhow::Result<Object> {
-        let mut object = Object {
+    pub async fn read(&self, name: &str) -> anyhow::Result<ObjectReader> {
+        let mut object = ObjectReader {
             bucket: self.clone(),
             key: self.key(name),
-            tag: None,
+            etag: None,
             bytes: PART_BYTES,
-            read: 0,
+            next_offset: 0,
             end: u64::MAX,
-            part: Bytes::new(),
+            buffer: Bytes::new(),
         };
-        object.fetch(Awaited::Throttling).await?;
+        object.fetch_next_part(RetryPolicy::Throttling).await?;
         Ok(object)
     }
 }
@@ -501,7 +530,7 @@ impl fmt::Debug for Bucket {
 }
 
 /// The settings in the `AWS_…` variables of the environment. Empty ones count as missing.
-fn environment() -> AmazonS3Builder {
+fn builder_from_environment() -> AmazonS3Builder {
     let text = |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));
     let variables = std::env::vars_os().filter_map(text);
     variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).fold(
@@ -516,7 +545,7 @@ fn environment() -> AmazonS3Builder {
 /// Runs a request, and polls it for the first time on a thread for blocking work. The first poll signs the request,
 /// which hashes its body. For a part that takes tens of milliseconds, too long for an I/O thread that also carries
 /// Raft's messages.
-async fn signed_aside<T: Send + 'static>(
+async fn sign_on_blocking_thread<T: Send + 'static>(
     request: impl Future<Output = object_store::Result<T>> + Send + 'static,
 ) -> object_store::Result<T> {
     let mut request = Box::pin(request);
@@ -527,7 +556,7 @@ async fn signed_aside<T: Send + 'static>(
 }
 
 /// Checks the texts that go into the header of each request: `object_store` panics if one of them cannot.
-fn check_texts(builder: &AmazonS3Builder) -> anyhow::Result<()> {
+fn check_header_values(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     for (key, name) in [
         (AmazonS3ConfigKey::AccessKeyId, "AWS_ACCESS_KEY_ID"),
         (AmazonS3ConfigKey::SecretAccessKey, "AWS_SECRET_ACCESS_KEY"),
@@ -544,7 +573,7 @@ fn check_texts(builder: &AmazonS3Builder) -> anyhow::Result<()> {
 
 /// Checks the endpoint, and that there are credentials for it. `object_store` would report these mistakes only after a
 /// request, or with an unclear message.
-fn check_server(builder: &AmazonS3Builder) -> anyhow::Result<()> {
+fn check_endpoint(builder: &AmazonS3Builder) -> anyhow::Result<()> {
     let value = |key| builder.get_config_value(&key).filter(|value| !value.is_empty());
     // The forms that `object_store` accepts.
     let is_true = |key| value(key).is_some_and(|text| ["1", "true", "on", "yes", "y"].contains(&&*text.to_lowercase()));
@@ -579,7 +608,7 @@ fn check_server(builder: &AmazonS3Builder) -> anyhow::Result<()> {
 
 /// The HTTP status with which the store refused a request. `None` if it failed otherwise.
 fn status(error: &object_store::Error) -> Option<StatusCode> {
-    refusal(error).map(|refused| refused.status)
+    error_response(error).map(|refused| refused.status)
 }
 
 fn is_missing(error: &object_store::Error) -> bool {
@@ -594,22 +623,22 @@ fn read_part(file: &File, at: u64, bytes: u64) -> io::Result<Vec<u8>> {
 
 /// An object that is being read, with one request for each part of [`PART_BYTES`].
 #[derive(Clone, Debug)]
-pub struct Object {
+pub struct ObjectReader {
     bucket: Bucket,
     key: Path,
     /// The ETag from the first response. Later requests demand it, so they fail if the object was replaced meanwhile.
-    tag: Option<String>,
+    etag: Option<String>,
     /// The size of the object. Until the first response tells it, this is the size of one part.
     bytes: u64,
     /// The offset at which the next request begins.
-    read: u64,
+    next_offset: u64,
     /// The offset at which reading ends, if that is before the object's end.
     end: u64,
     /// The bytes that were fetched, and not yet returned.
-    part: Bytes,
+    buffer: Bytes,
 }
 
-impl Object {
+impl ObjectReader {
     /// Size of the object.
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -617,13 +646,13 @@ impl Object {
 
     /// The `bytes` bytes of the same object from `start` on.
     pub fn section(&self, start: u64, bytes: u64) -> Self {
-        Self { read: start, end: start.saturating_add(bytes), part: Bytes::new(), ..self.clone() }
+        Self { next_offset: start, end: start.saturating_add(bytes), buffer: Bytes::new(), ..self.clone() }
     }
 
     /// Skips this many bytes, without fetching them.
     pub fn skip(&mut self, bytes: u64) {
-        let buffered = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
-        self.read = self.read.saturating_add(bytes - buffered.len() as u64);
+        let buffered = self.buffer.split_to(self.buffer.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        self.next_offset = self.next_offset.saturating_add(bytes - buffered.len() as u64);
     }
 
     /// The next bytes, at most `max`. They are empty at the end.
@@ -632,16 +661,16 @@ impl Object {
     ///
     /// If the store refuses it or cannot be reached, or the object was replaced.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
-        if self.part.is_empty() && self.read < self.bytes.min(self.end) {
-            self.fetch(Awaited::AnyOutage).await?;
+        if self.buffer.is_empty() && self.next_offset < self.bytes.min(self.end) {
+            self.fetch_next_part(RetryPolicy::AnyOutage).await?;
         }
-        Ok(self.part.split_to(max.min(self.part.len())))
+        Ok(self.buffer.split_to(max.min(self.buffer.len())))
     }
 
     /// Requests the next part of the object, and buffers it. The response also tells the object's size and ETag.
-    async fn fetch(&mut self, policy: Awaited) -> anyhow::Result<()> {
-        let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
-        let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());
+    async fn fetch_next_part(&mut self, policy: RetryPolicy) -> anyhow::Result<()> {
+        let range = self.next_offset..self.bytes.min(self.end).min(self.next_offset + PART_BYTES);
+        let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.etag.clone());
         let store = &self.bucket.store;
         let key = &self.key;
         let options = &options;
@@ -649,12 +678,13 @@ impl Object {
             let response = store.get_opts(key, options.clone()).await?;
             Ok((response.meta.clone(), response.bytes().await?))
         };
-        let (meta, part) = patiently(policy, get).await.map_err(|error| self.bucket.failed("read", key, &error))?;
-        ensure!(!part.is_empty(), "s3://{}/{} ends after {} bytes", self.bucket.name, self.key, self.read);
-        self.tag = meta.e_tag;
+        let (meta, part) =
+            with_retries(policy, get).await.map_err(|error| self.bucket.request_error("read", key, &error))?;
+        ensure!(!part.is_empty(), "s3://{}/{} ends after {} bytes", self.bucket.name, self.key, self.next_offset);
+        self.etag = meta.e_tag;
         self.bytes = meta.size;
-        self.read += part.len() as u64;
-        self.part = part;
+        self.next_offset += part.len() as u64;
+        self.buffer = part;
         Ok(())
     }
 }
@@ -671,12 +701,12 @@ mod tests {
             tokio::task::yield_now().await;
             Ok([first, thread()])
         };
-        assert_eq!(signed_aside(request).await.unwrap().map(|id| id == thread()), [false, true]);
+        assert_eq!(sign_on_blocking_thread(request).await.unwrap().map(|id| id == thread()), [false, true]);
     }
 
     #[test]
     fn texts_that_cannot_be_sent_are_refused() {
-        let of = |key, value: &str| check_texts(&AmazonS3Builder::new().with_config(key, value));
+        let of = |key, value: &str| check_header_values(&AmazonS3Builder::new().with_config(key, value));
         assert!(of(AmazonS3ConfigKey::AccessKeyId, "AKIA123").is_ok());
         for (key, name) in [(AmazonS3ConfigKey::Token, "AWS_SESSION_TOKEN"), (AmazonS3ConfigKey::Region, "AWS_REGION")]
         {
@@ -687,12 +717,12 @@ mod tests {
 
     #[test]
     fn urls_have_a_bucket_and_maybe_a_prefix() {
-        let parsed = |rest| parse(rest).map(|(bucket, prefix)| (bucket, prefix.to_string())).ok();
+        let parsed = |rest| parse_url(rest).map(|(bucket, prefix)| (bucket, prefix.to_string())).ok();
         assert_eq!(parsed("backups"), Some(("backups", String::new())));
         assert_eq!(parsed("backups/"), Some(("backups", String::new())));
         assert_eq!(parsed("backups/eu/telegraft/"), Some(("backups", "eu/telegraft".to_owned())));
         for wrong in ["", "/", "ab", "key:secret@backups", "backups?region=x", "backups/a//b", "backups/../x"] {
-            let error = parse(wrong).unwrap_err().to_string();
+            let error = parse_url(wrong).unwrap_err().to_string();
             assert!(error.starts_with("must have") || error.starts_with("has a"), "{wrong:?}: {error}");
             assert!(!error.contains("secret"));
         }

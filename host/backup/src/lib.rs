@@ -14,9 +14,9 @@
 #![forbid(unsafe_code)]
 
 mod bucket;
+mod errors;
 pub mod names;
-mod patience;
-mod refused;
+mod retry;
 pub mod shared;
 pub mod streams;
 
@@ -36,7 +36,7 @@ use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
 use telegraft_ports::{
     free_bytes,
-    overdue::{self, Work},
+    overdue::{self, WaitKind},
 };
 use tokio::{
     runtime::Handle,
@@ -45,16 +45,16 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use self::bucket::{Bucket, Object, PART_BYTES, Upload};
+use self::bucket::{Bucket, MultipartUpload, ObjectReader, PART_BYTES};
 pub use self::{
-    bucket::{Access, Chunks, Listed},
-    patience::wait_quietly,
+    bucket::{BucketAccess, Chunks, ListedFile},
+    retry::silence_retry_reports,
 };
 
 /// How much of a file a [`Reader`] gets at a time, in bytes.
 const READ_BYTES: usize = 256 << 10;
 /// Minimum time between two writes of a draft's marker. Some stores allow only one write a second to a key.
-const MARK_INTERVAL: Duration = Duration::from_secs(1);
+const MARKER_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long
 /// again.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
@@ -64,20 +64,20 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
 const THREADS_MAX: usize = 32;
 
 /// Runs file system calls on a thread that may block. The wait is registered, so that a folder that hangs is reported.
-async fn in_folder<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
+async fn run_folder_io<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -> anyhow::Result<T> {
     static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
     let permit = THREADS.acquire().await?;
     let watched = move || {
-        let _held = (permit, overdue::begin(Work::Backups));
+        let _held = (permit, overdue::begin(WaitKind::Backups));
         step()
     };
     Ok(spawn_blocking(watched).await?)
 }
 
-/// Like [`in_folder`], for a step with one path.
-async fn at_path<T: Send + 'static>(path: &Path, step: fn(PathBuf) -> T) -> anyhow::Result<T> {
+/// Like [`run_folder_io`], for a step with one path.
+async fn run_path_io<T: Send + 'static>(path: &Path, step: fn(PathBuf) -> T) -> anyhow::Result<T> {
     let path = path.to_owned();
-    in_folder(move || step(path)).await
+    run_folder_io(move || step(path)).await
 }
 
 /// A place that holds files: backups, archived logs or uploads.
@@ -90,7 +90,7 @@ pub enum Location {
 }
 
 /// What follows `s3://`, if this is the URL of a bucket.
-fn url(place: &Path) -> anyhow::Result<Option<&str>> {
+fn bucket_url(place: &Path) -> anyhow::Result<Option<&str>> {
     match place.to_str().and_then(|text| text.split_once("://")) {
         None => Ok(None),
         Some(("s3", rest)) => Ok(Some(rest)),
@@ -105,7 +105,7 @@ impl Location {
     /// # Errors
     ///
     /// If it names a bucket that cannot be used with this environment.
-    pub fn of_backups(folder: &Path) -> anyhow::Result<Option<Self>> {
+    pub fn from_backups_setting(folder: &Path) -> anyhow::Result<Option<Self>> {
         (!folder.as_os_str().is_empty()).then(|| Self::open(folder).context("the setting backups.folder")).transpose()
     }
 
@@ -115,7 +115,7 @@ impl Location {
     ///
     /// Says what the text must be.
     pub fn check(place: &Path) -> anyhow::Result<()> {
-        url(place)?.map_or(Ok(()), |rest| bucket::parse(rest).map(drop))
+        bucket_url(place)?.map_or(Ok(()), |rest| bucket::parse_url(rest).map(drop))
     }
 
     /// A folder, or a bucket if `place` is a URL such as `s3://BUCKET/PREFIX`. The environment has the bucket's
@@ -125,7 +125,7 @@ impl Location {
     ///
     /// If the URL or one of these variables is wrong, or credentials are missing. Sends no request.
     pub fn open(place: &Path) -> anyhow::Result<Self> {
-        Ok(match url(place)? {
+        Ok(match bucket_url(place)? {
             None => Self::Folder(place.to_owned()),
             Some(rest) => Self::Bucket(Bucket::open(rest)?),
         })
@@ -136,7 +136,7 @@ impl Location {
     /// # Errors
     ///
     /// If a text is malformed. Sends no request.
-    pub fn with_access(url: &str, access: Access<'_>) -> anyhow::Result<Self> {
+    pub fn with_access(url: &str, access: BucketAccess<'_>) -> anyhow::Result<Self> {
         Bucket::with_access(url.strip_prefix("s3://").context("a bucket's URL begins with s3://")?, access)
             .map(Self::Bucket)
     }
@@ -146,8 +146,8 @@ impl Location {
     /// # Errors
     ///
     /// Like [`Location::open`], or if no file is named.
-    pub fn of_file(file: &Path) -> anyhow::Result<(Self, String)> {
-        let Some(rest) = url(file)? else {
+    pub fn open_for_file(file: &Path) -> anyhow::Result<(Self, String)> {
+        let Some(rest) = bucket_url(file)? else {
             let name = file.file_name().context("names no file")?.to_str().context("is not UTF-8")?;
             return Ok((Self::Folder(file.parent().unwrap_or(Path::new("")).to_owned()), name.to_owned()));
         };
@@ -166,14 +166,14 @@ impl Location {
 
     /// The location that contains this one.
     #[must_use]
-    pub fn outer(&self) -> Self {
+    pub fn parent(&self) -> Self {
         match self {
             // The last name is removed from the path if there is one. The folder may be a symbolic link to another
             // disk, and `..` would then lead to the parent of the link's target.
             Self::Folder(folder) => {
                 Self::Folder(folder.file_name().and(folder.parent()).map_or_else(|| folder.join(".."), Path::to_owned))
             }
-            Self::Bucket(bucket) => Self::Bucket(bucket.outer()),
+            Self::Bucket(bucket) => Self::Bucket(bucket.parent()),
         }
     }
 
@@ -184,7 +184,7 @@ impl Location {
     /// If a folder cannot be created.
     pub async fn create(&self) -> anyhow::Result<()> {
         let Self::Folder(folder) = self else { return Ok(()) };
-        match at_path(folder, fs::create_dir).await? {
+        match run_path_io(folder, fs::create_dir).await? {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 Err(error).with_context(|| format!("cannot create {}", folder.display()))
             }
@@ -197,7 +197,7 @@ impl Location {
     /// # Errors
     ///
     /// If they cannot be listed.
-    pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
+    pub async fn list(&self) -> anyhow::Result<Vec<ListedFile>> {
         match self {
             Self::Folder(folder) => list_folder(folder.clone(), String::new()).await,
             Self::Bucket(bucket) => bucket.list().await,
@@ -209,24 +209,24 @@ impl Location {
     /// # Errors
     ///
     /// If they cannot be listed.
-    pub async fn inner(&self) -> anyhow::Result<Vec<String>> {
-        self.inner_where(Path::is_dir).await
+    pub async fn list_children(&self) -> anyhow::Result<Vec<String>> {
+        self.list_children_where(Path::is_dir).await
     }
 
-    /// Like [`Self::inner`], but includes entries that cannot be examined now, such as a link to a disk that is not
+    /// Like [`Self::list_children`], but includes entries that cannot be examined now, such as a link to a disk that is not
     /// mounted.
     ///
     /// # Errors
     ///
     /// If they cannot be listed.
-    pub async fn possibly_inner(&self) -> anyhow::Result<Vec<String>> {
-        self.inner_where(|path| fs::metadata(path).ok().is_none_or(|found| found.is_dir())).await
+    pub async fn list_possible_children(&self) -> anyhow::Result<Vec<String>> {
+        self.list_children_where(|path| fs::metadata(path).ok().is_none_or(|found| found.is_dir())).await
     }
 
-    async fn inner_where(&self, is_folder: fn(&Path) -> bool) -> anyhow::Result<Vec<String>> {
+    async fn list_children_where(&self, is_folder: fn(&Path) -> bool) -> anyhow::Result<Vec<String>> {
         let folder = match self {
             Self::Folder(folder) => folder.clone(),
-            Self::Bucket(bucket) => return bucket.inner().await,
+            Self::Bucket(bucket) => return bucket.list_children().await,
         };
         let list = move || {
             let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
@@ -234,7 +234,7 @@ impl Location {
             let folders = entries.into_iter().filter(|entry| is_folder(&entry.path()));
             Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
         };
-        in_folder(list).await?
+        run_folder_io(list).await?
     }
 
     /// The files whose names sort after `name`. The location must have no others within it. A missing location is
@@ -243,10 +243,10 @@ impl Location {
     /// # Errors
     ///
     /// If they cannot be listed.
-    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
+    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<ListedFile>> {
         match self {
             Self::Bucket(bucket) => bucket.list_after(name).await,
-            Self::Folder(folder) if matches!(at_path(folder, fs::exists).await?, Ok(false)) => Ok(Vec::new()),
+            Self::Folder(folder) if matches!(run_path_io(folder, fs::exists).await?, Ok(false)) => Ok(Vec::new()),
             Self::Folder(folder) => list_folder(folder.clone(), name.to_owned()).await,
         }
     }
@@ -261,7 +261,7 @@ impl Location {
             Self::Folder(folder) => folder.join(name),
             Self::Bucket(bucket) => return bucket.remove(name).await,
         };
-        match at_path(&path, fs::remove_file).await? {
+        match run_path_io(&path, fs::remove_file).await? {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(error).with_context(|| format!("cannot remove {}", path.display()))
             }
@@ -289,21 +289,26 @@ impl Location {
     /// # Errors
     ///
     /// If the location or the folder cannot be written.
-    pub async fn begin(&self, draft: &str, scratch: &Path, reserve_bytes: u64) -> anyhow::Result<Draft> {
-        let draft = self.begin_unseen(draft, scratch, reserve_bytes).await?;
+    pub async fn begin_draft(&self, draft: &str, scratch: &Path, reserve_bytes: u64) -> anyhow::Result<Draft> {
+        let draft = self.begin_unannounced_draft(draft, scratch, reserve_bytes).await?;
         if matches!(self, Self::Bucket(_)) {
             draft.refresh().await?;
         }
         Ok(draft)
     }
 
-    /// Like [`Location::begin`], for a file that other hosts need not wait for. In a bucket, no marker announces the
+    /// Like [`Location::begin_draft`], for a file that other hosts need not wait for. In a bucket, no marker announces the
     /// draft, so a small file takes only one request.
     ///
     /// # Errors
     ///
     /// If the location or the folder cannot be written.
-    pub async fn begin_unseen(&self, draft: &str, scratch: &Path, reserve_bytes: u64) -> anyhow::Result<Draft> {
+    pub async fn begin_unannounced_draft(
+        &self,
+        draft: &str,
+        scratch: &Path,
+        reserve_bytes: u64,
+    ) -> anyhow::Result<Draft> {
         let (file, reserve) = match self {
             Self::Folder(folder) => {
                 let path = folder.join(draft);
@@ -314,7 +319,7 @@ impl Location {
                         File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
                     opened.with_context(|| format!("cannot write {}", path.display()))
                 };
-                (in_folder(open).await??, None)
+                (run_folder_io(open).await??, None)
             }
             Self::Bucket(_) => {
                 // It has no name, so the system removes it when this process ends.
@@ -329,7 +334,7 @@ impl Location {
             name: draft.to_owned(),
             file: Arc::new(file),
             reserve,
-            shown: Mutex::new(Shown::NotYet),
+            marker: Mutex::new(MarkerState::Unwritten),
         })
     }
 
@@ -337,7 +342,7 @@ impl Location {
     async fn read_range(&self, name: &str, range: Range<u64>) -> anyhow::Result<Bytes> {
         let bytes = range.end - range.start;
         match self {
-            Self::Folder(_) => self.read(name).await?.section(range.start, bytes).whole(bytes).await,
+            Self::Folder(_) => self.read(name).await?.section(range.start, bytes).read_to_end(bytes).await,
             Self::Bucket(bucket) => bucket.read_range(name, range).await,
         }
     }
@@ -352,7 +357,7 @@ impl Location {
             Self::Folder(folder) => {
                 let path = folder.join(name);
                 let opened =
-                    at_path(&path, |path| File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))));
+                    run_path_io(&path, |path| File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))));
                 let (bytes, file) = opened.await?.with_context(|| format!("cannot read {}", path.display()))?;
                 Content { bytes, source: Source::File(Arc::new(file), 0..u64::MAX) }
             }
@@ -365,21 +370,21 @@ impl Location {
 }
 
 /// The files in a folder whose names sort after `after`.
-async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Listed>> {
+async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<ListedFile>> {
     let list = move || {
         let listed = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok().filter(|name| *name > after)?;
             match entry.metadata().and_then(|file| Ok((file.modified()?, file.len()))) {
                 // Another host has removed it now.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                found => Some(found.map(|(modified, bytes)| Listed { name, modified, bytes })),
+                found => Some(found.map(|(modified, bytes)| ListedFile { name, modified, bytes })),
             }
         };
         let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         let all: io::Result<Vec<_>> = entries.and_then(|entries| entries.into_iter().filter_map(listed).collect());
         all.with_context(|| format!("cannot list {}", folder.display()))
     };
-    in_folder(list).await?
+    run_folder_io(list).await?
 }
 
 /// A file that is being written. Call [`Draft::discard`] if it does not become complete.
@@ -393,17 +398,17 @@ pub struct Draft {
     /// A folder on the file's disk, and the free space that must remain there.
     reserve: Option<(PathBuf, u64)>,
     /// The state of the draft's marker in a bucket. The lock is held while the marker is written.
-    shown: Mutex<Shown>,
+    marker: Mutex<MarkerState>,
 }
 
 /// The state of a draft's marker: the object that tells other hosts that the draft is being written to a bucket.
 #[derive(Debug)]
-enum Shown {
-    NotYet,
+enum MarkerState {
+    Unwritten,
     /// The upload that the marker names, and when the marker was last written.
-    As(Upload, Instant),
+    Written(MultipartUpload, Instant),
     /// The file is complete, so the marker must not be written again.
-    NoLonger,
+    Finished,
 }
 
 impl Draft {
@@ -417,7 +422,7 @@ impl Draft {
     /// # Errors
     ///
     /// If the file cannot be read.
-    pub fn written(&self) -> io::Result<File> {
+    pub fn rewound_file(&self) -> io::Result<File> {
         let mut file = self.file.try_clone()?;
         file.rewind()?;
         Ok(file)
@@ -451,27 +456,27 @@ impl Draft {
         match &self.location {
             Location::Folder(_) => {
                 let file = self.file.clone();
-                Ok(in_folder(move || file.set_modified(SystemTime::now())).await??)
+                Ok(run_folder_io(move || file.set_modified(SystemTime::now())).await??)
             }
-            Location::Bucket(bucket) => self.show(bucket, None).await,
+            Location::Bucket(bucket) => self.write_marker(bucket, None).await,
         }
     }
 
     /// Writes the draft's marker in a bucket. It names `new_upload`, or else the same upload as before.
-    async fn show(&self, bucket: &Bucket, new_upload: Option<Upload>) -> anyhow::Result<()> {
-        let mut marker = self.shown.lock().await;
+    async fn write_marker(&self, bucket: &Bucket, new_upload: Option<MultipartUpload>) -> anyhow::Result<()> {
+        let mut marker = self.marker.lock().await;
         let previous_upload = match &*marker {
             // An earlier process may have left a marker with this name. Its upload is aborted before it is overwritten.
-            Shown::NotYet => bucket.discard(&self.name).await.map(|()| Upload::default())?,
-            Shown::As(upload, written_at) => {
-                sleep_until(*written_at + MARK_INTERVAL).await;
+            MarkerState::Unwritten => bucket.discard(&self.name).await.map(|()| MultipartUpload::default())?,
+            MarkerState::Written(upload, written_at) => {
+                sleep_until(*written_at + MARKER_INTERVAL).await;
                 upload.clone()
             }
-            Shown::NoLonger => return Ok(()),
+            MarkerState::Finished => return Ok(()),
         };
         let upload = new_upload.unwrap_or(previous_upload);
-        let result = bucket.mark(&self.name, &upload).await;
-        *marker = Shown::As(upload, Instant::now());
+        let result = bucket.write_marker(&self.name, &upload).await;
+        *marker = MarkerState::Written(upload, Instant::now());
         result
     }
 
@@ -496,7 +501,7 @@ impl Draft {
                     let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { &folder };
                     anyhow::Ok(File::open(folder)?.sync_all()?)
                 };
-                return in_folder(finish).await?;
+                return run_folder_io(finish).await?;
             }
         };
         let bytes = file.metadata()?.len();
@@ -505,18 +510,18 @@ impl Draft {
             bucket.send_whole(name, file).await?;
             on_part_sent(bytes);
         } else {
-            if matches!(*self.shown.lock().await, Shown::NotYet) {
-                self.show(bucket, None).await?;
+            if matches!(*self.marker.lock().await, MarkerState::Unwritten) {
+                self.write_marker(bucket, None).await?;
             }
-            let upload = bucket.begin(name).await?;
+            let upload = bucket.begin_multipart(name).await?;
             // If this process ends now, the next one finds the upload there, and aborts it.
-            self.show(bucket, Some(upload.clone())).await?;
-            bucket.send(&upload, file, on_part_sent).await?;
+            self.write_marker(bucket, Some(upload.clone())).await?;
+            bucket.send_multipart(&upload, file, on_part_sent).await?;
         }
-        let marker = std::mem::replace(&mut *self.shown.lock().await, Shown::NoLonger);
+        let marker = std::mem::replace(&mut *self.marker.lock().await, MarkerState::Finished);
         match marker {
-            Shown::As(..) => bucket.remove(draft).await,
-            Shown::NotYet | Shown::NoLonger => Ok(()),
+            MarkerState::Written(..) => bucket.remove(draft).await,
+            MarkerState::Unwritten | MarkerState::Finished => Ok(()),
         }
     }
 
@@ -535,7 +540,7 @@ impl Draft {
 impl Write for &Draft {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.check_space(bytes.len())?;
-        let _wait = overdue::begin(Work::Backups);
+        let _wait = overdue::begin(WaitKind::Backups);
         (&*self.file).write(bytes)
     }
 
@@ -556,20 +561,20 @@ pub struct Content {
 enum Source {
     /// A file, and the offsets that are left to read.
     File(Arc<File>, Range<u64>),
-    Object(Object),
+    Object(ObjectReader),
     /// The offsets that are left to read, and the first of those bytes, which were computed already.
-    Computed(Arc<dyn Computed>, Range<u64>, Bytes),
+    Virtual(Arc<dyn VirtualFile>, Range<u64>, Bytes),
 }
 
 /// The content of a file that is put together from others.
-trait Computed: fmt::Debug + Send + Sync {
+trait VirtualFile: fmt::Debug + Send + Sync {
     /// Some bytes from this offset on. They are empty at the end.
-    fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>>;
+    fn read_at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>>;
 }
 
 impl Content {
-    fn computed(bytes: u64, from: Arc<dyn Computed>) -> Self {
-        Self { bytes, source: Source::Computed(from, 0..bytes, Bytes::new()) }
+    fn from_virtual_file(bytes: u64, from: Arc<dyn VirtualFile>) -> Self {
+        Self { bytes, source: Source::Virtual(from, 0..bytes, Bytes::new()) }
     }
 
     /// The next bytes, at most `max`. They are empty at the end.
@@ -590,14 +595,14 @@ impl Content {
                     part.truncate(read);
                     io::Result::Ok(part)
                 };
-                let part = in_folder(read).await??;
+                let part = run_folder_io(read).await??;
                 remaining.start += part.len() as u64;
                 Ok(part.into())
             }
             Source::Object(object) => object.next(max).await,
-            Source::Computed(virtual_file, remaining, buffered) => {
+            Source::Virtual(virtual_file, remaining, buffered) => {
                 if buffered.is_empty() && remaining.start < remaining.end {
-                    *buffered = virtual_file.at(remaining.start).await?;
+                    *buffered = virtual_file.read_at(remaining.start).await?;
                     buffered.truncate(usize::try_from(remaining.end - remaining.start).unwrap_or(usize::MAX));
                 }
                 let part = buffered.split_to(max.min(buffered.len()));
@@ -612,7 +617,7 @@ impl Content {
     /// # Errors
     ///
     /// If the file cannot be read, or is larger.
-    pub async fn whole(mut self, max: u64) -> anyhow::Result<Bytes> {
+    pub async fn read_to_end(mut self, max: u64) -> anyhow::Result<Bytes> {
         ensure!(self.bytes <= max, "a file of {} bytes is larger than such a one may be", self.bytes);
         let mut whole = BytesMut::new();
         loop {
@@ -630,8 +635,8 @@ impl Content {
         let source = match &self.source {
             Source::File(file, _) => Source::File(file.clone(), start..start.saturating_add(bytes)),
             Source::Object(object) => Source::Object(object.section(start, bytes)),
-            Source::Computed(from, ..) => {
-                Source::Computed(from.clone(), start..start.saturating_add(bytes), Bytes::new())
+            Source::Virtual(from, ..) => {
+                Source::Virtual(from.clone(), start..start.saturating_add(bytes), Bytes::new())
             }
         };
         Self { bytes, source }
@@ -642,7 +647,7 @@ impl Content {
         match &mut self.source {
             Source::File(_, remaining) => remaining.start = remaining.start.saturating_add(bytes),
             Source::Object(object) => object.skip(bytes),
-            Source::Computed(_, remaining, buffered) => {
+            Source::Virtual(_, remaining, buffered) => {
                 remaining.start = remaining.start.saturating_add(bytes);
                 *buffered = Bytes::new();
             }
@@ -654,7 +659,10 @@ impl Content {
     /// # Errors
     ///
     /// If `read` panics.
-    pub async fn read<T: Send + 'static>(self, read: impl FnOnce(Reader) -> T + Send + 'static) -> anyhow::Result<T> {
+    pub async fn read_blocking<T: Send + 'static>(
+        self,
+        read: impl FnOnce(Reader) -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
         let reader = Reader { content: self, part: Bytes::new(), position: 0, runtime: Handle::current() };
         Ok(spawn_blocking(move || read(reader)).await?)
     }

@@ -16,27 +16,27 @@ use std::time::SystemTime;
 use telegraft_ports::Digest;
 use telegraft_raft::Index;
 
-use super::{Listed, Location};
+use super::{ListedFile, Location};
 
 /// Maximum index in a name. Machines keep indexes as signed numbers, and must be able to continue.
 const INDEX_MAX: Index = 1 << 62;
 
 /// The name of the location of the clusters' records. No machine's name begins like it.
-pub const RECORDS: &str = "_cluster";
+pub const RECORDS_FOLDER: &str = "_cluster";
 
 /// The location of a machine, within that of all.
-pub fn machine_in(location: &Location, machine: &str) -> Location {
+pub fn machine_location(location: &Location, machine: &str) -> Location {
     location.within(&machine.replace('/', "+"))
 }
 
 /// The machine whose location has this name.
-pub fn machine_of(location: &str) -> String {
+pub fn machine_of_location(location: &str) -> String {
     location.replace('+', "/")
 }
 
 /// The location of the clusters' records, within that of all machines.
-pub fn records_in(location: &Location) -> Location {
-    location.within(RECORDS)
+pub fn records_location(location: &Location) -> Location {
+    location.within(RECORDS_FOLDER)
 }
 
 /// The name of the file with a module of a cluster.
@@ -45,12 +45,12 @@ pub fn module_file(cluster: &str, digest: &str) -> String {
 }
 
 /// The module in the file with this name; `None` for other files, also for those of other clusters.
-pub fn module_in(cluster: &str, name: &str) -> Option<Digest> {
+pub fn module_of_file(cluster: &str, name: &str) -> Option<Digest> {
     name.strip_prefix(cluster)?.strip_prefix('-')?.strip_suffix(".wasm")?.parse().ok()
 }
 
 /// The beginning of the cluster's id in an origin.
-pub fn cluster_of(origin: &str) -> &str {
+pub fn cluster_of_origin(origin: &str) -> &str {
     origin.split_once('.').map_or(origin, |(cluster, _)| cluster)
 }
 
@@ -58,14 +58,14 @@ pub fn cluster_of(origin: &str) -> &str {
 pub const PACK_SUFFIX: &str = ".pack";
 
 /// The location of the packs of one origin, within that of a machine.
-pub fn packs_in(location: &Location, origin: &str) -> Location {
+pub fn packs_location(location: &Location, origin: &str) -> Location {
     location.within(&format!("chunks-{origin}"))
 }
 
 /// Records that a segment of the log names a module. It is stored as the name of a file.
 #[derive(Clone, Debug)]
-pub struct Use {
-    /// See [`Kept::origin`].
+pub struct ModuleUse {
+    /// See [`StoredBackup::origin`].
     pub origin: String,
     /// The segment's last entry.
     pub last: Index,
@@ -73,14 +73,14 @@ pub struct Use {
     pub module: Digest,
 }
 
-impl Use {
+impl ModuleUse {
     /// The name of its file.
     pub fn name(&self) -> String {
         format!("uses-{}-{}-{}", self.origin, self.last, self.module)
     }
 
     /// The use with this name; `None` for other files.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let (origin, rest) = name.strip_prefix("uses-")?.split_once('-')?;
         let (last, module) = rest.split_once('-')?;
         Some(Self { origin: origin.to_owned(), last: last.parse().ok()?, module: module.parse().ok()? })
@@ -89,7 +89,7 @@ impl Use {
 
 /// A file of records that a host has written. Those of one cluster sort from the oldest to the newest.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Recorded {
+pub struct RecordsFile {
     /// The beginning of the cluster's id, as in the origins of its machines.
     pub cluster: String,
     /// The index of the directory.
@@ -101,14 +101,14 @@ pub struct Recorded {
     pub since_us: u64,
 }
 
-impl Recorded {
+impl RecordsFile {
     /// The name of its file.
     pub fn name(&self) -> String {
         format!("{}-{:020}-{}-{}.records", self.cluster, self.index, self.time_us, self.since_us)
     }
 
     /// The file with this name; `None` for other files.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let (cluster, numbers) = name.strip_suffix(".records")?.split_once('-')?;
         let cluster = cluster.to_owned();
         let mut numbers = numbers.split('-').map(|number| number.parse().ok());
@@ -117,8 +117,8 @@ impl Recorded {
     }
 
     /// The files of one cluster, the oldest first.
-    pub fn all_of(listed: &[Listed], cluster: &str) -> Vec<Self> {
-        let all = listed.iter().filter_map(|file| Self::named(&file.name));
+    pub fn all_of_cluster(listed: &[ListedFile], cluster: &str) -> Vec<Self> {
+        let all = listed.iter().filter_map(|file| Self::from_name(&file.name));
         let mut files: Vec<Self> = all.filter(|file| file.cluster == cluster).collect();
         files.sort_unstable();
         files
@@ -127,9 +127,9 @@ impl Recorded {
 
 /// A backup that a host has written.
 #[derive(Clone, Debug)]
-pub struct Kept {
+pub struct StoredBackup {
     /// When it was begun.
-    pub taken: SystemTime,
+    pub taken_at: SystemTime,
     /// Distinguishes the machine from earlier ones with its name, and from those of other clusters: the beginning of
     /// the cluster's id, and the group.
     pub origin: String,
@@ -137,28 +137,28 @@ pub struct Kept {
     pub index: Index,
 }
 
-impl Kept {
+impl StoredBackup {
     /// The name of its file.
     pub fn name(&self) -> String {
         // Not all file systems allow colons.
-        let taken = humantime::format_rfc3339_seconds(self.taken).to_string().replace(':', "-");
+        let taken = humantime::format_rfc3339_seconds(self.taken_at).to_string().replace(':', "-");
         format!("{taken}-{}-{}.tar", self.origin, self.index)
     }
 
     /// The backup with this name; `None` for other files.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let (rest, index) = name.strip_suffix(".tar")?.rsplit_once('-')?;
         let (taken, origin) = rest.rsplit_once('-')?;
         let (day, time) = taken.split_once('T')?;
         let taken = humantime::parse_rfc3339(&format!("{day}T{}", time.replace('-', ":"))).ok()?;
-        let backup = Self { taken, origin: origin.to_owned(), index: index.parse().ok()? };
+        let backup = Self { taken_at: taken, origin: origin.to_owned(), index: index.parse().ok()? };
         (backup.index <= INDEX_MAX && backup.name() == name).then_some(backup)
     }
 }
 
 /// A segment that a host has written. Those of several hosts may overlap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Archived {
+pub struct SegmentFile {
     /// Its first entry.
     pub first: Index,
     /// Its last entry.
@@ -167,9 +167,9 @@ pub struct Archived {
     pub time_us: u64,
 }
 
-impl Archived {
+impl SegmentFile {
     /// What the name of a segment with these entries and this newest time must say.
-    pub fn of(indexes: std::ops::RangeInclusive<Index>, time_us: u64) -> Self {
+    pub fn new(indexes: std::ops::RangeInclusive<Index>, time_us: u64) -> Self {
         let (first, last) = indexes.into_inner();
         Self { first, last, time_us }
     }
@@ -180,7 +180,7 @@ impl Archived {
     }
 
     /// The segment with this name; `None` for other files.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let mut numbers = name.strip_suffix(".segment")?.split('-').map(|number| number.parse().ok());
         let segment = Self { last: numbers.next()??, first: numbers.next()??, time_us: numbers.next()?? };
         (segment.first <= segment.last && segment.last <= INDEX_MAX && segment.name() == name).then_some(segment)
@@ -188,12 +188,12 @@ impl Archived {
 }
 
 /// The last index that can be reached from the state at index `from` by replaying the sorted `segments` without a gap.
-pub fn end_of(segments: &[Archived], from: Index) -> Index {
+pub fn last_reachable_index(segments: &[SegmentFile], from: Index) -> Index {
     segments.iter().fold(from, |end, segment| if segment.first <= end + 1 { end.max(segment.last) } else { end })
 }
 
 /// The location of the segments of one origin, within that of a machine.
-pub fn archive_in(location: &Location, origin: &str) -> Location {
+pub fn archive_location(location: &Location, origin: &str) -> Location {
     location.within(&format!("log-{origin}"))
 }
 
@@ -202,9 +202,9 @@ pub fn archive_in(location: &Location, origin: &str) -> Location {
 /// # Errors
 ///
 /// If they cannot be listed.
-pub async fn segments_after(archive: &Location, index: Index) -> anyhow::Result<Vec<Archived>> {
+pub async fn segments_after(archive: &Location, index: Index) -> anyhow::Result<Vec<SegmentFile>> {
     let listed = archive.list_after(&format!("{:020}", index + 1)).await?;
-    let mut segments: Vec<_> = listed.iter().filter_map(|file| Archived::named(&file.name)).collect();
+    let mut segments: Vec<_> = listed.iter().filter_map(|file| SegmentFile::from_name(&file.name)).collect();
     segments.sort_unstable();
     Ok(segments)
 }
@@ -216,11 +216,11 @@ mod tests {
     #[test]
     fn segments_lead_across_overlaps_but_not_across_gaps() {
         let segments = [(3, 9), (4, 5), (8, 12), (13, 13), (15, 20)];
-        let segments = segments.map(|(first, last)| Archived { first, last, time_us: 1 });
-        assert_eq!([1, 2, 10, 13, 14, 30].map(|from| end_of(&segments, from)), [1, 13, 13, 13, 20, 30]);
-        assert_eq!(Archived::named("00000000000000000009-3-1.segment"), Some(segments[0]));
+        let segments = segments.map(|(first, last)| SegmentFile { first, last, time_us: 1 });
+        assert_eq!([1, 2, 10, 13, 14, 30].map(|from| last_reachable_index(&segments, from)), [1, 13, 13, 13, 20, 30]);
+        assert_eq!(SegmentFile::from_name("00000000000000000009-3-1.segment"), Some(segments[0]));
         for other in ["9-3-1.segment", "00000000000000000002-3-1.segment", "18446744073709551615-3-1.segment"] {
-            assert_eq!(Archived::named(other), None);
+            assert_eq!(SegmentFile::from_name(other), None);
         }
     }
 }

@@ -16,9 +16,9 @@ use futures::{
 use object_store::multipart::PartId;
 
 use super::{
-    Content, Draft, Location, READ_BYTES, at_path,
-    bucket::{Bucket, Chunks, Upload},
-    in_folder,
+    Content, Draft, Location, READ_BYTES,
+    bucket::{Bucket, Chunks, MultipartUpload},
+    run_folder_io, run_path_io,
 };
 
 /// Size of each part but the last, in bytes. S3 takes no smaller ones.
@@ -37,7 +37,7 @@ pub struct Writer {
 enum Target {
     Folder(Arc<Draft>),
     /// The multipart upload, which begins with the first part, and the parts that were sent.
-    Bucket(Bucket, Option<Upload>, Vec<PartId>),
+    Bucket(Bucket, Option<MultipartUpload>, Vec<PartId>),
 }
 
 impl Writer {
@@ -50,10 +50,10 @@ impl Writer {
         let target = match location {
             Location::Bucket(bucket) => Target::Bucket(bucket.clone(), None, Vec::new()),
             Location::Folder(folder) => {
-                at_path(folder, create_durably)
+                run_path_io(folder, create_durably)
                     .await?
                     .with_context(|| format!("cannot create {}", folder.display()))?;
-                Target::Folder(Arc::new(location.begin_unseen(draft, folder, 0).await?))
+                Target::Folder(Arc::new(location.begin_unannounced_draft(draft, folder, 0).await?))
             }
         };
         Ok(Self { name: name.to_owned(), draft: draft.to_owned(), bytes: 0, target })
@@ -70,7 +70,7 @@ impl Writer {
             Target::Folder(draft) => {
                 let file = draft.file.clone();
                 // Each part is synced. One large sync at the end would delay the syncs of a Raft log on the same disk.
-                in_folder(move || (&*file).write_all(&part).and_then(|()| file.sync_data())).await??;
+                run_folder_io(move || (&*file).write_all(&part).and_then(|()| file.sync_data())).await??;
             }
             Target::Bucket(bucket, current_upload, parts) => {
                 let upload = match current_upload.take() {
@@ -78,9 +78,9 @@ impl Writer {
                     None => {
                         // The first marker finds out whether the bucket demands checksums. The second names the upload,
                         // so that it can be aborted if this host dies.
-                        bucket.mark(&self.draft, &Upload::default()).await?;
-                        let upload = bucket.begin(&self.name).await?;
-                        bucket.mark(&self.draft, &upload).await?;
+                        bucket.write_marker(&self.draft, &MultipartUpload::default()).await?;
+                        let upload = bucket.begin_multipart(&self.name).await?;
+                        bucket.write_marker(&self.draft, &upload).await?;
                         upload
                     }
                 };
@@ -105,7 +105,7 @@ impl Writer {
         match self.target {
             Target::Folder(draft) => draft.finish(&self.name, &|_| ()).await,
             Target::Bucket(bucket, upload, parts) => {
-                bucket.complete(&upload.unwrap_or_default(), parts, self.bytes).await?;
+                bucket.complete_multipart(&upload.unwrap_or_default(), parts, self.bytes).await?;
                 bucket.remove(&self.draft).await
             }
         }
@@ -134,7 +134,7 @@ pub async fn read(location: &Location, name: &str, range: Range<u64>) -> anyhow:
             let name = name.clone();
             async move { bucket.stream(&name, rest).await }
         };
-        return Ok(first.map(|first| resumed(first, range, open)));
+        return Ok(first.map(|first| resume_on_error(first, range, open)));
     }
     if is_missing(&location.within(name)).await? {
         return Ok(None);
@@ -150,7 +150,11 @@ pub async fn read(location: &Location, name: &str, range: Range<u64>) -> anyhow:
 /// Streams the chunks of `first`, and requests the rest of `range` with `open` whenever the response breaks off. Fails
 /// if the new response breaks off before its first chunk. Stores close the connections of slow readers, and
 /// `object_store` itself resumes only a few times, within the first minutes.
-fn resumed<F>(first: Chunks, range: Range<u64>, open: impl Fn(Range<u64>) -> F + Send + Sync + 'static) -> Chunks
+fn resume_on_error<F>(
+    first: Chunks,
+    range: Range<u64>,
+    open: impl Fn(Range<u64>) -> F + Send + Sync + 'static,
+) -> Chunks
 where
     F: Future<Output = anyhow::Result<Option<Chunks>>> + Send + 'static,
 {
@@ -178,11 +182,11 @@ pub async fn names(location: &Location) -> anyhow::Result<BoxStream<'static, any
         Location::Bucket(bucket) => return Ok(bucket.names()),
         Location::Folder(folder) => folder,
     };
-    let entries = match at_path(folder, fs::read_dir).await? {
+    let entries = match run_path_io(folder, fs::read_dir).await? {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(stream::empty().boxed()),
         opened => opened.with_context(|| format!("cannot list {}", folder.display()))?,
     };
-    let pages = stream::try_unfold(entries, |entries| in_folder(move || next_page(entries)));
+    let pages = stream::try_unfold(entries, |entries| run_folder_io(move || next_page(entries)));
     Ok(pages.map_ok(stream::iter).try_flatten().boxed())
 }
 
@@ -199,7 +203,7 @@ fn next_page(mut entries: fs::ReadDir) -> Option<(Vec<anyhow::Result<String>>, f
 /// If that cannot be found out.
 pub async fn is_missing(location: &Location) -> anyhow::Result<bool> {
     let Location::Folder(path) = location else { return Ok(false) };
-    Ok(!at_path(path, fs::exists).await?.with_context(|| format!("cannot read {}", path.display()))?)
+    Ok(!run_path_io(path, fs::exists).await?.with_context(|| format!("cannot read {}", path.display()))?)
 }
 
 #[cfg(test)]
@@ -218,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_broken_read_continues_as_long_as_it_makes_progress() {
-        let mut chunks = resumed(breaking(0), 0..9, |rest| std::future::ready(Ok(Some(breaking(rest.start)))));
+        let mut chunks = resume_on_error(breaking(0), 0..9, |rest| std::future::ready(Ok(Some(breaking(rest.start)))));
         for expected in ["0", "1", "2"] {
             assert_eq!(chunks.try_next().await.unwrap().unwrap(), expected);
         }

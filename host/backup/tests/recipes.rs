@@ -5,7 +5,7 @@ use std::{cell::Cell, fs, io::Write as _};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use telegraft_backup::{
     Location,
-    shared::{Packer, Recipe, Shared, open_backup},
+    shared::{Packer, Recipe, SharedFile, open_backup},
 };
 use telegraft_states::CHUNK_BYTES;
 
@@ -34,7 +34,7 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
     rng.fill(&mut data[..]);
     let uploaded = Cell::new(0);
     let upload = |file| {
-        let Shared::Pack(name, content) = file else { panic!("there is no module") };
+        let SharedFile::Pack(name, content) = file else { panic!("there is no module") };
         uploaded.set(uploaded.get() + content.len());
         Ok(fs::write(packs.join(name), content)?)
     };
@@ -54,8 +54,8 @@ async fn each_day_uploads_little_and_the_packs_stay_about_as_large_as_the_data()
     let mut written = Vec::new();
     recipe.write(&mut written).and_then(|()| fs::write(&file, &written)).unwrap();
     let content = open_backup(&location, "day.tar").await.unwrap();
-    assert!(content.section(20_000, 50_000).whole(u64::MAX).await.unwrap() == whole[20_000..70_000]);
-    assert!(content.whole(u64::MAX).await.unwrap() == whole);
+    assert!(content.section(20_000, 50_000).read_to_end(u64::MAX).await.unwrap() == whole[20_000..70_000]);
+    assert!(content.read_to_end(u64::MAX).await.unwrap() == whole);
 
     written[2000] ^= 1;
     fs::write(&file, written).unwrap();

@@ -14,9 +14,9 @@ use std::{
 use proc_macro::TokenStream;
 
 /// `git archive` replaces this with the commit, as `.gitattributes` tells it to.
-const ARCHIVED: &str = "$Format:%H$";
+const ARCHIVED_COMMIT: &str = "$Format:%H$";
 /// Number of hexadecimal digits in a commit's short name, as in the names of releases.
-const DIGITS: usize = 8;
+const COMMIT_DIGITS: usize = 8;
 
 /// The version with the commit, such as `1.2.3 (0123abcd)`, or the version alone if the commit is not known. Changes
 /// that are not committed do not show.
@@ -25,7 +25,7 @@ pub fn version(_: TokenStream) -> TokenStream {
     let package = PathBuf::from(env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
     let root = package.ancestors().find(|folder| folder.join("Cargo.lock").exists());
     let mut sources = Vec::new();
-    let commit = shortened(ARCHIVED).or_else(|| checked_out(root?, &mut sources));
+    let commit = short_commit(ARCHIVED_COMMIT).or_else(|| checked_out_commit(root?, &mut sources));
     let version = env!("CARGO_PKG_VERSION");
     let text = commit.map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"));
     // Cargo compiles the caller again when an included file changes. The bytes do not enter the program.
@@ -34,14 +34,17 @@ pub fn version(_: TokenStream) -> TokenStream {
     format!("{{ {included} {text:?} }}").parse().unwrap_or_default()
 }
 
-/// The short name of a commit; `None` if `commit` is not a hash, like the placeholder in [`ARCHIVED`].
-fn shortened(commit: &str) -> Option<String> {
-    commit.get(..DIGITS).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())).map(str::to_owned)
+/// The short name of a commit; `None` if `commit` is not a hash, like the placeholder in [`ARCHIVED_COMMIT`].
+fn short_commit(commit: &str) -> Option<String> {
+    commit
+        .get(..COMMIT_DIGITS)
+        .filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+        .map(str::to_owned)
 }
 
 /// The short name of the commit that is checked out in the clone or worktree at `root`; `None` if it cannot be found.
 /// Adds the files that a new commit would change to `sources`.
-fn checked_out(root: &Path, sources: &mut Vec<PathBuf>) -> Option<String> {
+fn checked_out_commit(root: &Path, sources: &mut Vec<PathBuf>) -> Option<String> {
     let mut read = |path: PathBuf| {
         let text = String::from_utf8_lossy(&fs::read(&path).ok()?).trim_end().to_owned();
         sources.push(path);
@@ -51,17 +54,17 @@ fn checked_out(root: &Path, sources: &mut Vec<PathBuf>) -> Option<String> {
     let link = read(root.join(".git"));
     let git_folder = root.join(link.as_deref().and_then(|link| link.strip_prefix("gitdir: ")).unwrap_or(".git"));
     let head = read(git_folder.join("HEAD"))?;
-    let Some(branch) = head.strip_prefix("ref: ") else { return shortened(&head) };
+    let Some(branch) = head.strip_prefix("ref: ") else { return short_commit(&head) };
     // All worktrees of a clone share the branches, in the folder that `commondir` names.
     let common_folder = git_folder.join(read(git_folder.join("commondir")).unwrap_or_default());
     if let Some(commit) = read(common_folder.join(branch)) {
-        return shortened(&commit);
+        return short_commit(&commit);
     }
     // The branch is packed, and has no file of its own until the next commit. Of the files that exist now, that commit
     // changes only the reflog, so the reflog is read to make it one of the `sources`.
     read(git_folder.join("logs/HEAD"));
     let packed = read(common_folder.join("packed-refs"))?;
-    shortened(packed.lines().find_map(|line| line.strip_suffix(branch)?.strip_suffix(' '))?)
+    short_commit(packed.lines().find_map(|line| line.strip_suffix(branch)?.strip_suffix(' '))?)
 }
 
 #[cfg(test)]
@@ -83,16 +86,19 @@ mod tests {
     fn each_kind_of_checkout_names_its_commit_and_a_file_that_the_next_one_changes() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path();
-        assert_eq!(checked_out(root, &mut Vec::new()), None);
+        assert_eq!(checked_out_commit(root, &mut Vec::new()), None);
         git(root, "init");
-        assert_eq!(checked_out(root, &mut Vec::new()), None);
+        assert_eq!(checked_out_commit(root, &mut Vec::new()), None);
         let commit = "commit --allow-empty --message=next";
         for (line, place) in [(commit, ""), ("pack-refs --all", ""), ("checkout --detach", ""), ("worktree add b", "b")]
         {
             git(root, line);
             let checkout = root.join(place);
             let mut sources = Vec::new();
-            assert_eq!(checked_out(&checkout, &mut sources).unwrap(), git(&checkout, "rev-parse HEAD")[..DIGITS]);
+            assert_eq!(
+                checked_out_commit(&checkout, &mut sources).unwrap(),
+                git(&checkout, "rev-parse HEAD")[..COMMIT_DIGITS]
+            );
             let contents = || sources.iter().map(|path| fs::read(path).ok()).collect::<Vec<_>>();
             let before = contents();
             git(&checkout, commit);

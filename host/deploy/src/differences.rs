@@ -2,22 +2,22 @@
 
 use std::collections::BTreeMap;
 
-use telegraft_directory::{BUILT_IN_ROLES, Grant, is_whole};
+use telegraft_directory::{BUILT_IN_ROLES, Grant, has_full_manifest};
 use telegraft_ports::{limit_names::LIMITS, sizes::format_size};
 use telegraft_proto::v1::{Deployment, FileStorage, Manifest, Revision, Route, SignInRules, WantedMachines};
 use telegraft_site::sign_in::allows;
 
-use crate::words::{counted, printable, short};
+use crate::text::{counted, printable, short_digest};
 
 /// What was added, changed and removed, one line each, as far as both revisions know it.
 #[must_use]
 pub fn differences(was: &Revision, is: &Revision) -> Vec<String> {
-    let are_whole = is_whole(was) && is_whole(is);
+    let are_whole = has_full_manifest(was) && has_full_manifest(is);
     let manifests = [was, is].map(|revision| revision.manifest.clone().unwrap_or_default());
     let [was, is] = &if are_whole { manifests } else { manifests.map(recorded_part) };
-    let has_hashes = key_of(was) == key_of(is);
-    let old = facts(was, has_hashes);
-    let new = facts(is, has_hashes);
+    let has_hashes = hash_key_of(was) == hash_key_of(is);
+    let old = manifest_facts(was, has_hashes);
+    let new = manifest_facts(is, has_hashes);
     let changed = new.iter().filter_map(|(what, value)| match old.get(what) {
         None if value.is_empty() => Some(format!("{what} is new")),
         None => Some(format!("{what} is new: {value:.200}")),
@@ -25,7 +25,7 @@ pub fn differences(was: &Revision, is: &Revision) -> Vec<String> {
     });
     let removed = old.keys().filter(|what| !new.contains_key(*what)).map(|what| format!("{what} is removed"));
     let [was, is] = [was, is].map(|manifest| manifest.deployment.clone().unwrap_or_default());
-    changed.chain(removed).chain(served(&was, &is)).collect()
+    changed.chain(removed).chain(serving_differences(&was, &is)).collect()
 }
 
 /// What an older command line records of a manifest.
@@ -36,13 +36,14 @@ fn recorded_part(Manifest { machines, deployment, .. }: Manifest) -> Manifest {
 
 /// Flattens a manifest into descriptions and their values, so that two can be compared. Hashes are included if
 /// `has_hashes`.
-fn facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
-    let roles = manifest.roles.iter().map(|role| (format!("the role {}", role.name), listed(&role.permissions)));
+fn manifest_facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
+    let roles =
+        manifest.roles.iter().map(|role| (format!("the role {}", role.name), bracketed_list(&role.permissions)));
     let mut all: BTreeMap<_, _> = roles.collect();
     for entry in &manifest.machines {
         all.insert(entry.machines.clone(), String::new());
         all.extend(
-            facts_of(entry, has_hashes)
+            entry_facts(entry, has_hashes)
                 .into_iter()
                 .map(|(what, value)| (format!("{}: the {what}", entry.machines), value)),
         );
@@ -50,44 +51,45 @@ fn facts(manifest: &Manifest, has_hashes: bool) -> BTreeMap<String, String> {
     all
 }
 
-fn listed(all: &[String]) -> String {
+fn bracketed_list(all: &[String]) -> String {
     format!("[{}]", printable(&all.join(", ")))
 }
 
 /// The id of the key with which a manifest's hashes were made. A hash is `KEY:DIGITS`, and hashes of different keys
 /// cannot be compared.
-pub(crate) fn key_of(manifest: &Manifest) -> Option<&str> {
+pub(crate) fn hash_key_of(manifest: &Manifest) -> Option<&str> {
     let secrets = manifest.machines.iter().flat_map(|entry| &entry.secrets).map(|one| &one.value_hash);
     let webhooks = manifest.machines.iter().flat_map(|entry| &entry.webhooks).map(|one| &one.url_hash);
     secrets.chain(webhooks).find_map(|hash| Some(hash.split_once(':')?.0))
 }
 
-fn digits(hash: &str) -> &str {
-    short(hash.rsplit(':').next().unwrap_or(hash))
+fn short_hash(hash: &str) -> &str {
+    short_digest(hash.rsplit(':').next().unwrap_or(hash))
 }
 
-fn facts_of(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
-    let mut all = Vec::from_iter(entry.module.as_ref().map(|one| ("module".to_owned(), short(&one.digest).to_owned())));
+fn entry_facts(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
+    let mut all =
+        Vec::from_iter(entry.module.as_ref().map(|one| ("module".to_owned(), short_digest(&one.digest).to_owned())));
     all.extend(entry.replicas.map(|count| ("number of replicas".to_owned(), count.to_string())));
     all.extend(entry.quota.map(|quota| ("quota".to_owned(), quota.to_string())));
     all.extend(entry.grants.iter().map(|grant| (format!("grant {grant}"), String::new())));
-    let networks = |all: &[String]| if all.is_empty() { "public addresses".to_owned() } else { listed(all) };
+    let networks = |all: &[String]| if all.is_empty() { "public addresses".to_owned() } else { bracketed_list(all) };
     all.extend(entry.destinations.iter().map(|one| (format!("destination {}", one.pattern), networks(&one.networks))));
     all.extend(entry.settings.iter().map(|one| (format!("setting {}", one.name), printable(&one.value))));
     let limits = LIMITS.iter().map(|limit| (limit, (limit.of)(&entry.limits.unwrap_or_default())));
     all.extend(
         limits
             .filter(|(_, value)| *value > 0)
-            .map(|(limit, value)| (format!("limit {}", limit.name), limit.text(value))),
+            .map(|(limit, value)| (format!("limit {}", limit.name), limit.format_value(value))),
     );
     let parts = |all: &[(&str, &str)]| {
         let set = all.iter().filter(|(name, value)| !value.is_empty() && (has_hashes || *name != "hash"));
-        listed(&set.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>())
+        bracketed_list(&set.map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>())
     };
     for one in &entry.secrets {
         let text = parts(&[
             ("variable", &one.variable),
-            ("hash", digits(&one.value_hash)),
+            ("hash", short_hash(&one.value_hash)),
             ("for", &one.destinations.join(" ")),
         ]);
         all.push((format!("secret {}", one.name), text));
@@ -95,11 +97,11 @@ fn facts_of(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
     for one in &entry.webhooks {
         let text = parts(&[
             ("to", &one.url),
-            ("hash", digits(&one.url_hash)),
+            ("hash", short_hash(&one.url_hash)),
             ("topics", &one.topics.join(" ")),
             ("prefixes", &one.prefixes.join(" ")),
             ("signed with", &one.secret_variable),
-            ("hash", digits(&one.secret_hash)),
+            ("hash", short_hash(&one.secret_hash)),
         ]);
         all.push((format!("webhook {}", one.name), text));
     }
@@ -107,12 +109,13 @@ fn facts_of(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
 }
 
 /// Who may sign in, and what they get.
-fn sign_in(rules: Option<&SignInRules>) -> Vec<String> {
+fn describe_sign_in(rules: Option<&SignInRules>) -> Vec<String> {
     let Some(SignInRules { providers, grants, claims, days }) = rules else { return vec!["sign-in ENDS".to_owned()] };
     let life = counted(u64::from(*days), "day");
-    let mut lines = vec![format!("a login gets {} for {life}, with the claims {}", listed(grants), listed(claims))];
+    let mut lines =
+        vec![format!("a login gets {} for {life}, with the claims {}", bracketed_list(grants), bracketed_list(claims))];
     for one in providers {
-        let who = if one.allow.iter().any(|all| all == "*") { "ANYONE".to_owned() } else { listed(&one.allow) };
+        let who = if one.allow.iter().any(|all| all == "*") { "ANYONE".to_owned() } else { bracketed_list(&one.allow) };
         lines.push(format!("{who} may sign in with {} ({})", one.name, one.issuer));
     }
     lines
@@ -127,20 +130,20 @@ pub(crate) fn newly_allowed(was: Option<&Deployment>, is: &Deployment) -> Option
         let is_known = |who: &str| known.iter().any(|old| old.issuer == new.issuer && allows(old, who));
         found.extend(new.allow.iter().filter(|who| !is_known(who)).map(|who| format!("{who} of {}", new.name)));
     }
-    (!found.is_empty()).then(|| listed(&found))
+    (!found.is_empty()).then(|| bracketed_list(&found))
 }
 
 /// What logins get under the rules `is`, but not under `was`; `None` if nothing.
 pub(crate) fn newly_granted(was: &SignInRules, is: &SignInRules) -> Option<String> {
-    let is_known = |new: &str| was.grants.iter().any(|old| includes(Grant::of(old), Grant::of(new)));
+    let is_known = |new: &str| was.grants.iter().any(|old| grant_includes(Grant::split(old), Grant::split(new)));
     let grants: Vec<String> = is.grants.iter().filter(|new| !is_known(new)).cloned().collect();
-    let mut found = Vec::from_iter((!grants.is_empty()).then(|| format!("the grants {}", listed(&grants))));
+    let mut found = Vec::from_iter((!grants.is_empty()).then(|| format!("the grants {}", bracketed_list(&grants))));
     found.extend((is.days > was.days).then(|| format!("{} days instead of {}", is.days, was.days)));
     (!found.is_empty()).then(|| found.join(" and "))
 }
 
 /// Whether a grant gives all that another one does. A custom role may change, so it compares only with itself.
-fn includes(wide: Grant<'_>, narrow: Grant<'_>) -> bool {
+fn grant_includes(wide: Grant<'_>, narrow: Grant<'_>) -> bool {
     let of = |role: &str| BUILT_IN_ROLES.iter().find(|(name, _)| *name == role).map(|(_, permissions)| *permissions);
     let has_role = wide.role == narrow.role
         || of(wide.role).zip(of(narrow.role)).is_some_and(|(all, some)| some.iter().all(|one| all.contains(one)));
@@ -153,7 +156,7 @@ pub(crate) fn newly_former(was: Option<&FileStorage>, is: &FileStorage) -> Vec<S
 }
 
 /// Where uploads go, and what becomes of earlier ones.
-fn files(was: Option<&FileStorage>, is: Option<&FileStorage>) -> Vec<String> {
+fn describe_file_storage(was: Option<&FileStorage>, is: Option<&FileStorage>) -> Vec<String> {
     let Some(is) = is else { return vec!["uploads and links END, and the stored files stay".to_owned()] };
     let place = |FileStorage { bucket, endpoint, folder, .. }: &FileStorage| {
         if bucket.is_empty() { format!("the folder {folder}") } else { format!("{bucket} at {endpoint}") }
@@ -179,10 +182,14 @@ fn files(was: Option<&FileStorage>, is: Option<&FileStorage>) -> Vec<String> {
 }
 
 /// How the page, the domains and the routes change.
-pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
+pub(crate) fn serving_differences(was: &Deployment, is: &Deployment) -> Vec<String> {
     let mut lines = Vec::new();
     if (&was.page, &was.fallback, &was.values) != (&is.page, &is.fallback, &is.values) {
-        lines.push(if is.page.is_empty() { "no page".to_owned() } else { format!("the page {}", short(&is.page)) });
+        lines.push(if is.page.is_empty() {
+            "no page".to_owned()
+        } else {
+            format!("the page {}", short_digest(&is.page))
+        });
     }
     for new in is.headers.iter().filter(|new| !was.headers.contains(new)) {
         lines.push(printable(&format!("{} gets the header {}: {:.200}", new.files, new.name, new.value)));
@@ -193,10 +200,10 @@ pub(crate) fn served(was: &Deployment, is: &Deployment) -> Vec<String> {
         lines.push(printable(&format!("{} loses the header {}", old.files, old.name)));
     }
     if was.sign_in != is.sign_in {
-        lines.extend(sign_in(is.sign_in.as_ref()));
+        lines.extend(describe_sign_in(is.sign_in.as_ref()));
     }
     if was.files != is.files {
-        lines.extend(files(was.files.as_ref(), is.files.as_ref()));
+        lines.extend(describe_file_storage(was.files.as_ref(), is.files.as_ref()));
     }
     if was.domains != is.domains && !is.domains.is_empty() {
         lines.push(format!("under {}", is.domains.join(", ")));
@@ -233,15 +240,18 @@ mod tests {
         let allow = vec![UploadMethod { machines: "main".into(), method: "a.A/B".into() }];
         let more = FileStorage { allow, keep_deleted_ms: 2, ..FileStorage::default() };
         let less = FileStorage::default();
-        assert_eq!(files(Some(&less), Some(&more))[1..], ["a.A/B allows uploads to main"]);
-        let lines = files(Some(&more), Some(&less));
+        assert_eq!(describe_file_storage(Some(&less), Some(&more))[1..], ["a.A/B allows uploads to main"]);
+        let lines = describe_file_storage(Some(&more), Some(&less));
         assert!(lines[1].contains("no longer allows") && lines[2].contains("REMOVED sooner"), "{lines:?}");
     }
 
     #[test]
     fn the_sizes_of_files_have_a_unit() {
         let storage = FileStorage { size_max: 10, quota: 1 << 20, folder: "up".into(), ..FileStorage::default() };
-        assert_eq!(files(None, Some(&storage)), ["files of up to 10 bytes go to the folder up, with a quota of 1MiB"]);
+        assert_eq!(
+            describe_file_storage(None, Some(&storage)),
+            ["files of up to 10 bytes go to the folder up, with a quota of 1MiB"]
+        );
     }
 
     #[test]
@@ -260,7 +270,7 @@ mod tests {
 
     #[test]
     fn a_login_may_last_one_day() {
-        assert!(sign_in(Some(&SignInRules { days: 1, ..SignInRules::default() }))[0].contains("for 1 day,"));
+        assert!(describe_sign_in(Some(&SignInRules { days: 1, ..SignInRules::default() }))[0].contains("for 1 day,"));
     }
 
     #[test]

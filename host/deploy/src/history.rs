@@ -7,7 +7,7 @@ use telegraft_proto::{
 
 use crate::observed::narrowness;
 
-pub(crate) fn state(revision: &Revision) -> State {
+pub(crate) fn revision_state(revision: &Revision) -> State {
     revision.progress.as_ref().map_or(State::Unspecified, |progress| progress.state())
 }
 
@@ -52,7 +52,8 @@ pub fn owed_machines(revision: &Revision) -> impl Iterator<Item = &str> {
 /// deployment: it was canceled, or the revision that took over has failed.
 #[must_use]
 pub fn machines_left_behind(history: &[Revision]) -> Vec<String> {
-    let has_stopped = history.first().is_some_and(|newest| state(newest) == State::Failed || is_canceled(newest));
+    let has_stopped =
+        history.first().is_some_and(|newest| revision_state(newest) == State::Failed || is_canceled(newest));
     match last_done(history) {
         Some(done) if has_stopped => owed_machines(done).map(str::to_owned).collect(),
         _ => Vec::new(),
@@ -65,13 +66,13 @@ pub(crate) fn is_canceled(revision: &Revision) -> bool {
 
 /// The finished revisions before `number` that a machine has missed since the last one reached it, the newest first.
 /// For a prefix, these are the revisions that some of its machines have missed.
-pub(crate) fn missed<'h>(number: u64, history: &'h [Revision], machines: &str) -> Vec<&'h Revision> {
-    let done = history.iter().filter(|one| one.number < number && state(one) == State::Done);
+pub(crate) fn missed_revisions<'h>(number: u64, history: &'h [Revision], machines: &str) -> Vec<&'h Revision> {
+    let done = history.iter().filter(|one| one.number < number && revision_state(one) == State::Done);
     done.take_while(|one| owed_machines(one).any(|name| Selector(machines).covers(name))).collect()
 }
 
 pub(crate) fn last_done(history: &[Revision]) -> Option<&Revision> {
-    history.iter().find(|revision| state(revision) == State::Done)
+    history.iter().find(|revision| revision_state(revision) == State::Done)
 }
 
 /// The number of the revision to which a rollback returns; 0 if there is none.
@@ -92,7 +93,7 @@ pub fn rollback_target(history: &[Revision]) -> u64 {
 }
 
 /// The revisions before one that is planned. They tell an edit of the file from a change by an operator.
-pub(crate) struct Past<'h> {
+pub(crate) struct PriorRevisions<'h> {
     /// The newest revision that is done, and is no rollback.
     pub deployed: Option<&'h Revision>,
     /// The revisions that have failed since, except rollbacks.
@@ -101,7 +102,7 @@ pub(crate) struct Past<'h> {
     has_gap: bool,
 }
 
-impl<'h> Past<'h> {
+impl<'h> PriorRevisions<'h> {
     pub fn before(number: u64, history: &'h [Revision]) -> Self {
         Self::with_done_before(number, history, number)
     }
@@ -109,15 +110,15 @@ impl<'h> Past<'h> {
     /// Like [`Self::before`], for values that are stored in some machines themselves. The revisions that these machines
     /// have missed count as failed, so that the older values which they still have are not taken for an operator's.
     pub fn of_machines(number: u64, history: &'h [Revision], machines: &str) -> Self {
-        let first_missed = missed(number, history, machines).last().map_or(number, |one| one.number);
+        let first_missed = missed_revisions(number, history, machines).last().map_or(number, |one| one.number);
         Self::with_done_before(number, history, first_missed)
     }
 
     /// The past of the revision `number`, in which only revisions below `done_before` count as done.
     fn with_done_before(number: u64, history: &'h [Revision], done_before: u64) -> Self {
         let earlier = || history.iter().filter(|one| one.number < number);
-        let deployed =
-            earlier().find(|one| one.number < done_before && state(one) == State::Done && one.kind() != Kind::Rollback);
+        let deployed = earlier()
+            .find(|one| one.number < done_before && revision_state(one) == State::Done && one.kind() != Kind::Rollback);
         let since = deployed.map_or(0, |one| one.number);
         let mut failed: Vec<_> = earlier().filter(|one| one.number > since).collect();
         let has_gap = since + 1 + (failed.len() as u64) < number;
@@ -132,7 +133,7 @@ impl<'h> Past<'h> {
 
     /// Whether `has` holds for the last deployed revision and for all that have failed since. `false` if that is
     /// unknown, because some of them are no longer kept, or if none was deployed.
-    pub fn always(&self, has: impl Fn(&Revision) -> bool) -> bool {
+    pub fn all_have(&self, has: impl Fn(&Revision) -> bool) -> bool {
         !self.has_gap && self.deployed.is_some_and(&has) && self.failed.iter().copied().all(&has)
     }
 }

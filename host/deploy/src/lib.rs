@@ -1,7 +1,7 @@
 //! A project's file, and the planning of its deployments (docs/modules/projects.md), without any I/O or clock.
 //! `host/deployer` observes a cluster and carries out the steps.
 //!
-//! [`draft`] and [`derive()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each
+//! [`draft`] and [`plan_submission()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each
 //! step follows from the cluster's state, so the plan after an interruption has just the rest, and an empty one means
 //! success. A *history* is the revisions that the cluster keeps of a project, the newest first.
 //!
@@ -31,16 +31,16 @@ mod plan;
 mod request;
 mod steps;
 mod submission;
+mod text;
 mod trials;
-mod words;
 
 pub use differences::differences;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
-pub use observed::{Machine, Observed};
+pub use observed::{ObservedCluster, ObservedMachine};
 pub use plan::{Plan, catch_up, drift, plan};
-pub use request::{Refused, draft};
+pub use request::{DraftError, draft};
 pub use steps::{Change, Step};
-pub use submission::{Derived, derive};
-pub use trials::{Trial, edited, effects, has_migrated};
-pub use words::some_of;
+pub use submission::{PlannedRevision, plan_submission};
+pub use text::list_names;
+pub use trials::{Trial, describe_edited_migration, describe_effects, no_downgrade_message};

@@ -4,24 +4,28 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
-use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, REVISION_BYTES_MAX, bad_name, check_machines};
-use telegraft_ports::{Digest, Limits, cut, limit_names::LIMITS, settings};
+use telegraft_directory::{
+    BUILT_IN_ROLES, Grant, Permission, REVISION_BYTES_MAX, check_machines, machine_name_mistake,
+};
+use telegraft_ports::{Digest, Limits, limit_names::LIMITS, settings, truncate_text};
 use telegraft_proto::{
     Selector, internal,
     v1::{Deployment, Manifest, WantedMachines, WantedRole},
 };
 use telegraft_site::{check_domain, files, page_headers::Headers, route};
 
-use crate::file::{check_sign_in, place_of};
+use crate::file::{check_sign_in, visible_url};
 
 fn ensure(holds: bool, why: impl Into<String>) -> Result<(), String> {
     if holds { Ok(()) } else { Err(why.into()) }
 }
 
-fn once<'n>(what: &str, mut names: impl Iterator<Item = &'n String>) -> Result<(), String> {
+fn ensure_unique<'n>(what: &str, mut names: impl Iterator<Item = &'n String>) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     let twice = names.find(|name| !seen.insert(*name));
-    twice.map_or(Ok(()), |name| Err(format!("the {what} {:?} is there twice", cut(name, settings::NAME_BYTES_MAX))))
+    twice.map_or(Ok(()), |name| {
+        Err(format!("the {what} {:?} is there twice", truncate_text(name, settings::NAME_BYTES_MAX)))
+    })
 }
 
 /// Checks a manifest.
@@ -36,9 +40,9 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), String> {
     );
     ensure(manifest.encoded_len() <= REVISION_BYTES_MAX, too_large)?;
     let Manifest { machines: all, roles, deployment } = manifest;
-    once("name", all.iter().map(|entry| &entry.machines))?;
-    once("role", roles.iter().map(|role| &role.name))?;
-    once("webhook", all.iter().flat_map(|entry| &entry.webhooks).map(|webhook| &webhook.name))?;
+    ensure_unique("name", all.iter().map(|entry| &entry.machines))?;
+    ensure_unique("role", roles.iter().map(|role| &role.name))?;
+    ensure_unique("webhook", all.iter().flat_map(|entry| &entry.webhooks).map(|webhook| &webhook.name))?;
     for entry in all {
         let name = &entry.machines;
         check_machines(name)?;
@@ -52,15 +56,15 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), String> {
 
 fn check_entry(entry: &WantedMachines) -> Result<(), String> {
     let is_prefix = Selector(&entry.machines).is_prefix();
-    ensure(is_prefix || bad_name(&entry.machines).is_none(), "that cannot be the name of a machine")?;
+    ensure(is_prefix || machine_name_mistake(&entry.machines).is_none(), "that cannot be the name of a machine")?;
     ensure(is_prefix || entry.quota.is_none(), "`quota` is for a prefix, whose machines writes create")?;
     ensure(matches!(entry.replicas, None | Some(1 | 3 | 5)), "a machine has 1, 3 or 5 replicas")?;
     ensure(
         entry.module.as_ref().is_none_or(|one| is_digest(&one.digest)),
         "`digest` must be a SHA-256 in hexadecimal",
     )?;
-    once("setting", entry.settings.iter().map(|one| &one.name))?;
-    once("secret", entry.secrets.iter().map(|one| &one.name))?;
+    ensure_unique("setting", entry.settings.iter().map(|one| &one.name))?;
+    ensure_unique("secret", entry.secrets.iter().map(|one| &one.name))?;
     for one in &entry.destinations {
         let differs = entry.destinations.iter().any(|other| other.pattern == one.pattern && other != one);
         ensure(!differs, "a destination is there twice, with different networks")?;
@@ -68,7 +72,7 @@ fn check_entry(entry: &WantedMachines) -> Result<(), String> {
     entry.settings.iter().try_for_each(|one| settings::check(&one.name, &one.value))?;
     entry.secrets.iter().try_for_each(|one| settings::check_name(&one.name))?;
     entry.grants.iter().try_for_each(|grant| Grant::parse(grant).map(drop))?;
-    let is_bare = |url: &str| place_of(url).trim_end_matches('/') == url.trim_end_matches('/');
+    let is_bare = |url: &str| visible_url(url).trim_end_matches('/') == url.trim_end_matches('/');
     let rule = "a webhook's `url` looks like https://HOST/PATH; one with a password or a query belongs into `values`";
     ensure(entry.webhooks.iter().all(|one| is_bare(&one.url)), rule)?;
     let [min, max] = [Limits::MIN, Limits::MAX].map(|bound| internal::Limits::from(bound).named());
@@ -109,5 +113,5 @@ fn check_deployment(deployment: &Deployment, all: &[WantedMachines]) -> Result<(
     let names: Vec<String> = all.iter().map(|entry| entry.machines.clone()).collect();
     deployment.sign_in.iter().try_for_each(|rules| check_sign_in(rules, &names))?;
     deployment.files.iter().try_for_each(|storage| files::check(storage, &names))?;
-    route::checked(routes, &names).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
+    route::parse_routes(routes, &names).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
 }

@@ -15,7 +15,7 @@ use telegraft_proto::{
 
 /// The observed state of a cluster: all that a plan depends on. The lists are those of the whole cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Observed {
+pub struct ObservedCluster {
     /// The name of the project.
     pub project: String,
     /// The cluster's feature level.
@@ -27,7 +27,7 @@ pub struct Observed {
     /// The cluster's default limits.
     pub default_limits: Limits,
     /// The machines that the names and prefixes of [`machines_of`](crate::machines_of) cover, by name.
-    pub machines: BTreeMap<String, Machine>,
+    pub machines: BTreeMap<String, ObservedMachine>,
     /// Further such machines, which exist but were not queried because the revision defers them. A plan leaves their
     /// modules, settings, limits and replicas alone.
     pub deferred: BTreeSet<String>,
@@ -56,7 +56,7 @@ pub struct Observed {
 
 /// A machine that exists.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Machine {
+pub struct ObservedMachine {
     /// The number of voters that it gets if there are enough hosts.
     pub replicas: u32,
     /// Its active module.
@@ -65,9 +65,12 @@ pub struct Machine {
     pub downgrades: bool,
 }
 
-impl Observed {
+impl ObservedCluster {
     /// The machine with a name, or those with a prefix.
-    pub(crate) fn covered<'o>(&'o self, machines: &'o str) -> impl Iterator<Item = (&'o str, &'o Machine)> {
+    pub(crate) fn machines_covered_by<'o>(
+        &'o self,
+        machines: &'o str,
+    ) -> impl Iterator<Item = (&'o str, &'o ObservedMachine)> {
         let from = self.machines.range::<str, _>((Bound::Included(Selector(machines).stem()), Bound::Unbounded));
         from.map(|(name, machine)| (name.as_str(), machine))
             .take_while(move |(name, _)| Selector(machines).covers(name))

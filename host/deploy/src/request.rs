@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use telegraft_directory::is_whole;
+use telegraft_directory::has_full_manifest;
 use telegraft_ports::{Code, settings};
 use telegraft_proto::{
     Selector,
@@ -14,7 +14,7 @@ use telegraft_proto::{
 };
 
 use crate::{
-    history::{deployment, entries, entry, last_done, rollback_target, state},
+    history::{deployment, entries, entry, last_done, revision_state, rollback_target},
     manifest::check_manifest,
 };
 
@@ -23,7 +23,7 @@ const DEFERRED_MAX: usize = 1_000;
 
 /// Why a request gets no revision.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum DraftError {
     /// It is malformed.
     #[error("{0}")]
     Invalid(String),
@@ -38,7 +38,7 @@ pub enum Refused {
     NoTarget(String),
 }
 
-impl Refused {
+impl DraftError {
     /// Its code in the API.
     #[must_use]
     pub fn code(&self) -> Code {
@@ -54,9 +54,9 @@ impl Refused {
 ///
 /// # Errors
 ///
-/// See [`Refused`].
-pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, Refused> {
-    check(request).map_err(Refused::Invalid)?;
+/// See [`DraftError`].
+pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, DraftError> {
+    check_request(request).map_err(DraftError::Invalid)?;
     let project = &request.project;
     let newest = history.first();
     let done = last_done(history);
@@ -65,26 +65,28 @@ pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, 
         Some(&request.environment).filter(|name| request.manifest.is_some() || !name.is_empty());
     check_environment(request, current_environment, requested_environment)?;
     let number = newest.map_or(0, |newest| newest.number);
-    if newest.is_some_and(|newest| state(newest) == State::Running) {
-        return Err(Refused::Overtaken(format!(
+    if newest.is_some_and(|newest| revision_state(newest) == State::Running) {
+        return Err(DraftError::Overtaken(format!(
             "revision {number} of {project} is being deployed: repeat this afterward"
         )));
     }
     if request.expected != number {
-        return Err(Refused::Overtaken(format!(
+        return Err(DraftError::Overtaken(format!(
             "another deployment has come first: {project} is at revision {number}, not {}. See `telegraft deploy --status`",
             request.expected
         )));
     }
-    let origin = if request.manifest.is_none() { Some(origin(request, history)?) } else { None };
+    let origin = if request.manifest.is_none() { Some(find_origin(request, history)?) } else { None };
     // An earlier revision brings the domains of its own environment.
     let environment =
         origin.and_then(|origin| origin.environment.as_ref()).or(requested_environment).or(current_environment);
     check_environment(request, current_environment, environment)?;
     let (kind, manifest) = match origin {
         None => (Kind::Deployment, request.manifest.clone()),
-        Some(origin) if !request.rollback && is_whole(origin) => (Kind::Return, Some(returned(origin))),
-        Some(origin) => (Kind::Rollback, Some(rolled_back(done.unwrap_or(origin), origin))),
+        Some(origin) if !request.rollback && has_full_manifest(origin) => {
+            (Kind::Return, Some(manifest_for_return(origin)))
+        }
+        Some(origin) => (Kind::Rollback, Some(manifest_for_rollback(done.unwrap_or(origin), origin))),
     };
     let mut revision = Revision {
         number: number.saturating_add(1),
@@ -108,7 +110,7 @@ pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, 
     Ok(revision)
 }
 
-fn check(request: &DeployProject) -> Result<(), String> {
+fn check_request(request: &DeployProject) -> Result<(), String> {
     settings::check_name(&request.project).map_err(|rule| format!("`project`: {rule}"))?;
     if request.environment.len() > settings::NAME_BYTES_MAX || request.environment.chars().any(char::is_control) {
         return Err(format!("the name of an environment has at most {} printable bytes", settings::NAME_BYTES_MAX));
@@ -127,13 +129,13 @@ fn check(request: &DeployProject) -> Result<(), String> {
 }
 
 /// Refuses to replace the environment that the project `has` by a `new` one, unless the request allows that.
-fn check_environment(request: &DeployProject, has: Option<&String>, new: Option<&String>) -> Result<(), Refused> {
+fn check_environment(request: &DeployProject, has: Option<&String>, new: Option<&String>) -> Result<(), DraftError> {
     let Some((has, new)) = has.zip(new).filter(|(has, new)| has != new && !request.changes_environment) else {
         return Ok(());
     };
     let [has, new] = [has, new]
         .map(|name| if name.is_empty() { "no environment".to_owned() } else { format!("the environment {name}") });
-    Err(Refused::Environment(format!(
+    Err(DraftError::Environment(format!(
         "this cluster runs {} with {has}, and this deployment has {new}. Each environment needs its own cluster: check \
          --env and --host, or replace it with --change-environment",
         request.project
@@ -141,11 +143,11 @@ fn check_environment(request: &DeployProject, has: Option<&String>, new: Option<
 }
 
 /// The earlier revision to which a rollback or a return goes back.
-fn origin<'h>(request: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, Refused> {
+fn find_origin<'h>(request: &DeployProject, history: &'h [Revision]) -> Result<&'h Revision, DraftError> {
     let project = &request.project;
     let number = if request.rollback { rollback_target(history) } else { request.revision };
     history.iter().find(|one| one.number == number).ok_or_else(|| {
-        Refused::NoTarget(match number {
+        DraftError::NoTarget(match number {
             0 => format!(
                 "the cluster has no earlier deployment of {project} for --rollback, which goes back only once: choose \
                  a revision of `telegraft deploy --status` with --revision N, or deploy an earlier version of its sources"
@@ -156,7 +158,7 @@ fn origin<'h>(request: &DeployProject, history: &'h [Revision]) -> Result<&'h Re
 }
 
 /// The manifest of `origin`. If that is a rollback, the machines which it has left alone get their modules too.
-fn returned(origin: &Revision) -> Manifest {
+fn manifest_for_return(origin: &Revision) -> Manifest {
     let mut manifest = origin.manifest.clone().unwrap_or_default();
     let module = |one: &WantedMachines| {
         Some(DeployedModule { machines: one.machines.clone(), digest: one.module.clone()?.digest })
@@ -167,7 +169,7 @@ fn returned(origin: &Revision) -> Manifest {
 
 /// The manifest of `base`, with the modules, routes and page of `origin`. Machines that `origin` lacks keep their
 /// modules.
-fn rolled_back(base: &Revision, origin: &Revision) -> Manifest {
+fn manifest_for_rollback(base: &Revision, origin: &Revision) -> Manifest {
     let mut manifest =
         Manifest { deployment: deployment(origin).cloned(), ..base.manifest.clone().unwrap_or_default() };
     let added = entries(origin).iter().filter(|one| entry(base, &one.machines).is_none());
@@ -175,12 +177,12 @@ fn rolled_back(base: &Revision, origin: &Revision) -> Manifest {
         .machines
         .extend(added.map(|one| WantedMachines { machines: one.machines.clone(), ..WantedMachines::default() }));
     manifest.machines.sort_by(|one, other| one.machines.cmp(&other.machines));
-    let stays_whole = is_whole(base);
+    let stays_whole = has_full_manifest(base);
     for own in &mut manifest.machines {
         if entries(origin).iter().any(|one| one.module.is_some() && Selector(&one.machines).overlaps(&own.machines)) {
             own.module = entry(origin, &own.machines).and_then(|one| one.module.clone());
         }
-        // Modules with nothing but a digest mark the result as incomplete, like its base. See `is_whole`.
+        // Modules with nothing but a digest mark the result as incomplete, like its base. See `has_full_manifest`.
         if !stays_whole && let Some(module) = own.module.as_mut() {
             *module = WantedModule { digest: module.digest.clone(), ..WantedModule::default() };
         }

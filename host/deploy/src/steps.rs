@@ -104,7 +104,7 @@ impl Step {
 
     /// The step as the API shows it.
     #[must_use]
-    pub fn shown(&self) -> DeployStep {
+    pub fn to_api(&self) -> DeployStep {
         let Self { target, text, details, dry_runs, change } = self.clone();
         DeployStep { action: change.action().to_owned(), target, text, details, dry_runs }
     }

@@ -1,22 +1,22 @@
 //! Completes a new revision with what it takes from the cluster: the values that it spares, and the hashes of hidden
 //! values. Also decides that no new revision is needed if nothing has changed.
 
-use telegraft_directory::is_whole;
+use telegraft_directory::has_full_manifest;
 use telegraft_proto::v1::{
     HiddenValue, Manifest, Revision, hidden_value::Kind as HiddenKind, revision::Kind, revision_progress::State,
 };
 
 use crate::{
-    differences::{key_of, newly_allowed, newly_former, newly_granted},
-    history::{deployment, is_canceled, owed_machines, state},
-    observed::Observed,
-    plan::{Plan, drift, first_plan, restoring},
+    differences::{hash_key_of, newly_allowed, newly_former, newly_granted},
+    history::{deployment, is_canceled, owed_machines, revision_state},
+    observed::ObservedCluster,
+    plan::{Plan, drift, first_plan, overwrite_advice},
     steps::{Change, Step},
 };
 
 /// A revision that is ready to be stored, if its plan has no obstacles after the dry runs.
 #[derive(Clone)]
-pub struct Derived {
+pub struct PlannedRevision {
     /// The new revision. If nothing has changed, the revision that the cluster already runs.
     pub revision: Revision,
     /// Its first plan.
@@ -28,48 +28,48 @@ pub struct Derived {
 }
 
 /// Completes a [`draft`](crate::draft), and plans it. `hash` computes the keyed hash of a hidden value, like those in
-/// [`Observed::hashes`]. It returns an empty text if the cluster has no key for that.
+/// [`ObservedCluster::hashes`]. It returns an empty text if the cluster has no key for that.
 #[must_use]
-pub fn derive(
+pub fn plan_submission(
     mut revision: Revision,
     history: &[Revision],
-    observed: &Observed,
+    observed: &ObservedCluster,
     values: &[HiddenValue],
     hash: &dyn Fn(HiddenKind, &str) -> String,
-) -> Derived {
-    let mut values = hashed(&mut revision, values, hash);
+) -> PlannedRevision {
+    let mut values = fill_in_hashes(&mut revision, values, hash);
     let mut plan = first_plan(&revision, history, observed, &values);
     revision.spared.clone_from(&plan.spared);
-    values.retain(|value| plan.steps.iter().any(|step| needs(step, value)));
+    values.retain(|value| plan.steps.iter().any(|step| step_needs_value(step, value)));
     if revision.kind() == Kind::Rollback {
-        plan.notes.extend(left_by_rollback(revision.origin, history, observed));
-        plan.obstacles.extend(readmission(revision.origin, history, observed));
-        plan.obstacles.extend(wider_logins(revision.origin, history, observed));
-        plan.obstacles.extend(loss_of_files(revision.origin, history, observed));
+        plan.notes.extend(rollback_notes(revision.origin, history, observed));
+        plan.obstacles.extend(readmission_obstacle(revision.origin, history, observed));
+        plan.obstacles.extend(wider_logins_obstacle(revision.origin, history, observed));
+        plan.obstacles.extend(file_loss_obstacle(revision.origin, history, observed));
     } else {
         adopt_cluster_hashes(&mut revision, &plan, &values, observed);
     }
     let is_same = |newest: &&Revision| {
-        state(newest) == State::Done
+        revision_state(newest) == State::Done
             && newest.environment == revision.environment
-            && want_the_same(newest, &revision)
-            && owes_the_same(newest, &revision)
+            && have_same_manifest(newest, &revision)
+            && owes_same_machines(newest, &revision)
     };
     let changes_nothing =
         plan.steps.is_empty() && plan.obstacles.is_empty() && observed.projects.contains(&plan.record);
     let same = if changes_nothing { history.first().filter(is_same).cloned() } else { None };
     if let Some(same) = &same {
         // No new revision is stored, so the notes must name the running one.
-        let [unused, running] = [revision.number, same.number].map(restoring);
+        let [unused, running] = [revision.number, same.number].map(overwrite_advice);
         plan.notes.iter_mut().for_each(|note| *note = note.replace(&unused, &running));
     }
-    Derived { is_new: same.is_none(), revision: same.unwrap_or(revision), plan, values }
+    PlannedRevision { is_new: same.is_none(), revision: same.unwrap_or(revision), plan, values }
 }
 
 /// Records in a revision the cluster's hashes of the hidden values that no step sets, because those keep the values
 /// that they have. `values` are the ones that steps set.
-fn adopt_cluster_hashes(revision: &mut Revision, plan: &Plan, values: &[HiddenValue], observed: &Observed) {
-    each_hash(&mut revision.manifest, |kind, machines, name, revision_hash| {
+fn adopt_cluster_hashes(revision: &mut Revision, plan: &Plan, values: &[HiddenValue], observed: &ObservedCluster) {
+    for_each_hash(&mut revision.manifest, |kind, machines, name, revision_hash| {
         // A secret that stays removed keeps the file's hash instead of that of its prefix's secret, so that a later
         // return to this revision can set it.
         let stays_removed = kind == HiddenKind::Secret && plan.spared.contains(&format!("{machines} secret {name}"));
@@ -89,7 +89,7 @@ fn is_for(value: &HiddenValue, kind: HiddenKind, machines: &str, name: &str) -> 
 }
 
 /// Calls `visit` with the kind, the machines, the name and the hash of each hidden value in a manifest.
-fn each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(HiddenKind, &str, &str, &mut String)) {
+fn for_each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(HiddenKind, &str, &str, &mut String)) {
     for entry in manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
         for secret in &mut entry.secrets {
             visit(HiddenKind::Secret, &entry.machines, &secret.name, &mut secret.value_hash);
@@ -105,7 +105,7 @@ fn each_hash(manifest: &mut Option<Manifest>, mut visit: impl FnMut(HiddenKind, 
 
 /// Fills in the hashes of a new manifest from the `given` values, and returns the values that it has used. The manifest
 /// of an earlier revision already has hashes, and takes only values that match them.
-fn hashed(
+fn fill_in_hashes(
     revision: &mut Revision,
     given: &[HiddenValue],
     hash: &dyn Fn(HiddenKind, &str) -> String,
@@ -123,7 +123,7 @@ fn hashed(
             value: webhook.url.clone(),
         }));
     }
-    each_hash(&mut revision.manifest, |kind, machines, name, known| {
+    for_each_hash(&mut revision.manifest, |kind, machines, name, known| {
         if is_new {
             known.clear();
         }
@@ -136,7 +136,7 @@ fn hashed(
     taken
 }
 
-fn needs(step: &Step, value: &HiddenValue) -> bool {
+fn step_needs_value(step: &Step, value: &HiddenValue) -> bool {
     let (is_secret, name) = match &step.change {
         Change::Secret(secret) => (true, &secret.name),
         Change::Webhook(webhook) => (false, &webhook.name),
@@ -146,18 +146,18 @@ fn needs(step: &Step, value: &HiddenValue) -> bool {
 }
 
 /// Whether the newest revision is still to reach exactly those machines that a new one would defer.
-fn owes_the_same(newest: &Revision, new: &Revision) -> bool {
+fn owes_same_machines(newest: &Revision, new: &Revision) -> bool {
     !is_canceled(newest) && owed_machines(newest).eq(new.deferred.iter().map(String::as_str))
 }
 
 /// Whether two revisions have the same manifest. The hashes of secrets are ignored, because an operator's rotation of a
 /// secret or of the cluster's key is no reason for a new revision. The hash of a webhook's URL counts, because all of
 /// it is in the file.
-fn want_the_same(one: &Revision, other: &Revision) -> bool {
-    let is_comparable = one.manifest.as_ref().and_then(key_of) == other.manifest.as_ref().and_then(key_of);
+fn have_same_manifest(one: &Revision, other: &Revision) -> bool {
+    let is_comparable = one.manifest.as_ref().and_then(hash_key_of) == other.manifest.as_ref().and_then(hash_key_of);
     let [one, other] = [one, other].map(|revision| {
         let mut manifest = revision.manifest.clone();
-        each_hash(&mut manifest, |kind, _, _, known| {
+        for_each_hash(&mut manifest, |kind, _, _, known| {
             if kind != HiddenKind::WebhookUrl || !is_comparable {
                 known.clear();
             }
@@ -169,8 +169,8 @@ fn want_the_same(one: &Revision, other: &Revision) -> bool {
 
 /// Refuses a rollback to revision `number` if that allows users who have since been removed from sign-in. Even their
 /// old logins would work again.
-fn readmission(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
-    let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
+fn readmission_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
+    let origin = history.iter().find(|one| one.number == number && has_full_manifest(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;
     let who = newly_allowed(project.current.as_ref(), deployment(origin)?)?;
     Some(format!(
@@ -181,8 +181,8 @@ fn readmission(number: u64, history: &[Revision], observed: &Observed) -> Option
 
 /// Refuses a rollback to a revision whose logins may do more, or last longer. That would also apply to the present
 /// ones.
-fn wider_logins(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
-    let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
+fn wider_logins_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
+    let origin = history.iter().find(|one| one.number == number && has_full_manifest(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;
     let what = newly_granted(project.current.as_ref()?.sign_in.as_ref()?, deployment(origin)?.sign_in.as_ref()?)?;
     Some(format!(
@@ -193,8 +193,8 @@ fn wider_logins(number: u64, history: &[Revision], observed: &Observed) -> Optio
 
 /// Refuses a rollback to a revision with further `former_clusters`, whose files would be removed. Such a cluster may
 /// have been taken off the list because it still runs.
-fn loss_of_files(number: u64, history: &[Revision], observed: &Observed) -> Option<String> {
-    let origin = history.iter().find(|one| one.number == number && is_whole(one))?;
+fn file_loss_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
+    let origin = history.iter().find(|one| one.number == number && has_full_manifest(one))?;
     let project = observed.projects.iter().find(|one| one.name == observed.project)?;
     let present = project.current.as_ref().and_then(|served| served.files.as_ref());
     let id = newly_former(present, deployment(origin)?.files.as_ref()?).pop()?;
@@ -205,10 +205,10 @@ fn loss_of_files(number: u64, history: &[Revision], observed: &Observed) -> Opti
 }
 
 /// The notes about what still differs from a revision after a rollback to it.
-fn left_by_rollback(number: u64, history: &[Revision], observed: &Observed) -> Vec<String> {
+fn rollback_notes(number: u64, history: &[Revision], observed: &ObservedCluster) -> Vec<String> {
     let mut notes =
         vec!["machines and their settings, limits, grants, destinations and webhooks stay as they are".to_owned()];
-    let Some(origin) = history.iter().find(|one| one.number == number && is_whole(one)) else { return notes };
+    let Some(origin) = history.iter().find(|one| one.number == number && has_full_manifest(one)) else { return notes };
     let mut steps = drift(&Revision { kind: Kind::Return.into(), ..origin.clone() }, &[], observed).steps;
     steps.retain(|step| match &step.change {
         Change::Template(template) => template.module.is_empty(),

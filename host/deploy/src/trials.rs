@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use telegraft_ports::{cause::Migration, sizes::grouped};
+use telegraft_ports::{cause::Migration, sizes::format_count};
 use telegraft_proto::v1::{DryRunReport, EditedMigration, MachineDryRun, TryModule};
 
 use crate::{
-    observed::Machine,
+    observed::ObservedMachine,
     steps::Step,
-    words::{counted, printable, some_of},
+    text::{counted, list_names, printable},
 };
 
 /// Maximum number of changes of a schema that are listed.
@@ -20,13 +20,13 @@ const CHANGES_SHOWN_MAX: usize = 20;
 pub struct Trial {
     /// Their names. A prefix stands for a machine that does not exist yet.
     pub machines: Vec<String>,
-    /// The answers to [`Self::request`] so far.
+    /// The answers to [`Self::next_request`] so far.
     pub reports: Vec<DryRunReport>,
     /// The target of the step that gives them the module.
     pub(crate) target: String,
     pub(crate) request: TryModule,
     /// The first of the machines, as it is now.
-    pub(crate) has: Machine,
+    pub(crate) first_machine: ObservedMachine,
     /// Whether any of the machines has never belonged to the project.
     pub(crate) is_foreign: bool,
 }
@@ -34,7 +34,7 @@ pub struct Trial {
 impl Trial {
     /// The next dry run; `None` if no more are needed.
     #[must_use]
-    pub fn request(&self) -> Option<TryModule> {
+    pub fn next_request(&self) -> Option<TryModule> {
         let none_refused = self.reports.last().is_none_or(|last| last.refused.is_empty());
         let may_migrate = self.reports.first().is_none_or(|first| first.init_runs || self.lowers_schema(first));
         if !none_refused || !may_migrate {
@@ -45,26 +45,29 @@ impl Trial {
     }
 
     fn lowers_schema(&self, report: &DryRunReport) -> bool {
-        self.has.module.as_ref().is_some_and(|active| active.name == report.name && report.schema < active.schema)
+        self.first_machine
+            .module
+            .as_ref()
+            .is_some_and(|active| active.name == report.name && report.schema < active.schema)
     }
 
     /// The message about a migration that was edited after it ran, if there is one. A return to an earlier module is
     /// exempt, because it may undo such an edit.
-    pub(crate) fn edit(&self) -> Option<String> {
+    pub(crate) fn edited_migration_message(&self) -> Option<String> {
         if self.request.returns {
             return None;
         }
-        let edited = edited(self.reports.first()?)?;
-        Some(format!("{}: {edited}", some_of(&self.machines)))
+        let edited = describe_edited_migration(self.reports.first()?)?;
+        Some(format!("{}: {edited}", list_names(&self.machines)))
     }
 
     /// The message about changes that break deployed clients, if there are any.
-    pub(crate) fn breakage(&self) -> Option<String> {
+    pub(crate) fn breaking_changes_message(&self) -> Option<String> {
         let first = self.reports.first().filter(|first| !first.breaking_changes.is_empty())?;
         let changes: Vec<_> = first.breaking_changes.iter().map(|change| printable(change)).collect();
         Some(format!(
             "{}: the module would break deployed clients\n    {}",
-            some_of(&self.machines),
+            list_names(&self.machines),
             changes.join("\n    ")
         ))
     }
@@ -72,33 +75,36 @@ impl Trial {
     /// Why else the machines cannot get the module.
     pub(crate) fn obstacle(&self) -> Option<String> {
         let first = self.reports.first()?;
-        if let Some(active) = self.has.module.as_ref().filter(|active| self.is_foreign && active.name != first.name) {
-            let these = some_of(&self.machines);
+        if let Some(active) =
+            self.first_machine.module.as_ref().filter(|active| self.is_foreign && active.name != first.name)
+        {
+            let these = list_names(&self.machines);
             let has = &active.name;
             let new = &first.name;
             return Some(format!(
                 "{these}: the active module is {has}, not {new}, and the project has never had this machine: choose another name"
             ));
         }
-        if self.request.returns && self.lowers_schema(first) && !self.has.downgrades {
-            return Some(has_migrated(&self.target));
+        if self.request.returns && self.lowers_schema(first) && !self.first_machine.downgrades {
+            return Some(no_downgrade_message(&self.target));
         }
         let (machine, report) = self.machines.iter().zip(&self.reports).find(|(_, one)| !one.refused.is_empty())?;
-        Some(refusal(machine, report))
+        Some(refusal_message(machine, report))
     }
 
     /// Adds the reports to their step.
-    pub(crate) fn describe(self, step: &mut Step) {
-        if let Some(first) = self.reports.first().filter(|first| first.init_runs && self.has.module.is_some()) {
+    pub(crate) fn add_reports_to(self, step: &mut Step) {
+        if let Some(first) = self.reports.first().filter(|first| first.init_runs && self.first_machine.module.is_some())
+        {
             let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
             let tried = counted(self.reports.len() as u64, "machine");
-            step.details.extend(effects(first));
+            step.details.extend(describe_effects(first));
             step.details.push(format!(
                 "tried on copies of {tried}: writes would wait up to {:.1} ms",
                 wait.as_secs_f64() * 1e3
             ));
         } else {
-            step.details.extend(self.reports.iter().take(1).flat_map(breaking));
+            step.details.extend(self.reports.iter().take(1).flat_map(breaking_change_lines));
         }
         if self.request.returns && self.reports.first().is_some_and(|first| self.lowers_schema(first)) {
             step.details.push("runs the downgrades of its migrations: what they drop is lost".to_owned());
@@ -112,7 +118,7 @@ impl Trial {
 
 /// Why machines cannot return to a module with a lower schema version.
 #[must_use]
-pub fn has_migrated(machines: &str) -> String {
+pub fn no_downgrade_message(machines: &str) -> String {
     format!(
         "{machines} has migrated its data, and its module has no downgrade. Deploy a correction instead, or give up all writes \
          since then with `telegraft module rollback --machine '{machines}' --discard-since-activation`, and repeat this"
@@ -120,7 +126,7 @@ pub fn has_migrated(machines: &str) -> String {
 }
 
 /// Why a machine would refuse a module. Hosts speak of `init`, which authors know as their migrations.
-fn refusal(machine: &str, report: &DryRunReport) -> String {
+fn refusal_message(machine: &str, report: &DryRunReport) -> String {
     let is_of_init = report.refused.starts_with(&Migration::Init.to_string());
     let note = if is_of_init { "\n  the init of a module runs its new migrations" } else { "" };
     let why = report.refused.lines().collect::<Vec<_>>().join("\n    | ");
@@ -129,7 +135,7 @@ fn refusal(machine: &str, report: &DryRunReport) -> String {
 
 /// What an activation would do, one line each.
 #[must_use]
-pub fn effects(report: &DryRunReport) -> Vec<String> {
+pub fn describe_effects(report: &DryRunReport) -> Vec<String> {
     let mut lines = vec![match (report.init_runs, report.from_schema) {
         (true, None) => format!("as a new module, with schema version {}", report.schema),
         (true, Some(from)) => format!("from schema version {from} to {}", report.schema),
@@ -138,21 +144,21 @@ pub fn effects(report: &DryRunReport) -> Vec<String> {
     let changes = report.schema_changes.iter().take(CHANGES_SHOWN_MAX);
     lines.extend(changes.map(|one| format!("{} {} {}", one.change, one.kind, printable(&one.name))));
     if let more @ 1.. = report.schema_changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
-        lines.push(format!("and {} more changes of the schema", grouped(more as u64)));
+        lines.push(format!("and {} more changes of the schema", format_count(more as u64)));
     }
     lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", printable(&rows.table))));
-    lines.extend(edited(report).map(|edited| format!("warning: {edited}")));
-    lines.extend(breaking(report));
+    lines.extend(describe_edited_migration(report).map(|edited| format!("warning: {edited}")));
+    lines.extend(breaking_change_lines(report));
     lines
 }
 
-fn breaking(report: &DryRunReport) -> Vec<String> {
+fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
     report.breaking_changes.iter().map(|change| format!("breaks deployed clients: {}", printable(change))).collect()
 }
 
 /// Says which migration was edited after it ran, if one was.
 #[must_use]
-pub fn edited(report: &DryRunReport) -> Option<String> {
+pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
     let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
     let [was, is] = [was, is].map(|sql| match &**sql {
         "" => "(no further statement)".to_owned(),
@@ -173,7 +179,9 @@ mod tests {
 
     #[test]
     fn only_a_failure_of_init_mentions_migrations() {
-        let told = |cause: Cause| refusal("m", &DryRunReport { refused: cause.to_string(), ..DryRunReport::default() });
+        let told = |cause: Cause| {
+            refusal_message("m", &DryRunReport { refused: cause.to_string(), ..DryRunReport::default() })
+        };
         let size = Cause::UploadSize { size: 2, max: 1 };
         assert!(!told(size.clone()).contains("migrations"));
         let failed = Cause::MigrationFailed { migration: Migration::Init, label: "chat 2".into(), cause: size.into() };
@@ -184,7 +192,7 @@ mod tests {
     fn each_machine_is_tried_only_if_it_would_migrate() {
         let runs = |init_runs, refused: &str| {
             let mut trial = Trial { machines: vec!["a".into(), "b".into()], ..Trial::default() };
-            while trial.request().is_some() {
+            while trial.next_request().is_some() {
                 trial.reports.push(DryRunReport { init_runs, refused: refused.into(), ..DryRunReport::default() });
             }
             trial.reports.len()

@@ -29,33 +29,33 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Number of machines that are called at once. A host lets 16 calls inspect machines at a time, and other callers need
 /// some.
-pub(crate) const AT_ONCE: usize = 12;
+pub(crate) const CONCURRENT_CALLS_MAX: usize = 12;
 /// Maximum size of a reply, in bytes. The description of a module includes its descriptors.
 pub(crate) const REPLY_BYTES_MAX: usize = 64 << 20;
 /// Size of the parts of an upload, in bytes.
 const PART_BYTES: usize = 256 << 10;
 
 /// The response to a call. The future completes when the response's headers have arrived.
-pub type Answer = BoxFuture<'static, Result<http::Response<Body>, Status>>;
+pub type ResponseFuture = BoxFuture<'static, Result<http::Response<Body>, Status>>;
 
 /// A cluster's API, for one caller. Cheap to clone.
 #[derive(Clone)]
-pub struct Api {
-    answer: Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>,
+pub struct ClusterApi {
+    handler: Arc<dyn Fn(http::Request<Body>) -> ResponseFuture + Send + Sync>,
     metadata: MetadataMap,
     timeout: Option<Duration>,
     /// The machines that the deployment defers. They are neither called nor waited for.
     pub(crate) deferred: Arc<BTreeSet<String>>,
 }
 
-impl Api {
+impl ClusterApi {
     /// An API whose calls this function answers, such as a host's own services.
-    pub fn new(answer: impl Fn(http::Request<Body>) -> Answer + Send + Sync + 'static) -> Self {
-        Self { answer: Arc::new(answer), metadata: MetadataMap::new(), timeout: None, deferred: Arc::default() }
+    pub fn new(answer: impl Fn(http::Request<Body>) -> ResponseFuture + Send + Sync + 'static) -> Self {
+        Self { handler: Arc::new(answer), metadata: MetadataMap::new(), timeout: None, deferred: Arc::default() }
     }
 
     /// The API of a host. Each call gets the `metadata`, and the `timeout` instead of its usual one.
-    pub fn over(channel: Channel, metadata: MetadataMap, timeout: Option<Duration>) -> Self {
+    pub fn over_channel(channel: Channel, metadata: MetadataMap, timeout: Option<Duration>) -> Self {
         Self { metadata, timeout, ..Self::new(move |request| send(channel.clone(), request).boxed()) }
     }
 
@@ -91,17 +91,17 @@ async fn send(mut channel: Channel, request: http::Request<Body>) -> Result<http
     channel.call(request).await.map_err(broken)
 }
 
-impl Service<http::Request<Body>> for Api {
+impl Service<http::Request<Body>> for ClusterApi {
     type Response = http::Response<Body>;
     type Error = Status;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Answer {
-        (self.answer)(request)
+    fn call(&mut self, request: http::Request<Body>) -> ResponseFuture {
+        (self.handler)(request)
     }
 }
 
@@ -115,7 +115,10 @@ macro_rules! call {
 pub(crate) use call;
 
 /// The messages in which a file is sent; at least one.
-pub(crate) fn parts<T>(bytes: &Bytes, message: impl Fn(Bytes) -> T) -> futures::stream::Iter<std::vec::IntoIter<T>> {
+pub(crate) fn upload_stream<T>(
+    bytes: &Bytes,
+    message: impl Fn(Bytes) -> T,
+) -> futures::stream::Iter<std::vec::IntoIter<T>> {
     let starts = (0..bytes.len().max(1)).step_by(PART_BYTES);
     let all: Vec<T> = starts.map(|start| message(bytes.slice(start..bytes.len().min(start + PART_BYTES)))).collect();
     futures::stream::iter(all)

@@ -6,23 +6,23 @@ use telegraft_proto::v1::{DeployProject, Revision};
 use tonic::Status;
 
 use crate::{
-    api::{Api, LONG_TIMEOUT},
-    course::{PLANS_MAX, has_record},
-    failures::{is_outdated, passes},
+    api::{ClusterApi, LONG_TIMEOUT},
+    failures::{is_outdated, is_transient},
+    reconcile::{PLANS_MAX, has_record},
 };
 
 /// Why a machine has not got a revision yet.
 #[derive(Debug)]
-pub enum Setback {
+pub enum CatchUpError {
     /// The machine does not answer, or has changed meanwhile. Another attempt may succeed.
     Transient(Status),
     /// The machine refuses the revision, for this reason.
     Refused(String),
 }
 
-impl From<Status> for Setback {
+impl From<Status> for CatchUpError {
     fn from(status: Status) -> Self {
-        if passes(&status) || is_outdated(&status) {
+        if is_transient(&status) || is_outdated(&status) {
             Self::Transient(status)
         } else {
             Self::Refused(status.message().to_owned())
@@ -30,7 +30,7 @@ impl From<Status> for Setback {
     }
 }
 
-impl Api {
+impl ClusterApi {
     /// Carries out the steps of a revision for one `machine`, until a fresh plan is empty. Only a host can do this.
     ///
     /// # Errors
@@ -42,10 +42,10 @@ impl Api {
         revision: &Revision,
         history: &[Revision],
         machine: &str,
-    ) -> Result<(), Setback> {
+    ) -> Result<(), CatchUpError> {
         // First wait until the machine has what its prefixes give it: the limits of a template overwrite the machine's
         // own.
-        self.until_it_has(machine.to_owned(), 0).await?;
+        self.await_prefix_change(machine.to_owned(), 0).await?;
         self.fence(machine).await?;
         let allowances =
             DeployProject { allow_edited_migrations: revision.allow_edited_migrations, ..DeployProject::default() };
@@ -53,10 +53,10 @@ impl Api {
         for _ in 0..PLANS_MAX {
             let observed = self.observe(project, &selectors).await?;
             let mut plan = catch_up(revision, history, &observed, machine);
-            self.try_plan(&mut plan, &|_| {}).await?;
-            plan.judge(&allowances);
+            self.run_trials(&mut plan, &|_| {}).await?;
+            plan.evaluate_trials(&allowances);
             if !plan.obstacles.is_empty() {
-                return Err(Setback::Refused(plan.obstacles.join("\n")));
+                return Err(CatchUpError::Refused(plan.obstacles.join("\n")));
             }
             if plan.steps.is_empty() {
                 for name in &plan.resized {
@@ -69,13 +69,13 @@ impl Api {
             }
             for step in plan.steps {
                 let activates = matches!(step.change, Change::Activate(_));
-                self.make(&step.target, step.change).await?;
+                self.apply_change(&step.target, step.change).await?;
                 // After the downgrade of a missed rollback, the next plan has the dry run of the revision's own module.
                 if activates {
                     break;
                 }
             }
         }
-        Err(Setback::Refused("its steps were made several times, and something else undoes them".to_owned()))
+        Err(CatchUpError::Refused("its steps were made several times, and something else undoes them".to_owned()))
     }
 }

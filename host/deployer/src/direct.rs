@@ -5,7 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use telegraft_deploy::{Change, Derived, Observed, Plan, Step, derive, draft, has_migrated, machines_of, plan};
+use telegraft_deploy::{
+    Change, ObservedCluster, Plan, PlannedRevision, Step, draft, machines_of, no_downgrade_message, plan,
+    plan_submission,
+};
 use telegraft_directory::recorded_revisions;
 use telegraft_proto::{
     Selector,
@@ -19,14 +22,14 @@ use telegraft_proto::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{Api, CHANGE_TIMEOUT, LONG_TIMEOUT, READ_TIMEOUT, RETRY_PAUSE, call, parts},
-    course::{Driver, drive, has_record},
-    failures::failed,
+    api::{CHANGE_TIMEOUT, ClusterApi, LONG_TIMEOUT, READ_TIMEOUT, RETRY_PAUSE, call, upload_stream},
+    failures::failed_progress,
+    reconcile::{Driver, has_record, reconcile},
 };
 
 /// What a manifest names by digests.
 #[derive(Default)]
-pub struct Files {
+pub struct DeploymentFiles {
     /// The modules, by digest.
     pub modules: BTreeMap<String, Bytes>,
     /// The encoded page; empty if there is none.
@@ -34,44 +37,44 @@ pub struct Files {
 }
 
 /// A deployment that is checked, and has not begun.
-pub struct Direct {
+pub struct DirectDeployment {
     /// Its plan. No cluster stores its revision.
     pub plan: DeployPlan,
-    api: Api,
+    api: ClusterApi,
     project: String,
     revision: Revision,
     history: Vec<Revision>,
     values: Vec<HiddenValue>,
-    files: Files,
+    files: DeploymentFiles,
     /// The project's record while the steps are made, if the cluster lacks it.
     claim: Option<Project>,
 }
 
-impl Direct {
+impl DirectDeployment {
     /// Plans a deployment, with its dry runs, and changes nothing.
     ///
     /// # Errors
     ///
     /// Fails if the request is not valid, or the cluster does not answer.
-    pub async fn prepare(api: Api, mut request: DeployProject, files: Files) -> Result<Self, Status> {
+    pub async fn prepare(api: ClusterApi, mut request: DeployProject, files: DeploymentFiles) -> Result<Self, Status> {
         let record = api.projects().await?.into_iter().find(|one| one.name == request.project);
         let history = record.as_ref().map(recorded_revisions).unwrap_or_default();
         request.expected = history.first().map_or(0, |newest| newest.number);
         let drafted = draft(&request, &history).map_err(|refused| Status::failed_precondition(refused.to_string()))?;
         let observed = api.observe(&request.project, &machines_of(&drafted)).await?;
-        let Derived { revision, mut plan, values, .. } =
-            derive(drafted, &history, &observed, &request.values, &|_, _| String::new());
+        let PlannedRevision { revision, mut plan, values, .. } =
+            plan_submission(drafted, &history, &observed, &request.values, &|_, _| String::new());
         for trial in &mut plan.trials {
             // Such hosts can try a module only on an existing machine, and not as a return.
-            while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.request() {
+            while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.next_request() {
                 let Some(module) = files.modules.get(&digest) else { break };
                 trial.reports.push(api.dry_run(&TryModule { machine, digest, ..TryModule::default() }, module).await?);
             }
         }
-        plan.judge(&request);
+        plan.evaluate_trials(&request);
         // A return that this cluster cannot make must stop the deployment before its first step.
         for step in &plan.steps {
-            match way_back(&api, step, &observed).await {
+            match rollback_source(&api, step, &observed).await {
                 Err(status) if status.code() == Code::FailedPrecondition => {
                     plan.obstacles.push(status.message().to_owned())
                 }
@@ -79,7 +82,7 @@ impl Direct {
             }
         }
         let claim = (!has_record(&observed, &plan.claim)).then(|| plan.claim.clone());
-        let plan = DeployPlan { revision: Some(revision.clone()), ..plan.shown() };
+        let plan = DeployPlan { revision: Some(revision.clone()), ..plan.to_api() };
         Ok(Self { plan, api, project: request.project, revision, history, values, files, claim })
     }
 
@@ -90,50 +93,50 @@ impl Direct {
         if let Some(claim) = &self.claim
             && let Err(status) = self.api.set_record(claim.clone()).await
         {
-            return failed(progress, &status);
+            return failed_progress(progress, &status);
         }
-        drive(&Running { direct: self, report }, progress, READ_TIMEOUT).await
+        reconcile(&DirectDriver { direct: self, report }, progress, READ_TIMEOUT).await
     }
 
     /// Uploads the file that a step needs.
     async fn upload(&self, step: &Step) -> Result<(), Status> {
-        let Files { modules, page } = &self.files;
+        let DeploymentFiles { modules, page } = &self.files;
         let digest = match &step.change {
             Change::Activate(ActivateModule { digest, .. }) | Change::RollOut(StartRollout { digest, .. }) => digest,
             Change::Template(template) => &template.module,
             Change::Publish(_) if !page.is_empty() => {
-                let messages = parts(page, |data| PagePart { data });
+                let messages = upload_stream(page, |data| PagePart { data });
                 return call!(self.api, LONG_TIMEOUT, ProjectsClient.upload_page(messages)).map(drop);
             }
             _ => return Ok(()),
         };
         let Some(module) = modules.get(digest) else { return Ok(()) };
-        let messages = parts(module, |data| UploadModule { machine: step.target.clone(), data });
+        let messages = upload_stream(module, |data| UploadModule { machine: step.target.clone(), data });
         call!(self.api, LONG_TIMEOUT, ModulesClient.upload(messages)).map(drop)
     }
 }
 
-/// Drives a [`Direct`] deployment through the reconcile loop.
-struct Running<'d> {
-    direct: &'d Direct,
+/// Drives a [`DirectDeployment`] deployment through the reconcile loop.
+struct DirectDriver<'d> {
+    direct: &'d DirectDeployment,
     report: &'d (dyn Fn(&RevisionProgress) + Sync),
 }
 
-impl Driver for Running<'_> {
-    fn api(&self) -> &Api {
+impl Driver for DirectDriver<'_> {
+    fn api(&self) -> &ClusterApi {
         &self.direct.api
     }
 
-    async fn plan(&self) -> Result<(Observed, Plan), Status> {
-        let Direct { api, project, revision, history, values, .. } = self.direct;
+    async fn plan(&self) -> Result<(ObservedCluster, Plan), Status> {
+        let DirectDeployment { api, project, revision, history, values, .. } = self.direct;
         let observed = api.observe(project, &machines_of(revision)).await?;
         let planned = plan(revision, history, &observed, values);
         Ok((observed, planned))
     }
 
-    async fn make(&self, mut step: Step, observed: &Observed) -> Result<Option<Rollout>, Status> {
+    async fn apply_step(&self, mut step: Step, observed: &ObservedCluster) -> Result<Option<Rollout>, Status> {
         let api = self.api();
-        if let Some(from_digest) = way_back(api, &step, observed).await? {
+        if let Some(from_digest) = rollback_source(api, &step, observed).await? {
             if Selector(&step.target).is_prefix() {
                 let request = RevertMachines { machines: step.target, from_digest, discard_since_activation: false };
                 return call!(api, CHANGE_TIMEOUT, RolloutsClient.revert(request)).map(Some);
@@ -150,7 +153,7 @@ impl Driver for Running<'_> {
             Change::RollOut(start) => start.returns = false,
             _ => {}
         }
-        api.make(&step.target, step.change).await
+        api.apply_change(&step.target, step.change).await
     }
 
     async fn await_rollout(&self, _: u64) {
@@ -167,7 +170,7 @@ impl Driver for Running<'_> {
 /// Returns the digest from which the step's machines roll back, if one rollback gives all of them the step's module.
 /// Returns `None` if a plain activation is enough, or if the step is no return. Fails with FAILED_PRECONDITION if
 /// neither works.
-async fn way_back(api: &Api, step: &Step, observed: &Observed) -> Result<Option<String>, Status> {
+async fn rollback_source(api: &ClusterApi, step: &Step, observed: &ObservedCluster) -> Result<Option<String>, Status> {
     let (Change::Activate(ActivateModule { digest, returns: true, .. })
     | Change::RollOut(StartRollout { digest, returns: true, .. })) = &step.change
     else {
@@ -193,7 +196,7 @@ async fn way_back(api: &Api, step: &Step, observed: &Observed) -> Result<Option<
         // Keep only the machines whose data must be downgraded, which a plain activation cannot do.
         outdated.retain(|(active, _)| active.name == target_module.name && active.schema > target_module.schema);
         if outdated.iter().any(|(_, downgrades)| !downgrades) {
-            return Err(Status::failed_precondition(has_migrated(&step.target)));
+            return Err(Status::failed_precondition(no_downgrade_message(&step.target)));
         }
     }
     if rollback_reaches_target && active_digests.len() == 1 {

@@ -19,7 +19,7 @@ pub(crate) fn is_halted(status: &Status) -> bool {
 
 /// Whether a failure is transient, so that the same call may succeed later. The reason counts more than the code,
 /// because a module may give its rejection any code.
-pub(crate) fn passes(status: &Status) -> bool {
+pub(crate) fn is_transient(status: &Status) -> bool {
     let has_transient_code = matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled);
     match &*reason(status) {
         "REJECTED" => false,
@@ -31,7 +31,7 @@ pub(crate) fn passes(status: &Status) -> bool {
 
 /// Whether the failure of a call of one machine means that none of its replicas can answer now.
 pub(crate) fn is_out_of_reach(status: &Status) -> bool {
-    passes(status) && reason(status) != "OVERLOADED"
+    is_transient(status) && reason(status) != "OVERLOADED"
 }
 
 /// Whether the cluster has changed since the plan was made, perhaps by an earlier attempt of the same step.
@@ -45,12 +45,12 @@ pub(crate) fn is_outdated(status: &Status) -> bool {
 }
 
 /// The same failure, with the name of its machine.
-pub(crate) fn about(machine: &str, status: &Status) -> Status {
+pub(crate) fn with_machine_name(machine: &str, status: &Status) -> Status {
     Status::with_details(status.code(), format!("{machine}: {}", status.message()), status.details().to_vec().into())
 }
 
 /// The final progress of a deployment that has failed with a `status`.
-pub(crate) fn failed(progress: RevisionProgress, status: &Status) -> RevisionProgress {
+pub(crate) fn failed_progress(progress: RevisionProgress, status: &Status) -> RevisionProgress {
     // The original details repeat the message, which may be long.
     let short = status
         .get_details_error_info()
@@ -77,7 +77,10 @@ mod tests {
         for (limit, kept) in [("fuel", "REJECTED"), (long.as_str(), "")] {
             let details =
                 ErrorDetails::with_error_info("REJECTED", "telegraft", [("limit".to_owned(), limit.to_owned())]);
-            let end = failed(RevisionProgress::default(), &Status::with_error_details(Code::Aborted, &long, details));
+            let end = failed_progress(
+                RevisionProgress::default(),
+                &Status::with_error_details(Code::Aborted, &long, details),
+            );
             let status = Status::with_details(end.code.into(), end.why, end.details);
             assert_eq!((status.code(), reason(&status).as_str()), (Code::Aborted, kept));
         }
@@ -87,8 +90,8 @@ mod tests {
     fn a_failed_migration_is_final_whichever_code_its_module_has_chosen() {
         let verdict = |code, reason: &str, cause: &str| {
             let details = ErrorDetails::with_error_info(reason, "telegraft", [("cause".to_owned(), cause.to_owned())]);
-            let status = about("m", &Status::with_error_details(code, "why", details));
-            (passes(&status), is_outdated(&status))
+            let status = with_machine_name("m", &Status::with_error_details(code, "why", details));
+            (is_transient(&status), is_outdated(&status))
         };
         for code in [Code::Unavailable, Code::NotFound, Code::Aborted] {
             assert_eq!(verdict(code, "REJECTED", "MIGRATION_FAILED"), (false, false));

@@ -20,15 +20,15 @@
 
 mod api;
 mod catch_up;
-mod course;
 mod direct;
 mod failures;
 mod observe;
+mod reconcile;
 mod steps;
 mod trials;
 
-pub use api::{Answer, Api};
-pub use catch_up::Setback;
-pub use course::{Driver, drive};
-pub use direct::{Direct, Files};
+pub use api::{ClusterApi, ResponseFuture};
+pub use catch_up::CatchUpError;
+pub use direct::{DeploymentFiles, DirectDeployment};
 pub use observe::Observation;
+pub use reconcile::{Driver, reconcile};

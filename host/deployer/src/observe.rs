@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use telegraft_deploy::{Machine, Observed};
+use telegraft_deploy::{ObservedCluster, ObservedMachine};
 use telegraft_proto::{
     Selector,
     v1::{
@@ -20,17 +20,17 @@ use telegraft_proto::{
 use tonic::{Code, Status};
 
 use crate::{
-    api::{AT_ONCE, Api, READ_TIMEOUT, call},
-    failures::{about, is_halted, is_out_of_reach, passes, reason},
+    api::{CONCURRENT_CALLS_MAX, ClusterApi, READ_TIMEOUT, call},
+    failures::{is_halted, is_out_of_reach, is_transient, reason, with_machine_name},
 };
 
 /// Number of machines on a page of their list.
-const PAGE: u32 = 1_000;
+const MACHINES_PER_PAGE: u32 = 1_000;
 
 /// What was seen of a cluster in which some machines may not answer.
 pub struct Observation {
     /// The cluster without the `unreachable` machines. It may be used for a plan only if there are none.
-    pub observed: Observed,
+    pub observed: ObservedCluster,
     /// The machines that have not answered, with their failures.
     pub unreachable: BTreeMap<String, Status>,
 }
@@ -47,13 +47,13 @@ impl Observation {
     }
 }
 
-impl Api {
+impl ClusterApi {
     /// Observes the cluster for a project with these names and prefixes. Only a host can add the hashes.
     ///
     /// # Errors
     ///
     /// Fails if the directory or one of the machines does not answer.
-    pub async fn observe(&self, project: &str, selectors: &[String]) -> Result<Observed, Status> {
+    pub async fn observe(&self, project: &str, selectors: &[String]) -> Result<ObservedCluster, Status> {
         let Observation { observed, unreachable } = self.observe_reachable(project, selectors).await?;
         unreachable.into_values().next().map_or(Ok(observed), Err)
     }
@@ -65,15 +65,20 @@ impl Api {
     /// Fails if the directory does not answer, or a machine refuses the caller.
     pub async fn observe_reachable(&self, project: &str, selectors: &[String]) -> Result<Observation, Status> {
         // This brings the host's directory up to date, from which it answers some of the other lists without asking.
-        let MachineList { mut machines, feature_level: level, .. } = self.machines("").await?;
-        let mut observed =
-            Observed { project: project.to_owned(), level, machine_count: machines.len(), ..self.records().await? };
+        let MachineList { mut machines, feature_level: level, .. } = self.list_machines("").await?;
+        let mut observed = ObservedCluster {
+            project: project.to_owned(),
+            level,
+            machine_count: machines.len(),
+            ..self.observe_records().await?
+        };
         machines.retain(|machine| selectors.iter().any(|own| Selector(own).covers(&machine.name)));
         let deferred = machines.extract_if(.., |machine| self.deferred.contains(&machine.name));
         observed.deferred = deferred.map(|machine| machine.name).collect();
         let mut observation = Observation { observed, unreachable: BTreeMap::new() };
-        let describe = |machine: MachineInfo| async move { (machine.name.clone(), self.describe(machine).await) };
-        let mut described = stream::iter(machines).map(describe).buffer_unordered(AT_ONCE).boxed();
+        let describe =
+            |machine: MachineInfo| async move { (machine.name.clone(), self.observe_machine(machine).await) };
+        let mut described = stream::iter(machines).map(describe).buffer_unordered(CONCURRENT_CALLS_MAX).boxed();
         while let Some((name, machine)) = described.next().await {
             match machine {
                 Ok(machine) => observation.observed.machines.extend(machine),
@@ -89,12 +94,12 @@ impl Api {
                 )?;
                 observation.observed.settings.insert(name.clone(), listed.settings);
             } else if observation.observed.machines.contains_key(name) {
-                match self.values(name).await {
+                match self.settings_and_limits(name).await {
                     Ok((settings, limits)) => {
                         observation.observed.settings.insert(name.clone(), settings);
                         observation.observed.limits.insert(name.clone(), limits);
                     }
-                    Err(status) => observation.note_failure(name.clone(), about(name, &status))?,
+                    Err(status) => observation.note_failure(name.clone(), with_machine_name(name, &status))?,
                 }
             }
         }
@@ -102,9 +107,9 @@ impl Api {
     }
 
     /// Reads the lists that the directory has for the whole cluster.
-    async fn records(&self) -> Result<Observed, Status> {
+    async fn observe_records(&self) -> Result<ObservedCluster, Status> {
         let hosts = call!(self, READ_TIMEOUT, ClusterClient.hosts(ListHosts {}))?.hosts;
-        Ok(Observed {
+        Ok(ObservedCluster {
             hosts: hosts.iter().filter(|host| host.replicas > 0).count(),
             default_limits: call!(self, READ_TIMEOUT, MachinesClient.default_limits(GetDefaultLimits {}))?
                 .limits
@@ -116,7 +121,7 @@ impl Api {
             secrets: call!(self, READ_TIMEOUT, SecretsClient.list(ListSecrets::default()))?.secrets,
             webhooks: call!(self, READ_TIMEOUT, WebhooksClient.list(ListWebhooks::default()))?.webhooks,
             rollouts: call!(self, READ_TIMEOUT, RolloutsClient.list(ListRollouts {}))?.rollouts,
-            ..Observed::default()
+            ..ObservedCluster::default()
         })
     }
 
@@ -129,11 +134,11 @@ impl Api {
     }
 
     /// All machines whose names begin with a text.
-    pub(crate) async fn machines(&self, prefix: &str) -> Result<MachineList, Status> {
+    pub(crate) async fn list_machines(&self, prefix: &str) -> Result<MachineList, Status> {
         let mut machines = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
+            let request = ListMachines { prefix: prefix.to_owned(), limit: MACHINES_PER_PAGE, page_token };
             let mut page = call!(self, READ_TIMEOUT, MachinesClient.list(request))?;
             machines.append(&mut page.machines);
             if page.next_page_token.is_empty() {
@@ -144,14 +149,14 @@ impl Api {
     }
 
     /// Observes one machine, and returns it with its name. `None` if it has just been dropped.
-    async fn describe(&self, info: MachineInfo) -> Result<Option<(String, Machine)>, Status> {
+    async fn observe_machine(&self, info: MachineInfo) -> Result<Option<(String, ObservedMachine)>, Status> {
         let MachineInfo { name, replicas, .. } = info;
         let request = DescribeModule { machine: name.clone() };
         let mut described = call!(self, READ_TIMEOUT, ModulesClient.describe(request.clone()));
-        if described.as_ref().is_err_and(|status| passes(status) && !is_halted(status)) {
+        if described.as_ref().is_err_and(|status| is_transient(status) && !is_halted(status)) {
             // That call gives up soon, and only says that the host is behind. The calls for settings and limits wait
             // for an election, and report a halt as such.
-            described = match self.values(&name).await {
+            described = match self.settings_and_limits(&name).await {
                 Ok(_) => call!(self, READ_TIMEOUT, ModulesClient.describe(request)),
                 Err(status) => Err(status),
             };
@@ -160,12 +165,12 @@ impl Api {
             Ok(described) => described,
             Err(status) if reason(&status) == "NO_MODULE" => ModuleDescription::default(),
             Err(status) if status.code() == Code::NotFound => return Ok(None),
-            Err(status) => return Err(about(&name, &status)),
+            Err(status) => return Err(with_machine_name(&name, &status)),
         };
-        Ok(Some((name, Machine { replicas, module, downgrades })))
+        Ok(Some((name, ObservedMachine { replicas, module, downgrades })))
     }
 
-    async fn values(&self, machine: &str) -> Result<(Vec<Setting>, Limits), Status> {
+    async fn settings_and_limits(&self, machine: &str) -> Result<(Vec<Setting>, Limits), Status> {
         let settings =
             call!(self, READ_TIMEOUT, SettingsClient.get(GetSettings { machine: machine.to_owned() }))?.settings;
         let limits =
@@ -188,13 +193,13 @@ mod tests {
     #[tokio::test]
     async fn a_machine_is_asked_again_after_its_election() {
         let has_leader = AtomicBool::new(false);
-        let api = Api::new(move |_| {
+        let api = ClusterApi::new(move |_| {
             // The frame of an empty message.
             let reply = http::Response::builder().header("grpc-status", "0").body(Body::new("\0".repeat(5))).unwrap();
             let answer = if has_leader.swap(true, Relaxed) { Ok(reply) } else { Err(Status::unavailable("behind")) };
             Box::pin(ready(answer))
         });
-        let described = api.describe(MachineInfo { name: "shop".into(), ..MachineInfo::default() }).await;
-        assert_eq!(described.unwrap(), Some(("shop".to_owned(), Machine::default())));
+        let described = api.observe_machine(MachineInfo { name: "shop".into(), ..MachineInfo::default() }).await;
+        assert_eq!(described.unwrap(), Some(("shop".to_owned(), ObservedMachine::default())));
     }
 }

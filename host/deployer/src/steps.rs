@@ -19,20 +19,20 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
-    api::{AT_ONCE, Api, CHANGE_TIMEOUT, LONG_TIMEOUT, RETRY_PAUSE, call},
-    failures::about,
+    api::{CHANGE_TIMEOUT, CONCURRENT_CALLS_MAX, ClusterApi, LONG_TIMEOUT, RETRY_PAUSE, call},
+    failures::with_machine_name,
 };
 
-impl Api {
+impl ClusterApi {
     /// Makes a change. Returns the rollout that completes it, if there is one.
     ///
     /// # Errors
     ///
     /// Returns the cluster's refusal.
-    pub async fn make(&self, target: &str, change: Change) -> Result<Option<Rollout>, Status> {
+    pub async fn apply_change(&self, target: &str, change: Change) -> Result<Option<Rollout>, Status> {
         match change {
             Change::Role(role) => _ = call!(self, CHANGE_TIMEOUT, AccessClient.set(role))?,
-            Change::Grants { add, remove } => self.grant(target, add, &remove).await?,
+            Change::Grants { add, remove } => self.change_grants(target, add, &remove).await?,
             Change::Secret(secret) => _ = call!(self, CHANGE_TIMEOUT, SecretsClient.set(secret))?,
             Change::SecretDestinations(..) => {
                 return Err(Status::failed_precondition(
@@ -48,7 +48,7 @@ impl Api {
             }
             Change::Template(template) => {
                 let changed = call!(self, LONG_TIMEOUT, TemplatesClient.set(template))?;
-                self.until_all_have(changed.machines, changed.version).await?;
+                self.await_prefix_change_on_all(changed.machines, changed.version).await?;
             }
             Change::Create(machine) => _ = call!(self, CHANGE_TIMEOUT, MachinesClient.create(machine))?,
             Change::Replicas(replicas) => self.resize(target, replicas, LONG_TIMEOUT).await?,
@@ -77,7 +77,7 @@ impl Api {
     /// Fails if the machine exists, and does not answer.
     pub async fn fence(&self, machine: &str) -> Result<(), Status> {
         match self.change_settings(machine.to_owned(), Vec::new(), Vec::new()).await {
-            Err(status) if status.code() != Code::NotFound => Err(about(machine, &status)),
+            Err(status) if status.code() != Code::NotFound => Err(with_machine_name(machine, &status)),
             _ => Ok(()),
         }
     }
@@ -86,7 +86,7 @@ impl Api {
         call!(self, CHANGE_TIMEOUT, ProjectsClient.set(record)).map(drop)
     }
 
-    async fn grant(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
+    async fn change_grants(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
         let kind = Kind::Machine.into();
         let name = machines.to_owned();
         let found = self.access(Kind::Machine).await?.into_iter().find(|entry| entry.name == name);
@@ -114,21 +114,24 @@ impl Api {
             CHANGE_TIMEOUT,
             SettingsClient.change_of_prefix(ChangePrefixSettings { machines, set, unset })
         )?;
-        self.until_all_have(changed.machines, changed.version).await
+        self.await_prefix_change_on_all(changed.machines, changed.version).await
     }
 
     /// Waits until these machines have applied the change of their prefix with this `version`.
-    async fn until_all_have(&self, mut names: Vec<String>, version: u64) -> Result<(), Status> {
+    async fn await_prefix_change_on_all(&self, mut names: Vec<String>, version: u64) -> Result<(), Status> {
         // A machine takes such a change by itself when it is back.
         names.retain(|name| !self.deferred.contains(name));
-        let waits = stream::iter(names).map(|name| self.until_it_has(name, version)).buffered(AT_ONCE).boxed();
+        let waits = stream::iter(names)
+            .map(|name| self.await_prefix_change(name, version))
+            .buffered(CONCURRENT_CALLS_MAX)
+            .boxed();
         waits.try_collect().await
     }
 
     /// Waits until one machine has applied the change of its prefix with this `version`. A dropped machine is no error.
-    pub(crate) async fn until_it_has(&self, machine: String, version: u64) -> Result<(), Status> {
+    pub(crate) async fn await_prefix_change(&self, machine: String, version: u64) -> Result<(), Status> {
         match call!(self, CHANGE_TIMEOUT, SettingsClient.wait(AwaitSettings { machine: machine.clone(), version })) {
-            Err(status) if status.code() != Code::NotFound => Err(about(&machine, &status)),
+            Err(status) if status.code() != Code::NotFound => Err(with_machine_name(&machine, &status)),
             _ => Ok(()),
         }
     }
@@ -161,7 +164,7 @@ impl Api {
     /// Starts a rollout. It changes the prefix's template by itself once the module has passed the first machines. A
     /// rollout without machines only makes the hosts compile the module, so in that case the template is set here.
     async fn roll_out(&self, start: StartRollout) -> Result<Rollout, Status> {
-        if self.machines(Selector(&start.machines).stem()).await?.machines.is_empty() {
+        if self.list_machines(Selector(&start.machines).stem()).await?.machines.is_empty() {
             let template = SetTemplate {
                 machines: start.machines.clone(),
                 module: start.digest.clone(),
@@ -183,7 +186,7 @@ mod tests {
 
     #[tokio::test]
     async fn replicas_that_do_not_arrive_in_time_fail_the_step() {
-        let api = Api::new(|_| {
+        let api = ClusterApi::new(|_| {
             // The frame of a `MachineReplicas` with one machine, which is moving.
             let frame = "\0\0\0\0\x04\x08\x01\x10\x01".to_owned();
             Box::pin(ready(Ok(http::Response::builder().header("grpc-status", "0").body(Body::new(frame)).unwrap())))

@@ -8,24 +8,24 @@ use telegraft_proto::v1::{DryRunReport, TryModule, modules_client::ModulesClient
 use tonic::Status;
 
 use crate::{
-    api::{Api, CHANGE_TIMEOUT, LONG_TIMEOUT, RETRY_PAUSE, call, parts},
-    failures::{about, is_halted, passes, reason},
+    api::{CHANGE_TIMEOUT, ClusterApi, LONG_TIMEOUT, RETRY_PAUSE, call, upload_stream},
+    failures::{is_halted, is_transient, reason, with_machine_name},
 };
 
-impl Api {
+impl ClusterApi {
     /// Makes the dry runs of a plan, with the modules that the cluster has. A dry run that cannot be made becomes an
     /// obstacle. `report_progress` receives a line for people before each one.
     ///
     /// # Errors
     ///
     /// Fails if a machine does not answer.
-    pub async fn try_plan(&self, plan: &mut Plan, report_progress: &(dyn Fn(String) + Sync)) -> Result<(), Status> {
+    pub async fn run_trials(&self, plan: &mut Plan, report_progress: &(dyn Fn(String) + Sync)) -> Result<(), Status> {
         for trial in &mut plan.trials {
-            while let Some(request) = trial.request() {
+            while let Some(request) = trial.next_request() {
                 report_progress(format!("dry run on {}", request.machine));
                 match self.dry_run(&request, &Bytes::new()).await {
                     Ok(report) => trial.reports.push(report),
-                    Err(status) if passes(&status) && !is_halted(&status) => return Err(status),
+                    Err(status) if is_transient(&status) && !is_halted(&status) => return Err(status),
                     Err(status) => {
                         plan.obstacles.push(status.message().to_owned());
                         break;
@@ -42,7 +42,7 @@ impl Api {
         let started_at = Instant::now();
         let mut sent = Bytes::new();
         loop {
-            let messages = parts(&sent, |data| TryModule { data, ..request.clone() });
+            let messages = upload_stream(&sent, |data| TryModule { data, ..request.clone() });
             let status = match call!(self, LONG_TIMEOUT, ModulesClient.dry_run(messages)) {
                 Ok(report) => return Ok(DryRunReport { service: Bytes::new(), ..report }),
                 Err(status) => status,
@@ -51,10 +51,10 @@ impl Api {
             let retry_timeout = if reason(&status) == "OVERLOADED" { LONG_TIMEOUT } else { CHANGE_TIMEOUT };
             if reason(&status) == "BAD_MODULE" && sent.len() < module.len() {
                 sent = module.clone();
-            } else if passes(&status) && !is_halted(&status) && started_at.elapsed() < retry_timeout {
+            } else if is_transient(&status) && !is_halted(&status) && started_at.elapsed() < retry_timeout {
                 tokio::time::sleep(RETRY_PAUSE).await;
             } else {
-                return Err(about(&request.machine, &status));
+                return Err(with_machine_name(&request.machine, &status));
             }
         }
     }

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
-use telegraft_ports::{Code, Rejection, cut};
+use telegraft_ports::{Code, Rejection, truncate_text};
 use telegraft_proto::internal::{AccessKind, AccessRecord, RotateToken};
 
 use crate::{
-    roles::{BUILT_IN_ROLES, Grant, Permission, built_in, check_machines, is_role_name, patterns_of},
+    roles::{BUILT_IN_ROLES, Grant, Permission, built_in_permissions, check_machines, covering_patterns, is_role_name},
     rotation,
 };
 
@@ -24,8 +24,8 @@ const KEY_BYTES: usize = 32;
 
 /// The records of access control. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Access {
-    /// All records, by [`id`].
+pub struct AccessRecords {
+    /// All records, by [`record_key`].
     pub(crate) records: OrdMap<String, Arc<AccessRecord>>,
     /// The tokens, by the hashes of their current secrets and of their former secrets.
     tokens: OrdMap<Bytes, Arc<AccessRecord>>,
@@ -45,7 +45,7 @@ pub fn kind_name(kind: AccessKind) -> &'static str {
 }
 
 /// The key of a record, also in the directory's file.
-fn id(kind: AccessKind, name: &str) -> String {
+fn record_key(kind: AccessKind, name: &str) -> String {
     format!("{}/{name}", kind as i32)
 }
 
@@ -53,7 +53,7 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::module(Code::InvalidArgument, message))
 }
 
-impl Access {
+impl AccessRecords {
     /// Whether one is an unchanged clone of the other. Unlike `==`, this compares only pointers, so `false` does not
     /// prove that the records differ.
     #[must_use]
@@ -64,7 +64,7 @@ impl Access {
     /// Finds a record by its kind and name.
     #[must_use]
     pub fn get(&self, kind: AccessKind, name: &str) -> Option<&AccessRecord> {
-        self.records.get(&id(kind, name)).map(Arc::as_ref)
+        self.records.get(&record_key(kind, name)).map(Arc::as_ref)
     }
 
     /// Finds the token whose secret, or former secret, has this SHA-256, even if it has expired.
@@ -75,25 +75,25 @@ impl Access {
 
     /// The records of one kind, by name.
     pub fn list(&self, kind: AccessKind) -> impl Iterator<Item = &AccessRecord> {
-        let from = self.records.range(id(kind, "")..).map(|(_, record)| &**record);
+        let from = self.records.range(record_key(kind, "")..).map(|(_, record)| &**record);
         from.take_while(move |record| record.kind() == kind)
     }
 
     /// The grants of a machine: those of its name, and of all its prefixes.
     #[must_use]
-    pub fn of_machine(&self, name: &str) -> Vec<String> {
-        let records = patterns_of(name).filter_map(|machines| self.get(AccessKind::Machine, &machines));
+    pub fn grants_of_machine(&self, name: &str) -> Vec<String> {
+        let records = covering_patterns(name).filter_map(|machines| self.get(AccessKind::Machine, &machines));
         records.flat_map(|record| record.grants.clone()).collect()
     }
 
     /// Whether a grant gives a permission on the machines that it covers. A role that does not exist gives none.
     #[must_use]
-    pub fn gives(&self, grant: Grant<'_>, permission: Permission) -> bool {
-        if permission.is_of_cluster() && grant.machines.is_some() {
+    pub fn gives_permission(&self, grant: Grant<'_>, permission: Permission) -> bool {
+        if permission.is_cluster_wide() && grant.machines.is_some() {
             return false;
         }
         let describes = permission == Permission::Describe;
-        match built_in(grant.role) {
+        match built_in_permissions(grant.role) {
             Some(permissions) => describes || permissions.contains(&permission),
             None => self
                 .get(AccessKind::Role, grant.role)
@@ -104,7 +104,7 @@ impl Access {
     /// Adds a record, or replaces the record with the same kind and name. An existing token is never replaced, because
     /// its holder would be locked out.
     pub(crate) fn put(&mut self, record: AccessRecord) -> Result<(), Rejection> {
-        self.check(&record)?;
+        self.check_record(&record)?;
         let exists = self.get(record.kind(), &record.name).is_some();
         if record.kind() == AccessKind::Token && (exists || self.token(&record.key).is_some()) {
             let message = format!(
@@ -147,10 +147,10 @@ impl Access {
 
     /// Removes a record. Refuses to remove a role that is built in, or that any record still grants.
     pub(crate) fn remove(&mut self, kind: AccessKind, name: &str) -> Result<(), Rejection> {
-        if kind == AccessKind::Role && built_in(name).is_some() {
+        if kind == AccessKind::Role && built_in_permissions(name).is_some() {
             return invalid(format!("the role {name} is built in, and cannot be removed"));
         }
-        let has_role = |record: &&Arc<AccessRecord>| record.grants.iter().any(|grant| Grant::of(grant).role == name);
+        let has_role = |record: &&Arc<AccessRecord>| record.grants.iter().any(|grant| Grant::split(grant).role == name);
         if kind == AccessKind::Role
             && let Some(holder) = self.records.values().find(has_role)
         {
@@ -159,8 +159,8 @@ impl Access {
             let message = format!("the {kind} {holder} has the role {name}, so the role cannot be removed");
             return Err(Rejection::module(Code::FailedPrecondition, message));
         }
-        let Some(record) = self.records.remove(&id(kind, name)) else {
-            let message = format!("there is no {} {:?}", kind_name(kind), cut(name, NAME_BYTES_MAX));
+        let Some(record) = self.records.remove(&record_key(kind, name)) else {
+            let message = format!("there is no {} {:?}", kind_name(kind), truncate_text(name, NAME_BYTES_MAX));
             return Err(Rejection::module(Code::NotFound, message));
         };
         if kind == AccessKind::Token {
@@ -173,13 +173,13 @@ impl Access {
     /// Gives a token a new secret. Returns its record.
     pub(crate) fn rotate(&mut self, rotation: &RotateToken) -> Result<AccessRecord, Rejection> {
         let Some(token) = self.get(AccessKind::Token, &rotation.name) else {
-            let message = format!("there is no token {:?}", cut(&rotation.name, NAME_BYTES_MAX));
+            let message = format!("there is no token {:?}", truncate_text(&rotation.name, NAME_BYTES_MAX));
             return Err(Rejection::module(Code::NotFound, message));
         };
         if rotation.key.len() != KEY_BYTES || self.token(&rotation.key).is_some() {
             return invalid("a token needs a secret that no token has");
         }
-        let rotated = rotation::rotated(token, rotation)?;
+        let rotated = rotation::rotated_token(token, rotation)?;
         self.remove(AccessKind::Token, &rotation.name)?;
         self.insert(rotated.clone());
         Ok(rotated)
@@ -193,10 +193,10 @@ impl Access {
             let keys = [&record.key, &record.old_key].into_iter().filter(|key| !key.is_empty());
             self.tokens.extend(keys.map(|key| (key.clone(), record.clone())));
         }
-        self.records.insert(id(record.kind(), &record.name), record);
+        self.records.insert(record_key(record.kind(), &record.name), record);
     }
 
-    fn check(&self, record: &AccessRecord) -> Result<(), Rejection> {
+    fn check_record(&self, record: &AccessRecord) -> Result<(), Rejection> {
         let kind = record.kind();
         let name = &record.name;
         if kind == AccessKind::Unspecified {
@@ -220,7 +220,7 @@ impl Access {
         }
         let listed = Permission::LISTED.map(Permission::name);
         if let Some(unknown) = record.permissions.iter().find(|name| !listed.contains(&name.as_str())) {
-            let unknown = cut(unknown, NAME_BYTES_MAX);
+            let unknown = truncate_text(unknown, NAME_BYTES_MAX);
             return invalid(format!("there is no permission {unknown:?} (there are {})", listed.join(", ")));
         }
         if record.permissions.len() > listed.len() {
@@ -238,7 +238,7 @@ impl Access {
         }
         for text in grants {
             let Grant { role, .. } = Grant::parse(text).or_else(invalid)?;
-            if built_in(role).is_none() && self.get(AccessKind::Role, role).is_none() {
+            if built_in_permissions(role).is_none() && self.get(AccessKind::Role, role).is_none() {
                 let known = BUILT_IN_ROLES.map(|(name, _)| name).join(", ");
                 let message =
                     format!("there is no role {role}: use one of {known}, or define it with `telegraft role set`");
@@ -253,7 +253,7 @@ fn check_name(kind: AccessKind, name: &str) -> Result<(), Rejection> {
     let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.@/".contains(letter);
     match kind {
-        AccessKind::Role if built_in(name).is_some() => {
+        AccessKind::Role if built_in_permissions(name).is_some() => {
             invalid(format!("the role {name} is built in, and cannot be changed"))
         }
         AccessKind::Role if !is_role_name(name) => {
@@ -272,7 +272,7 @@ fn check_name(kind: AccessKind, name: &str) -> Result<(), Rejection> {
     }
 }
 
-impl FromIterator<AccessRecord> for Access {
+impl FromIterator<AccessRecord> for AccessRecords {
     fn from_iter<I: IntoIterator<Item = AccessRecord>>(records: I) -> Self {
         let mut access = Self::default();
         records.into_iter().for_each(|record| access.insert(record));
@@ -299,18 +299,18 @@ mod tests {
 
     #[test]
     fn a_token_is_found_by_its_hash_until_it_is_revoked() {
-        let mut access = Access::default();
+        let mut access = AccessRecords::default();
         access.put(token("ada", "read", 1)).unwrap();
         assert_eq!(access.put(token("ada", "admin", 2)).unwrap_err().code(), Code::AlreadyExists);
         assert_eq!(access.token(&[1; KEY_BYTES]).unwrap().grants, ["read"]);
         assert!(access.token(&[2; KEY_BYTES]).is_none());
         access.remove(AccessKind::Token, "ada").unwrap();
-        assert_eq!(access, Access::default());
+        assert_eq!(access, AccessRecords::default());
     }
 
     #[test]
     fn a_rotated_token_is_found_by_two_hashes_also_after_a_restart() {
-        let mut access = Access::default();
+        let mut access = AccessRecords::default();
         access.put(token("ada", "read", 1)).unwrap();
         for key in [2, 3] {
             let name = "ada".into();
@@ -319,28 +319,28 @@ mod tests {
             access.rotate(&rotation).unwrap();
         }
         assert_eq!([1, 2, 3].map(|key| access.token(&[key; KEY_BYTES]).is_some()), [false, true, true]);
-        assert_eq!(access.list(AccessKind::Token).cloned().collect::<Access>(), access);
+        assert_eq!(access.list(AccessKind::Token).cloned().collect::<AccessRecords>(), access);
         access.remove(AccessKind::Token, "ada").unwrap();
-        assert_eq!(access, Access::default());
+        assert_eq!(access, AccessRecords::default());
     }
 
     #[test]
     fn a_role_exists_before_it_is_granted_and_as_long_as_it_is() {
-        let mut access = Access::default();
+        let mut access = AccessRecords::default();
         assert_eq!(access.put(token("ada", "analyst@a", 1)).unwrap_err().code(), Code::NotFound);
         assert!(access.put(role("analyst", "everything")).is_err() && access.put(role("read", "access")).is_err());
         access.put(role("analyst", "sql")).unwrap();
         access.put(token("ada", "analyst@a", 1)).unwrap();
         assert_eq!(access.remove(AccessKind::Role, "analyst").unwrap_err().code(), Code::FailedPrecondition);
         assert_eq!(access.list(AccessKind::Role).count(), 1);
-        let gives = |grant, permission| access.gives(Grant::of(grant), permission);
+        let gives = |grant, permission| access.gives_permission(Grant::split(grant), permission);
         assert!(gives("analyst@a", Permission::Sql) && gives("analyst@a", Permission::Describe));
         assert!(!gives("analyst@a", Permission::Read) && !gives("unknown", Permission::Describe));
     }
 
     #[test]
     fn an_admin_of_some_machines_has_no_permissions_of_the_cluster() {
-        let gives = |grant, permission| Access::default().gives(Grant::of(grant), permission);
+        let gives = |grant, permission| AccessRecords::default().gives_permission(Grant::split(grant), permission);
         assert!(!gives("admin", Permission::Drop));
         for permission in Permission::LISTED.into_iter().filter(|one| *one != Permission::Drop) {
             assert!(gives("admin", permission));

@@ -4,18 +4,18 @@
 use std::{cmp::Reverse, ops::Bound, sync::Arc};
 
 use imbl::{OrdMap, OrdSet};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::internal::{Actor, AuditRecord};
 
 /// Number of records that are kept. Each host has them in memory.
 pub const AUDIT_RECORDS_MAX: usize = 20_000;
 /// The outcome of an action that has taken effect.
-pub const DONE: &str = "done";
+pub const AUDIT_OUTCOME_DONE: &str = "done";
 /// Maximum length of each text of a record, in bytes. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 256;
 
 /// Number of the newest records that are searched for who has made a change.
-const RECENT: usize = 1_000;
+const RECENT_RECORDS: usize = 1_000;
 
 /// What the audit log says about one change. The record adds the actor, the time and the outcome.
 pub(crate) struct AuditEvent {
@@ -51,7 +51,7 @@ pub struct AuditLog {
 impl AuditLog {
     /// The number of the newest record; 0 if there is none.
     #[must_use]
-    pub fn last(&self) -> u64 {
+    pub fn last_number(&self) -> u64 {
         self.records.get_max().map_or(0, |(number, _)| *number)
     }
 
@@ -60,22 +60,22 @@ impl AuditLog {
         self.records.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, record)| &**record)
     }
 
-    /// The newest record for which `is_wanted` holds. Only the newest [`RECENT`] records are searched.
-    pub(crate) fn recent(&self, is_wanted: impl Fn(&AuditRecord) -> bool) -> Option<&AuditRecord> {
-        self.records.values().rev().take(RECENT).map(|record| &**record).find(|record| is_wanted(record))
+    /// The newest record for which `is_wanted` holds. Only the newest [`RECENT_RECORDS`] records are searched.
+    pub(crate) fn find_recent(&self, is_wanted: impl Fn(&AuditRecord) -> bool) -> Option<&AuditRecord> {
+        self.records.values().rev().take(RECENT_RECORDS).map(|record| &**record).find(|record| is_wanted(record))
     }
 
     /// Adds a record with the next number, which it returns. Removes another one if there are too many.
     pub(crate) fn append(&mut self, mut record: AuditRecord) -> u64 {
-        let number = self.last().saturating_add(1);
+        let number = self.last_number().saturating_add(1);
         let AuditRecord { actor, action, target, detail, .. } = &mut record;
         let of_actor = actor.iter_mut().flat_map(|Actor { principal, proof, address }| [principal, proof, address]);
         for text in of_actor.chain([action, target, detail]) {
-            *text = cut(text, TEXT_BYTES_MAX).to_owned();
+            *text = truncate_text(text, TEXT_BYTES_MAX).to_owned();
         }
         // Evict before inserting. The new record must not be evicted, because the next number is derived from it.
         if self.records.len() >= AUDIT_RECORDS_MAX {
-            self.remove_one();
+            self.evict_one();
         }
         self.insert(AuditRecord { number, ..record });
         number
@@ -88,7 +88,7 @@ impl AuditLog {
     }
 
     /// Removes the oldest record of the actor with the most records. Among such actors, the oldest record of all goes.
-    fn remove_one(&mut self) {
+    fn evict_one(&mut self) {
         let largest = self.by_actor.iter().min_by_key(|(_, numbers)| (Reverse(numbers.len()), numbers.get_min()));
         let Some((actor, numbers)) = largest else { return };
         let actor = actor.clone();
@@ -104,9 +104,9 @@ impl AuditLog {
     }
 
     /// Sets the outcome of a record that has none.
-    pub(crate) fn end(&mut self, number: u64, outcome: &str) {
+    pub(crate) fn set_outcome(&mut self, number: u64, outcome: &str) {
         if let Some(record) = self.records.get_mut(&number).filter(|record| record.outcome.is_empty()) {
-            cut(outcome, TEXT_BYTES_MAX).clone_into(&mut Arc::make_mut(record).outcome);
+            truncate_text(outcome, TEXT_BYTES_MAX).clone_into(&mut Arc::make_mut(record).outcome);
         }
     }
 }
@@ -144,10 +144,13 @@ mod tests {
         for _ in 0..AUDIT_RECORDS_MAX + 2 {
             log.append(AuditRecord { detail: "é".repeat(TEXT_BYTES_MAX), ..AuditRecord::default() });
         }
-        assert_eq!((log.after(0).count(), log.last()), (AUDIT_RECORDS_MAX, AUDIT_RECORDS_MAX as u64 + 2));
-        log.end(3, DONE);
-        log.end(3, "failed");
+        assert_eq!((log.after(0).count(), log.last_number()), (AUDIT_RECORDS_MAX, AUDIT_RECORDS_MAX as u64 + 2));
+        log.set_outcome(3, AUDIT_OUTCOME_DONE);
+        log.set_outcome(3, "failed");
         let oldest = log.after(0).next().unwrap();
-        assert_eq!((oldest.number, oldest.outcome.as_str(), oldest.detail.len()), (3, DONE, TEXT_BYTES_MAX));
+        assert_eq!(
+            (oldest.number, oldest.outcome.as_str(), oldest.detail.len()),
+            (3, AUDIT_OUTCOME_DONE, TEXT_BYTES_MAX)
+        );
     }
 }

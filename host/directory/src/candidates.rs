@@ -30,16 +30,16 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn from_state(state: &State) -> Self {
         let mut positions = BTreeMap::new();
         let mut zones = Vec::<Vec<_>>::new();
         // A machine with only two voters would need both, even after a lost host has returned. So if fewer than three
         // hosts are left, enough of the lost hosts are offered to make three.
-        let lost_hosts_needed = (3 + state.lost_hosts.len()).saturating_sub(state.active().count());
+        let lost_hosts_needed = (3 + state.lost_hosts.len()).saturating_sub(state.active_hosts().count());
         let is_offered = |id| state.lost_hosts.iter().skip(lost_hosts_needed).all(|lost| *lost != id);
-        let hosts = state.active().map(|host| {
+        let hosts = state.active_hosts().map(|host| {
             let zone = *positions.entry(&host.zone).or_insert(zones.len());
-            let votes = state.loads.get(&host.id).map_or(0, |votes| *votes as i64);
+            let votes = state.votes_by_host.get(&host.id).map_or(0, |votes| *votes as i64);
             zones.resize_with(positions.len(), Vec::new);
             zones[zone].extend(is_offered(host.id).then_some((votes, host.id)));
             (host.id, Candidate { id: host.id, zone, votes })
@@ -48,14 +48,14 @@ impl Candidates {
     }
 
     /// Number of hosts that a machine with these voters may use.
-    pub(crate) fn available(&self, voters: &[NodeId]) -> usize {
+    pub(crate) fn available_hosts(&self, voters: &[NodeId]) -> usize {
         let is_lost = |host: &&Candidate| !self.zones[host.zone].contains(&(host.votes, host.id));
         let lost_voters = voters.iter().filter_map(|id| self.hosts.get(id)).filter(is_lost).count();
         self.zones.iter().map(BTreeSet::len).sum::<usize>() + lost_voters
     }
 
     /// Number of the other `voters` in a host's zone.
-    pub(crate) fn neighbors(&self, id: NodeId, voters: &[NodeId]) -> usize {
+    pub(crate) fn voters_in_same_zone(&self, id: NodeId, voters: &[NodeId]) -> usize {
         let zone = |id: &NodeId| self.hosts.get(id).map(|host| host.zone);
         voters.iter().filter(|voter| **voter != id && zone(voter) == zone(&id)).count()
     }
@@ -70,7 +70,7 @@ impl Candidates {
     }
 
     /// Records that a host has gained or lost votes.
-    pub(crate) fn count(&mut self, id: NodeId, votes: i64) {
+    pub(crate) fn add_votes(&mut self, id: NodeId, votes: i64) {
         if let Some(host) = self.hosts.get_mut(&id) {
             let is_offered = self.zones[host.zone].remove(&(host.votes, id));
             host.votes += votes;
@@ -81,9 +81,10 @@ impl Candidates {
     /// The best host for one more voter. It prefers, in this order: a host that is not `down`, the zone with the fewest
     /// `voters`, the fewest votes, and the lowest id. `None` if no host is free.
     pub(crate) fn best_addition(&self, voters: &[NodeId], down: &[NodeId]) -> Option<NodeId> {
-        let present = self.among(voters);
+        let present = self.candidates_among(voters);
         let best = |avoided: &[NodeId]| {
-            self.lightest(voters, avoided).min_by_key(|host| (in_zone(&present, host.zone), host.votes, host.id))
+            self.least_loaded_per_zone(voters, avoided)
+                .min_by_key(|host| (count_in_zone(&present, host.zone), host.votes, host.id))
         };
         best(down).or_else(|| best(&[])).map(|host| host.id)
     }
@@ -92,26 +93,30 @@ impl Candidates {
     /// move that evens out the hosts' votes the most. `None` if no move is an improvement. No `avoided` host is a
     /// target.
     pub(crate) fn best_move(&self, voters: &[NodeId], avoided: &[NodeId]) -> Option<(NodeId, NodeId)> {
-        let present = self.among(voters);
+        let present = self.candidates_among(voters);
         // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ
         // before it.
         let gains = |(from, to): (&Candidate, Candidate)| {
-            let zones =
-                if from.zone == to.zone { 0 } else { in_zone(&present, from.zone) - 1 - in_zone(&present, to.zone) };
+            let zones = if from.zone == to.zone {
+                0
+            } else {
+                count_in_zone(&present, from.zone) - 1 - count_in_zone(&present, to.zone)
+            };
             (zones, from.votes - to.votes, from.id, Reverse(to.id))
         };
-        let pairs = self.lightest(voters, avoided).flat_map(|to| present.iter().map(move |from| (from, to)));
+        let pairs =
+            self.least_loaded_per_zone(voters, avoided).flat_map(|to| present.iter().map(move |from| (from, to)));
         // If the hosts differ by only one vote, a move would merely reverse the imbalance.
         let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
         best.map(|(_, _, from, Reverse(to))| (from, to))
     }
 
-    fn among(&self, ids: &[NodeId]) -> Vec<Candidate> {
+    fn candidates_among(&self, ids: &[NodeId]) -> Vec<Candidate> {
         ids.iter().filter_map(|id| self.hosts.get(id)).copied().collect()
     }
 
     /// Of each zone, the host with the fewest votes that is in neither list.
-    fn lightest(&self, voters: &[NodeId], avoided: &[NodeId]) -> impl Iterator<Item = Candidate> {
+    fn least_loaded_per_zone(&self, voters: &[NodeId], avoided: &[NodeId]) -> impl Iterator<Item = Candidate> {
         self.zones.iter().enumerate().filter_map(|(zone, hosts)| {
             let (votes, id) = *hosts.iter().find(|(_, id)| !voters.contains(id) && !avoided.contains(id))?;
             Some(Candidate { id, zone, votes })
@@ -119,7 +124,7 @@ impl Candidates {
     }
 }
 
-fn in_zone(hosts: &[Candidate], zone: usize) -> i64 {
+fn count_in_zone(hosts: &[Candidate], zone: usize) -> i64 {
     hosts.iter().filter(|host| host.zone == zone).count() as i64
 }
 
@@ -137,11 +142,14 @@ mod tests {
 
     /// As release 9eb2c300 chooses, by trying all pairs.
     fn released_move(state: &State, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
-        let votes = |host: &HostRecord| state.loads.get(&host.id).copied().unwrap_or(0);
+        let votes = |host: &HostRecord| state.votes_by_host.get(&host.id).copied().unwrap_or(0);
         let others_in_zone = |zone: &str, except: NodeId| {
-            state.active().filter(|host| host.id != except && voters.contains(&host.id) && host.zone == zone).count()
+            state
+                .active_hosts()
+                .filter(|host| host.id != except && voters.contains(&host.id) && host.zone == zone)
+                .count()
         };
-        let (present, free): (Vec<_>, Vec<_>) = state.active().partition(|host| voters.contains(&host.id));
+        let (present, free): (Vec<_>, Vec<_>) = state.active_hosts().partition(|host| voters.contains(&host.id));
         let pairs = present.iter().flat_map(|from| free.iter().map(move |to| (*from, *to)));
         // How many fewer of the other replicas are in the same zone after the move, and how much the votes differ
         // before it.
@@ -154,9 +162,10 @@ mod tests {
     }
 
     fn released_addition(state: &State, voters: &[NodeId], down: &[NodeId]) -> Option<NodeId> {
-        let zones = |zone: &str| state.active().filter(|host| voters.contains(&host.id) && host.zone == zone).count();
-        let free = state.active().filter(|host| !voters.contains(&host.id));
-        free.min_by_key(|host| (down.contains(&host.id), zones(&host.zone), state.loads[&host.id], host.id))
+        let zones =
+            |zone: &str| state.active_hosts().filter(|host| voters.contains(&host.id) && host.zone == zone).count();
+        let free = state.active_hosts().filter(|host| !voters.contains(&host.id));
+        free.min_by_key(|host| (down.contains(&host.id), zones(&host.zone), state.votes_by_host[&host.id], host.id))
             .map(|host| host.id)
     }
 
@@ -174,11 +183,11 @@ mod tests {
             for (id, (zone, votes, standing)) in (1..).zip(hosts) {
                 let standing = if standing == 0 { HostState::Draining } else { HostState::Active };
                 state.put_host(HostRecord { id, zone: zone.to_string(), state: standing.into(), ..HostRecord::default() });
-                state.loads.insert(id, votes);
+                state.votes_by_host.insert(id, votes);
             }
-            let mut candidates = Candidates::of(&state);
-            candidates.count(1, 2);
-            state.loads.entry(1).and_modify(|votes| *votes += 2);
+            let mut candidates = Candidates::from_state(&state);
+            candidates.add_votes(1, 2);
+            state.votes_by_host.entry(1).and_modify(|votes| *votes += 2);
             prop_assert_eq!(candidates.best_move(&voters, &[]), released_move(&state, &voters));
             prop_assert_eq!(candidates.best_addition(&voters, &down), released_addition(&state, &voters, &down));
         }

@@ -10,7 +10,7 @@ impl State {
     /// The member whose certificate has this name. The names of removed hosts are free.
     #[must_use]
     pub fn holder_of_certificate(&self, name: &str) -> Option<NodeId> {
-        self.present().find(|host| !name.is_empty() && host.certificate_name == name).map(|host| host.id)
+        self.present_hosts().find(|host| !name.is_empty() && host.certificate_name == name).map(|host| host.id)
     }
 }
 

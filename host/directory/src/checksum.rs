@@ -60,17 +60,17 @@ impl Checksum {
             file.execute_batch(SCHEMA)?;
         }
         let definitions = "SELECT sql FROM sqlite_schema WHERE tbl_name = ?1";
-        let mut sum = sum_of(file, "", definitions, ["checksum"])?;
+        let mut sum = sum_of_row_hashes(file, "", definitions, ["checksum"])?;
         for table in TABLES {
-            sum = sum.wrapping_add(sum_of(file, "", definitions, [table])?);
-            sum = sum.wrapping_add(sum_of(file, table, &format!("SELECT * FROM {table}"), [])?);
+            sum = sum.wrapping_add(sum_of_row_hashes(file, "", definitions, [table])?);
+            sum = sum.wrapping_add(sum_of_row_hashes(file, table, &format!("SELECT * FROM {table}"), [])?);
         }
         let mut of_rules = 0_u128;
         for table in LATER_TABLES {
-            of_rules = of_rules.wrapping_add(sum_of(file, table, &format!("SELECT * FROM {table}"), [])?);
+            of_rules = of_rules.wrapping_add(sum_of_row_hashes(file, table, &format!("SELECT * FROM {table}"), [])?);
         }
         let checksum = Self { sum, of_rules };
-        if stored_of_rules(file)? != checksum.of_rules {
+        if stored_later_tables_sum(file)? != checksum.of_rules {
             return Ok(None);
         }
         match file.query_row("SELECT sum FROM checksum WHERE id = 0", [], |row| row.get::<_, Option<[u8; 16]>>(0))? {
@@ -90,29 +90,29 @@ impl Checksum {
     ) -> rusqlite::Result<()> {
         let Table { name: table, key_column } = table;
         let select = format!("SELECT * FROM {table} WHERE {key_column} = ?1");
-        let before = sum_of(file, table, &select, [key])?;
+        let before = sum_of_row_hashes(file, table, &select, [key])?;
         write()?;
         let sum = if LATER_TABLES.contains(&table) { &mut self.of_rules } else { &mut self.sum };
-        *sum = sum.wrapping_sub(before).wrapping_add(sum_of(file, table, &select, [key])?);
+        *sum = sum.wrapping_sub(before).wrapping_add(sum_of_row_hashes(file, table, &select, [key])?);
         Ok(())
     }
 
     /// Writes the checksum. This must be the last change of a transaction.
     pub(crate) fn store(self, file: &Connection) -> rusqlite::Result<()> {
-        if stored_of_rules(file)? != self.of_rules {
+        if stored_later_tables_sum(file)? != self.of_rules {
             file.execute("INSERT OR REPLACE INTO rules_checksum VALUES (0, ?1)", [self.of_rules.to_be_bytes()])?;
         }
         file.prepare_cached("UPDATE checksum SET sum = ?1")?.execute([self.sum.to_be_bytes()]).map(drop)
     }
 }
 
-fn stored_of_rules(file: &Connection) -> rusqlite::Result<u128> {
+fn stored_later_tables_sum(file: &Connection) -> rusqlite::Result<u128> {
     let stored = file.prepare_cached("SELECT sum FROM rules_checksum")?.query_row([], |row| row.get(0)).optional()?;
     Ok(stored.map_or(0, u128::from_be_bytes))
 }
 
 /// The sum of the hashes of the rows that a query returns.
-fn sum_of(file: &Connection, table: &str, query: &str, parameters: impl Params) -> rusqlite::Result<u128> {
+fn sum_of_row_hashes(file: &Connection, table: &str, query: &str, parameters: impl Params) -> rusqlite::Result<u128> {
     let mut statement = file.prepare_cached(query)?;
     let columns = statement.column_count();
     let mut rows = statement.query(parameters)?;

@@ -12,11 +12,11 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, copies, deployments,
+    cluster_modules, deployments,
     features::ClusterFeature,
     former_names, healing, holds,
-    placement::{balance, place_all, place_new, place_one, voters_of},
-    restoration, resumption,
+    placement::{balance, place_all, place_new, place_one, voter_count},
+    restoration, restored_voters, resumption,
     roles::Permission,
     rollouts, sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
@@ -43,12 +43,12 @@ fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
 /// Applies the command of the entry at `state.index`. Returns `None` if only a newer version knows it.
 pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outcome> {
     let body = command.body?;
-    if let Err(refused) = check_turn(state, &body, command.fence.as_ref()) {
+    if let Err(refused) = check_command_is_timely(state, &body, command.fence.as_ref()) {
         return Some(Err(refused));
     }
     Some(match body {
         Body::FoundCluster(found) => found_cluster(state, found),
-        Body::AdmitHost(AdmitHost { host }) => admit(state, host.unwrap_or_default()),
+        Body::AdmitHost(AdmitHost { host }) => admit_host(state, host.unwrap_or_default()),
         Body::SetHostState(set) => set_host_state(state, &set),
         Body::CreateMachine(create) => create_machine(state, create),
         Body::DropMachine(dropped) => drop_machine(state, &dropped),
@@ -62,7 +62,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         }
         Body::EndSealing(sealed) => sealing::end(state, &sealed),
         Body::ReportVoters(report) => {
-            copies::report(state, &report);
+            restored_voters::report(state, &report);
             Ok(Bytes::new())
         }
         Body::ResumeMachine(order) => resumption::resume(state, order),
@@ -76,8 +76,8 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
             let moved = u32::try_from(balance(state)).unwrap_or(u32::MAX);
             Ok(BalancedReplicas { moved }.encode_to_vec().into())
         }
-        Body::FollowPlan(plan) => healing::follow(state, &plan),
-        Body::PauseHealing(pause) => Ok(healing::pause(state, pause)),
+        Body::FollowPlan(plan) => healing::apply_plan(state, &plan),
+        Body::PauseHealing(pause) => Ok(healing::set_paused(state, pause)),
         Body::SetDefaultLimits(set) => {
             let limits = state.default_limits.get_or_insert_default();
             // Merging an encoded message sets only the fields that it contains.
@@ -109,13 +109,13 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
 
 /// Refuses a command that arrives before the cluster exists. Also refuses a step of a revision that is no longer being
 /// deployed. `fence` names the revision of which the command is a step, if any.
-fn check_turn(state: &State, body: &Body, fence: Option<&RevisionFence>) -> Result<(), Rejection> {
+fn check_command_is_timely(state: &State, body: &Body, fence: Option<&RevisionFence>) -> Result<(), Rejection> {
     if state.cluster_id.is_empty() && !matches!(body, Body::FoundCluster(_)) {
         return refuse(Code::FailedPrecondition, "the cluster has not been created");
     }
-    match fence.filter(|fence| !state.takes_steps_of(&fence.project, fence.number)) {
+    match fence.filter(|fence| !state.accepts_steps_of(&fence.project, fence.number)) {
         // An action that began in time may still record its outcome in the audit log.
-        Some(fence) if !matches!(body, Body::EndAction(_)) => Err(deployments::ended(fence)),
+        Some(fence) if !matches!(body, Body::EndAction(_)) => Err(deployments::revision_ended_rejection(fence)),
         _ => Ok(()),
     }
 }
@@ -136,7 +136,7 @@ fn put_access(state: &mut State, record: AccessRecord) -> Outcome {
 
 fn end_logins(state: &mut State, end: EndLogins) -> Outcome {
     if state.rules.get(RuleKind::Project, "*", &end.project).is_none() {
-        let name = telegraft_ports::cut(&end.project, NAME_BYTES_MAX);
+        let name = telegraft_ports::truncate_text(&end.project, NAME_BYTES_MAX);
         return refuse(Code::NotFound, format!("there is no project {name:?}"));
     }
     state.logins.end(state.index, end);
@@ -184,7 +184,7 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
 }
 
 /// Admits a host: a member that reports changes, an invited host with its data folder, or a new host.
-fn admit(state: &mut State, host: HostRecord) -> Outcome {
+fn admit_host(state: &mut State, host: HostRecord) -> Outcome {
     if host.folder_id.is_empty() || host.client_address.is_empty() || host.peer_address.is_empty() {
         return refuse(Code::InvalidArgument, "a host needs a data folder and its two addresses");
     }
@@ -207,7 +207,7 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
             return refuse(Code::FailedPrecondition, message);
         }
         Some(known) => known.id,
-        None => new_member(state, &host)?,
+        None => id_for_new_host(state, &host)?,
     };
     let old_state = state.hosts.get(&id).map_or(HostState::Invited, |known| known.state());
     let new_state = if old_state == HostState::Invited { HostState::Active } else { old_state };
@@ -230,18 +230,18 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
 
 /// Chooses the id for a host whose data folder is unknown: that of an invited host with the same id or address, the id
 /// that the host requests, or the next free one. Refuses a host that has the id or an address of an existing member.
-fn new_member(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
+fn id_for_new_host(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
     if let Some(named) = state.host(host.id) {
         return match named.state() {
             HostState::Invited => Ok(named.id),
-            _ => refuse(Code::FailedPrecondition, lost(named.id, "has that id")),
+            _ => refuse(Code::FailedPrecondition, other_folder_message(named.id, "has that id")),
         };
     }
     let shares_address =
         |known: &HostRecord| known.peer_address == host.peer_address || known.client_address == host.client_address;
-    match state.present().find(|known| shares_address(known)) {
+    match state.present_hosts().find(|known| shares_address(known)) {
         Some(known) if known.state() == HostState::Invited => Ok(known.id),
-        Some(known) => refuse(Code::FailedPrecondition, lost(known.id, "has that address")),
+        Some(known) => refuse(Code::FailedPrecondition, other_folder_message(known.id, "has that address")),
         None if host.id > HOST_ID_MAX => {
             refuse(Code::InvalidArgument, format!("a host's id is at most {HOST_ID_MAX}, not {}", host.id))
         }
@@ -253,7 +253,7 @@ fn new_member(state: &State, host: &HostRecord) -> Result<NodeId, Rejection> {
 
 /// The message for a host that claims to be member `id`, but has another data folder. `why` says what they have in
 /// common.
-fn lost(id: NodeId, why: &str) -> String {
+fn other_folder_message(id: NodeId, why: &str) -> String {
     format!(
         "host {id} {why}, and another data folder. If its data is lost, run `telegraft cluster replace {id}`: then this host \
          takes its place. If not, start it with its own data folder"
@@ -264,18 +264,18 @@ fn lost(id: NodeId, why: &str) -> String {
 fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
     let id = set.host_id;
     let Some(host) = state.hosts.get(&id) else {
-        let ids: Vec<String> = state.present().map(|host| host.id.to_string()).collect();
+        let ids: Vec<String> = state.present_hosts().map(|host| host.id.to_string()).collect();
         return refuse(Code::NotFound, format!("there is no host {id} (there are {})", ids.join(", ")));
     };
     let from = host.state();
     let to = set.state();
-    let has_other_active_host = state.active().any(|host| host.id != id);
+    let has_other_active_host = state.active_hosts().any(|host| host.id != id);
     match (from, to) {
         (_, HostState::Unspecified | HostState::Invited) => {
             return refuse(Code::InvalidArgument, "a host can be made active, draining or removed");
         }
         (HostState::Removed, HostState::Active | HostState::Draining) => {
-            let who = state.changer_of(id).map(|who| format!(" by {who}")).unwrap_or_default();
+            let who = state.last_actor_of_host(id).map(|who| format!(" by {who}")).unwrap_or_default();
             return refuse(Code::FailedPrecondition, format!("host {id} was permanently removed{who}"));
         }
         (HostState::Invited, HostState::Active | HostState::Draining) => {
@@ -290,21 +290,21 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         _ => {}
     }
     if from != to {
-        if let Some(changed_id) = state.changed_since(id, &set.active) {
-            return refuse(Code::Aborted, state.changed_by_another(changed_id));
+        if let Some(changed_id) = state.concurrently_changed_host(id, &set.active) {
+            return refuse(Code::Aborted, state.concurrent_change_message(changed_id));
         }
         let is_vacant = set.replaces && from != HostState::Invited && needs_every_host(state);
         let host = HostRecord { state: to.into(), is_vacant, ..HostRecord::clone(host) };
         state.put_host(host);
         if let Some(plan) = &set.plan {
-            healing::make_moves(state, plan);
+            healing::apply_moves(state, plan);
         }
         place_all(state);
     } else if !set.replaces {
         // The host already has this state. Removing a replaced host gives up its vacancy, and resuming a lost host lets
         // it get replicas again.
         end_vacancy(state, id);
-        healing::take_back(state, id);
+        healing::readmit_lost_host(state, id);
     }
     Ok(Bytes::new())
 }
@@ -312,8 +312,8 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
 /// Whether the directory's group would have fewer voters with one host less, or already lacks a voter because of a
 /// vacancy.
 fn needs_every_host(state: &State) -> bool {
-    let hosts = state.present().filter(|host| host.state() != HostState::Invited).count();
-    let voters = |hosts| voters_of(DIRECTORY_REPLICAS as usize, hosts);
+    let hosts = state.present_hosts().filter(|host| host.state() != HostState::Invited).count();
+    let voters = |hosts| voter_count(DIRECTORY_REPLICAS as usize, hosts);
     voters(hosts.saturating_sub(1)) < voters(hosts) || state.vacancies().next().is_some()
 }
 
@@ -382,7 +382,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     // A restored machine keeps its backup's limits: it takes only those that templates set from now on.
     let limits_after = if is_restore && !state.templates.is_empty() { state.index } else { 0 };
     let needs_release = state.supports(ClusterFeature::Holds) && (is_restore || state.holds_new_machines);
-    let former_names = former_names::newest(former_names, &name);
+    let former_names = former_names::newest_names(former_names, &name);
     let machine =
         MachineRecord { group, name, replicas, restored, voters, source, former_names, ..MachineRecord::default() };
     state.put_machine(MachineRecord { takes_module, limits_after, alarm_hold, needs_release, ..machine });
@@ -399,7 +399,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
 
 /// The group of the machine that is to be dropped, and the fence that it needs.
 fn check_drop(state: &State, dropped: &DropMachine) -> Result<(u64, Fences), Rejection> {
-    let group = find(state, &dropped.name)?;
+    let group = find_group(state, &dropped.name)?;
     if ![0, group].contains(&dropped.group) {
         return refuse(Code::Aborted, format!("another machine has got the name {}", dropped.name));
     }
@@ -409,7 +409,7 @@ fn check_drop(state: &State, dropped: &DropMachine) -> Result<(u64, Fences), Rej
             format!("every cluster has a machine {MAIN_NAME}: it can be replaced by another one, but not dropped"),
         );
     }
-    Ok((group, sealing::needed(state, &[&dropped.name])))
+    Ok((group, sealing::next_fences(state, &[&dropped.name])))
 }
 
 fn drop_machine(state: &mut State, dropped: &DropMachine) -> Outcome {
@@ -423,7 +423,7 @@ fn drop_machine(state: &mut State, dropped: &DropMachine) -> Outcome {
 /// replaces.
 fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), Rejection> {
     let RenameMachine { name, to, replace, .. } = rename;
-    let group = find(state, name)?;
+    let group = find_group(state, name)?;
     check_name(to)?;
     if is_main(state, group) {
         return refuse(
@@ -434,7 +434,7 @@ fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), 
     if state.machine(to).is_some_and(|old| !replace || old.group == group) {
         return refuse(Code::AlreadyExists, format!("the machine {to} already exists"));
     }
-    Ok((group, sealing::needed(state, &[to, name])))
+    Ok((group, sealing::next_fences(state, &[to, name])))
 }
 
 /// Renames a machine, and replies with its record. A machine that already has the new name is dropped.
@@ -454,9 +454,9 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
     // The machine does not take the limits that the templates of its new name have set before now.
     let limits_after = if state.templates.is_empty() { machine.limits_after } else { state.index };
-    let webhooks = webhooks::kept_as(state, &machine, &to);
+    let webhooks = webhooks::progress_kept_after_rename(state, &machine, &to);
     state.put_machine(MachineRecord { name: to, replicas, limits_after, webhooks, ..machine });
-    state.rules.see_rename(state.index);
+    state.rules.note_rename(state.index);
     if is_main(state, group) {
         place_one(state, group);
     }
@@ -520,20 +520,20 @@ fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
     Ok(Bytes::new())
 }
 
-fn find(state: &State, name: &str) -> Result<u64, Rejection> {
+fn find_group(state: &State, name: &str) -> Result<u64, Rejection> {
     match state.machine(name) {
         Some(machine) => Ok(machine.group),
-        None => check_name(name).and_then(|()| refuse(Code::NotFound, state.unknown_machine(name))),
+        None => check_name(name).and_then(|()| refuse(Code::NotFound, state.unknown_machine_message(name))),
     }
 }
 
 fn check_name(name: &str) -> Result<(), Rejection> {
-    bad_name(name).map_or(Ok(()), |rule| refuse(Code::InvalidArgument, rule))
+    machine_name_mistake(name).map_or(Ok(()), |rule| refuse(Code::InvalidArgument, rule))
 }
 
 /// The rule for the names of machines, if `name` breaks it.
 #[must_use]
-pub fn bad_name(name: &str) -> Option<String> {
+pub fn machine_name_mistake(name: &str) -> Option<String> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_./".contains(&byte);
     let begins = name.bytes().next().is_some_and(|first| first.is_ascii_lowercase() || first.is_ascii_digit());
     (!begins || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed)).then(|| {
@@ -547,10 +547,10 @@ pub fn bad_name(name: &str) -> Option<String> {
 impl State {
     /// The error message for a machine that does not exist. Suggests similar names.
     #[must_use]
-    pub fn unknown_machine(&self, name: &str) -> String {
+    pub fn unknown_machine_message(&self, name: &str) -> String {
         // The search takes time in proportion to the name's length, which a client chooses.
-        let name = telegraft_ports::cut(name, NAME_BYTES_MAX + 1);
-        let similar_names = self.names_like(name, SUGGESTIONS_MAX);
+        let name = telegraft_ports::truncate_text(name, NAME_BYTES_MAX + 1);
+        let similar_names = self.similar_names(name, SUGGESTIONS_MAX);
         let hint = if similar_names.is_empty() {
             String::new()
         } else {

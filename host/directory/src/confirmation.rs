@@ -1,7 +1,7 @@
 //! Controls how other crates read the records that grant access: tokens, grants, roles, signers, destinations and
 //! secrets.
 //!
-//! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading [`Access`]
+//! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading [`AccessRecords`]
 //! and [`Rules`] requires a [`Confirmation`]. Without one, a host can only find out whether it needs one, notice
 //! changes, and list records for operators.
 
@@ -9,8 +9,8 @@ use telegraft_proto::internal::{AccessKind, AccessRecord, Login, Rule, RuleKind}
 use telegraft_raft::Index;
 
 use crate::{
-    access::Access,
-    roles::{Grant, Permission, built_in},
+    access::AccessRecords,
+    roles::{Grant, Permission, built_in_permissions},
     rules::Rules,
     state::State,
 };
@@ -37,9 +37,9 @@ impl Confirmation {
 /// Remembers the access records and rules of one state, to notice cheaply whether a later state has changed them. It
 /// does not let anyone read them.
 #[derive(Default)]
-pub struct Edition(Access, Rules);
+pub struct RecordsVersion(AccessRecords, Rules);
 
-impl Edition {
+impl RecordsVersion {
     /// Whether a state certainly has the same tokens, grants, roles and signers.
     #[must_use]
     pub fn has_access_of(&self, state: &State) -> bool {
@@ -55,24 +55,30 @@ impl Edition {
 
 /// Which of a caller's grants give the permissions that subscriptions need. It can only be compared.
 #[derive(PartialEq, Eq)]
-pub struct Allowance(Vec<[bool; 2]>);
+pub struct SubscriptionPermissions(Vec<[bool; 2]>);
 
 impl State {
     /// The records that grant access.
     #[must_use]
-    pub fn granting(&self, _: Confirmation) -> (Access, Rules) {
+    pub fn confirmed_records(&self, _: Confirmation) -> (AccessRecords, Rules) {
         (self.access.clone(), self.rules.clone())
     }
 
     /// Whether a grant gives a permission. Without a confirmation, only built-in roles do.
     #[must_use]
-    pub fn gives(&self, grant: Grant<'_>, permission: Permission, confirmation: Option<Confirmation>) -> bool {
-        (confirmation.is_some() || built_in(grant.role).is_some()) && self.access.gives(grant, permission)
+    pub fn gives_permission(
+        &self,
+        grant: Grant<'_>,
+        permission: Permission,
+        confirmation: Option<Confirmation>,
+    ) -> bool {
+        (confirmation.is_some() || built_in_permissions(grant.role).is_some())
+            && self.access.gives_permission(grant, permission)
     }
 
     /// Whether a login was ended.
     #[must_use]
-    pub fn has_ended(&self, login: &Login, _: Confirmation) -> bool {
+    pub fn has_login_ended(&self, login: &Login, _: Confirmation) -> bool {
         self.logins.has_ended(&login.project, &login.principal, login.id.unwrap_or_default())
     }
 
@@ -80,21 +86,23 @@ impl State {
     #[must_use]
     pub fn needs_confirmation(&self, kind: AccessKind, name: &str) -> bool {
         match kind {
-            AccessKind::Machine => !self.access.of_machine(name).is_empty(),
+            AccessKind::Machine => !self.access.grants_of_machine(name).is_empty(),
             _ => self.access.get(kind, name).is_some(),
         }
     }
 
     /// This state's records, to notice their next change.
     #[must_use]
-    pub fn edition(&self) -> Edition {
-        Edition(self.access.clone(), self.rules.clone())
+    pub fn records_version(&self) -> RecordsVersion {
+        RecordsVersion(self.access.clone(), self.rules.clone())
     }
 
     /// What these grants give a subscription, to notice when that changes.
-    pub fn allowance<'g>(&self, grants: impl Iterator<Item = &'g String>) -> Allowance {
+    pub fn subscription_permissions<'g>(&self, grants: impl Iterator<Item = &'g String>) -> SubscriptionPermissions {
         let needed = [Permission::Read, Permission::Sql];
-        Allowance(grants.map(|grant| needed.map(|one| self.access.gives(Grant::of(grant), one))).collect())
+        SubscriptionPermissions(
+            grants.map(|grant| needed.map(|one| self.access.gives_permission(Grant::split(grant), one))).collect(),
+        )
     }
 
     /// The records of one kind, for lists and warnings.

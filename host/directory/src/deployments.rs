@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use imbl::ordmap::DiffItem;
 use prost::Message as _;
-use telegraft_ports::{Code, Digest, Outcome, Rejection, cut};
+use telegraft_ports::{Code, Digest, Outcome, Rejection, truncate_text};
 use telegraft_proto::{
     internal::{
         Actor, AuditRecord, ChangeRollout, ReportRevision, RevisionFence, RevisionRecord, RevisionRun, RolloutRecord,
@@ -22,8 +22,8 @@ use telegraft_proto::{
 use crate::{
     audit::AuditEvent,
     features::ClusterFeature,
-    projects::union,
-    revisions::{self, BYTES_MAX, REVISION_BYTES_MAX, decoded, deployment_of},
+    projects::sorted_union,
+    revisions::{self, ALL_REVISIONS_BYTES_MAX, REVISION_BYTES_MAX, decode_revision, deployment_of},
     rollouts,
     state::State,
 };
@@ -39,7 +39,7 @@ fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
 }
 
 /// The refusal of a step or a report that comes too late.
-pub(crate) fn ended(RevisionFence { project, number }: &RevisionFence) -> Rejection {
+pub(crate) fn revision_ended_rejection(RevisionFence { project, number }: &RevisionFence) -> Rejection {
     Rejection::module(Code::Aborted, format!("revision {number} of {project} is no longer being deployed"))
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     if let Some(same) = kept.iter().find(|one| one.id != 0 && one.id == revision.id) {
         return Ok(same.encode_to_vec().into());
     }
-    state.check_at_rest(&name)?;
+    state.check_not_deploying(&name)?;
     let last = state.last_revision(&name);
     if last != expected {
         let message = format!("another deployment has come first: {name} is at revision {last}, not {expected}");
@@ -73,8 +73,8 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     check_content(state, &revision, &kept)?;
     let known = state.project(&name).unwrap_or_default();
     let wanted = revision.manifest.iter().flat_map(|manifest| &manifest.machines).map(|one| one.machines.clone());
-    let machines = union(&known.machines, wanted);
-    let owned = union(&known.owned, owned);
+    let machines = sorted_union(&known.machines, wanted);
+    let owned = sorted_union(&known.owned, owned);
     let claim = Project { name: name.clone(), machines, owned, ..known };
     if let Some(why) = state.conflict_of(&Project { current: deployment_of(&revision).cloned(), ..claim.clone() }) {
         return refuse(Code::AlreadyExists, why);
@@ -86,8 +86,13 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     next.add_revision(&name, &revision, Some(RevisionRun { actor, sealed }));
     next.prune_revisions(&name);
     // A rollback must always be possible.
-    if revision.kind() != Kind::Rollback && next.revisions_bytes() > BYTES_MAX.max(state.revisions_bytes()) {
-        let message = format!("the revisions of all projects have at most {} MiB: remove a project", BYTES_MAX >> 20);
+    if revision.kind() != Kind::Rollback
+        && next.revisions_bytes() > ALL_REVISIONS_BYTES_MAX.max(state.revisions_bytes())
+    {
+        let message = format!(
+            "the revisions of all projects have at most {} MiB: remove a project",
+            ALL_REVISIONS_BYTES_MAX >> 20
+        );
         return refuse(Code::ResourceExhausted, message);
     }
     *state = next;
@@ -101,8 +106,8 @@ fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Resul
         let message = format!("a revision has at most {} KiB: give its machines a prefix", REVISION_BYTES_MAX >> 10);
         return refuse(Code::InvalidArgument, message);
     }
-    let known: BTreeSet<_> = kept.iter().flat_map(revisions::files).collect();
-    match revisions::files(revision).difference(&known).find(|digest| !state.has_module(digest)) {
+    let known: BTreeSet<_> = kept.iter().flat_map(revisions::file_digests).collect();
+    match revisions::file_digests(revision).difference(&known).find(|digest| !state.has_module(digest)) {
         Some(digest) => refuse(Code::NotFound, format!("the cluster lacks the module or page {digest}: deploy again")),
         None => Ok(()),
     }
@@ -110,29 +115,29 @@ fn check_content(state: &State, revision: &Revision, kept: &[Revision]) -> Resul
 
 /// Records the progress that the driver of a revision reports, or the revision's cancellation.
 pub(crate) fn report(state: &mut State, ReportRevision { project, number, progress }: ReportRevision) -> Outcome {
-    let takes_steps = state.takes_steps_of(&project, number);
+    let takes_steps = state.accepts_steps_of(&project, number);
     let record = if takes_steps { state.revision_record(&project, number).cloned() } else { None };
-    let Some(record) = record else { return Err(ended(&RevisionFence { project, number })) };
+    let Some(record) = record else { return Err(revision_ended_rejection(&RevisionFence { project, number })) };
     let progress = RevisionProgress::decode(progress).ok();
     let Some(mut reported) = progress.filter(|progress| progress.state() != RevisionState::Unspecified) else {
         return refuse(Code::InvalidArgument, "the progress is malformed");
     };
     for text in [&mut reported.step, &mut reported.why] {
-        *text = cut(text, TEXT_BYTES_MAX).to_owned();
+        *text = truncate_text(text, TEXT_BYTES_MAX).to_owned();
     }
     if !state.supports(ClusterFeature::Deferrals) {
         // An older host drops these fields, and all replicas must store the same.
         reported = RevisionProgress { made: Vec::new(), owed: Vec::new(), canceled: false, ..reported };
     }
-    let revision = decoded(&record);
+    let revision = decode_revision(&record);
     let progress = if reported.canceled {
         cancel(state, &revision, reported)
     } else if record.run.is_some() {
-        with_debts(state, &revision, reported)
+        progress_of_running_revision(state, &revision, reported)
     } else if reported.state() == RevisionState::Done {
-        with_fewer_debts(&revision, &reported)
+        progress_of_owing_revision(&revision, &reported)
     } else {
-        return Err(ended(&RevisionFence { project, number }));
+        return Err(revision_ended_rejection(&RevisionFence { project, number }));
     };
     store_progress(state, record, revision, progress);
     Ok(Bytes::new())
@@ -159,7 +164,7 @@ fn store_progress(state: &mut State, record: RevisionRecord, revision: Revision,
 
 /// The progress to store for a revision that has been running. Once it is done, it owes those of its deferred machines
 /// that still exist.
-fn with_debts(state: &State, revision: &Revision, reported: RevisionProgress) -> RevisionProgress {
+fn progress_of_running_revision(state: &State, revision: &Revision, reported: RevisionProgress) -> RevisionProgress {
     let mut owed = Vec::new();
     if reported.state() == RevisionState::Done {
         let existing = revision.deferred.iter().filter(|name| state.machine(name).is_some());
@@ -170,13 +175,13 @@ fn with_debts(state: &State, revision: &Revision, reported: RevisionProgress) ->
 
 /// The progress to store for a revision that owes machines: it keeps owing those that the report still lists. A report
 /// can only remove machines, so reports may arrive out of order, or from a deposed leader.
-fn with_fewer_debts(revision: &Revision, reported: &RevisionProgress) -> RevisionProgress {
+fn progress_of_owing_revision(revision: &Revision, reported: &RevisionProgress) -> RevisionProgress {
     let mut progress = revision.progress.clone().unwrap_or_default();
     let reasons: BTreeMap<&str, &str> = reported.owed.iter().map(|one| (&*one.machine, &*one.why)).collect();
     progress.owed.retain_mut(|owed| {
         let Some(why) = reasons.get(&*owed.machine) else { return false };
         if !why.is_empty() {
-            cut(why, OWED_REASON_BYTES_MAX).clone_into(&mut owed.why);
+            truncate_text(why, OWED_REASON_BYTES_MAX).clone_into(&mut owed.why);
         }
         true
     });
@@ -193,7 +198,7 @@ fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> Re
     }
     progress.set_state(RevisionState::Failed);
     // The driver may have started a rollout, and not reported its number yet.
-    let is_own = |rollout: &RolloutRecord| rollout.number == progress.rollout || carries_out(rollout, revision);
+    let is_own = |rollout: &RolloutRecord| rollout.number == progress.rollout || is_rollout_of(rollout, revision);
     let open = state.rollouts.values().filter(|rollout| rollout.is_open() && is_own(rollout));
     let numbers: Vec<u64> = open.map(|rollout| rollout.number).collect();
     for number in numbers {
@@ -209,7 +214,7 @@ fn cancel(state: &mut State, revision: &Revision, order: RevisionProgress) -> Re
 
 /// Whether a rollout is a step of this revision: it gives one of the revision's prefixes the module that the revision
 /// wants.
-fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
+fn is_rollout_of(rollout: &RolloutRecord, revision: &Revision) -> bool {
     if rollout.back.is_some() {
         return false;
     }
@@ -221,11 +226,11 @@ fn carries_out(rollout: &RolloutRecord, revision: &Revision) -> bool {
 
 /// Sets the author and the time of the revisions that a command has added without a submission, such as by a restore or
 /// by an older command line that wrote the project's record. Both are taken from the command's audit record, `action`.
-pub(crate) fn sign(before: &State, state: &mut State, action: &AuditRecord) {
+pub(crate) fn attribute_new_revisions(before: &State, state: &mut State, action: &AuditRecord) {
     let after = state.revisions.clone();
     for change in before.revisions.diff(&after) {
         let DiffItem::Add(_, record) = change else { continue };
-        let mut revision = decoded(record);
+        let mut revision = decode_revision(record);
         if record.run.is_none() && revision.submitted_us == 0 {
             revision.author = action.actor.as_ref().map(|actor| actor.principal.clone()).unwrap_or_default();
             revision.submitted_us = action.time_us;
@@ -248,7 +253,7 @@ pub(crate) fn describe(before: &State, after: &State) -> Option<AuditEvent> {
     });
     // A new revision also changes the one that it supersedes.
     let record = changed.max_by_key(|record| record.number)?;
-    let revision = decoded(record);
+    let revision = decode_revision(record);
     let number = revision.number;
     let progress = revision.progress.as_ref()?;
     let (action, detail) = match (progress.state(), revision.kind()) {

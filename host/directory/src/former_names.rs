@@ -10,7 +10,7 @@ pub const FORMER_NAMES_MAX: usize = 8;
 
 /// Sets `named_us` of the machine that a command has created or renamed, if any. `before` is the state before the
 /// command.
-pub(crate) fn note_time(before: &State, state: &mut State, body: Option<&Body>, time_us: u64) {
+pub(crate) fn record_naming_time(before: &State, state: &mut State, body: Option<&Body>, time_us: u64) {
     if !state.supports(ClusterFeature::MachineDrops) {
         return;
     }
@@ -28,7 +28,7 @@ pub(crate) fn note_time(before: &State, state: &mut State, body: Option<&Body>, 
 
 /// The newest [`FORMER_NAMES_MAX`] of these names, without duplicates and without the `present` name. Both lists have
 /// the newest name last.
-pub(crate) fn newest(names: Vec<String>, present: &str) -> Vec<String> {
+pub(crate) fn newest_names(names: Vec<String>, present: &str) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     for name in names.into_iter().rev() {
         if name != present && kept.len() < FORMER_NAMES_MAX && !kept.contains(&name) {
@@ -43,7 +43,7 @@ pub(crate) fn newest(names: Vec<String>, present: &str) -> Vec<String> {
 pub(crate) fn note_rename(state: &State, machine: &mut MachineRecord, to: &str) {
     let replaced = state.machine(to).into_iter().flat_map(|old| &old.former_names);
     let names = replaced.chain(&machine.former_names).chain([&machine.name]).cloned().collect();
-    machine.former_names = newest(names, to);
+    machine.former_names = newest_names(names, to);
     let settings = |name| state.rules.settings(name).into_iter().map(|rule| (&rule.name, &rule.value));
     if !settings(&machine.name).eq(settings(to)) {
         machine.named_at = state.index;

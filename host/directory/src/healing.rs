@@ -13,14 +13,14 @@ use crate::{
     audit::AuditEvent,
     features::ClusterFeature,
     placement::{place_one, set_voters},
-    state::{DIRECTORY_GROUP, MAIN_NAME, State, is_everywhere},
+    state::{DIRECTORY_GROUP, MAIN_NAME, State, is_on_all_hosts},
 };
 
 /// The action of a move that no operator has asked for.
 const MOVE_ACTION: &str = "replica.move";
 
 /// Applies a plan: marks hosts as lost or returned, and changes the voters of machines. The reply counts the moves.
-pub(crate) fn follow(state: &mut State, plan: &Plan) -> Outcome {
+pub(crate) fn apply_plan(state: &mut State, plan: &Plan) -> Outcome {
     if plan.is_automatic && state.is_healing_paused {
         return Err(Rejection::module(Code::FailedPrecondition, "healing is paused"));
     }
@@ -31,16 +31,16 @@ pub(crate) fn follow(state: &mut State, plan: &Plan) -> Outcome {
         }
     }
     for HostFinding { host_id, .. } in &plan.returned {
-        take_back(state, *host_id);
+        readmit_lost_host(state, *host_id);
     }
     state.owed_hosts.retain(|id| !plan.served.contains(id));
-    let moved = make_moves(state, plan);
+    let moved = apply_moves(state, plan);
     Ok(BalancedReplicas { moved }.encode_to_vec().into())
 }
 
 /// Lets a host that was lost get replicas again. It still has replicas of the directory and of `main`, so these two
 /// groups are placed again at once, without a plan.
-pub(crate) fn take_back(state: &mut State, id: NodeId) {
+pub(crate) fn readmit_lost_host(state: &mut State, id: NodeId) {
     if state.lost_hosts.remove(&id) {
         state.owed_hosts.insert(id);
         let main = state.machine(MAIN_NAME).map(|main| main.group);
@@ -50,13 +50,13 @@ pub(crate) fn take_back(state: &mut State, id: NodeId) {
 
 /// Applies those moves of a plan that are still valid, and returns their number. A move is outdated if the machine's
 /// voters have changed since it was planned, or if one of its targets may no longer get a replica.
-pub(crate) fn make_moves(state: &mut State, plan: &Plan) -> u32 {
+pub(crate) fn apply_moves(state: &mut State, plan: &Plan) -> u32 {
     let mut moved = 0;
     for Move { group, from, to, .. } in &plan.moves {
         let Some(machine) = state.machines.get(group).filter(|machine| machine.voters == *from) else { continue };
         // `plan.replicas` is 0 unless an operator changes the number of replicas, which the directory and `main` do not
         // allow.
-        let resizes = matches!(plan.replicas, 1 | 3 | 5) && !is_everywhere(machine);
+        let resizes = matches!(plan.replicas, 1 | 3 | 5) && !is_on_all_hosts(machine);
         let replicas = if resizes { plan.replicas } else { machine.replicas };
         let may_vote = |id: &NodeId| is_active(state, *id) && (from.contains(id) || !state.lost_hosts.contains(id));
         let is_valid = (1..=replicas as usize).contains(&to.len()) && to.is_sorted_by(|one, next| one < next);
@@ -74,7 +74,7 @@ fn is_active(state: &State, id: NodeId) -> bool {
 }
 
 /// Pauses or resumes healing.
-pub(crate) fn pause(state: &mut State, PauseHealing { is_paused }: PauseHealing) -> Bytes {
+pub(crate) fn set_paused(state: &mut State, PauseHealing { is_paused }: PauseHealing) -> Bytes {
     state.is_healing_paused = is_paused;
     Bytes::new()
 }
@@ -129,6 +129,6 @@ impl State {
     /// The newest move that the cluster has begun by itself, if it is among the audit log's recent records.
     #[must_use]
     pub fn newest_move(&self) -> Option<&AuditRecord> {
-        self.audit.recent(|record| record.action == MOVE_ACTION)
+        self.audit.find_recent(|record| record.action == MOVE_ACTION)
     }
 }

@@ -7,14 +7,14 @@ use telegraft_raft::{ConfState, NodeId};
 use crate::{
     audit::actor_name,
     placement::place_all,
-    state::{DIRECTORY_GROUP, State, has_replica, is_everywhere},
+    state::{DIRECTORY_GROUP, State, has_replica, is_on_all_hosts},
 };
 
 /// Why a host cannot be drained or replaced now. `id` is that host, and `name` describes a group. Of the group's
 /// `voters`, `needed` are a majority, and `up` are connected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the type's comment describes the fields")]
-pub enum RefusedChange {
+pub enum HostChangeRefusal {
     /// The host to replace is up.
     #[error(
         "host {id} is up: use `telegraft cluster remove {id}`, which first moves its replicas to other hosts. If its log \
@@ -45,7 +45,7 @@ pub enum RefusedChange {
 
 /// Why a caller is not the member that it claims to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotMember {
+pub enum MembershipError {
     /// The host was removed from the cluster.
     Removed,
     /// The member with this id has another data folder.
@@ -54,7 +54,7 @@ pub enum NotMember {
 
 /// What a host must do with its replica of a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Duty {
+pub enum ReplicaAction {
     /// Start it.
     Start,
     /// Remove it as soon as the group's other members do not count on it.
@@ -65,7 +65,7 @@ pub enum Duty {
 
 /// What a host's data folder has of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stored {
+pub enum StoredReplica {
     /// Nothing: the host has never had a replica.
     Nothing,
     /// A replica.
@@ -108,12 +108,12 @@ impl GroupMembers {
     /// Whether the group lacks a member that its `record` wants. A replica that only moves between two hosts does not
     /// count, unless all hosts have the machine.
     #[must_use]
-    pub fn is_short(&self, record: &MachineRecord) -> bool {
+    pub fn lacks_members(&self, record: &MachineRecord) -> bool {
         let ConfState { voters, voters_outgoing, .. } = &self.members;
         let has_all = || {
             record.voters.iter().all(|id| voters.contains(id)) && record.learners.iter().all(|id| self.has_replica(*id))
         };
-        !voters_outgoing.is_empty() || voters.len() < record.voters.len() || is_everywhere(record) && !has_all()
+        !voters_outgoing.is_empty() || voters.len() < record.voters.len() || is_on_all_hosts(record) && !has_all()
     }
 }
 
@@ -123,29 +123,35 @@ impl State {
     /// # Errors
     ///
     /// Returns why the caller must be refused.
-    pub fn check_caller(&self, id: NodeId, folder_id: &str) -> Result<(), NotMember> {
+    pub fn check_caller(&self, id: NodeId, folder_id: &str) -> Result<(), MembershipError> {
         let Some(known) = self.hosts.get(&id) else { return Ok(()) };
         if known.state() == HostState::Removed {
-            return Err(NotMember::Removed);
+            return Err(MembershipError::Removed);
         }
         let is_its_folder = known.folder_id.is_empty() || known.folder_id == folder_id;
-        if is_its_folder { Ok(()) } else { Err(NotMember::OtherFolder) }
+        if is_its_folder { Ok(()) } else { Err(MembershipError::OtherFolder) }
     }
 
     /// What host `own` must do with its replica of a group; `None` if nothing. `runs` is whether that replica is
     /// running. `stored` tells what the host's data folder has of the group, and is called only if that matters.
-    pub fn duty(&self, own: NodeId, group: u64, runs: bool, stored: impl FnOnce() -> Stored) -> Option<Duty> {
+    pub fn replica_action(
+        &self,
+        own: NodeId,
+        group: u64,
+        runs: bool,
+        stored: impl FnOnce() -> StoredReplica,
+    ) -> Option<ReplicaAction> {
         match self.machines.get(&group) {
             _ if group == DIRECTORY_GROUP => None,
-            None => Some(Duty::Drop),
-            Some(record) if has_replica(record, own) => (!runs).then_some(Duty::Start),
-            Some(_) if runs => Some(Duty::Leave),
+            None => Some(ReplicaAction::Drop),
+            Some(record) if has_replica(record, own) => (!runs).then_some(ReplicaAction::Start),
+            Some(_) if runs => Some(ReplicaAction::Leave),
             // The host should have no replica, but the group's other members may still count on one that it has. A new
             // group needs its first voters even to replace them.
             Some(record) => match stored() {
-                Stored::Data => Some(Duty::Start),
-                Stored::Nothing => record.first_voters.contains(&own).then_some(Duty::Start),
-                Stored::Promises => None,
+                StoredReplica::Data => Some(ReplicaAction::Start),
+                StoredReplica::Nothing => record.first_voters.contains(&own).then_some(ReplicaAction::Start),
+                StoredReplica::Promises => None,
             },
         }
     }
@@ -168,9 +174,9 @@ impl State {
         id: NodeId,
         groups: &[GroupMembers],
         is_up: impl Fn(NodeId) -> bool,
-    ) -> Result<(), RefusedChange> {
+    ) -> Result<(), HostChangeRefusal> {
         if is_up(id) {
-            return Err(RefusedChange::HostIsUp { id });
+            return Err(HostChangeRefusal::HostIsUp { id });
         }
         for GroupMembers { group, members } in groups {
             let voters = &members.voters;
@@ -180,12 +186,12 @@ impl State {
                 continue;
             }
             let record = self.machines.get(group);
-            let name = record.map_or_else(|| "a machine".to_owned(), |record| described(record));
+            let name = record.map_or_else(|| "a machine".to_owned(), |record| describe_group(record));
             if voters.len() > needed {
-                return Err(RefusedChange::VotersDown { id, name, voters: voters.len(), needed, up });
+                return Err(HostChangeRefusal::VotersDown { id, name, voters: voters.len(), needed, up });
             }
-            let may_recover = record.is_some_and(|record| !is_everywhere(record));
-            return Err(RefusedChange::NoMajorityWithout { id, name, may_recover });
+            let may_recover = record.is_some_and(|record| !is_on_all_hosts(record));
+            return Err(HostChangeRefusal::NoMajorityWithout { id, name, may_recover });
         }
         Ok(())
     }
@@ -195,9 +201,9 @@ impl State {
     /// # Errors
     ///
     /// Returns why the change is refused.
-    pub fn check_drain(&self, id: NodeId, is_up: impl Fn(NodeId) -> bool) -> Result<(), RefusedChange> {
+    pub fn check_drain(&self, id: NodeId, is_up: impl Fn(NodeId) -> bool) -> Result<(), HostChangeRefusal> {
         // The directory itself refuses an unknown host and the last one, and says why.
-        let Some(host) = self.active().find(|host| host.id == id) else { return Ok(()) };
+        let Some(host) = self.active_hosts().find(|host| host.id == id) else { return Ok(()) };
         let mut after = self.clone();
         after.put_host(HostRecord { state: HostState::Draining.into(), ..HostRecord::clone(host) });
         place_all(&mut after);
@@ -209,9 +215,9 @@ impl State {
             if up.len() < needed
                 && let Some(&down) = down.first()
             {
-                let name = described(record);
+                let name = describe_group(record);
                 let up = up.len();
-                return Err(RefusedChange::LeavesNoMajority { id, name, voters, needed, up, down });
+                return Err(HostChangeRefusal::LeavesNoMajority { id, name, voters, needed, up, down });
             }
         }
         Ok(())
@@ -220,29 +226,29 @@ impl State {
     /// The ids of the active hosts.
     #[must_use]
     pub fn active_ids(&self) -> Vec<NodeId> {
-        self.active().map(|host| host.id).collect()
+        self.active_hosts().map(|host| host.id).collect()
     }
 
     /// Detects a concurrent change of the hosts. A change of host `id` was checked when the hosts `active` were active.
     /// Returns `id` if that host was resumed since, or else one of `active` that was drained or removed since. Returns
     /// `None` if there is no conflict, or if `active` is empty.
-    pub(crate) fn changed_since(&self, id: NodeId, active: &[NodeId]) -> Option<NodeId> {
+    pub(crate) fn concurrently_changed_host(&self, id: NodeId, active: &[NodeId]) -> Option<NodeId> {
         let now = self.active_ids();
         let was_resumed = !active.is_empty() && now.contains(&id) && !active.contains(&id);
         if was_resumed { Some(id) } else { active.iter().copied().find(|one| !now.contains(one)) }
     }
 
     /// Who has last changed a host, if the audit log says so.
-    pub(crate) fn changer_of(&self, id: NodeId) -> Option<String> {
+    pub(crate) fn last_actor_of_host(&self, id: NodeId) -> Option<String> {
         self.audit
-            .recent(|record| record.action.starts_with("host.") && record.target == id.to_string())
+            .find_recent(|record| record.action.starts_with("host.") && record.target == id.to_string())
             .and_then(actor_name)
     }
 
     /// The message for an operator whose command conflicts with another one's change of host `id`.
     #[must_use]
-    pub fn changed_by_another(&self, id: NodeId) -> String {
-        let who = self.changer_of(id).unwrap_or_else(|| "another operator".to_owned());
+    pub fn concurrent_change_message(&self, id: NodeId) -> String {
+        let who = self.last_actor_of_host(id).unwrap_or_else(|| "another operator".to_owned());
         let what = match self.hosts.get(&id).map(|host| host.state()) {
             Some(HostState::Draining) => "drained",
             Some(HostState::Active) => "resumed",
@@ -256,7 +262,7 @@ impl State {
 }
 
 /// A group in words.
-fn described(record: &MachineRecord) -> String {
+fn describe_group(record: &MachineRecord) -> String {
     if record.group == DIRECTORY_GROUP { "the directory".to_owned() } else { format!("the machine {}", record.name) }
 }
 
@@ -273,8 +279,8 @@ mod tests {
             state.put_host(HostRecord { id, folder_id: folder.to_owned(), state: now.into(), ..HostRecord::default() });
         }
         assert_eq!(state.check_caller(1, "f1"), Ok(()));
-        assert_eq!(state.check_caller(1, "new"), Err(NotMember::OtherFolder));
-        assert_eq!(state.check_caller(2, "f2"), Err(NotMember::Removed));
+        assert_eq!(state.check_caller(1, "new"), Err(MembershipError::OtherFolder));
+        assert_eq!(state.check_caller(2, "f2"), Err(MembershipError::Removed));
         assert_eq!(state.check_caller(3, "f3"), Ok(()), "it was invited");
         assert_eq!(state.check_caller(4, "f4"), Ok(()), "it may have joined since");
     }
@@ -284,10 +290,10 @@ mod tests {
         let mut state = State::default();
         let moved = MachineRecord { group: 5, voters: vec![2], first_voters: vec![1], ..MachineRecord::default() };
         state.put_machine(moved);
-        assert_eq!(state.duty(1, 5, false, || Stored::Nothing), Some(Duty::Start));
-        assert_eq!(state.duty(1, 5, false, || Stored::Data), Some(Duty::Start));
-        assert_eq!(state.duty(1, 5, true, || Stored::Data), Some(Duty::Leave));
-        assert_eq!(state.duty(1, 5, false, || Stored::Promises), None, "it has left");
-        assert_eq!(state.duty(3, 5, false, || Stored::Nothing), None);
+        assert_eq!(state.replica_action(1, 5, false, || StoredReplica::Nothing), Some(ReplicaAction::Start));
+        assert_eq!(state.replica_action(1, 5, false, || StoredReplica::Data), Some(ReplicaAction::Start));
+        assert_eq!(state.replica_action(1, 5, true, || StoredReplica::Data), Some(ReplicaAction::Leave));
+        assert_eq!(state.replica_action(1, 5, false, || StoredReplica::Promises), None, "it has left");
+        assert_eq!(state.replica_action(3, 5, false, || StoredReplica::Nothing), None);
     }
 }

@@ -20,13 +20,13 @@ pub const USER_BYTES_MAX: usize = 128;
 /// Maximum number of users with a record. Each host has them in memory.
 const USERS_MAX: usize = 100_000;
 /// Maximum number of single logins in a record.
-const SINGLE_MAX: usize = 8;
+const SINGLE_LOGINS_MAX: usize = 8;
 /// Maximum number of records that one command forgets.
-const FORGOTTEN_MAX: usize = 16;
+const EVICTIONS_MAX: usize = 16;
 
 /// The ended logins of all projects. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Logins {
+pub(crate) struct EndedLoginSet {
     /// By [`key`].
     pub(crate) records: OrdMap<String, Arc<EndedLogins>>,
     /// The records of users, by their project and their index.
@@ -41,7 +41,7 @@ fn oldest(queue: &OrdMap<Index, Arc<EndedLogins>>) -> Option<&Arc<EndedLogins>> 
     queue.values().next()
 }
 
-impl Logins {
+impl EndedLoginSet {
     /// Whether a login was ended, by its user's record or by the record for all users of the project.
     pub(crate) fn has_ended(&self, project: &str, principal: &str, id: LoginId) -> bool {
         let mut both = ["", principal].into_iter().filter_map(|whose| self.records.get(&key(project, whose)));
@@ -83,19 +83,19 @@ impl Logins {
             Some(id) if single.contains(&id) => {}
             Some(id) => single.push(id),
         }
-        if single.len() > SINGLE_MAX {
+        if single.len() > SINGLE_LOGINS_MAX {
             // The list is full: end all of the user's logins up to the oldest listed one, which frees its place.
             before = before.max(single.iter().map(|id| id.index.saturating_add(1)).min().unwrap_or(0));
         }
         single.retain(|id| id.index >= before);
         self.put(EndedLogins { project, principal, before, single, index, time_us });
-        self.forget(time_us, USERS_MAX);
+        self.evict(time_us, USERS_MAX);
     }
 
     /// Evicts records whose logins have all expired. If more than `users_max` remain, the project with the most records
     /// loses its oldest one.
-    fn forget(&mut self, now_us: u64, users_max: usize) {
-        for _ in 0..FORGOTTEN_MAX {
+    fn evict(&mut self, now_us: u64, users_max: usize) {
+        for _ in 0..EVICTIONS_MAX {
             let is_full = self.queues.values().map(|queue| queue.len()).sum::<usize>() > users_max;
             let longest = if is_full { self.queues.values().max_by_key(|queue| queue.len()) } else { None };
             let since_us = now_us.saturating_sub(u64::from(DAYS_MAX) * DAY_US);
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn an_ending_spares_other_logins_users_and_projects() {
-        let mut logins = Logins::default();
+        let mut logins = EndedLoginSet::default();
         logins.end(10, end("a", "ada", Some(5)));
         logins.end(11, end("a", "bob", None));
         logins.end(12, end("b", "", None));
@@ -139,27 +139,29 @@ mod tests {
 
     #[test]
     fn no_bound_and_no_clock_revives_a_login() {
-        let mut logins = Logins::default();
+        let mut logins = EndedLoginSet::default();
         let user = |index: Index| if index < 50 { "ada".to_owned() } else { index.to_string() };
         logins.end(2, end("quiet", "ada", Some(1)));
         for index in 3..100 {
             logins.end(index, end("busy", &user(index), Some(index - 1)));
-            logins.forget(0, 10);
-            assert!(logins.records.len() <= 11 && logins.records.values().all(|one| one.single.len() <= SINGLE_MAX));
+            logins.evict(0, 10);
+            assert!(
+                logins.records.len() <= 11 && logins.records.values().all(|one| one.single.len() <= SINGLE_LOGINS_MAX)
+            );
             assert!((3..=index).all(|earlier| logins.has_ended("busy", &user(earlier), id(earlier - 1))));
             assert!(!logins.has_ended("busy", "ada", id(index)) && !logins.has_ended("quiet", "bob", id(1)));
         }
-        let mut loaded = Logins::default();
+        let mut loaded = EndedLoginSet::default();
         logins.records.values().for_each(|ended| loaded.put(EndedLogins::clone(ended)));
         assert_eq!(loaded, logins);
-        logins.forget(u64::MAX, 10);
+        logins.evict(u64::MAX, 10);
         assert!(logins.queues.is_empty() && logins.records.len() == 2);
         assert!(logins.has_ended("quiet", "ada", id(1)) && logins.has_ended("busy", "99", id(98)));
     }
 
     #[test]
     fn an_ending_in_a_full_directory_changes_three_rows() {
-        let mut logins = Logins::default();
+        let mut logins = EndedLoginSet::default();
         let count = USERS_MAX as u64;
         for index in 1..=count {
             logins.put(EndedLogins { project: "a".into(), principal: index.to_string(), index, ..Default::default() });

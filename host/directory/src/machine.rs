@@ -14,7 +14,7 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use prost::Message;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, TransactionBehavior, params};
 use telegraft_ports::{
-    Cause, Digest, FaultKind, Machine, MachineFault, Outcome, Rejection, Root, WaitsFor, conf_state,
+    Cause, Digest, FaultKind, Machine, MachineFault, Outcome, Rejection, RootCause, WaitReason, conf_state,
 };
 use telegraft_proto::internal::{
     Actor, Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, RevisionFence,
@@ -23,13 +23,13 @@ use telegraft_proto::internal::{
 use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
 use crate::{
-    actions,
+    audit_events,
     checksum::{Checksum, Table},
     commands,
     features::{ClusterFeature, FEATURE_LEVEL},
     former_names,
     modules::ModuleFiles,
-    shares,
+    prefix_quotas,
     state::{State, StoredModule},
 };
 
@@ -77,13 +77,13 @@ pub fn command(body: Body) -> Command {
 /// Like [`command()`], with the actor for the audit log.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
-    command_of(actor, String::new(), None, body)
+    command_for_tenant(actor, String::new(), None, body)
 }
 
 /// Like [`command_by`], for a caller who administers only the machines with the prefix `tenant`, or for a step of a
 /// revision.
 #[must_use]
-pub fn command_of(actor: Option<Actor>, tenant: String, fence: Option<RevisionFence>, body: Body) -> Command {
+pub fn command_for_tenant(actor: Option<Actor>, tenant: String, fence: Option<RevisionFence>, body: Body) -> Command {
     let payload = DirectoryCommand { body: Some(body), actor, tenant, fence }.encode_to_vec().into();
     Command { body: Some(command::Body::Call(Call { method: METHOD.to_owned(), payload })), ..Command::default() }
 }
@@ -112,10 +112,10 @@ impl Directory {
     pub fn open(folder: &Path, on_change: impl Fn(&State) + Send + 'static) -> Result<Self, MachineFault> {
         let path = Self::file(folder);
         let damaged =
-            |how: &str| MachineFault::new(format!("{} is damaged{how}", path.display())).of_kind(FaultKind::Damaged);
+            |how: &str| MachineFault::new(format!("{} is damaged{how}", path.display())).with_kind(FaultKind::Damaged);
         let fault = |error: rusqlite::Error| {
             if is_damage(&error) {
-                damaged("").caused_by(Root(error))
+                damaged("").caused_by(RootCause(error))
             } else {
                 fault(&format!("cannot open {}", path.display()), error)
             }
@@ -124,13 +124,13 @@ impl Directory {
             return Err(damaged(": its header is invalid"));
         }
         let file = Connection::open(&path).map_err(fault)?;
-        if !prepare(&file).map_err(fault)? {
+        if !prepare_file(&file).map_err(fault)? {
             return Err(damaged(": its structure is invalid"));
         }
         let checksum = Checksum::verify(&file).map_err(fault)?.ok_or_else(|| damaged(": its checksum is wrong"))?;
         let StoredDirectory { applied, state, restored_from } = load(&file).map_err(fault)?;
         check_level(&state)?;
-        let modules = ModuleFiles::of(folder);
+        let modules = ModuleFiles::in_folder(folder);
         on_change(&state);
         let halted = None;
         let on_change = Box::new(on_change);
@@ -162,7 +162,7 @@ impl Directory {
             [&aside, folder].into_iter().try_for_each(|folder| File::open(folder)?.sync_all())
         };
         let failed =
-            |error| MachineFault::new(format!("cannot move {FILE} to {}", aside.display())).caused_by(Root(error));
+            |error| MachineFault::new(format!("cannot move {FILE} to {}", aside.display())).caused_by(RootCause(error));
         move_all().map_err(failed)
     }
 
@@ -183,9 +183,9 @@ impl Directory {
     /// # Errors
     ///
     /// If a file cannot be written. A module that the log does not have is left out.
-    pub fn take_modules_from(&self, log: &dyn Storage) -> Result<(), MachineFault> {
+    pub fn recover_modules_from_log(&self, log: &dyn Storage) -> Result<(), MachineFault> {
         for (digest, module) in self.state.modules.iter().filter(|(digest, module)| !self.modules.has(digest, module)) {
-            if let Some(bytes) = bytes_in(log, digest, module, self.applied) {
+            if let Some(bytes) = module_bytes_in_log(log, digest, module, self.applied) {
                 self.modules.write(digest, 0, &bytes)?;
                 self.modules.sync([digest].into_iter())?;
             }
@@ -204,7 +204,7 @@ impl Directory {
         let saved = self.file.transaction_with_behavior(TransactionBehavior::Immediate).and_then(|transaction| {
             let old = &self.state;
             let by_number = |number: &u64| number.cast_signed();
-            let mut rows = Rows { file: &transaction, checksum: self.checksum };
+            let mut rows = RowWriter { file: &transaction, checksum: self.checksum };
             save_hosts(&mut rows, old, &next)?;
             save_records(&mut rows, "machines", &old.machines, &next.machines, by_number)?;
             save_records(&mut rows, "rollouts", &old.rollouts, &next.rollouts, by_number)?;
@@ -213,7 +213,7 @@ impl Directory {
             save_records(&mut rows, "webhooks", &old.webhooks, &next.webhooks, by_number)?;
             save_records(&mut rows, "rules", &old.rules.records, &next.rules.records, String::clone)?;
             save_records(&mut rows, "templates", &old.templates, &next.templates, String::clone)?;
-            save_records(&mut rows, "endings", &old.endings, &next.endings, String::clone)?;
+            save_records(&mut rows, "endings", &old.tombstones, &next.tombstones, String::clone)?;
             save_records(&mut rows, "logins", &old.logins.records, &next.logins.records, String::clone)?;
             let by_project = |(project, number): &(String, u64)| format!("{project} {number}");
             save_records(&mut rows, "revisions", &old.revisions, &next.revisions, by_project)?;
@@ -272,7 +272,7 @@ impl Machine for Directory {
                 continue;
             }
             let before = next.modules.clone();
-            let Some((outcome, chunk)) = apply(&mut next, entry) else {
+            let Some((outcome, chunk)) = apply_entry(&mut next, entry) else {
                 self.halted = Some(format!(
                     "entry {} of the cluster's directory holds a command that only a newer version of Telegraft knows: run \
                      that version on this host",
@@ -291,7 +291,7 @@ impl Machine for Directory {
                         written.insert(digest);
                     }
                 } else if module.is_complete() && !self.modules.has(&digest, module) {
-                    self.modules.write_again(&digest, module.size, offset, &data)?;
+                    self.modules.write_replacement(&digest, module.size, offset, &data)?;
                 }
             }
             outcomes.push(outcome);
@@ -334,8 +334,8 @@ impl Machine for Directory {
         self.halted.clone().or_else(|| self.waits_for().map(|wait| wait.to_string()))
     }
 
-    fn waits_for(&self) -> Option<WaitsFor> {
-        self.awaits_data.then_some(WaitsFor::Data)
+    fn waits_for(&self) -> Option<WaitReason> {
+        self.awaits_data.then_some(WaitReason::Data)
     }
 }
 
@@ -364,7 +364,7 @@ impl State {
     /// Applies one entry to the records alone, without any file. Returns `None` if only a newer version knows its
     /// content.
     pub fn apply(&mut self, entry: &Entry) -> Option<Outcome> {
-        apply(self, entry).map(|(outcome, _)| outcome)
+        apply_entry(self, entry).map(|(outcome, _)| outcome)
     }
 
     /// Applies a command as the next entry of this copy of the records, to learn whether the directory would take it.
@@ -381,7 +381,7 @@ impl State {
 
 /// Applies one entry. Returns the outcome, and the chunk of a module that is to be written. Returns `None` if only a
 /// newer version knows the entry's content.
-fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModule>)> {
+fn apply_entry(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModule>)> {
     state.index = entry.index;
     if entry.kind != EntryKind::Normal || entry.data.is_empty() {
         return Some((Ok(Bytes::new()), None));
@@ -397,28 +397,30 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
     let chunk = if let Some(Body::StoreModule(chunk)) = &directory_command.body { Some(chunk.clone()) } else { None };
     let before = state.clone();
     let mut outcome = commands::apply(state, directory_command.clone())?;
-    if let Some(Err(refused)) =
-        directory_command.body.as_ref().map(|body| shares::check(&before, state, body, &directory_command.tenant))
+    if let Some(Err(refused)) = directory_command
+        .body
+        .as_ref()
+        .map(|body| prefix_quotas::check(&before, state, body, &directory_command.tenant))
     {
         // The quota is checked on the command's result, so a refusal must undo the command.
         *state = before.clone();
         outcome = Err(refused);
     }
     if let Ok(reply) = &mut outcome {
-        former_names::note_time(&before, state, directory_command.body.as_ref(), command.time_us);
-        actions::record(&before, state, directory_command, command.time_us, reply);
+        former_names::record_naming_time(&before, state, directory_command.body.as_ref(), command.time_us);
+        audit_events::record_command(&before, state, directory_command, command.time_us, reply);
     }
     let chunk_to_write = if outcome.is_ok() { chunk } else { None };
     Some((outcome, chunk_to_write))
 }
 
 /// Changes rows in a transaction, and keeps the checksum up to date.
-struct Rows<'t> {
+struct RowWriter<'t> {
     file: &'t Connection,
     checksum: Checksum,
 }
 
-impl Rows<'_> {
+impl RowWriter<'_> {
     fn put(&mut self, table: Table<'_>, key: &dyn ToSql, values: &[&dyn ToSql]) -> rusqlite::Result<()> {
         let put = format!("INSERT OR REPLACE INTO {} VALUES (?{})", table.name, ", ?".repeat(values.len()));
         let write = || self.file.prepare_cached(&put)?.execute(&*[&[key], values].concat());
@@ -433,7 +435,7 @@ impl Rows<'_> {
 
 /// Writes new and changed records, and deletes those that no longer exist. `id` converts a key to the table's.
 fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
-    rows: &mut Rows<'_>,
+    rows: &mut RowWriter<'_>,
     table: &str,
     old: &OrdMap<K, Arc<R>>,
     new: &OrdMap<K, Arc<R>>,
@@ -452,7 +454,7 @@ fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
 }
 
 /// Writes new and changed hosts. None is ever deleted.
-fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
+fn save_hosts(rows: &mut RowWriter<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
     for (id, record) in new.hosts.iter().filter(|(id, record)| old.hosts.get(id) != Some(record)) {
         rows.put(Table::keyed_by_id("hosts"), &id.cast_signed(), params![record.encode_to_vec()])?;
     }
@@ -460,7 +462,7 @@ fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result
 }
 
 /// Writes new and changed modules, and deletes removed ones.
-fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
+fn save_modules(rows: &mut RowWriter<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
     let modules = Table { name: "modules", key_column: "digest" };
     let retired = Table { name: "retired", key_column: "digest" };
     for change in old.modules.diff(&new.modules) {
@@ -482,7 +484,7 @@ fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Resu
     Ok(())
 }
 
-fn modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> {
+fn load_modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> {
     let mut statement = file
         .prepare("SELECT digest, size, stored, first, coalesce(at, 0) FROM modules LEFT JOIN retired USING (digest)")?;
     let rows = statement.query_map([], |row| {
@@ -495,7 +497,7 @@ fn modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> 
 
 /// The stored bytes of a module, from the directory's log up to the index `applied`. `None` if the log does not have
 /// them.
-fn bytes_in(log: &dyn Storage, digest: &Digest, module: &StoredModule, applied: Index) -> Option<Vec<u8>> {
+fn module_bytes_in_log(log: &dyn Storage, digest: &Digest, module: &StoredModule, applied: Index) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut next = module.first;
     while (bytes.len() as u64) < module.stored {
@@ -537,7 +539,7 @@ fn is_damage(error: &rusqlite::Error) -> bool {
 }
 
 /// Sets up the connection, and creates the tables that are missing. Returns whether the file's structure is intact.
-fn prepare(file: &Connection) -> rusqlite::Result<bool> {
+fn prepare_file(file: &Connection) -> rusqlite::Result<bool> {
     file.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
     if file.pragma_query_value(None, "integrity_check", |row| row.get::<_, String>(0))? != "ok" {
         return Ok(false);
@@ -565,23 +567,23 @@ fn load(file: &Connection) -> rusqlite::Result<StoredDirectory> {
         })
         .optional()?;
     let Some((applied, mut state, restored_from)) = head else { return Ok(StoredDirectory::default()) };
-    state.hosts = records::<HostRecord>(file, "hosts")?;
-    state.machines = records::<MachineRecord>(file, "machines")?;
-    state.access = records(file, "access")?;
-    state.rollouts = records(file, "rollouts")?;
-    state.audit = records(file, "audit")?;
-    state.rules = records(file, "rules")?;
-    state.templates = records(file, "templates")?;
-    state.webhooks = records(file, "webhooks")?;
-    state.revisions = records(file, "revisions")?;
-    state.ended_logins = records(file, "logins")?;
-    state.endings = records(file, "endings")?;
-    let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
+    state.hosts = load_records::<HostRecord>(file, "hosts")?;
+    state.machines = load_records::<MachineRecord>(file, "machines")?;
+    state.access = load_records(file, "access")?;
+    state.rollouts = load_records(file, "rollouts")?;
+    state.audit = load_records(file, "audit")?;
+    state.rules = load_records(file, "rules")?;
+    state.templates = load_records(file, "templates")?;
+    state.webhooks = load_records(file, "webhooks")?;
+    state.revisions = load_records(file, "revisions")?;
+    state.ended_logins = load_records(file, "logins")?;
+    state.endings = load_records(file, "endings")?;
+    let state = State { index: applied.cast_unsigned(), modules: load_modules(file)?, ..state.into() };
     let restored_from = restored_from.and_then(|bytes| decode_meta(&bytes));
     Ok(StoredDirectory { applied: state.index, state, restored_from })
 }
 
-fn records<T: Message + Default>(file: &Connection, table: &str) -> rusqlite::Result<Vec<T>> {
+fn load_records<T: Message + Default>(file: &Connection, table: &str) -> rusqlite::Result<Vec<T>> {
     let mut statement = file.prepare(&format!("SELECT record FROM {table} ORDER BY id"))?;
     let rows = statement.query_map([], |row| decode(row, 0))?;
     rows.collect()
@@ -605,7 +607,7 @@ fn decode_meta(bytes: &[u8]) -> Option<SnapshotMeta> {
 }
 
 fn fault(doing: &str, error: rusqlite::Error) -> MachineFault {
-    MachineFault::new(format!("the cluster's directory: {doing}")).caused_by(Root(error))
+    MachineFault::new(format!("the cluster's directory: {doing}")).caused_by(RootCause(error))
 }
 
 #[cfg(test)]

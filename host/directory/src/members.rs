@@ -39,7 +39,7 @@ pub fn first_leader(first_voters: &[NodeId], group: u64) -> Option<NodeId> {
 
 /// What a group's leader does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// It proposes this change.
     Change(ConfChangeV2),
     /// It is to lose its vote, and first transfers leadership to this host, so that no election is needed.
@@ -47,7 +47,7 @@ pub enum Step {
 }
 
 /// What a group's leader knows.
-pub struct Leader<'a> {
+pub struct LeaderView<'a> {
     /// Its own id.
     pub id: NodeId,
     /// The group's members.
@@ -60,32 +60,32 @@ pub struct Leader<'a> {
     pub applied: &'a dyn Fn(NodeId) -> Option<Index>,
 }
 
-impl Leader<'_> {
+impl LeaderView<'_> {
     /// The next step toward the `wanted` members. `None` if nothing is left to do, or if the group must wait for a
     /// host.
     #[must_use]
-    pub fn next_step(&self, wanted: &Members) -> Option<Step> {
+    pub fn next_step(&self, wanted: &Members) -> Option<MembershipStep> {
         let is_close = |has: Index| has > 0 && self.last_index.saturating_sub(has) <= LAG_MAX;
         let mut change = next_change(self.members, wanted, |id| (self.match_index)(id).is_some_and(is_close))?;
         let promotes = |one: &ConfChangeSingle| one.kind == ConfChangeKind::AddNode;
-        if !self.keeps_its_margin(&change) {
+        if !self.keeps_fault_tolerance(&change) {
             // Promotions do no harm. Demotions and removals wait until more voters are up.
             change.changes.retain(promotes);
         } else if change.changes.iter().any(|one| one.node == self.id && !promotes(one)) {
             // This leader is to lose its vote. Its successor is the remaining voter that has applied the most.
             let staying = self.members.voters.iter().filter(|id| wanted.voters.contains(id));
             match staying.filter_map(|id| Some(((self.applied)(*id)?, (self.match_index)(*id)?, Reverse(*id)))).max() {
-                Some((.., Reverse(to))) => return Some(Step::Transfer(to)),
+                Some((.., Reverse(to))) => return Some(MembershipStep::Transfer(to)),
                 // None of the hosts that stay can lead yet.
                 None => change.changes.retain(promotes),
             }
         }
-        (!change.changes.is_empty()).then_some(Step::Change(change))
+        (!change.changes.is_empty()).then_some(MembershipStep::Change(change))
     }
 
     /// Whether all voters are up after a change, or else a majority is up and the group tolerates as many further
     /// failures as before.
-    fn keeps_its_margin(&self, change: &ConfChangeV2) -> bool {
+    fn keeps_fault_tolerance(&self, change: &ConfChangeV2) -> bool {
         let before: BTreeSet<NodeId> = self.members.voters.iter().copied().collect();
         let mut after = before.clone();
         for ConfChangeSingle { kind, node } in &change.changes {
@@ -186,19 +186,22 @@ mod tests {
         let wanted = members(&[1, 3], &[2]);
         let step = |id, down| {
             let match_index = |other| (other != down).then_some(7);
-            Leader { id, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) }
+            LeaderView { id, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) }
                 .next_step(&wanted)
         };
         assert_eq!((step(1, 3), step(2, 3)), (None, None));
-        assert!(matches!(step(1, 2), Some(Step::Change(change)) if after(&now, &change) == conf(&[1, 3], &[2])));
-        assert_eq!(step(2, 0), Some(Step::Transfer(1)));
+        assert!(
+            matches!(step(1, 2), Some(MembershipStep::Change(change)) if after(&now, &change) == conf(&[1, 3], &[2]))
+        );
+        assert_eq!(step(2, 0), Some(MembershipStep::Transfer(1)));
     }
 
     #[test]
     fn no_voter_that_is_up_leaves_if_that_takes_the_margin_while_another_is_down() {
         let now = conf(&[1, 2, 3, 4, 5], &[]);
         let match_index = |id| (id != 4).then_some(7);
-        let leader = Leader { id: 1, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) };
+        let leader =
+            LeaderView { id: 1, members: &now, last_index: 7, match_index: &match_index, applied: &|_| Some(7) };
         assert_eq!(leader.next_step(&members(&[1, 2, 4], &[3, 5])), None);
         assert!(leader.next_step(&members(&[1, 2, 3], &[4, 5])).is_some());
     }
@@ -209,12 +212,14 @@ mod tests {
         let wanted = members(&[1, 2, 4], &[]);
         let step = |one, two| {
             let applied = |id| if id == 1 { one } else { two };
-            Leader { id: 3, members: &now, last_index: 7, match_index: &|_| Some(7), applied: &applied }
+            LeaderView { id: 3, members: &now, last_index: 7, match_index: &|_| Some(7), applied: &applied }
                 .next_step(&wanted)
         };
-        assert_eq!(step(Some(5), Some(7)), Some(Step::Transfer(2)));
-        assert_eq!(step(None, Some(5)), Some(Step::Transfer(2)));
-        assert!(matches!(step(None, None), Some(Step::Change(change)) if after(&now, &change).voters == [1, 2, 3, 4]));
+        assert_eq!(step(Some(5), Some(7)), Some(MembershipStep::Transfer(2)));
+        assert_eq!(step(None, Some(5)), Some(MembershipStep::Transfer(2)));
+        assert!(
+            matches!(step(None, None), Some(MembershipStep::Change(change)) if after(&now, &change).voters == [1, 2, 3, 4])
+        );
     }
 
     #[test]

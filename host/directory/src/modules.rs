@@ -9,16 +9,16 @@ use std::{
 };
 
 use imbl::OrdMap;
-use telegraft_ports::{Digest, MachineFault, Root};
+use telegraft_ports::{Digest, MachineFault, RootCause};
 
 use crate::state::StoredModule;
 
 /// Folder of the files, in the directory's folder.
 const FOLDER: &str = "modules";
 /// Ending of the name of a damaged file.
-const DAMAGED: &str = "damaged";
+const DAMAGED_EXTENSION: &str = "damaged";
 /// Ending of the name of a file that is to replace a lost one.
-const AGAIN: &str = "again";
+const REPLACEMENT_EXTENSION: &str = "again";
 
 /// The files of the modules on this host. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct ModuleFiles {
 impl ModuleFiles {
     /// The files of the directory in the folder `directory`.
     #[must_use]
-    pub fn of(directory: &Path) -> Self {
+    pub fn in_folder(directory: &Path) -> Self {
         Self { folder: directory.join(FOLDER) }
     }
 
@@ -43,7 +43,7 @@ impl ModuleFiles {
     #[must_use]
     pub fn has(&self, digest: &Digest, module: &StoredModule) -> bool {
         // A missing file has the length 0, which is less than `stored`: every module has at least one stored chunk.
-        length(&self.path(digest)) >= module.stored
+        file_length(&self.path(digest)) >= module.stored
     }
 
     /// The bytes of a complete module. A damaged file is set aside, so that it is fetched again.
@@ -67,7 +67,7 @@ impl ModuleFiles {
         if Digest::of(&bytes) == *digest {
             return Ok(bytes);
         }
-        let aside = path.with_extension(DAMAGED);
+        let aside = path.with_extension(DAMAGED_EXTENSION);
         fs::rename(&path, &aside).map_err(|error| fault("rename", &path, error))?;
         Err(lost("was damaged, and is set aside"))
     }
@@ -78,7 +78,7 @@ impl ModuleFiles {
     ///
     /// If the file cannot be synced or moved.
     pub fn put(&self, digest: &Digest, from: &Path) -> Result<(), MachineFault> {
-        if length(&self.path(digest)) > length(from) {
+        if file_length(&self.path(digest)) > file_length(from) {
             return fs::remove_file(from).map_err(|error| fault("remove", from, error));
         }
         let moved =
@@ -90,16 +90,22 @@ impl ModuleFiles {
     /// the file lacks the bytes before the chunk. The host then fetches the whole file from another host.
     pub(crate) fn write(&self, digest: &Digest, offset: u64, data: &[u8]) -> Result<bool, MachineFault> {
         let path = self.path(digest);
-        if offset > length(&path) {
+        if offset > file_length(&path) {
             return Ok(false);
         }
         self.write_to(&path, offset, data).map(|()| true)
     }
 
     /// Writes a chunk of a complete module whose file is lost. The file is replaced when all `size` bytes have come.
-    pub(crate) fn write_again(&self, digest: &Digest, size: u64, offset: u64, data: &[u8]) -> Result<(), MachineFault> {
-        let new = self.path(digest).with_extension(AGAIN);
-        if offset > length(&new) {
+    pub(crate) fn write_replacement(
+        &self,
+        digest: &Digest,
+        size: u64,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<(), MachineFault> {
+        let new = self.path(digest).with_extension(REPLACEMENT_EXTENSION);
+        if offset > file_length(&new) {
             // This host has missed an earlier chunk, so the replacement cannot be completed.
             return Ok(());
         }
@@ -137,7 +143,7 @@ impl ModuleFiles {
 
     /// Removes the file of a module that was removed. If that fails, the next start tries again.
     pub(crate) fn remove(&self, digest: &Digest) {
-        for ending in ["", DAMAGED, AGAIN, "part"] {
+        for ending in ["", DAMAGED_EXTENSION, REPLACEMENT_EXTENSION, "part"] {
             let _ = fs::remove_file(self.path(digest).with_extension(ending));
         }
     }
@@ -154,7 +160,7 @@ impl ModuleFiles {
 }
 
 /// The length of a file; 0 if it is missing.
-fn length(path: &Path) -> u64 {
+fn file_length(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |file| file.len())
 }
 
@@ -163,5 +169,5 @@ fn sync(path: &Path) -> io::Result<()> {
 }
 
 fn fault(doing: &str, path: &Path, error: io::Error) -> MachineFault {
-    MachineFault::new(format!("the cluster's directory: cannot {doing} {}", path.display())).caused_by(Root(error))
+    MachineFault::new(format!("the cluster's directory: cannot {doing} {}", path.display())).caused_by(RootCause(error))
 }

@@ -9,26 +9,30 @@ use telegraft_raft::NodeId;
 
 use crate::{
     candidates::Candidates,
-    copies,
-    state::{State, is_everywhere},
+    restored_voters,
+    state::{State, is_on_all_hosts},
 };
 
 /// Recomputes the placement of all machines after a change of the hosts.
 pub(crate) fn place_all(state: &mut State) {
-    let mut hosts = Candidates::of(state);
-    let groups: Vec<u64> =
-        state.machines.values().filter(|machine| !stays(machine, &hosts)).map(|machine| machine.group).collect();
+    let mut hosts = Candidates::from_state(state);
+    let groups: Vec<u64> = state
+        .machines
+        .values()
+        .filter(|machine| !is_placement_final(machine, &hosts))
+        .map(|machine| machine.group)
+        .collect();
     for group in groups {
         place(state, group, &mut hosts, &[]);
     }
 }
 
 /// Whether [`place`] would certainly leave a machine as it is.
-fn stays(machine: &MachineRecord, hosts: &Candidates) -> bool {
+fn is_placement_final(machine: &MachineRecord, hosts: &Candidates) -> bool {
     let MachineRecord { voters, learners, replicas, .. } = machine;
-    let available = hosts.available(voters);
-    let is_complete = available > 0 && voters.len() == voters_of(*replicas as usize, available) && voters.is_sorted();
-    is_complete && learners.is_empty() && voters.iter().all(|id| hosts.contains(*id)) && !is_everywhere(machine)
+    let available = hosts.available_hosts(voters);
+    let is_complete = available > 0 && voters.len() == voter_count(*replicas as usize, available) && voters.is_sorted();
+    is_complete && learners.is_empty() && voters.iter().all(|id| hosts.contains(*id)) && !is_on_all_hosts(machine)
 }
 
 /// Computes the placement of one machine.
@@ -38,7 +42,7 @@ pub(crate) fn place_one(state: &mut State, group: u64) {
 
 /// Computes the placement of a new machine, if possible without the hosts that are `down`.
 pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
-    place(state, group, &mut Candidates::of(state), down);
+    place(state, group, &mut Candidates::from_state(state), down);
 }
 
 /// Computes the placement of one machine: keeps its voters that are on active hosts, and adds or drops some to reach
@@ -46,12 +50,12 @@ pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
 /// since.
 fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId]) {
     let Some(machine) = state.machines.get(&group) else { return };
-    let available = hosts.available(&machine.voters);
+    let available = hosts.available_hosts(&machine.voters);
     if available == 0 {
         // If no other host can take them over, the replicas stay where they are.
         return;
     }
-    let wanted = voters_of(machine.replicas as usize, available);
+    let wanted = voter_count(machine.replicas as usize, available);
     let mut voters: Vec<NodeId> = machine.voters.iter().copied().filter(|id| hosts.contains(*id)).collect();
     let lost = Vec::from_iter(state.lost_hosts.iter().copied());
     // If there are too many voters, those on lost hosts are dropped first.
@@ -60,13 +64,14 @@ fn place(state: &mut State, group: u64, hosts: &mut Candidates, down: &[NodeId])
     while voters.len() < wanted
         && let Some(best) = hosts.best_addition(&voters, &[down, &lost].concat())
     {
-        hosts.count(best, 1);
+        hosts.add_votes(best, 1);
         voters.push(best);
     }
     // All hosts have these replicas, so their votes move without a copy.
-    while is_everywhere(machine)
-        && let Some((from, to)) =
-            Candidates::of(state).best_move(&voters, &lost).filter(|(from, to)| spreads(state, &voters, *from, *to))
+    while is_on_all_hosts(machine)
+        && let Some((from, to)) = Candidates::from_state(state)
+            .best_move(&voters, &lost)
+            .filter(|(from, to)| spreads_over_zones(state, &voters, *from, *to))
     {
         voters.retain(|voter| *voter != from);
         voters.push(to);
@@ -80,7 +85,7 @@ pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>)
     voters.sort_unstable();
     // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its
     // other replicas as learners, because it may be resumed soon.
-    let is_everywhere = is_everywhere(machine);
+    let is_everywhere = is_on_all_hosts(machine);
     let is_learner = |host: &Arc<HostRecord>| match host.state() {
         _ if voters.contains(&host.id) => false,
         HostState::Active => is_everywhere,
@@ -96,7 +101,7 @@ pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>)
     learners.sort_unstable();
     learners.dedup();
     if machine.voters != voters || machine.learners != learners {
-        let voters_so_far = copies::voters_so_far(state, machine, voters.len());
+        let voters_so_far = restored_voters::voters_so_far(state, machine, voters.len());
         let machine = MachineRecord { voters, learners, voters_so_far, ..MachineRecord::clone(machine) };
         state.put_machine(machine);
     }
@@ -107,9 +112,9 @@ pub(crate) fn set_voters(state: &mut State, group: u64, mut voters: Vec<NodeId>)
 /// moved. Only clusters and log entries from before [`Healing`](crate::ClusterFeature::Healing) use this; later ones
 /// use the planner.
 pub(crate) fn balance(state: &mut State) -> usize {
-    let movable = state.machines.values().filter(|machine| !is_everywhere(machine));
+    let movable = state.machines.values().filter(|machine| !is_on_all_hosts(machine));
     let groups: Vec<u64> = movable.map(|machine| machine.group).collect();
-    let mut hosts = Candidates::of(state);
+    let mut hosts = Candidates::from_state(state);
     groups.into_iter().map(|group| balance_one(state, group, &mut hosts)).sum()
 }
 
@@ -120,8 +125,8 @@ fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
     while moved < (voters.len().saturating_sub(1) / 2).max(1)
         && let Some((from, to)) = hosts.best_move(&voters, &[])
     {
-        hosts.count(from, -1);
-        hosts.count(to, 1);
+        hosts.add_votes(from, -1);
+        hosts.add_votes(to, 1);
         voters.retain(|voter| *voter != from);
         voters.push(to);
         voters.sort_unstable();
@@ -132,7 +137,7 @@ fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
 }
 
 /// Whether fewer of these voters share a zone after a move.
-fn spreads(state: &State, voters: &[NodeId], from: NodeId, to: NodeId) -> bool {
+fn spreads_over_zones(state: &State, voters: &[NodeId], from: NodeId, to: NodeId) -> bool {
     let zone = |id: &NodeId| state.hosts.get(id).map(|host| &host.zone);
     let others_in_zone_of = |host| voters.iter().filter(|voter| **voter != from && zone(voter) == zone(&host)).count();
     others_in_zone_of(to) < others_in_zone_of(from)
@@ -140,7 +145,7 @@ fn spreads(state: &State, voters: &[NodeId], from: NodeId, to: NodeId) -> bool {
 
 /// Number of voters for a number of hosts. It is odd, because an even number tolerates no more failures than the odd
 /// one below it. The exception is two: with two hosts, both vote, so that acknowledged writes are on two disks.
-pub(crate) fn voters_of(replicas: usize, hosts: usize) -> usize {
+pub(crate) fn voter_count(replicas: usize, hosts: usize) -> usize {
     match replicas.max(1).min(hosts) {
         2 => 2,
         even if even % 2 == 0 => even - 1,
@@ -176,7 +181,7 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_is_odd_but_for_two_hosts() {
-        let numbers = |replicas| (1..=6).map(|hosts| voters_of(replicas, hosts)).collect::<Vec<_>>();
+        let numbers = |replicas| (1..=6).map(|hosts| voter_count(replicas, hosts)).collect::<Vec<_>>();
         assert_eq!(numbers(1), [1, 1, 1, 1, 1, 1]);
         assert_eq!(numbers(3), [1, 2, 3, 3, 3, 3]);
         assert_eq!(numbers(5), [1, 2, 3, 3, 5, 5]);
@@ -254,18 +259,18 @@ mod tests {
             state.put_host(record);
         }
         place_all(&mut state);
-        assert_eq!(state.loads[&1], 301, "nothing moves by itself");
+        assert_eq!(state.votes_by_host[&1], 301, "nothing moves by itself");
         let before = state.machines.clone();
         let moved = balance(&mut state);
         // Host 3 is alone in its zone.
-        assert_eq!((moved, &state.loads), (300, &[(1, 151), (2, 151), (3, 301), (4, 150), (5, 150)].into()));
+        assert_eq!((moved, &state.votes_by_host), (300, &[(1, 151), (2, 151), (3, 301), (4, 150), (5, 150)].into()));
         for (group, machine) in &state.machines {
             let stayed = machine.voters.iter().filter(|voter| before[group].voters.contains(voter)).count();
             assert!(stayed >= 2, "{machine:?}");
         }
         assert_eq!(balance(&mut state), 0);
         place_all(&mut state);
-        assert_eq!(state.loads[&4], 150, "they stay there");
+        assert_eq!(state.votes_by_host[&4], 150, "they stay there");
     }
 
     #[test]
@@ -284,8 +289,9 @@ mod tests {
         while balance(&mut state) > 0 {}
         assert!([2, 3].iter().all(|group| state.machines[group].voters.contains(&4)), "{:?}", state.machines);
         // `main` does not move.
-        let votes: Vec<usize> = [1, 2, 3, 5].iter().map(|id| state.loads.get(id).copied().unwrap_or(0)).collect();
-        assert!(votes.iter().max().unwrap() - votes.iter().min().unwrap() <= 1, "{:?}", state.loads);
+        let votes: Vec<usize> =
+            [1, 2, 3, 5].iter().map(|id| state.votes_by_host.get(id).copied().unwrap_or(0)).collect();
+        assert!(votes.iter().max().unwrap() - votes.iter().min().unwrap() <= 1, "{:?}", state.votes_by_host);
     }
 
     #[test]
@@ -300,9 +306,9 @@ mod tests {
             });
             place_one(&mut state, group);
         }
-        assert_eq!(state.loads, [(1, 2), (2, 2), (3, 2)].into());
+        assert_eq!(state.votes_by_host, [(1, 2), (2, 2), (3, 2)].into());
         state.drop_machine(6);
-        assert_eq!(state.loads.values().sum::<usize>(), 5);
+        assert_eq!(state.votes_by_host.values().sum::<usize>(), 5);
         state.put_machine(MachineRecord { group: 7, replicas: 1, name: "7".to_owned(), ..MachineRecord::default() });
         place_new(&mut state, 7, &[3]);
         assert_eq!(state.machines[&7].voters, [1], "host 3 has the fewest, but is down");

@@ -13,7 +13,7 @@ use telegraft_proto::{
 
 use crate::{
     features::ClusterFeature,
-    revisions::{decoded, deployment_of},
+    revisions::{decode_revision, deployment_of},
     state::State,
 };
 
@@ -32,7 +32,7 @@ pub fn rule_of(project: &Project) -> Rule {
 }
 
 /// The texts of both lists, sorted.
-pub(crate) fn union(one: &[String], other: impl IntoIterator<Item = String>) -> Vec<String> {
+pub(crate) fn sorted_union(one: &[String], other: impl IntoIterator<Item = String>) -> Vec<String> {
     one.iter().cloned().chain(other).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -68,14 +68,14 @@ impl State {
     #[must_use]
     pub fn conflict_of(&self, project: &Project) -> Option<String> {
         let coming = self.running_revisions().map(|record| {
-            let current = deployment_of(&decoded(record)).cloned();
+            let current = deployment_of(&decode_revision(record)).cloned();
             Project { name: record.project.clone(), current, ..Project::default() }
         });
         self.projects().chain(coming).find_map(|other| project_conflict(project, &other))
     }
 
     /// Refuses a project of which a revision is being deployed.
-    pub(crate) fn check_at_rest(&self, name: &str) -> Result<(), Rejection> {
+    pub(crate) fn check_not_deploying(&self, name: &str) -> Result<(), Rejection> {
         let Some(running) = self.running_revisions().find(|record| record.project == name) else { return Ok(()) };
         let message = format!("revision {} of {name} is being deployed: try again when it has ended", running.number);
         Err(Rejection::module(Code::Aborted, message))
@@ -105,14 +105,14 @@ impl State {
         if change.kind() != RuleKind::Project || !self.supports(ClusterFeature::Revisions) {
             return self.store_rules(change);
         }
-        let names = union(&change.remove, change.put.iter().map(|rule| rule.name.clone()));
+        let names = sorted_union(&change.remove, change.put.iter().map(|rule| rule.name.clone()));
         let mut next = self.clone();
         let reply = next.store_rules(change)?;
         for name in &names {
             let known = self.project(name).unwrap_or_default();
             let fence = fence.filter(|own| own.project == *name);
             if fence.is_none() {
-                self.check_at_rest(name)?;
+                self.check_not_deploying(name)?;
             }
             match (next.project(name), fence) {
                 (None, _) => next.drop_revisions(name),

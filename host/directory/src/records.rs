@@ -19,9 +19,11 @@ use telegraft_proto::internal::{
 };
 
 use crate::{
-    access, endings, projects, rules, saved_projects,
+    access, projects,
+    restore_policy::{RecordKind, RestorePolicy},
+    rules, saved_projects,
     state::State,
-    vintages::{Kind, Vintage},
+    tombstones,
     webhooks::progress_in,
 };
 
@@ -38,7 +40,7 @@ const FORMAT: u32 = 1;
 
 /// Why a file has no records that can be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadRecords {
+pub enum RecordsFileError {
     /// It is damaged, or something else.
     #[error("the cluster's records are damaged or incomplete")]
     Damaged,
@@ -60,22 +62,22 @@ pub fn encode(records: &ClusterRecords) -> Bytes {
 /// # Errors
 ///
 /// If it is damaged, or comes from a later version.
-pub fn decode(file: &Bytes) -> Result<ClusterRecords, BadRecords> {
+pub fn decode(file: &Bytes) -> Result<ClusterRecords, RecordsFileError> {
     let checked = file.split_last_chunk().filter(|(content, sum)| Digest::of(content).0 == **sum);
     let content = checked.and_then(|(content, _)| content.strip_prefix(MAGIC)?.split_first_chunk());
-    let (format, message) = content.ok_or(BadRecords::Damaged)?;
+    let (format, message) = content.ok_or(RecordsFileError::Damaged)?;
     if u32::from_be_bytes(*format) != FORMAT {
-        return Err(BadRecords::Later);
+        return Err(RecordsFileError::Later);
     }
-    let records = ClusterRecords::decode(file.slice_ref(message)).map_err(|_| BadRecords::Damaged)?;
+    let records = ClusterRecords::decode(file.slice_ref(message)).map_err(|_| RecordsFileError::Damaged)?;
     // Decoding drops unknown fields, so a message that has become shorter had some.
-    if records.encoded_len() < message.len() { Err(BadRecords::Later) } else { Ok(records) }
+    if records.encoded_len() < message.len() { Err(RecordsFileError::Later) } else { Ok(records) }
 }
 
 /// The records of a state, without modules and tenures. The secrets of its webhooks are not encrypted yet. `origin`
 /// gives the origin of a group.
 #[must_use]
-pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords {
+pub fn from_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords {
     let saved = |webhook: &WebhookRecord| {
         let id = webhook.progress.as_ref().map_or(0, |progress| progress.id);
         let record = WebhookRecord {
@@ -94,14 +96,14 @@ pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords
         name: state.name.clone(),
         index: state.index,
         last_group: state.last_group,
-        last_audit: state.audit.last(),
+        last_audit: state.audit.last_number(),
         access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
         rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
         default_limits: state.default_limits,
         webhooks: state.webhooks.values().map(|webhook| saved(webhook)).collect(),
         templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
-        endings: state.endings.values().map(|ending| Ending::clone(ending)).collect(),
-        revisions: saved_projects::revisions(state),
+        endings: state.tombstones.values().map(|ending| Ending::clone(ending)).collect(),
+        revisions: saved_projects::revisions_to_back_up(state),
         ..ClusterRecords::default()
     }
 }
@@ -121,7 +123,7 @@ pub fn modules(records: &ClusterRecords) -> BTreeSet<Digest> {
 /// The number of records of each kind that has any.
 #[must_use]
 pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
-    let kinds = records.access.iter().map(|record| shown_kind(access::kind_name(record.kind())));
+    let kinds = records.access.iter().map(|record| displayed_kind(access::kind_name(record.kind())));
     let kinds = kinds
         .chain(records.rules.iter().map(|rule| rules::kind_name(rule.kind())))
         .chain(
@@ -140,7 +142,7 @@ pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
 }
 
 /// The word for a kind of record in counts and results.
-pub(crate) fn shown_kind(kind: &str) -> &str {
+pub(crate) fn displayed_kind(kind: &str) -> &str {
     if matches!(kind, "certificate" | "machine-grant") { "grant" } else { kind }
 }
 
@@ -157,7 +159,7 @@ pub fn needs_machines(ending: &Ending) -> bool {
 /// Webhooks lack their positions and secrets. A changed webhook is still noticed, because each change gives it a new
 /// id.
 #[must_use]
-pub fn dated(records: &ClusterRecords) -> ClusterRecords {
+pub fn time_dependent_records(records: &ClusterRecords) -> ClusterRecords {
     let defined = |saved: &SavedWebhook| {
         let record = saved.record.as_ref().map(|record| WebhookRecord {
             name: record.name.clone(),
@@ -167,7 +169,7 @@ pub fn dated(records: &ClusterRecords) -> ClusterRecords {
         SavedWebhook { record, ..SavedWebhook::default() }
     };
     ClusterRecords {
-        rules: records.rules.iter().filter(|rule| Kind::Rule(rule.kind()).is_dated()).cloned().collect(),
+        rules: records.rules.iter().filter(|rule| RecordKind::Rule(rule.kind()).depends_on_moment()).cloned().collect(),
         revisions: records.revisions.clone(),
         default_limits: records.default_limits,
         webhooks: records.webhooks.iter().map(defined).collect(),
@@ -181,16 +183,17 @@ pub fn dated(records: &ClusterRecords) -> ClusterRecords {
 /// receives a sentence for each project whose routes or domains stay closed.
 #[must_use]
 pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(&str)) -> ClusterRecords {
-    let replaced: Vec<Rule> = newest.rules.extract_if(.., |rule| Kind::Rule(rule.kind()).is_dated()).collect();
+    let replaced: Vec<Rule> =
+        newest.rules.extract_if(.., |rule| RecordKind::Rule(rule.kind()).depends_on_moment()).collect();
     newest.rules.extend(earlier.rules.into_iter().filter_map(|then| {
         let now = || {
             replaced.iter().find(|now| (now.kind, &now.machines, &now.name) == (then.kind, &then.machines, &then.name))
         };
-        match Kind::Rule(then.kind()).vintage() {
-            Vintage::Newest => None,
-            Vintage::NewestIfExisted => now().cloned(),
-            Vintage::OfMoment => Some(then),
-            Vintage::Narrowed => {
+        match RecordKind::Rule(then.kind()).restore_policy() {
+            RestorePolicy::Newest => None,
+            RestorePolicy::NewestIfExisted => now().cloned(),
+            RestorePolicy::OfMoment => Some(then),
+            RestorePolicy::Narrowed => {
                 let (project, closed) =
                     saved_projects::narrowed_project(projects::project_of(&then)?, &projects::project_of(now()?)?);
                 closed.as_deref().into_iter().for_each(&note);
@@ -212,14 +215,14 @@ pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords, note: impl Fn(
         now
     };
     let removed: BTreeSet<&str> = newest.endings.iter().filter(|one| one.is_removed).map(|one| &*one.record).collect();
-    let is_removed = |record: &WebhookRecord| removed.contains(&*endings::key(WEBHOOK, &record.name));
+    let is_removed = |record: &WebhookRecord| removed.contains(&*tombstones::tombstone_key(WEBHOOK, &record.name));
     let webhooks = earlier.webhooks.into_iter().filter(|then| !then.record.as_ref().is_some_and(is_removed));
     let webhooks = webhooks.map(with_newest_record).collect();
     ClusterRecords {
-        access: Kind::Access.choose(newest.access, earlier.access),
-        default_limits: Kind::DefaultLimits.choose(newest.default_limits, earlier.default_limits),
-        templates: Kind::Template.choose(newest.templates, earlier.templates),
-        revisions: Kind::Rule(RuleKind::Project).choose(newest.revisions, earlier.revisions),
+        access: RecordKind::Access.choose(newest.access, earlier.access),
+        default_limits: RecordKind::DefaultLimits.choose(newest.default_limits, earlier.default_limits),
+        templates: RecordKind::Template.choose(newest.templates, earlier.templates),
+        revisions: RecordKind::Rule(RuleKind::Project).choose(newest.revisions, earlier.revisions),
         webhooks,
         ..newest
     }
@@ -244,12 +247,12 @@ mod tests {
         assert_eq!(decode(&file), Ok(records("ada", "x")));
         for at in 0..file.len() {
             let flipped = [&file[..at], &[file[at] ^ 1], &file[at + 1..]].concat();
-            assert_eq!(decode(&flipped.into()), Err(BadRecords::Damaged));
-            assert_eq!(decode(&file.slice(..at)), Err(BadRecords::Damaged));
+            assert_eq!(decode(&flipped.into()), Err(RecordsFileError::Damaged));
+            assert_eq!(decode(&file.slice(..at)), Err(RecordsFileError::Damaged));
         }
         let mut later = [&file[..file.len() - 32], b"\xf8\x07\x01"].concat();
         later.extend(Digest::of(&later).0);
-        assert_eq!(decode(&later.into()), Err(BadRecords::Later));
+        assert_eq!(decode(&later.into()), Err(RecordsFileError::Later));
     }
 
     #[test]

@@ -16,13 +16,13 @@ use telegraft_proto::{
 };
 
 use crate::{
-    access, endings,
+    access,
     features::ClusterFeature,
     projects::project_of,
-    records::{LIMIT, TEMPLATE, WEBHOOK, shown_kind},
+    records::{LIMIT, TEMPLATE, WEBHOOK, displayed_kind},
     rules, saved_projects,
     state::State,
-    templates, webhooks,
+    templates, tombstones, webhooks,
 };
 
 /// One command that is being applied.
@@ -45,7 +45,7 @@ impl Restoration<'_> {
         let exists = is_same.is_some();
         let (result, reason) = if is_same == Some(true) {
             (RestoreResult::Same, String::new())
-        } else if let Some(why) = self.state.why_ended(&endings::key(kind, &name), exists) {
+        } else if let Some(why) = self.state.why_not_restorable(&tombstones::tombstone_key(kind, &name), exists) {
             (RestoreResult::Kept, why.to_owned())
         } else if exists && !self.replace {
             (RestoreResult::Kept, String::new())
@@ -60,7 +60,12 @@ impl Restoration<'_> {
                 Err(rejection) => (RestoreResult::Refused, rejection.message()),
             }
         };
-        self.results.push(RestoredRecord { kind: shown_kind(kind).to_owned(), name, result: result.into(), reason });
+        self.results.push(RestoredRecord {
+            kind: displayed_kind(kind).to_owned(),
+            name,
+            result: result.into(),
+            reason,
+        });
     }
 
     fn restore_rule(&mut self, rule: Rule, revisions: &[RevisionRecord]) {
@@ -86,7 +91,7 @@ impl Restoration<'_> {
             Some(known) => saved_projects::narrowed_project(saved, known),
             None => (saved, None),
         };
-        let revisions = saved_projects::restored(self.state, &project, revisions);
+        let revisions = saved_projects::restored_revisions(self.state, &project, revisions);
         let is_same = known.map(|known| {
             // A newer revision that has failed would still count as what the project should become, so a replacement
             // must supersede it even if the served revision is the backup's.
@@ -147,7 +152,7 @@ impl Restoration<'_> {
 }
 
 /// Whether a restored record lets new machines reach outside servers, which the original cluster may still be using.
-fn lets_send(record: &RestoredRecord) -> bool {
+fn enables_outgoing_calls(record: &RestoredRecord) -> bool {
     matches!(record.result(), RestoreResult::Added | RestoreResult::Replaced)
         && matches!(&*record.kind, "destination" | "secret" | WEBHOOK)
 }
@@ -188,8 +193,8 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
     }
     let records = restoration.results;
     // The backup's tombstones are added last, so that they do not block the backup's own records.
-    state.inherit_endings(endings);
-    state.holds_new_machines |= is_foreign && records.iter().any(lets_send);
+    state.inherit_tombstones(endings);
+    state.holds_new_machines |= is_foreign && records.iter().any(enables_outgoing_calls);
     RestoredRecords { records, ..RestoredRecords::default() }.encode_to_vec().into()
 }
 

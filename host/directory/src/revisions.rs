@@ -16,14 +16,14 @@ use crate::state::State;
 pub const REVISION_BYTES_MAX: usize = 360 << 10;
 
 /// Size of all revisions beyond which a project keeps only those that it needs, in bytes. Each host has them in memory.
-pub(crate) const BYTES_MAX: usize = 32 << 20;
+pub(crate) const ALL_REVISIONS_BYTES_MAX: usize = 32 << 20;
 /// Number of a project's newest revisions that are kept.
-const KEPT: usize = 10;
+const KEPT_REVISIONS: usize = 10;
 /// Number of the newest revisions that are kept under `telegraft dev`, where each edit brings a new module.
-const KEPT_FOR_DEV: usize = 3;
+const KEPT_DEV_REVISIONS: usize = 3;
 
 /// The revision in a record.
-pub(crate) fn decoded(record: &RevisionRecord) -> Revision {
+pub(crate) fn decode_revision(record: &RevisionRecord) -> Revision {
     Revision::decode(record.revision.clone()).unwrap_or_default()
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn deployment_of(revision: &Revision) -> Option<&Deployment> {
 }
 
 /// The modules and the page of a revision.
-pub(crate) fn files(revision: &Revision) -> BTreeSet<Digest> {
+pub(crate) fn file_digests(revision: &Revision) -> BTreeSet<Digest> {
     let named = deployment_of(revision)
         .into_iter()
         .flat_map(|deployment| deployment.modules.iter().map(|module| &module.digest).chain([&deployment.page]));
@@ -40,7 +40,7 @@ pub(crate) fn files(revision: &Revision) -> BTreeSet<Digest> {
 }
 
 /// The progress of a revision that needs no driver.
-pub(crate) fn done() -> RevisionProgress {
+pub(crate) fn done_progress() -> RevisionProgress {
     RevisionProgress { state: RevisionState::Done.into(), ..RevisionProgress::default() }
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn is_done(revision: &Revision) -> bool {
 /// only modules, routes and the page. So does a rollback from or to a recorded one, which is recognized by modules that
 /// have nothing but a digest.
 #[must_use]
-pub fn is_whole(revision: &Revision) -> bool {
+pub fn has_full_manifest(revision: &Revision) -> bool {
     let machines = revision.manifest.iter().flat_map(|manifest| &manifest.machines);
     let mut modules = machines.filter_map(|one| one.module.as_ref());
     match revision.kind() {
@@ -66,13 +66,13 @@ impl State {
     /// The revisions that are kept of a project, the newest first.
     #[must_use]
     pub fn revisions(&self, project: &str) -> Vec<Revision> {
-        self.revision_records(project).into_iter().map(decoded).collect()
+        self.revision_records(project).into_iter().map(decode_revision).collect()
     }
 
     /// Finds a revision that is kept.
     #[must_use]
     pub fn revision(&self, project: &str, number: u64) -> Option<Revision> {
-        self.revision_record(project, number).map(decoded)
+        self.revision_record(project, number).map(decode_revision)
     }
 
     /// The revisions that are being deployed; at most one of each project.
@@ -99,7 +99,7 @@ impl State {
 
     /// Whether the directory still accepts the steps of a revision: it is running, or owes machines.
     #[must_use]
-    pub fn takes_steps_of(&self, project: &str, number: u64) -> bool {
+    pub fn accepts_steps_of(&self, project: &str, number: u64) -> bool {
         self.is_running(project, number) || self.is_owing(project, number)
     }
 
@@ -131,7 +131,7 @@ impl State {
         if let Some(superseded) = superseded {
             self.put_revision(RevisionRecord { catch_up: None, ..superseded });
         }
-        let claimed = files(revision).into_iter().filter(|digest| self.claim_module(&digest.0).is_ok());
+        let claimed = file_digests(revision).into_iter().filter(|digest| self.claim_module(&digest.0).is_ok());
         let files = claimed.map(|digest| Bytes::copy_from_slice(&digest.0)).collect();
         let project = project.to_owned();
         let number = revision.number;
@@ -160,9 +160,9 @@ impl State {
         let mut needed: BTreeSet<u64> = starts.into_iter().flatten().flat_map(|one| [one.number, one.before]).collect();
         needed.extend(finished().find(|one| one.kind() != Kind::Rollback).map(|one| one.number));
         needed.extend(all.first().map(|newest| newest.origin));
-        let is_full = self.revisions_bytes() > BYTES_MAX;
+        let is_full = self.revisions_bytes() > ALL_REVISIONS_BYTES_MAX;
         for (age, one) in all.iter().enumerate().filter(|(_, one)| !needed.contains(&one.number)) {
-            let kept_count = if one.for_dev { KEPT_FOR_DEV } else { KEPT };
+            let kept_count = if one.for_dev { KEPT_DEV_REVISIONS } else { KEPT_REVISIONS };
             if is_full || age >= kept_count {
                 self.revisions.remove(&(project.to_owned(), one.number));
             }

@@ -120,7 +120,7 @@ impl Permission {
 
     /// Whether only a grant for the whole cluster gives this permission.
     #[must_use]
-    pub fn is_of_cluster(self) -> bool {
+    pub fn is_cluster_wide(self) -> bool {
         matches!(self, Hosts | Audit | Access)
     }
 }
@@ -144,7 +144,7 @@ pub struct Grant<'a> {
 impl<'a> Grant<'a> {
     /// Splits a grant into its parts, without checking them.
     #[must_use]
-    pub fn of(text: &'a str) -> Self {
+    pub fn split(text: &'a str) -> Self {
         match text.split_once('@') {
             Some((role, machines)) => Self { role, machines: Some(machines) },
             None => Self { role: text, machines: None },
@@ -157,11 +157,11 @@ impl<'a> Grant<'a> {
     ///
     /// Returns a message that says what a grant looks like.
     pub fn parse(text: &'a str) -> Result<Self, String> {
-        let grant = Self::of(text);
-        if is_role_name(grant.role) && grant.machines.is_none_or(are_machines) {
+        let grant = Self::split(text);
+        if is_role_name(grant.role) && grant.machines.is_none_or(is_valid_selector) {
             return Ok(grant);
         }
-        let shown = telegraft_ports::cut(text, ROLE_BYTES_MAX + MACHINES_BYTES_MAX);
+        let shown = telegraft_ports::truncate_text(text, ROLE_BYTES_MAX + MACHINES_BYTES_MAX);
         Err(format!("{shown:?} is not a grant: write ROLE, ROLE@MACHINE or ROLE@PREFIX*, in lowercase"))
     }
 
@@ -172,7 +172,7 @@ impl<'a> Grant<'a> {
     }
 }
 
-fn are_machines(machines: &str) -> bool {
+fn is_valid_selector(machines: &str) -> bool {
     let in_name = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_./".contains(&byte);
     (1..=MACHINES_BYTES_MAX).contains(&machines.len())
         && Selector(machines).prefix().unwrap_or(machines).bytes().all(in_name)
@@ -184,16 +184,16 @@ fn are_machines(machines: &str) -> bool {
 ///
 /// Says what such a text looks like.
 pub fn check_machines(machines: &str) -> Result<(), String> {
-    if are_machines(machines) {
+    if is_valid_selector(machines) {
         return Ok(());
     }
-    let shown = telegraft_ports::cut(machines, MACHINES_BYTES_MAX);
+    let shown = telegraft_ports::truncate_text(machines, MACHINES_BYTES_MAX);
     Err(format!("{shown:?} names no machines: write NAME, PREFIX* or *, in lowercase"))
 }
 
 /// All patterns that cover a machine, or all machines of a prefix, from the widest to the narrowest. For `ab`, these
 /// are `*`, `a*`, `ab*` and `ab`.
-pub(crate) fn patterns_of(machines: &str) -> impl DoubleEndedIterator<Item = String> + use<> {
+pub(crate) fn covering_patterns(machines: &str) -> impl DoubleEndedIterator<Item = String> + use<> {
     let name = Selector(machines).prefix().unwrap_or(machines);
     let prefixes = (0..=name.len().min(MACHINES_BYTES_MAX)).filter_map(|end| Some(format!("{}*", name.get(..end)?)));
     prefixes.chain((name == machines).then(|| name.to_owned())).collect::<Vec<_>>().into_iter()
@@ -206,7 +206,7 @@ pub(crate) fn is_role_name(name: &str) -> bool {
 }
 
 /// The permissions of a built-in role.
-pub(crate) fn built_in(role: &str) -> Option<&'static [Permission]> {
+pub(crate) fn built_in_permissions(role: &str) -> Option<&'static [Permission]> {
     BUILT_IN_ROLES.iter().find(|(name, _)| *name == role).map(|(_, permissions)| *permissions)
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     Selector,
     internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as RolloutState},
@@ -19,7 +19,7 @@ const OTHER_REASON: &str = "the rollout has too many reasons to keep this one: s
 
 /// What has become of one machine of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reached<'r> {
+pub enum MachineOutcome<'r> {
     /// The rollout has activated the module, or has rolled it back.
     Changed,
     /// There was nothing to do.
@@ -32,13 +32,15 @@ pub enum Reached<'r> {
     Pending,
 }
 
-impl<'r> Reached<'r> {
-    fn of(outcomes: Option<&'r RolloutOutcomes>, group: u64) -> Self {
+impl<'r> MachineOutcome<'r> {
+    fn look_up(outcomes: Option<&'r RolloutOutcomes>, group: u64) -> Self {
         let has = |groups: &[u64]| groups.binary_search(&group).is_ok();
         match outcomes {
             Some(outcomes) if has(&outcomes.changed) => Self::Changed,
             Some(outcomes) if has(&outcomes.unchanged) => Self::Unchanged,
-            _ => outcomes.and_then(|all| all.failed.iter().find(|one| has(&one.groups))).map_or(Self::Pending, failure),
+            _ => outcomes
+                .and_then(|all| all.failed.iter().find(|one| has(&one.groups)))
+                .map_or(Self::Pending, outcome_of_failure),
         }
     }
 
@@ -47,8 +49,8 @@ impl<'r> Reached<'r> {
         let groups = match self {
             Self::Changed => &mut outcomes.changed,
             Self::Unchanged => &mut outcomes.unchanged,
-            Self::Refused(reason) => failed(&mut outcomes.failed, reason, false),
-            Self::Unavailable(reason) => failed(&mut outcomes.failed, reason, true),
+            Self::Refused(reason) => groups_failed_with(&mut outcomes.failed, reason, false),
+            Self::Unavailable(reason) => groups_failed_with(&mut outcomes.failed, reason, true),
             Self::Pending => return,
         };
         if let Err(position) = groups.binary_search(&group) {
@@ -57,14 +59,18 @@ impl<'r> Reached<'r> {
     }
 }
 
-fn failure(machines: &FailedMachines) -> Reached<'_> {
-    if machines.are_unavailable { Reached::Unavailable(&machines.reason) } else { Reached::Refused(&machines.reason) }
+fn outcome_of_failure(machines: &FailedMachines) -> MachineOutcome<'_> {
+    if machines.are_unavailable {
+        MachineOutcome::Unavailable(&machines.reason)
+    } else {
+        MachineOutcome::Refused(&machines.reason)
+    }
 }
 
 /// The list of the groups that have failed for this reason and in this way. It is created if it is missing.
-fn failed<'a>(all: &'a mut Vec<FailedMachines>, reason: &str, are_unavailable: bool) -> &'a mut Vec<u64> {
+fn groups_failed_with<'a>(all: &'a mut Vec<FailedMachines>, reason: &str, are_unavailable: bool) -> &'a mut Vec<u64> {
     let find = |reason: &str| all.iter().position(|one| one.reason == reason && one.are_unavailable == are_unavailable);
-    let reason = cut(reason, REASON_BYTES_MAX);
+    let reason = truncate_text(reason, REASON_BYTES_MAX);
     let reason = if find(reason).is_some() || all.len() < REASONS_MAX { reason } else { OTHER_REASON };
     let position = find(reason).unwrap_or(all.len());
     if position == all.len() {
@@ -75,34 +81,35 @@ fn failed<'a>(all: &'a mut Vec<FailedMachines>, reason: &str, are_unavailable: b
 
 /// The numbers of a rollout's machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// All of them. The other fields count those with each [`Reached`].
+pub struct RolloutTally {
+    /// All of them. The other fields count those with each [`MachineOutcome`].
     pub total: u32,
-    /// See [`Reached::Changed`].
+    /// See [`MachineOutcome::Changed`].
     pub changed: u32,
-    /// See [`Reached::Unchanged`].
+    /// See [`MachineOutcome::Unchanged`].
     pub unchanged: u32,
-    /// See [`Reached::Refused`].
+    /// See [`MachineOutcome::Refused`].
     pub refused: u32,
-    /// See [`Reached::Unavailable`].
+    /// See [`MachineOutcome::Unavailable`].
     pub unavailable: u32,
-    /// See [`Reached::Pending`].
+    /// See [`MachineOutcome::Pending`].
     pub pending: u32,
 }
 
 impl State {
     /// The machines of a rollout with their outcomes: first those that have its prefix, by name, and then those that
     /// were renamed away from it. Machines that its revision has deferred are left out.
-    pub fn reached<'s>(
+    pub fn machine_outcomes<'s>(
         &'s self,
         rollout: &'s RolloutRecord,
-    ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
-        let all = self.named(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
+    ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, MachineOutcome<'s>)> {
+        let all =
+            self.machines_with_prefix(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
         let all = all.filter(move |machine| rollout.deferred.binary_search(&machine.group).is_err());
         // A machine without an outcome in a finished rollout was created after its end, and does not belong to it.
         let is_over = matches!(rollout.state(), RolloutState::Done | RolloutState::RolledBack);
-        let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));
-        all.filter(move |(_, reached)| !is_over || *reached != Reached::Pending)
+        let all = all.map(|machine| (machine, MachineOutcome::look_up(rollout.outcomes.as_ref(), machine.group)));
+        all.filter(move |(_, reached)| !is_over || *reached != MachineOutcome::Pending)
     }
 
     /// The machines that a rollout has followed to names without its prefix.
@@ -113,16 +120,16 @@ impl State {
 
     /// Counts the machines of a rollout.
     #[must_use]
-    pub fn tally(&self, rollout: &RolloutRecord) -> Tally {
-        let mut tally = Tally::default();
-        for (_, reached) in self.reached(rollout) {
+    pub fn tally(&self, rollout: &RolloutRecord) -> RolloutTally {
+        let mut tally = RolloutTally::default();
+        for (_, reached) in self.machine_outcomes(rollout) {
             tally.total += 1;
             *match reached {
-                Reached::Changed => &mut tally.changed,
-                Reached::Unchanged => &mut tally.unchanged,
-                Reached::Refused(_) => &mut tally.refused,
-                Reached::Unavailable(_) => &mut tally.unavailable,
-                Reached::Pending => &mut tally.pending,
+                MachineOutcome::Changed => &mut tally.changed,
+                MachineOutcome::Unchanged => &mut tally.unchanged,
+                MachineOutcome::Refused(_) => &mut tally.refused,
+                MachineOutcome::Unavailable(_) => &mut tally.unavailable,
+                MachineOutcome::Pending => &mut tally.pending,
             } += 1;
         }
         tally
@@ -130,10 +137,11 @@ impl State {
 
     /// Adds the reported outcomes of a rollout's pending machines.
     pub(crate) fn add_outcomes(&self, rollout: &mut RolloutRecord, reported: &RolloutOutcomes) {
-        let pending = self.reached(rollout).filter(|(_, reached)| *reached == Reached::Pending);
+        let pending = self.machine_outcomes(rollout).filter(|(_, reached)| *reached == MachineOutcome::Pending);
         let mut pending: BTreeSet<u64> = pending.map(|(machine, _)| machine.group).collect();
-        let lists = [(&reported.changed, Reached::Changed), (&reported.unchanged, Reached::Unchanged)];
-        for (groups, reached) in lists.into_iter().chain(reported.failed.iter().map(|one| (&one.groups, failure(one))))
+        let lists = [(&reported.changed, MachineOutcome::Changed), (&reported.unchanged, MachineOutcome::Unchanged)];
+        for (groups, reached) in
+            lists.into_iter().chain(reported.failed.iter().map(|one| (&one.groups, outcome_of_failure(one))))
         {
             for group in groups.iter().filter(|group| pending.remove(group)) {
                 reached.add_to(rollout.outcomes.get_or_insert_default(), *group);

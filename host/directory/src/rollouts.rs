@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Code, Digest, Outcome, Rejection, cut};
+use telegraft_ports::{Code, Digest, Outcome, Rejection, truncate_text};
 use telegraft_proto::internal::{
     ChangeRollout, ReportRollout, RolloutRecord, WayBack,
     rollout_record::{Stage, State as RolloutState},
@@ -17,7 +17,7 @@ use crate::{
     audit::AuditEvent,
     cluster_modules::{check_prefix, prefix_covers},
     features::ClusterFeature,
-    rollout_outcomes::{REASON_BYTES_MAX, Reached, Tally},
+    rollout_outcomes::{MachineOutcome, REASON_BYTES_MAX, RolloutTally},
     rollout_templates,
     state::State,
 };
@@ -41,13 +41,13 @@ pub fn prefixes_overlap(one: &str, other: &str) -> bool {
 
 /// Whether two rollouts take the same machines to the same module, or back from it in the same way.
 #[must_use]
-pub fn does_the_same(one: &RolloutRecord, other: &RolloutRecord) -> bool {
+pub fn is_same_rollout(one: &RolloutRecord, other: &RolloutRecord) -> bool {
     (&one.machines, &one.module, one.back, one.returns) == (&other.machines, &other.module, other.back, other.returns)
 }
 
 /// A rollout's state, for people.
 #[must_use]
-pub fn standing_name(state: RolloutState) -> &'static str {
+pub fn rollout_state_name(state: RolloutState) -> &'static str {
     match state {
         RolloutState::Unspecified | RolloutState::Running => "running",
         RolloutState::Paused => "paused",
@@ -63,7 +63,7 @@ pub fn standing_name(state: RolloutState) -> &'static str {
 pub(crate) fn start(state: &mut State, request: RolloutRecord) -> Outcome {
     check_prefix(&request.machines).or_else(|rule| refuse(Code::InvalidArgument, rule))?;
     let RolloutRecord { max_failures, at_once, started_us: time_us, .. } = request;
-    if let Some(same) = state.rollouts.values().find(|known| known.is_open() && does_the_same(known, &request)) {
+    if let Some(same) = state.rollouts.values().find(|known| known.is_open() && is_same_rollout(known, &request)) {
         let mut same = RolloutRecord::clone(same);
         same.deferred.extend(&request.deferred);
         same.deferred.sort_unstable();
@@ -85,17 +85,19 @@ pub(crate) fn start(state: &mut State, request: RolloutRecord) -> Outcome {
         spared: Vec::new(),
         ..request
     };
-    if state.reached(&rollout).next().is_none() && rollout_templates::following(state, &rollout).next().is_none() {
+    if state.machine_outcomes(&rollout).next().is_none()
+        && rollout_templates::affected_templates(state, &rollout).next().is_none()
+    {
         return refuse(
             Code::NotFound,
             format!("no machine matches {}: see `telegraft machine list`", rollout.machines),
         );
     }
-    let replaced = to_replace(state, &rollout)?;
+    let replaced = rollouts_to_replace(state, &rollout)?;
     if rollout.back.is_none() {
         state.claim_module(&rollout.module.clone().unwrap_or_default().digest)?;
     }
-    replace(state, replaced, number, time_us);
+    cancel_replaced(state, replaced, number, time_us);
     rollout.set_stage(Stage::Compiling);
     resume(state, &mut rollout, time_us);
     Ok(put(state, rollout))
@@ -103,7 +105,7 @@ pub(crate) fn start(state: &mut State, request: RolloutRecord) -> Outcome {
 
 /// The stopped rollouts that are canceled when `rollout` is opened. Refuses `rollout` if it overlaps any other open
 /// rollout, or if too many are open.
-fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutRecord>>, Rejection> {
+fn rollouts_to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutRecord>>, Rejection> {
     let open = || state.rollouts.values().filter(|other| other.is_open() && other.number != rollout.number);
     let overlapping: Vec<_> =
         open().filter(|one| prefixes_overlap(&one.machines, &rollout.machines)).cloned().collect();
@@ -114,7 +116,7 @@ fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutR
     };
     if let Some(other) = overlapping.iter().find(|other| !is_replaceable(other)) {
         let number = other.number;
-        let state_name = standing_name(other.state());
+        let state_name = rollout_state_name(other.state());
         let message = format!(
             "rollout {number} for {} is {state_name}: let it finish, or end it with `telegraft rollout cancel {number}`",
             other.machines
@@ -128,10 +130,10 @@ fn to_replace(state: &State, rollout: &RolloutRecord) -> Result<Vec<Arc<RolloutR
     Ok(overlapping)
 }
 
-fn replace(state: &mut State, replaced: Vec<Arc<RolloutRecord>>, by: u64, time_us: u64) {
+fn cancel_replaced(state: &mut State, replaced: Vec<Arc<RolloutRecord>>, by: u64, time_us: u64) {
     for old in replaced {
         let mut old = RolloutRecord::clone(&old);
-        enter(&mut old, RolloutState::Canceled, format!("rollout {by} has replaced it"), time_us);
+        transition(&mut old, RolloutState::Canceled, format!("rollout {by} has replaced it"), time_us);
         put(state, old);
     }
 }
@@ -140,7 +142,9 @@ fn replace(state: &mut State, replaced: Vec<Arc<RolloutRecord>>, by: u64, time_u
 pub(crate) fn change(state: &mut State, change: &ChangeRollout) -> Outcome {
     let number = change.number;
     let time_us = change.time_us;
-    let Some(rollout) = state.rollouts.get(&number) else { return refuse(Code::NotFound, unknown_rollout(number)) };
+    let Some(rollout) = state.rollouts.get(&number) else {
+        return refuse(Code::NotFound, unknown_rollout_message(number));
+    };
     let mut rollout = RolloutRecord::clone(rollout);
     rollout.max_failures = change.max_failures.unwrap_or(rollout.max_failures);
     match (rollout.state(), change.state(), change.back) {
@@ -150,20 +154,22 @@ pub(crate) fn change(state: &mut State, change: &ChangeRollout) -> Outcome {
         }
         (RolloutState::Running, to @ RolloutState::Paused, _)
         | (RolloutState::Running | RolloutState::Paused | RolloutState::Stopped, to @ RolloutState::Canceled, _) => {
-            enter(&mut rollout, to, String::new(), time_us);
+            transition(&mut rollout, to, String::new(), time_us);
         }
         // The command was repeated, or has come when there was nothing left to do.
         (RolloutState::Running | RolloutState::Done | RolloutState::RolledBack, RolloutState::Running, _)
         | (RolloutState::Paused | RolloutState::Stopped, RolloutState::Paused, _)
         | (RolloutState::Canceled, RolloutState::Canceled, _) => {}
-        (from, ..) => return refuse(Code::FailedPrecondition, format!("rollout {number} is {}", standing_name(from))),
+        (from, ..) => {
+            return refuse(Code::FailedPrecondition, format!("rollout {number} is {}", rollout_state_name(from)));
+        }
     }
     Ok(put(state, rollout))
 }
 
 /// The error message for a rollout that does not exist.
 #[must_use]
-pub fn unknown_rollout(number: u64) -> String {
+pub fn unknown_rollout_message(number: u64) -> String {
     format!("there is no rollout {number}: `telegraft rollout list` shows those that the cluster keeps")
 }
 
@@ -184,8 +190,8 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
         return Ok(());
     }
     if !rollout.is_open() {
-        let replaced = to_replace(state, rollout)?;
-        replace(state, replaced, rollout.number, time_us);
+        let replaced = rollouts_to_replace(state, rollout)?;
+        cancel_replaced(state, replaced, rollout.number, time_us);
     }
     let of_all = back.of_all || rollout.back.is_some_and(|before| before.of_all);
     if state.supports(ClusterFeature::RolloutTemplates)
@@ -194,7 +200,8 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
         // The rollback is repeated, perhaps now to discard writes. A machine that has not refused to roll back without
         // that must keep its writes, so it is listed as spared.
         let stays = |group: &u64| !before.discards || rollout.spared.binary_search(group).is_ok();
-        let others = state.reached(rollout).filter(|(_, reached)| !matches!(reached, Reached::Refused(_)));
+        let others =
+            state.machine_outcomes(rollout).filter(|(_, reached)| !matches!(reached, MachineOutcome::Refused(_)));
         let spared: BTreeSet<u64> = others.map(|(machine, _)| machine.group).filter(stays).collect();
         rollout.spared = spared.into_iter().collect();
     }
@@ -210,14 +217,14 @@ fn roll_back(state: &mut State, rollout: &mut RolloutRecord, back: WayBack, time
 /// Whether a template has the module of a rolled-back rollout again, and the rollout knows the template's earlier
 /// module.
 fn can_return_templates(state: &State, rollout: &RolloutRecord) -> bool {
-    state.templates_with(rollout).any(|machines| rollout.templates.iter().any(|one| one.machines == machines))
+    state.templates_with_module_of(rollout).any(|machines| rollout.templates.iter().any(|one| one.machines == machines))
 }
 
 /// Begins a turn, in which the machines that have failed are tried again.
 fn resume(state: &mut State, rollout: &mut RolloutRecord, time_us: u64) {
     let failed = rollout.outcomes.as_mut().map(|outcomes| std::mem::take(&mut outcomes.failed)).unwrap_or_default();
     if rollout.back.is_some() {
-        rollout_templates::take_back(state, rollout);
+        rollout_templates::roll_back_templates(state, rollout);
         rollout.set_stage(Stage::Rest);
     } else if !failed.is_empty() || rollout.stage() != Stage::Rest {
         rollout.set_stage(Stage::Compiling);
@@ -227,13 +234,13 @@ fn resume(state: &mut State, rollout: &mut RolloutRecord, time_us: u64) {
     {
         // The templates were left alone while the rollout paused after its first machines. Now the operator has
         // approved.
-        rollout_templates::hand_over(state, rollout);
+        rollout_templates::give_module_to_templates(state, rollout);
     }
     rollout.turn = state.index;
-    enter(rollout, RolloutState::Running, String::new(), time_us);
+    transition(rollout, RolloutState::Running, String::new(), time_us);
 }
 
-fn enter(rollout: &mut RolloutRecord, new_state: RolloutState, why: String, time_us: u64) {
+fn transition(rollout: &mut RolloutRecord, new_state: RolloutState, why: String, time_us: u64) {
     rollout.set_state(new_state);
     rollout.why = why;
     rollout.changed_us = time_us;
@@ -257,16 +264,16 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
         if !report.first.is_empty() {
             rollout.first = report.first.iter().copied().take(FIRST_MAX).collect();
         }
-        if let Some((new_state, why)) = verdict(&rollout, state.tally(&rollout), &report.stop) {
+        if let Some((new_state, why)) = next_state(&rollout, state.tally(&rollout), &report.stop) {
             rollout.pause_after_first &= new_state != RolloutState::Paused;
-            enter(&mut rollout, new_state, why, report.time_us);
+            transition(&mut rollout, new_state, why, report.time_us);
         }
         // While the operator inspects the first machines, new machines still get the old module.
         let awaits_operator =
             state.supports(ClusterFeature::RolloutTemplates) && rollout.state() == RolloutState::Paused;
         if was_on_trial && !awaits_operator && (rollout.stage() == Stage::Rest || rollout.state() == RolloutState::Done)
         {
-            rollout_templates::hand_over(state, &mut rollout);
+            rollout_templates::give_module_to_templates(state, &mut rollout);
         }
     }
     put(state, rollout);
@@ -275,14 +282,14 @@ pub(crate) fn report(state: &mut State, report: &ReportRollout) -> Bytes {
 
 /// The state that a running rollout must enter, with the reason; `None` if it keeps running. `stop` is the driver's
 /// reason to stop, or empty.
-fn verdict(rollout: &RolloutRecord, tally: Tally, stop: &str) -> Option<(RolloutState, String)> {
+fn next_state(rollout: &RolloutRecord, tally: RolloutTally, stop: &str) -> Option<(RolloutState, String)> {
     let is_rollback = rollout.back.is_some();
     let failures = [(tally.refused, "refused"), (tally.unavailable, "did not answer")];
     let failures = failures.into_iter().filter(|(count, _)| *count > 0);
     let failures: Vec<_> =
         failures.map(|(count, how)| format!("{count} of its {} machines {how}", tally.total)).collect();
     if !stop.is_empty() {
-        Some((RolloutState::Stopped, cut(stop, REASON_BYTES_MAX).to_owned()))
+        Some((RolloutState::Stopped, truncate_text(stop, REASON_BYTES_MAX).to_owned()))
     } else if (!is_rollback && tally.refused > rollout.max_failures) || (tally.pending == 0 && !failures.is_empty()) {
         Some((RolloutState::Stopped, failures.join(", and ")))
     } else if tally.pending == 0 {
@@ -327,7 +334,7 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<Aud
     };
     let module = new.module.as_ref()?;
     let digest = Digest::try_from(&*module.digest).ok()?.to_string();
-    let mut detail = format!("rollout {number}, {}@{} ({})", module.name, module.version, cut(&digest, 12));
+    let mut detail = format!("rollout {number}, {}@{} ({})", module.name, module.version, truncate_text(&digest, 12));
     if new.back.is_some_and(|back| back.discards) {
         detail.push_str(", discarding writes");
     }

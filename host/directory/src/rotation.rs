@@ -7,18 +7,18 @@ use telegraft_proto::internal::{AccessRecord, RotateToken};
 /// The time from the creation of a token's secret to its expiry, in microseconds. `None` if it never expires, or if it
 /// was created below the level of [`TokenRotation`](crate::ClusterFeature::TokenRotation).
 #[must_use]
-pub fn token_life_us(token: &AccessRecord) -> Option<u64> {
+pub fn token_lifetime_us(token: &AccessRecord) -> Option<u64> {
     (token.expires_us != 0 && token.issued_us != 0).then(|| token.expires_us.saturating_sub(token.issued_us))
 }
 
 /// A token's record after its rotation. One former secret may keep working during the overlap, but never longer than it
 /// would have without the rotation.
-pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<AccessRecord, Rejection> {
+pub(crate) fn rotated_token(token: &AccessRecord, rotation: &RotateToken) -> Result<AccessRecord, Rejection> {
     let name = &token.name;
     let now_us = rotation.issued_us;
     let refuse = |message| Err(Rejection::module(Code::FailedPrecondition, message));
     let after = |seconds: u64| now_us.saturating_add(seconds.saturating_mul(1_000_000));
-    let expires_us = match (rotation.valid_s, token_life_us(token)) {
+    let expires_us = match (rotation.valid_s, token_lifetime_us(token)) {
         (Some(0), _) => 0,
         (Some(seconds), _) => after(seconds),
         (None, Some(life_us)) => now_us.saturating_add(life_us),
@@ -60,7 +60,8 @@ pub(crate) fn rotated(token: &AccessRecord, rotation: &RotateToken) -> Result<Ac
 
 /// What the audit log says of a rotation that has led to `token`.
 pub(crate) fn detail(token: &AccessRecord) -> String {
-    let life = token_life_us(token).map_or("never expires".to_owned(), |us| format!("valid for {} s", us / 1_000_000));
+    let life =
+        token_lifetime_us(token).map_or("never expires".to_owned(), |us| format!("valid for {} s", us / 1_000_000));
     format!("{life}, overlap of {} s", token.old_expires_us.saturating_sub(token.issued_us) / 1_000_000)
 }
 
@@ -81,22 +82,22 @@ mod tests {
     #[test]
     fn the_lifetime_stays_and_an_overlap_prolongs_nothing() {
         for (now_s, overlap_s, old_expires_s) in [(150, 10, 160), (150, u64::MAX, 200), (300, 10, 200), (150, 0, 0)] {
-            let token = rotated(&first(), &at(now_s, "b", overlap_s)).unwrap();
+            let token = rotated_token(&first(), &at(now_s, "b", overlap_s)).unwrap();
             assert_eq!((token.expires_us, token.old_expires_us), ((now_s + 100) * S, old_expires_s * S));
             assert_eq!(token.old_key.is_empty(), overlap_s == 0);
         }
         let of_a_release = AccessRecord { issued_us: 0, ..first() };
-        assert_eq!(rotated(&of_a_release, &at(150, "b", 10)).unwrap_err().code(), Code::FailedPrecondition);
-        let lasting = rotated(&of_a_release, &RotateToken { valid_s: Some(0), ..at(150, "b", 10) }).unwrap();
-        let again = rotated(&lasting, &at(170, "c", 10)).unwrap();
+        assert_eq!(rotated_token(&of_a_release, &at(150, "b", 10)).unwrap_err().code(), Code::FailedPrecondition);
+        let lasting = rotated_token(&of_a_release, &RotateToken { valid_s: Some(0), ..at(150, "b", 10) }).unwrap();
+        let again = rotated_token(&lasting, &at(170, "c", 10)).unwrap();
         assert_eq!((again.expires_us, &*again.old_key, again.old_expires_us), (0, &b"b"[..], 180 * S));
     }
 
     #[test]
     fn a_rotation_during_an_overlap_must_say_which_secret_goes_on() {
-        let token = rotated(&first(), &at(150, "b", 20)).unwrap();
+        let token = rotated_token(&first(), &at(150, "b", 20)).unwrap();
         let again = |keeps_older, overlap_s| {
-            let token = rotated(&token, &RotateToken { keeps_older, ..at(160, "c", overlap_s) }).ok()?;
+            let token = rotated_token(&token, &RotateToken { keeps_older, ..at(160, "c", overlap_s) }).ok()?;
             Some((token.old_key, token.old_expires_us / S))
         };
         assert_eq!(again(None, 20), None);

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use imbl::OrdMap;
 use prost::Message as _;
-use telegraft_ports::{Code, Outcome, Rejection, cut, settings};
+use telegraft_ports::{Code, Outcome, Rejection, settings, truncate_text};
 use telegraft_proto::{
     Selector,
     internal::{ChangeRules, Rule, RuleKind},
@@ -15,7 +15,7 @@ use telegraft_raft::Index;
 
 use crate::{
     audit::AuditEvent,
-    roles::{check_machines, patterns_of},
+    roles::{check_machines, covering_patterns},
 };
 
 /// Maximum number of settings. All other rules together have the same limit. Each host has the rules in memory, and
@@ -29,7 +29,7 @@ const NAME_BYTES_SHOWN_MAX: usize = 300;
 /// All rules. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rules {
-    /// By [`id`].
+    /// By [`rule_key`].
     pub(crate) records: OrdMap<String, Arc<Rule>>,
     /// Index of the newest entry that may have changed what prefixes give a machine; 0 if no prefix has ever had
     /// settings.
@@ -37,7 +37,7 @@ pub struct Rules {
 }
 
 /// The key of a rule, also in the directory's file.
-fn id(kind: RuleKind, machines: &str, name: &str) -> String {
+fn rule_key(kind: RuleKind, machines: &str, name: &str) -> String {
     format!("{} {machines} {name}", kind as i32)
 }
 
@@ -73,13 +73,13 @@ impl Rules {
     /// Finds the rule with a name that was made for exactly these machines.
     #[must_use]
     pub fn get(&self, kind: RuleKind, machines: &str, name: &str) -> Option<&Rule> {
-        self.records.get(&id(kind, machines, name)).map(Arc::as_ref)
+        self.records.get(&rule_key(kind, machines, name)).map(Arc::as_ref)
     }
 
     /// Finds the rule with a name that a machine has: its own, or else that of the longest prefix.
     #[must_use]
     pub fn nearest(&self, kind: RuleKind, machine: &str, name: &str) -> Option<&Rule> {
-        patterns_of(machine).rev().find_map(|machines| self.get(kind, &machines, name))
+        covering_patterns(machine).rev().find_map(|machines| self.get(kind, &machines, name))
     }
 
     /// The rules of one kind, by machines and name.
@@ -89,7 +89,7 @@ impl Rules {
 
     /// The rules that apply to a machine, or to all machines of a prefix; those of shorter prefixes first.
     pub fn covering(&self, kind: RuleKind, machines: &str) -> impl Iterator<Item = &Rule> {
-        patterns_of(machines).flat_map(move |machines| self.beginning_with(id(kind, &machines, "")))
+        covering_patterns(machines).flat_map(move |machines| self.beginning_with(rule_key(kind, &machines, "")))
     }
 
     /// The settings that prefixes give a machine, or all machines of a prefix, by name. The longest prefix wins.
@@ -109,11 +109,11 @@ impl Rules {
         let [encrypted, old_encrypted, project] =
             [&rule.encrypted, &rule.old_encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
         let rule = Rule { encrypted, old_encrypted, project, ..rule };
-        self.records.insert(id(rule.kind(), &rule.machines, &rule.name), Arc::new(rule));
+        self.records.insert(rule_key(rule.kind(), &rule.machines, &rule.name), Arc::new(rule));
     }
 
     /// Notes that the entry at `index` gives a machine another name, and with it other settings.
-    pub(crate) fn see_rename(&mut self, index: Index) {
+    pub(crate) fn note_rename(&mut self, index: Index) {
         if self.settings_version > 0 {
             self.settings_version = index;
         }
@@ -126,9 +126,9 @@ impl Rules {
         check_machines(&machines).map_err(invalid)?;
         let mut next = self.clone();
         for name in &remove {
-            if next.records.remove(&id(kind, &machines, name)).is_none() && kind != RuleKind::Setting {
+            if next.records.remove(&rule_key(kind, &machines, name)).is_none() && kind != RuleKind::Setting {
                 let kind = kind_name(kind);
-                let name = cut(name, NAME_BYTES_SHOWN_MAX);
+                let name = truncate_text(name, NAME_BYTES_SHOWN_MAX);
                 let message =
                     format!("there is no {kind} {name:?} for exactly {machines}: see `telegraft {kind} list`");
                 return Err(Rejection::module(Code::NotFound, message));
@@ -155,14 +155,14 @@ impl Rules {
             next.check_settings(&machines)?;
             next.settings_version = index;
         }
-        next.check_room(kind == RuleKind::Setting)?;
+        next.check_capacity(kind == RuleKind::Setting)?;
         *self = next;
         Ok(Bytes::new())
     }
 
     /// Checks the total number and size of the settings, or of the other rules. The two have separate limits, because
     /// whoever administers a prefix can add settings, and must not be able to keep an admin from replacing a secret.
-    fn check_room(&self, of_settings: bool) -> Result<(), Rejection> {
+    fn check_capacity(&self, of_settings: bool) -> Result<(), Rejection> {
         let counted = self.records.values().filter(|rule| (rule.kind() == RuleKind::Setting) == of_settings);
         let (count, bytes) = counted.fold((0, 0), |(count, bytes), rule| (count + 1, bytes + rule.encoded_len()));
         if count <= RULES_MAX && bytes <= BYTES_MAX {
@@ -184,12 +184,13 @@ impl Rules {
         let longer = self.beginning_with(format!("{} {prefix}", RuleKind::Setting as i32));
         let mut affected: Vec<&str> = longer.map(|rule| &*rule.machines).chain([machines]).collect();
         affected.dedup();
-        let fits =
-            |machines| settings::fit(self.settings(machines).into_iter().map(|rule| (&*rule.name, &*rule.value)));
+        let fits = |machines| {
+            settings::fit_limits(self.settings(machines).into_iter().map(|rule| (&*rule.name, &*rule.value)))
+        };
         match affected.into_iter().find(|machines| !fits(machines)) {
             Some(machines) => Err(Rejection::module(
                 Code::ResourceExhausted,
-                format!("{machines} would get too many settings: {}", settings::too_many()),
+                format!("{machines} would get too many settings: {}", settings::too_many_message()),
             )),
             None => Ok(()),
         }

@@ -10,22 +10,26 @@ use telegraft_proto::{
 use telegraft_site::closing;
 
 use crate::{
-    projects::union,
-    recorded::recorded_revisions,
-    revisions::{decoded, is_whole},
+    projects::sorted_union,
+    recorded_revisions::recorded_revisions,
+    revisions::{decode_revision, has_full_manifest},
     state::State,
 };
 
 /// The revisions that a backup has: those that are served, and the targets of their rollbacks.
-pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
+pub(crate) fn revisions_to_back_up(state: &State) -> Vec<RevisionRecord> {
     let mut saved = Vec::new();
     for Project { name, revision: served, .. } in state.projects() {
         let target = state.revision(&name, served).map_or(0, |served| served.before);
         for record in [served, target].into_iter().filter_map(|number| state.revision_record(&name, number)) {
-            let revision =
-                Revision { progress: None, deferred: Vec::new(), allow_edited_migrations: false, ..decoded(record) }
-                    .encode_to_vec()
-                    .into();
+            let revision = Revision {
+                progress: None,
+                deferred: Vec::new(),
+                allow_edited_migrations: false,
+                ..decode_revision(record)
+            }
+            .encode_to_vec()
+            .into();
             saved.push(RevisionRecord { revision, run: None, catch_up: None, ..record.clone() });
         }
     }
@@ -36,23 +40,24 @@ pub(crate) fn revisions(state: &State) -> Vec<RevisionRecord> {
 /// sentence for people that lists them, if there are any.
 #[must_use]
 pub fn narrowed_project(mut then: Project, now: &Project) -> (Project, Option<String>) {
-    let closed = closing::narrow(&mut then, now);
+    let closed = closing::apply_current_restrictions(&mut then, now);
     // A restore does not remove what later deployments have set. The project must still own those records, so that its
     // next deployment can remove them.
-    then.owned = union(&then.owned, now.owned.iter().cloned());
+    then.owned = sorted_union(&then.owned, now.owned.iter().cloned());
     let note = (!closed.is_empty())
         .then(|| format!("what {} has closed or restricted since stays so: {}", then.name, closed.join(", ")));
     (then, note)
 }
 
 /// The revision that a restored project serves, and the target of its rollback.
-pub(crate) fn restored(state: &State, project: &Project, saved: &[RevisionRecord]) -> Vec<Revision> {
-    let find = |number| saved.iter().find(|one| one.project == project.name && one.number == number).map(decoded);
+pub(crate) fn restored_revisions(state: &State, project: &Project, saved: &[RevisionRecord]) -> Vec<Revision> {
+    let find =
+        |number| saved.iter().find(|one| one.project == project.name && one.number == number).map(decode_revision);
     let Some(mut served) = find(project.revision) else { return recorded_revisions(project) };
     served.manifest.get_or_insert_default().deployment.clone_from(&project.current);
     // The revision must not keep the kind `Rollback`: plans skip rollbacks, and would take the restored settings for
     // changes that operators have made.
-    let (kind, origin) = if is_whole(&served) { (Kind::Restored, served.number) } else { (Kind::Recorded, 0) };
+    let (kind, origin) = if has_full_manifest(&served) { (Kind::Restored, served.number) } else { (Kind::Recorded, 0) };
     served.kind = kind.into();
     served.origin = origin;
     let target = find(served.before);
@@ -76,9 +81,9 @@ pub(crate) fn is_served(state: &State, project: &Project, known: &Project, resto
         && restored.is_none_or(|restored| restored.kind() == Kind::Recorded || restored.manifest == manifest)
 }
 
-/// Stores a project with its [`restored`] revisions.
+/// Stores a project with its [`restored_revisions`] revisions.
 pub(crate) fn put(state: &mut State, project: &Project, revisions: Vec<Revision>) -> Result<(), Rejection> {
-    state.check_at_rest(&project.name)?;
+    state.check_not_deploying(&project.name)?;
     state.put_project(project)?;
     state.append_served(&project.name, revisions);
     Ok(())

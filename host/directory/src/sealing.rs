@@ -11,7 +11,7 @@ use telegraft_proto::internal::{Fence, Fences, MachineRecord};
 use crate::state::State;
 
 /// The fences that the machines with these names need next.
-pub(crate) fn needed(state: &State, names: &[&str]) -> Fences {
+pub(crate) fn next_fences(state: &State, names: &[&str]) -> Fences {
     let machines = names.iter().filter_map(|name| state.machine(name));
     Fences { fences: machines.map(|one| Fence { group: one.group, epoch: one.epoch.saturating_add(1) }).collect() }
 }

@@ -14,7 +14,7 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{Index, NodeId};
 
-use crate::{access::Access, audit::AuditLog, features::ClusterFeature, logins::Logins, rules::Rules};
+use crate::{access::AccessRecords, audit::AuditLog, features::ClusterFeature, logins::EndedLoginSet, rules::Rules};
 
 /// The number of the directory's own Raft group.
 pub const DIRECTORY_GROUP: u64 = 0;
@@ -48,7 +48,7 @@ pub struct State {
     /// The open rollouts and the newest others, by number.
     pub rollouts: OrdMap<u64, Arc<RolloutRecord>>,
     /// Tokens, the grants of certificates, custom roles, and signers.
-    pub(crate) access: Access,
+    pub(crate) access: AccessRecords,
     /// Destinations, secrets, and the settings of prefixes.
     pub(crate) rules: Rules,
     /// The revisions that are kept, by project and number.
@@ -74,13 +74,13 @@ pub struct State {
     #[doc(hidden)]
     pub is_unlimited: bool,
     /// The tombstones of the records that were removed or replaced, by their keys.
-    pub(crate) endings: OrdMap<String, Arc<internal::Ending>>,
+    pub(crate) tombstones: OrdMap<String, Arc<internal::Ending>>,
     /// The logins that have ended.
-    pub(crate) logins: Logins,
+    pub(crate) logins: EndedLoginSet,
     /// Groups by the name of their machine.
     pub(crate) names: OrdMap<String, u64>,
     /// Number of votes that each host should have.
-    pub(crate) loads: BTreeMap<NodeId, usize>,
+    pub(crate) votes_by_host: BTreeMap<NodeId, usize>,
 }
 
 /// A module of the directory. Its bytes are in [`ModuleFiles`](crate::ModuleFiles).
@@ -116,12 +116,12 @@ pub fn has_replica(machine: &MachineRecord, host: NodeId) -> bool {
 /// is unknown.
 #[must_use]
 pub fn may_vote(machine: &MachineRecord, host: NodeId) -> bool {
-    machine.voters_ever.is_empty() || machine.voters_ever.contains(&host) || is_everywhere(machine)
+    machine.voters_ever.is_empty() || machine.voters_ever.contains(&host) || is_on_all_hosts(machine)
 }
 
 /// Whether all hosts have a replica of a machine: of the directory, and of `main`.
 #[must_use]
-pub fn is_everywhere(machine: &MachineRecord) -> bool {
+pub fn is_on_all_hosts(machine: &MachineRecord) -> bool {
     machine.group == DIRECTORY_GROUP || machine.name == MAIN_NAME
 }
 
@@ -145,7 +145,7 @@ impl State {
     }
 
     /// All hosts that are members or invited.
-    pub fn present(&self) -> impl Iterator<Item = &Arc<HostRecord>> {
+    pub fn present_hosts(&self) -> impl Iterator<Item = &Arc<HostRecord>> {
         self.hosts.values().filter(|host| host.state() != HostState::Removed)
     }
 
@@ -157,11 +157,11 @@ impl State {
     /// The lowest feature level of a member. An invited host may still come with an older version; then it is refused.
     #[must_use]
     pub fn lowest_level(&self) -> u32 {
-        self.present().filter(|host| host.state() != HostState::Invited).map(|host| host.level).min().unwrap_or(0)
+        self.present_hosts().filter(|host| host.state() != HostState::Invited).map(|host| host.level).min().unwrap_or(0)
     }
 
     /// Hosts to which replicas may be assigned.
-    pub fn active(&self) -> impl Iterator<Item = &Arc<HostRecord>> {
+    pub fn active_hosts(&self) -> impl Iterator<Item = &Arc<HostRecord>> {
         self.hosts.values().filter(|host| host.state() == HostState::Active)
     }
 
@@ -173,7 +173,7 @@ impl State {
     }
 
     /// Machines whose names begin with `prefix` and come after `after`, in the order of their names.
-    pub fn named<'s>(
+    pub fn machines_with_prefix<'s>(
         &'s self,
         prefix: &'s str,
         after: Option<&'s str>,
@@ -186,8 +186,9 @@ impl State {
 
     /// Names of machines that are most similar to `name`, for the message about an unknown machine.
     #[must_use]
-    pub fn names_like(&self, name: &str, most: usize) -> Vec<&str> {
-        let mut near: Vec<(usize, &str)> = self.names.keys().map(|known| (distance(known, name), &**known)).collect();
+    pub fn similar_names(&self, name: &str, most: usize) -> Vec<&str> {
+        let mut near: Vec<(usize, &str)> =
+            self.names.keys().map(|known| (edit_distance(known, name), &**known)).collect();
         near.sort_unstable();
         near.into_iter()
             .take_while(|(distance, _)| *distance <= name.len() / 2 + 1)
@@ -200,7 +201,7 @@ impl State {
     /// from the existing state do so here, once.
     pub(crate) fn raise_level(&mut self, level: u32) {
         if !self.supports(ClusterFeature::Tombstones) && ClusterFeature::Tombstones.is_enabled_at(level) {
-            self.recall_endings();
+            self.derive_tombstones_from_audit_log();
         }
         if !self.supports(ClusterFeature::Revisions) && ClusterFeature::Revisions.is_enabled_at(level) {
             self.record_projects();
@@ -220,7 +221,7 @@ impl State {
     pub(crate) fn put_machine(&mut self, mut machine: MachineRecord) {
         self.remove_record(machine.group);
         for voter in &machine.voters {
-            *self.loads.entry(*voter).or_default() += 1;
+            *self.votes_by_host.entry(*voter).or_default() += 1;
             // An empty list means that the history is unknown, so it must stay empty.
             if !machine.voters_ever.is_empty() && !machine.voters_ever.contains(voter) {
                 machine.voters_ever.push(*voter);
@@ -241,8 +242,8 @@ impl State {
         let Some(old) = self.machines.remove(&group) else { return };
         self.names.remove(&old.name);
         for voter in &old.voters {
-            if *self.loads.entry(*voter).and_modify(|votes| *votes -= 1).or_default() == 0 {
-                self.loads.remove(voter);
+            if *self.votes_by_host.entry(*voter).and_modify(|votes| *votes -= 1).or_default() == 0 {
+                self.votes_by_host.remove(voter);
             }
         }
     }
@@ -280,7 +281,7 @@ impl From<DirectoryState> for State {
         state.is_healing_paused = is_healing_paused;
         state.lost_hosts = BTreeSet::from_iter(lost_hosts);
         state.owed_hosts = BTreeSet::from_iter(owed_hosts);
-        state.endings = endings.into_iter().map(|ending| (ending.record.clone(), Arc::new(ending))).collect();
+        state.tombstones = endings.into_iter().map(|ending| (ending.record.clone(), Arc::new(ending))).collect();
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
@@ -317,7 +318,7 @@ impl From<&State> for DirectoryState {
             is_healing_paused: state.is_healing_paused,
             lost_hosts: state.lost_hosts.iter().copied().collect(),
             owed_hosts: state.owed_hosts.iter().copied().collect(),
-            endings: state.endings.values().map(|ending| internal::Ending::clone(ending)).collect(),
+            endings: state.tombstones.values().map(|ending| internal::Ending::clone(ending)).collect(),
             templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
             revisions: state.revisions.values().map(|revision| RevisionRecord::clone(revision)).collect(),
             ended_logins: state.logins.records.values().map(|ended| internal::EndedLogins::clone(ended)).collect(),
@@ -338,7 +339,7 @@ fn module_record(digest: &Digest, module: &StoredModule) -> internal::StoredModu
 }
 
 /// The Levenshtein distance between two names, in bytes.
-fn distance(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (i, from) in from.bytes().enumerate() {
         let mut diagonal = std::mem::replace(&mut row[0], i + 1);
@@ -378,7 +379,8 @@ mod tests {
     fn machines_are_listed_by_name_page_by_page() {
         let mut state = State::default();
         (1..).zip(["main", "a/2", "a/1", "a/3", "b"]).for_each(|(group, name)| state.put_machine(machine(group, name)));
-        let list = |prefix, after| state.named(prefix, after).map(|machine| &*machine.name).collect::<Vec<_>>();
+        let list =
+            |prefix, after| state.machines_with_prefix(prefix, after).map(|machine| &*machine.name).collect::<Vec<_>>();
         assert_eq!(list("", None), ["a/1", "a/2", "a/3", "b", "main"]);
         assert_eq!(list("a/", None), ["a/1", "a/2", "a/3"]);
         assert_eq!(list("a/", Some("a/1")), ["a/2", "a/3"]);
@@ -391,9 +393,12 @@ mod tests {
         (1..)
             .zip(["main", "orders", "order-items", "x"])
             .for_each(|(group, name)| state.put_machine(machine(group, name)));
-        assert_eq!(state.names_like("oders", 3), ["orders"]);
-        assert!(state.names_like("something else entirely", 3).is_empty());
-        assert!(state.names_like("", 3).len() <= 1);
-        assert_eq!([distance("", "abc"), distance("abc", "abc"), distance("kitten", "sitting")], [3, 0, 3]);
+        assert_eq!(state.similar_names("oders", 3), ["orders"]);
+        assert!(state.similar_names("something else entirely", 3).is_empty());
+        assert!(state.similar_names("", 3).len() <= 1);
+        assert_eq!(
+            [edit_distance("", "abc"), edit_distance("abc", "abc"), edit_distance("kitten", "sitting")],
+            [3, 0, 3]
+        );
     }
 }

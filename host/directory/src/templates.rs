@@ -15,7 +15,7 @@ use telegraft_proto::{
 };
 
 use crate::{
-    roles::{check_machines, patterns_of},
+    roles::{check_machines, covering_patterns},
     state::State,
 };
 
@@ -33,7 +33,7 @@ fn prefix_of(template: &TemplateRecord) -> &str {
 impl State {
     /// The templates that apply to a name, or to all machines of a prefix; that of the longest prefix first.
     fn templates_of(&self, name: &str) -> impl Iterator<Item = &TemplateRecord> {
-        let patterns = (!self.templates.is_empty()).then(|| patterns_of(name).rev());
+        let patterns = (!self.templates.is_empty()).then(|| covering_patterns(name).rev());
         patterns.into_iter().flatten().filter_map(|machines| self.templates.get(&machines)).map(Arc::as_ref)
     }
 
@@ -84,7 +84,7 @@ impl State {
     /// Number of machines that have a template's prefix.
     #[must_use]
     pub fn machine_count(&self, template: &TemplateRecord) -> u32 {
-        u32::try_from(self.named(prefix_of(template), None).count()).unwrap_or(u32::MAX)
+        u32::try_from(self.machines_with_prefix(prefix_of(template), None).count()).unwrap_or(u32::MAX)
     }
 
     /// Replaces the module of the template of exactly these machines, if there is one.
@@ -131,7 +131,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
         state.claim_module(&module.digest)?;
         state.set_template_module(&machines, Some(module));
     }
-    pass_over_uncovered(state, before);
+    skip_uncovered_limits(state, before);
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
 }
@@ -166,14 +166,14 @@ pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
     if state.templates.remove(machines).is_none() {
         return refuse(Code::NotFound, format!("there is no template for {machines}: see `telegraft template list`"));
     }
-    pass_over_uncovered(state, before);
+    skip_uncovered_limits(state, before);
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
 }
 
 /// The machines of a prefix that templates give limits, each with the indexes of the entries that set these.
 fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limits)> {
-    let all = state.named(Selector(machines).stem(), None);
+    let all = state.machines_with_prefix(Selector(machines).stem(), None);
     all.filter_map(|machine| Some((machine.clone(), state.template_limits(&machine.name)?.1))).collect()
 }
 
@@ -182,7 +182,7 @@ fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limi
 ///
 /// `before` has the indexes at which each machine's limits were set before this entry. `limits_after` rises only just
 /// past the uncovered limits, because a machine may have yet to take newer ones.
-fn pass_over_uncovered(state: &mut State, before: Vec<(Arc<MachineRecord>, Limits)>) {
+fn skip_uncovered_limits(state: &mut State, before: Vec<(Arc<MachineRecord>, Limits)>) {
     let index = state.index;
     for (machine, before) in before {
         let (_, now) = state.template_limits(&machine.name).unwrap_or_default();
@@ -199,7 +199,7 @@ pub(crate) fn keep_limits(state: &mut State, machines: &str, first: u64) {
     if state.template_limits(machines).is_none() {
         return;
     }
-    for machine in state.named(Selector(machines).stem(), None).cloned().collect::<Vec<_>>() {
+    for machine in state.machines_with_prefix(Selector(machines).stem(), None).cloned().collect::<Vec<_>>() {
         state.put_machine(MachineRecord { limits_after: first, ..MachineRecord::clone(&machine) });
     }
 }

@@ -12,12 +12,12 @@ const ENDED_MAX: usize = 20_000;
 
 /// When each name was first lost and last given, in microseconds, according to a part of the audit log.
 #[derive(Default)]
-struct Changes<'s> {
+struct NameChanges<'s> {
     lost: HashMap<&'s str, u64>,
     given: HashMap<&'s str, u64>,
 }
 
-impl<'s> Changes<'s> {
+impl<'s> NameChanges<'s> {
     fn after(state: &'s State, number: u64) -> Self {
         let mut changes = Self::default();
         for record in state.audit.after(number) {
@@ -43,10 +43,10 @@ impl<'s> Changes<'s> {
 /// Continues the tenures of the previous file of records, `before`, up to `state`. Returns them, and the time from
 /// which on the list is complete. `now_us` stands in for times that the audit log lacks.
 #[must_use]
-pub fn continued(before: Option<&ClusterRecords>, state: &State, now_us: u64) -> (Vec<Tenure>, u64) {
-    let changes = Changes::after(state, before.map_or(0, |before| before.last_audit));
+pub fn continue_tenures(before: Option<&ClusterRecords>, state: &State, now_us: u64) -> (Vec<Tenure>, u64) {
+    let changes = NameChanges::after(state, before.map_or(0, |before| before.last_audit));
     let mut present: BTreeMap<_, _> =
-        state.named("", None).map(|one| ((&*one.name, one.group), one.replicas)).collect();
+        state.machines_with_prefix("", None).map(|one| ((&*one.name, one.group), one.replicas)).collect();
     let mut ended = Vec::new();
     let mut lasting = Vec::new();
     for tenure in before.iter().flat_map(|before| &before.tenures) {
@@ -98,8 +98,8 @@ mod tests {
     }
 
     fn saved(before: Option<&ClusterRecords>, state: &State, now_us: u64) -> ClusterRecords {
-        let (tenures, known_since_us) = continued(before, state, now_us);
-        ClusterRecords { tenures, known_since_us, last_audit: state.audit.last(), ..ClusterRecords::default() }
+        let (tenures, known_since_us) = continue_tenures(before, state, now_us);
+        ClusterRecords { tenures, known_since_us, last_audit: state.audit.last_number(), ..ClusterRecords::default() }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use telegraft_ports::{Code, Outcome, Rejection, cut};
+use telegraft_ports::{Code, Outcome, Rejection, truncate_text};
 use telegraft_proto::{
     Selector,
     internal::{ChangeWebhook, MachineRecord, WebhookProgress, WebhookRecord},
@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of webhooks in a cluster. One host may deliver all of them, each with a batch in memory.
 const WEBHOOKS_MAX: usize = 256;
 /// Maximum number of webhooks that prefixes give one machine. Each has a task and a position for each of its machines.
-const OF_PREFIXES_MAX: usize = 8;
+const PREFIX_WEBHOOKS_MAX: usize = 8;
 /// Maximum length of a webhook's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// Minimum length of a secret, in bytes. A shorter one could be guessed from a signature.
@@ -82,8 +82,9 @@ impl State {
     /// The machines whose events a webhook sends.
     pub fn webhook_machines<'s>(&'s self, webhook: &'s WebhookRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
         let own = self.single_machine_of(webhook);
-        own.into_iter()
-            .chain(Selector(&webhook.machines).prefix().into_iter().flat_map(|prefix| self.named(prefix, None)))
+        own.into_iter().chain(
+            Selector(&webhook.machines).prefix().into_iter().flat_map(|prefix| self.machines_with_prefix(prefix, None)),
+        )
     }
 
     /// How far a webhook has come with each of the machines with which it has begun.
@@ -107,7 +108,7 @@ impl State {
     }
 
     /// Replaces or removes the progress of a prefix's webhook in each of its machines.
-    fn move_progress(&mut self, id: u64, new: impl Fn(&WebhookProgress) -> Option<WebhookProgress>) {
+    fn update_progress(&mut self, id: u64, new: impl Fn(&WebhookProgress) -> Option<WebhookProgress>) {
         let has_it = |machine: &&Arc<MachineRecord>| machine.webhooks.iter().any(|progress| progress.id == id);
         for machine in self.machines.clone().values().filter(has_it) {
             let moved = |known: &WebhookProgress| if known.id == id { new(known) } else { Some(known.clone()) };
@@ -137,7 +138,7 @@ impl State {
 }
 
 /// The progress that a machine keeps when it gets another name: that of the webhooks which cover both names.
-pub(crate) fn kept_as(state: &State, machine: &MachineRecord, name: &str) -> Vec<WebhookProgress> {
+pub(crate) fn progress_kept_after_rename(state: &State, machine: &MachineRecord, name: &str) -> Vec<WebhookProgress> {
     let stays = |progress: &&WebhookProgress| state.webhooks.get(&progress.id).is_some_and(|one| covers(one, name));
     machine.webhooks.iter().filter(stays).cloned().collect()
 }
@@ -165,7 +166,7 @@ pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
         let message = format!("a cluster has at most {WEBHOOKS_MAX} webhooks: remove one first");
         return refuse(Code::ResourceExhausted, message);
     }
-    begin(state, webhook, false);
+    put_under_new_id(state, webhook, false);
     Ok(Bytes::new())
 }
 
@@ -176,11 +177,13 @@ fn check_prefix(state: &State, new: &WebhookRecord) -> Result<(), Rejection> {
         return refuse(Code::InvalidArgument, "the prefix of a webhook ends with *");
     }
     let longer = state.webhooks.values().map(|known| &known.machines).filter(|machines| covers(new, machines));
-    let is_full =
-        |machines: &&String| state.webhooks.values().filter(|known| covers(known, machines)).count() >= OF_PREFIXES_MAX;
+    let is_full = |machines: &&String| {
+        state.webhooks.values().filter(|known| covers(known, machines)).count() >= PREFIX_WEBHOOKS_MAX
+    };
     match longer.chain([&new.machines]).find(is_full) {
         Some(full) => {
-            let message = format!("prefixes give a machine at most {OF_PREFIXES_MAX} webhooks, and {full} has these");
+            let message =
+                format!("prefixes give a machine at most {PREFIX_WEBHOOKS_MAX} webhooks, and {full} has these");
             refuse(Code::ResourceExhausted, message)
         }
         None => Ok(()),
@@ -203,20 +206,20 @@ pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
     }
     webhook.omit_oversized = omit_oversized.unwrap_or(webhook.omit_oversized);
     state.drop_webhooks(|known| known.name == name);
-    begin(state, webhook, skip_missed);
+    put_under_new_id(state, webhook, skip_missed);
     Ok(Bytes::new())
 }
 
 /// Stores a webhook under a new id, so that its delivery restarts at its position, and no earlier report applies to it.
 /// With `skip_missed`, a delivery that has stopped may skip the events that it has missed.
-fn begin(state: &mut State, webhook: WebhookRecord, skip_missed: bool) {
+fn put_under_new_id(state: &mut State, webhook: WebhookRecord, skip_missed: bool) {
     let id = state.index;
     let restarted = |&WebhookProgress { index, number, group, stopped, skips_gap, .. }: &WebhookProgress| {
         let skips_gap = skips_gap || (skip_missed && stopped);
         WebhookProgress { id, index, number, group, skips_gap, ..WebhookProgress::default() }
     };
     if !webhook.machines.is_empty() && !state.webhooks.contains_key(&id_of(&webhook)) {
-        state.move_progress(id_of(&webhook), |known| Some(restarted(known)));
+        state.update_progress(id_of(&webhook), |known| Some(restarted(known)));
     }
     let progress = restarted(&webhook.progress.clone().unwrap_or_default());
     state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
@@ -237,14 +240,14 @@ fn check_options(secret: &[u8], request_bytes: u32) -> Result<(), Rejection> {
 fn find<'s>(state: &'s State, name: &str) -> Result<&'s WebhookRecord, Rejection> {
     match state.webhook(name) {
         Some(webhook) => Ok(webhook),
-        None => refuse(Code::NotFound, format!("there is no webhook {:?}", cut(name, NAME_BYTES_MAX))),
+        None => refuse(Code::NotFound, format!("there is no webhook {:?}", truncate_text(name, NAME_BYTES_MAX))),
     }
 }
 
 pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
     let webhook = find(state, name)?;
     if !webhook.machines.is_empty() {
-        state.move_progress(id_of(webhook), |_| None);
+        state.update_progress(id_of(webhook), |_| None);
     }
     state.drop_webhooks(|webhook| webhook.name == name);
     Ok(Bytes::new())
@@ -258,7 +261,8 @@ pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
         let Some(known) = progress_mut(state, &report) else { continue };
         let (index, number) = (report.index, report.number).max((known.index, known.number));
         if report.term >= known.term {
-            *known = WebhookProgress { failure: cut(&report.failure, FAILURE_BYTES_MAX).to_owned(), ..report };
+            *known =
+                WebhookProgress { failure: truncate_text(&report.failure, FAILURE_BYTES_MAX).to_owned(), ..report };
         }
         known.index = index;
         known.number = number;
@@ -376,7 +380,10 @@ mod tests {
         let stop = |group| WebhookProgress { id: 1, group, index: 50, stopped: true, ..Default::default() };
         report(&mut state, (0..=3).map(stop).collect());
         assert_eq!([1, 2].map(|group| state.machines[&group].webhooks.len()), [1, 0]);
-        assert_eq!(["a/2", "c"].map(|name| kept_as(&state, &state.machines[&1], name).len()), [1, 0]);
+        assert_eq!(
+            ["a/2", "c"].map(|name| progress_kept_after_rename(&state, &state.machines[&1], name).len()),
+            [1, 0]
+        );
         state.index += 1;
         change(&mut state, ChangeWebhook { name: "1".into(), skip_missed: true, ..Default::default() }).unwrap();
         report(&mut state, vec![stop(1)]);
@@ -387,7 +394,7 @@ mod tests {
         remove(&mut state, "1").unwrap();
         assert!(state.machines[&1].webhooks.is_empty());
 
-        (0..OF_PREFIXES_MAX).for_each(|_| add(&mut state, "a/*").unwrap());
+        (0..PREFIX_WEBHOOKS_MAX).for_each(|_| add(&mut state, "a/*").unwrap());
         let full = Err(Code::ResourceExhausted);
         assert_eq!(
             ["*", "a/1*", "b*", "b"].map(|machines| add(&mut state, machines)),

@@ -35,5 +35,5 @@ pub fn to_binary(message: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, Mi
 ///
 /// Fails if the text is not JSON, or if a number is too large for a double.
 pub fn to_value(json: &str) -> Result<serde_json::Value, Mismatch> {
-    scalars::value_of(&tree::parse(json.as_bytes())?)
+    scalars::to_serde_value(&tree::parse(json.as_bytes())?)
 }

@@ -9,8 +9,8 @@ use prost::{
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor};
 
 use crate::{
-    mismatch::{Mismatch, shown},
-    scalars::{self, Encoded, NULL_VALUE},
+    mismatch::{Mismatch, excerpt},
+    scalars::{self, NULL_VALUE, WireValue},
     tree::{self, Json, Members},
 };
 
@@ -22,7 +22,7 @@ const VALUE: &str = "google.protobuf.Value";
 
 /// The form of a message's JSON. Well-known types have special forms.
 #[derive(PartialEq, Eq)]
-enum Form {
+enum JsonForm {
     /// An object with the message's fields.
     Fields,
     /// The JSON of the message's first field, as for `StringValue` or `Struct`.
@@ -35,14 +35,14 @@ enum Form {
     Any,
 }
 
-fn form_of(message: &MessageDescriptor) -> Form {
+fn json_form(message: &MessageDescriptor) -> JsonForm {
     match message.full_name().strip_prefix("google.protobuf.").unwrap_or_default() {
         "BoolValue" | "BytesValue" | "DoubleValue" | "FloatValue" | "Int32Value" | "Int64Value" | "ListValue"
-        | "StringValue" | "Struct" | "UInt32Value" | "UInt64Value" => Form::Wrapper,
-        "Duration" | "FieldMask" | "Timestamp" => Form::Text,
-        "Value" => Form::Value,
-        "Any" => Form::Any,
-        _ => Form::Fields,
+        | "StringValue" | "Struct" | "UInt32Value" | "UInt64Value" => JsonForm::Wrapper,
+        "Duration" | "FieldMask" | "Timestamp" => JsonForm::Text,
+        "Value" => JsonForm::Value,
+        "Any" => JsonForm::Any,
+        _ => JsonForm::Fields,
     }
 }
 
@@ -79,21 +79,21 @@ pub(crate) fn encode(message: &MessageDescriptor, json: &Json<'_>, depth: usize)
         return Err(Mismatch::new(format_args!("recursion limit exceeded: there are more than {DEPTH_MAX} messages")));
     }
     // The remaining forms stand for a single field, whose number follows from the form and the JSON's type.
-    let field_number = match (form_of(message), json) {
-        (Form::Fields, Json::Object(members)) => return encode_fields(message, members.iter(), depth),
-        (Form::Any, Json::Object(members)) => return encode_any(message, members, depth),
-        (Form::Fields | Form::Any, _) => return Err(json.is_not("an object")),
-        (Form::Text, Json::Text(text)) => return encode_text(message, text),
-        (Form::Text, _) => return Err(json.is_not("a string")),
-        (Form::Wrapper, _) | (Form::Value, Json::Null) => 1,
-        (Form::Value, Json::Number(_)) => 2,
-        (Form::Value, Json::Text(_)) => 3,
-        (Form::Value, Json::Bool(_)) => 4,
-        (Form::Value, Json::Object(_)) => 5,
-        (Form::Value, Json::List(_)) => 6,
+    let field_number = match (json_form(message), json) {
+        (JsonForm::Fields, Json::Object(members)) => return encode_fields(message, members.iter(), depth),
+        (JsonForm::Any, Json::Object(members)) => return encode_any(message, members, depth),
+        (JsonForm::Fields | JsonForm::Any, _) => return Err(json.mismatch("an object")),
+        (JsonForm::Text, Json::Text(text)) => return encode_text(message, text),
+        (JsonForm::Text, _) => return Err(json.mismatch("a string")),
+        (JsonForm::Wrapper, _) | (JsonForm::Value, Json::Null) => 1,
+        (JsonForm::Value, Json::Number(_)) => 2,
+        (JsonForm::Value, Json::Text(_)) => 3,
+        (JsonForm::Value, Json::Bool(_)) => 4,
+        (JsonForm::Value, Json::Object(_)) => 5,
+        (JsonForm::Value, Json::List(_)) => 6,
     };
     let mut out = Vec::new();
-    Field::numbered(message, field_number)?.write(json, depth, &mut out)?;
+    Field::by_number(message, field_number)?.write(json, depth, &mut out)?;
     Ok(out)
 }
 
@@ -116,7 +116,7 @@ fn encode_fields<'m, 'j: 'm>(
             Some(field) => (field!(field), field.containing_oneof()),
             None => match message.get_extension_by_json_name(name) {
                 Some(extension) => (field!(extension), None),
-                None => return Err(unrecognized(name)),
+                None => return Err(unrecognized_field(name)),
             },
         };
         if matches!(json, Json::Null) && !field.takes_null() {
@@ -125,7 +125,7 @@ fn encode_fields<'m, 'j: 'm>(
         if let Some(oneof) = oneof
             && oneofs.insert(oneof.name().to_owned(), field.number).is_some_and(|other| other != field.number)
         {
-            return Err(Mismatch::new(format_args!("multiple fields provided for oneof '{}'", shown(oneof.name()))));
+            return Err(Mismatch::new(format_args!("multiple fields provided for oneof '{}'", excerpt(oneof.name()))));
         }
         fields_by_number.insert(field.number, (field, name, json));
     }
@@ -136,8 +136,8 @@ fn encode_fields<'m, 'j: 'm>(
     Ok(out)
 }
 
-fn unrecognized(name: &str) -> Mismatch {
-    Mismatch::new(format_args!("unrecognized field name '{}'", shown(name)))
+fn unrecognized_field(name: &str) -> Mismatch {
+    Mismatch::new(format_args!("unrecognized field name '{}'", excerpt(name)))
 }
 
 /// Encodes a `google.protobuf.Any`. Beside `@type`, the object has the fields of the contained message, or only `value`
@@ -145,22 +145,22 @@ fn unrecognized(name: &str) -> Mismatch {
 fn encode_any(any: &MessageDescriptor, members: &Members<'_>, depth: usize) -> Result<Vec<u8>, Mismatch> {
     let url = match members.iter().find(|(name, _)| name == "@type") {
         Some((_, Json::Text(url))) => url,
-        Some((_, other)) => return Err(other.is_not("a string").within("@type")),
+        Some((_, other)) => return Err(other.mismatch("a string").within("@type")),
         None if members.is_empty() => return Ok(Vec::new()),
         None => return Err(Mismatch::new("expected the field '@type'")),
     };
     let find_message = |name| {
         any.parent_pool().get_message_by_name(name).or_else(|| DescriptorPool::global().get_message_by_name(name))
     };
-    let unknown = || Mismatch::new(format_args!("the type '{}' is not known", shown(url)));
+    let unknown = || Mismatch::new(format_args!("the type '{}' is not known", excerpt(url)));
     let message = url.rsplit_once('/').and_then(|(_, name)| find_message(name)).ok_or_else(unknown)?;
     let rest = members.iter().filter(|(name, _)| name != "@type");
     // Implementations differ on whether `Empty` is written with `value`.
     let is_empty_with_value = message.full_name() == "google.protobuf.Empty" && rest.clone().next().is_some();
-    let value = if form_of(&message) == Form::Fields && !is_empty_with_value {
+    let value = if json_form(&message) == JsonForm::Fields && !is_empty_with_value {
         encode_fields(&message, rest, depth + 1)?
     } else if let Some((other, _)) = rest.clone().find(|(name, _)| name != "value") {
-        return Err(unrecognized(other));
+        return Err(unrecognized_field(other));
     } else {
         let (name, json) = rest.clone().next_back().ok_or_else(|| Mismatch::new("expected the field 'value'"))?;
         encode(&message, json, depth + 1).map_err(|mismatch| mismatch.within(name))?
@@ -169,8 +169,8 @@ fn encode_any(any: &MessageDescriptor, members: &Members<'_>, depth: usize) -> R
 }
 
 impl Field {
-    fn numbered(message: &MessageDescriptor, number: u32) -> Result<Self, Mismatch> {
-        let lacking = || Mismatch::new(format_args!("{} lacks its field {number}", shown(message.full_name())));
+    fn by_number(message: &MessageDescriptor, number: u32) -> Result<Self, Mismatch> {
+        let lacking = || Mismatch::new(format_args!("{} lacks its field {number}", excerpt(message.full_name())));
         message.get_field(number).map(|field| field!(field)).ok_or_else(lacking)
     }
 
@@ -187,13 +187,13 @@ impl Field {
     fn write(&self, json: &Json<'_>, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
         match (json, &self.kind) {
             (Json::Object(members), Kind::Message(entry)) if self.is_map => self.write_map(entry, members, depth, out),
-            _ if self.is_map => Err(json.is_not("an object")),
+            _ if self.is_map => Err(json.mismatch("an object")),
             (Json::List(elements), _) if self.is_list => self.write_list(elements, depth, out),
-            _ if self.is_list => Err(json.is_not("a list")),
+            _ if self.is_list => Err(json.mismatch("a list")),
             _ => {
                 let value = self.encode(json, depth)?;
                 if self.has_presence || !value.is_default() {
-                    self.put(value, out);
+                    self.write_with_key(value, out);
                 }
                 Ok(())
             }
@@ -204,10 +204,10 @@ impl Field {
         let mut packed = Vec::new();
         for (position, json) in elements.iter().enumerate() {
             let value = self.encode(json, depth).map_err(|mismatch| mismatch.within(&position.to_string()))?;
-            if self.is_packed { packed.extend(value.1) } else { self.put(value, out) }
+            if self.is_packed { packed.extend(value.1) } else { self.write_with_key(value, out) }
         }
         if !packed.is_empty() {
-            self.put(Encoded(WireType::LengthDelimited, packed), out);
+            self.write_with_key(WireValue(WireType::LengthDelimited, packed), out);
         }
         Ok(())
     }
@@ -220,8 +220,8 @@ impl Field {
         depth: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), Mismatch> {
-        let key_field = Self::numbered(entry, 1)?;
-        let value_field = Self::numbered(entry, 2)?;
+        let key_field = Self::by_number(entry, 1)?;
+        let value_field = Self::by_number(entry, 2)?;
         let mut entries = BTreeMap::new();
         for (name, json) in members {
             let key = match (&key_field.kind, name.parse()) {
@@ -237,22 +237,22 @@ impl Field {
             entries.insert(encoded_key, encoded_value);
         }
         for (key, value) in entries {
-            self.put(Encoded(WireType::LengthDelimited, [key, value].concat()), out);
+            self.write_with_key(WireValue(WireType::LengthDelimited, [key, value].concat()), out);
         }
         Ok(())
     }
 
     /// Encodes one value of the field.
-    fn encode(&self, json: &Json<'_>, depth: usize) -> Result<Encoded, Mismatch> {
+    fn encode(&self, json: &Json<'_>, depth: usize) -> Result<WireValue, Mismatch> {
         let wire_type = if self.is_group { WireType::StartGroup } else { WireType::LengthDelimited };
         match &self.kind {
-            Kind::Message(message) => Ok(Encoded(wire_type, encode(message, json, depth + 1)?)),
+            Kind::Message(message) => Ok(WireValue(wire_type, encode(message, json, depth + 1)?)),
             scalar => scalars::encode(scalar, json),
         }
     }
 
     /// Writes one value with the field's key.
-    fn put(&self, Encoded(wire_type, bytes): Encoded, out: &mut Vec<u8>) {
+    fn write_with_key(&self, WireValue(wire_type, bytes): WireValue, out: &mut Vec<u8>) {
         encode_key(self.number, wire_type, out);
         if wire_type == WireType::LengthDelimited {
             encode_varint(bytes.len() as u64, out);

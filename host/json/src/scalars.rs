@@ -11,7 +11,7 @@ use prost_reflect::{EnumDescriptor, Kind};
 use serde_json::Value;
 
 use crate::{
-    mismatch::{Mismatch, shown},
+    mismatch::{Mismatch, excerpt},
     tree::Json,
 };
 
@@ -25,9 +25,9 @@ const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIEN
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
 /// A value as it follows the key of its field, without a length.
-pub(crate) struct Encoded(pub WireType, pub Vec<u8>);
+pub(crate) struct WireValue(pub WireType, pub Vec<u8>);
 
-impl Encoded {
+impl WireValue {
     /// Whether this is the default value of its type. Negative zero is not.
     pub(crate) fn is_default(&self) -> bool {
         match self {
@@ -38,46 +38,46 @@ impl Encoded {
 }
 
 /// Encodes a value of any type but a message.
-pub(crate) fn encode(kind: &Kind, json: &Json<'_>) -> Result<Encoded, Mismatch> {
-    let fixed32 = |bytes: [u8; 4]| Encoded(WireType::ThirtyTwoBit, bytes.into());
-    let fixed64 = |bytes: [u8; 8]| Encoded(WireType::SixtyFourBit, bytes.into());
+pub(crate) fn encode(kind: &Kind, json: &Json<'_>) -> Result<WireValue, Mismatch> {
+    let fixed32 = |bytes: [u8; 4]| WireValue(WireType::ThirtyTwoBit, bytes.into());
+    let fixed64 = |bytes: [u8; 8]| WireValue(WireType::SixtyFourBit, bytes.into());
     let zigzag = |number: i64| varint(((number << 1) ^ (number >> 63)).cast_unsigned());
     let signed = |number: i64| varint(number.cast_unsigned());
     Ok(match (kind, json) {
-        (Kind::Double, _) => fixed64(float::<f64>(json, "a double")?.to_le_bytes()),
-        (Kind::Float, _) => fixed32(float::<f32>(json, "a float")?.to_le_bytes()),
-        (Kind::Int32, _) => signed(integer::<i32>(json, "an int32")?.into()),
-        (Kind::Int64, _) => signed(integer(json, "an int64")?),
-        (Kind::Uint32, _) => varint(integer::<u32>(json, "a uint32")?.into()),
-        (Kind::Uint64, _) => varint(integer(json, "a uint64")?),
-        (Kind::Sint32, _) => zigzag(integer::<i32>(json, "an int32")?.into()),
-        (Kind::Sint64, _) => zigzag(integer(json, "an int64")?),
-        (Kind::Fixed32, _) => fixed32(integer::<u32>(json, "a uint32")?.to_le_bytes()),
-        (Kind::Fixed64, _) => fixed64(integer::<u64>(json, "a uint64")?.to_le_bytes()),
-        (Kind::Sfixed32, _) => fixed32(integer::<i32>(json, "an int32")?.to_le_bytes()),
-        (Kind::Sfixed64, _) => fixed64(integer::<i64>(json, "an int64")?.to_le_bytes()),
-        (Kind::Enum(values), _) => signed(number_in(values, json)?.into()),
+        (Kind::Double, _) => fixed64(parse_float::<f64>(json, "a double")?.to_le_bytes()),
+        (Kind::Float, _) => fixed32(parse_float::<f32>(json, "a float")?.to_le_bytes()),
+        (Kind::Int32, _) => signed(parse_integer::<i32>(json, "an int32")?.into()),
+        (Kind::Int64, _) => signed(parse_integer(json, "an int64")?),
+        (Kind::Uint32, _) => varint(parse_integer::<u32>(json, "a uint32")?.into()),
+        (Kind::Uint64, _) => varint(parse_integer(json, "a uint64")?),
+        (Kind::Sint32, _) => zigzag(parse_integer::<i32>(json, "an int32")?.into()),
+        (Kind::Sint64, _) => zigzag(parse_integer(json, "an int64")?),
+        (Kind::Fixed32, _) => fixed32(parse_integer::<u32>(json, "a uint32")?.to_le_bytes()),
+        (Kind::Fixed64, _) => fixed64(parse_integer::<u64>(json, "a uint64")?.to_le_bytes()),
+        (Kind::Sfixed32, _) => fixed32(parse_integer::<i32>(json, "an int32")?.to_le_bytes()),
+        (Kind::Sfixed64, _) => fixed64(parse_integer::<i64>(json, "an int64")?.to_le_bytes()),
+        (Kind::Enum(values), _) => signed(enum_number(values, json)?.into()),
         (Kind::Bool, Json::Bool(truth)) => varint((*truth).into()),
-        (Kind::Bool, _) => return Err(json.is_not("true or false")),
-        (Kind::String, Json::Text(text)) => Encoded(WireType::LengthDelimited, text.as_bytes().into()),
-        (Kind::String, _) => return Err(json.is_not("a string")),
+        (Kind::Bool, _) => return Err(json.mismatch("true or false")),
+        (Kind::String, Json::Text(text)) => WireValue(WireType::LengthDelimited, text.as_bytes().into()),
+        (Kind::String, _) => return Err(json.mismatch("a string")),
         (Kind::Bytes, Json::Text(text)) => {
             let decoded = if text.contains(['-', '_']) { URL_SAFE } else { STANDARD }.decode(text.as_bytes());
-            Encoded(WireType::LengthDelimited, decoded.map_err(|_| json.is_not("bytes in base64"))?)
+            WireValue(WireType::LengthDelimited, decoded.map_err(|_| json.mismatch("bytes in base64"))?)
         }
-        (Kind::Bytes, _) => return Err(json.is_not("bytes in base64")),
-        (Kind::Message(_), _) => return Err(json.is_not("an object")),
+        (Kind::Bytes, _) => return Err(json.mismatch("bytes in base64")),
+        (Kind::Message(_), _) => return Err(json.mismatch("an object")),
     })
 }
 
-fn varint(number: u64) -> Encoded {
+fn varint(number: u64) -> WireValue {
     let mut bytes = Vec::new();
     encode_varint(number, &mut bytes);
-    Encoded(WireType::Varint, bytes)
+    WireValue(WireType::Varint, bytes)
 }
 
 /// The text of a number, which may be in quotes.
-fn digits<'j>(json: &'j Json<'_>) -> Option<&'j str> {
+fn number_text<'j>(json: &'j Json<'_>) -> Option<&'j str> {
     match json {
         Json::Number(number) => Some(number),
         Json::Text(text) => Some(text),
@@ -87,20 +87,23 @@ fn digits<'j>(json: &'j Json<'_>) -> Option<&'j str> {
 
 /// Parses a number as the nearest value of the type. A word such as `Infinity` or `NaN` is accepted, but digits that
 /// would be rounded to infinity are an error.
-fn float<F: FromStr + Into<f64> + Copy>(json: &Json<'_>, expected: &str) -> Result<F, Mismatch> {
+fn parse_float<F: FromStr + Into<f64> + Copy>(json: &Json<'_>, expected: &str) -> Result<F, Mismatch> {
     let read = |text: &str| {
         let is_word = !text.contains(|letter: char| letter.is_ascii_digit());
         text.parse::<F>().ok().filter(|number| is_word || (*number).into().is_finite())
     };
-    digits(json).and_then(read).ok_or_else(|| json.is_not(expected))
+    number_text(json).and_then(read).ok_or_else(|| json.mismatch(expected))
 }
 
-fn integer<I: TryFrom<i128>>(json: &Json<'_>, expected: &str) -> Result<I, Mismatch> {
-    digits(json).and_then(whole).and_then(|number| number.try_into().ok()).ok_or_else(|| json.is_not(expected))
+fn parse_integer<I: TryFrom<i128>>(json: &Json<'_>, expected: &str) -> Result<I, Mismatch> {
+    number_text(json)
+        .and_then(exact_integer)
+        .and_then(|number| number.try_into().ok())
+        .ok_or_else(|| json.mismatch(expected))
 }
 
 /// The exact value of a decimal number such as `-1.50e3`. `None` if the number has a fraction, or does not fit.
-fn whole(text: &str) -> Option<i128> {
+fn exact_integer(text: &str) -> Option<i128> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = [integer_part.strip_prefix(['-', '+']).unwrap_or(integer_part), fraction].concat();
@@ -119,36 +122,37 @@ fn whole(text: &str) -> Option<i128> {
 }
 
 /// The number of an enum's value, which is given by its name or its number.
-fn number_in(values: &EnumDescriptor, json: &Json<'_>) -> Result<i32, Mismatch> {
+fn enum_number(values: &EnumDescriptor, json: &Json<'_>) -> Result<i32, Mismatch> {
     match json {
         Json::Null if values.full_name() == NULL_VALUE => Ok(0),
-        Json::Text(name) if whole(name).is_none() => {
-            let unknown = || Mismatch::new(format_args!("unrecognized enum value '{}'", shown(name)));
+        Json::Text(name) if exact_integer(name).is_none() => {
+            let unknown = || Mismatch::new(format_args!("unrecognized enum value '{}'", excerpt(name)));
             values.get_value_by_name(name).map(|value| value.number()).ok_or_else(unknown)
         }
-        _ => integer(json, "the name or the number of an enum's value"),
+        _ => parse_integer(json, "the name or the number of an enum's value"),
     }
 }
 
 /// Converts a tree without losing a number that a field could hold.
-pub(crate) fn value_of(json: &Json<'_>) -> Result<Value, Mismatch> {
+pub(crate) fn to_serde_value(json: &Json<'_>) -> Result<Value, Mismatch> {
     Ok(match json {
         Json::Null => Value::Null,
         Json::Bool(truth) => Value::Bool(*truth),
         Json::Text(text) => Value::String(text.to_string()),
-        Json::List(elements) => elements.iter().map(value_of).collect::<Result<_, _>>()?,
+        Json::List(elements) => elements.iter().map(to_serde_value).collect::<Result<_, _>>()?,
         Json::Object(members) => {
-            let members = members.iter().map(|(name, value)| Ok((name.to_string(), value_of(value)?)));
+            let members = members.iter().map(|(name, value)| Ok((name.to_string(), to_serde_value(value)?)));
             Value::Object(members.collect::<Result<_, Mismatch>>()?)
         }
         Json::Number(text) => {
             // `1.0` and negative zero stay floats. A whole number with a point or an exponent becomes an integer only
             // if it is too large for a double to hold exactly.
             let is_plain = !text.contains(['.', 'e', 'E']) && *text != "-0";
-            let exact = whole(text).filter(|number| is_plain || number.unsigned_abs() > 1 << f64::MANTISSA_DIGITS);
+            let exact =
+                exact_integer(text).filter(|number| is_plain || number.unsigned_abs() > 1 << f64::MANTISSA_DIGITS);
             match exact.and_then(serde_json::Number::from_i128) {
                 Some(number) => number.into(),
-                None => float::<f64>(json, "a double")?.into(),
+                None => parse_float::<f64>(json, "a double")?.into(),
             }
         }
     })

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde::de::IgnoredAny;
 
-use crate::mismatch::{Mismatch, shown};
+use crate::mismatch::{Mismatch, excerpt};
 
 /// Maximum number of lists and objects inside each other. It protects the stack.
 pub(crate) const DEPTH_MAX: usize = 128;
@@ -24,12 +24,12 @@ pub(crate) enum Json<'j> {
 
 impl Json<'_> {
     /// The error for finding this value where `expected` should be.
-    pub(crate) fn is_not(&self, expected: &str) -> Mismatch {
+    pub(crate) fn mismatch(&self, expected: &str) -> Mismatch {
         let found = match self {
             Self::Null => "null".to_owned(),
             Self::Bool(truth) => truth.to_string(),
-            Self::Number(number) => shown(number),
-            Self::Text(text) => format!("\"{}\"", shown(text)),
+            Self::Number(number) => excerpt(number),
+            Self::Text(text) => format!("\"{}\"", excerpt(text)),
             Self::List(_) => "a list".to_owned(),
             Self::Object(_) => "an object".to_owned(),
         };
@@ -51,7 +51,7 @@ struct Reader<'j>(&'j str);
 
 impl<'j> Reader<'j> {
     /// Skips spaces and separators, and then consumes `token` if it is next. Returns whether it was.
-    fn takes(&mut self, token: &str) -> bool {
+    fn consume(&mut self, token: &str) -> bool {
         self.0 = self.0.trim_start_matches([' ', '\t', '\n', '\r', ',', ':']);
         self.0.strip_prefix(token).map(|rest| self.0 = rest).is_some()
     }
@@ -69,8 +69,8 @@ impl<'j> Reader<'j> {
 
     /// Consumes the next value, which is within `depth` lists and objects.
     fn value(&mut self, depth: usize) -> Result<Json<'j>, Mismatch> {
-        let is_list = self.takes("[");
-        if !is_list && !self.takes("{") {
+        let is_list = self.consume("[");
+        if !is_list && !self.consume("{") {
             return self.scalar();
         }
         if depth >= DEPTH_MAX {
@@ -80,7 +80,7 @@ impl<'j> Reader<'j> {
         }
         let mut elements = Vec::new();
         let mut members = Vec::new();
-        while !self.takes(if is_list { "]" } else { "}" }) {
+        while !self.consume(if is_list { "]" } else { "}" }) {
             if is_list {
                 elements.push(self.value(depth + 1)?)
             } else {
@@ -116,7 +116,7 @@ impl<'j> Reader<'j> {
         if !has_escapes {
             return Ok(token.trim_matches('"').into());
         }
-        let unpaired = |_| Mismatch::new(format_args!("the text {} has half of a surrogate pair", shown(token)));
+        let unpaired = |_| Mismatch::new(format_args!("the text {} has half of a surrogate pair", excerpt(token)));
         serde_json::from_str::<String>(token).map(Cow::Owned).map_err(unpaired)
     }
 }

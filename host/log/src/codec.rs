@@ -40,7 +40,7 @@
 //! default.
 
 use bytes::{Buf, Bytes};
-use telegraft_ports::ConfAt;
+use telegraft_ports::IndexedConfState;
 use telegraft_raft::{ConfState, Entry, EntryKind, HardState, Index, SnapshotMeta};
 
 use crate::plan::Position;
@@ -117,14 +117,14 @@ pub(crate) fn encode_entry(key: &[u8], entry: &Entry, value: &mut Vec<u8>) {
         EntryKind::ConfChangeV2 => 2,
     });
     value.extend_from_slice(&entry.data);
-    seal(key, value);
+    append_checksum(key, value);
 }
 
 pub(crate) fn decode_entry(key: &[u8], index: Index, value: &[u8]) -> Result<Entry, String> {
-    let body = open_seal(key, value)?;
+    let body = verify_checksum(key, value)?;
     let mut head = body;
-    let term = u64_of(&mut head)?;
-    let kind = match u8_of(&mut head)? {
+    let term = read_u64(&mut head)?;
+    let kind = match read_u8(&mut head)? {
         0 => EntryKind::Normal,
         1 => EntryKind::ConfChange,
         2 => EntryKind::ConfChangeV2,
@@ -136,7 +136,7 @@ pub(crate) fn decode_entry(key: &[u8], index: Index, value: &[u8]) -> Result<Ent
 pub(crate) fn encode_format() -> Vec<u8> {
     let mut value = MAGIC.to_vec();
     value.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
-    seal(FORMAT_KEY, &mut value);
+    append_checksum(FORMAT_KEY, &mut value);
     value
 }
 
@@ -144,9 +144,9 @@ pub(crate) fn encode_format() -> Vec<u8> {
 pub(crate) fn decode_format(value: &[u8]) -> Result<u32, String> {
     // Magic and version are read before the checksum is verified: another version may use a different checksum.
     let mut rest = value.strip_prefix(MAGIC).ok_or("it does not begin with TGLG")?;
-    let version = u32_of(&mut rest)?;
+    let version = read_u32(&mut rest)?;
     if version == FORMAT_VERSION {
-        open_seal(FORMAT_KEY, value)?;
+        verify_checksum(FORMAT_KEY, value)?;
     }
     Ok(version)
 }
@@ -156,16 +156,16 @@ pub(crate) fn encode_hard_state(key: &[u8], hard_state: &HardState) -> Vec<u8> {
     for field in [hard_state.term, hard_state.vote, hard_state.commit] {
         value.extend_from_slice(&field.to_be_bytes());
     }
-    seal(key, &mut value);
+    append_checksum(key, &mut value);
     value
 }
 
 pub(crate) fn decode_hard_state(key: &[u8], value: &[u8]) -> Result<HardState, String> {
-    let mut body = open_seal(key, value)?;
-    let term = u64_of(&mut body)?;
-    let vote = u64_of(&mut body)?;
-    let commit = u64_of(&mut body)?;
-    at_end(body)?;
+    let mut body = verify_checksum(key, value)?;
+    let term = read_u64(&mut body)?;
+    let vote = read_u64(&mut body)?;
+    let commit = read_u64(&mut body)?;
+    expect_end(body)?;
     Ok(HardState { term, vote, commit })
 }
 
@@ -173,52 +173,52 @@ pub(crate) fn encode_position(key: &[u8], position: Position) -> Vec<u8> {
     let mut value = Vec::with_capacity(20);
     value.extend_from_slice(&position.index.to_be_bytes());
     value.extend_from_slice(&position.term.to_be_bytes());
-    seal(key, &mut value);
+    append_checksum(key, &mut value);
     value
 }
 
 pub(crate) fn decode_position(key: &[u8], value: &[u8]) -> Result<Position, String> {
-    let mut body = open_seal(key, value)?;
-    let index = u64_of(&mut body)?;
-    let term = u64_of(&mut body)?;
-    at_end(body)?;
+    let mut body = verify_checksum(key, value)?;
+    let index = read_u64(&mut body)?;
+    let term = read_u64(&mut body)?;
+    expect_end(body)?;
     Ok(Position { index, term })
 }
 
-pub(crate) fn encode_conf_state(key: &[u8], conf: &ConfAt) -> Vec<u8> {
+pub(crate) fn encode_conf_state(key: &[u8], conf: &IndexedConfState) -> Vec<u8> {
     let mut value = conf.index.to_be_bytes().to_vec();
-    put_conf(&mut value, &conf.conf_state);
-    seal(key, &mut value);
+    encode_conf(&mut value, &conf.conf_state);
+    append_checksum(key, &mut value);
     value
 }
 
-pub(crate) fn decode_conf_state(key: &[u8], value: &[u8]) -> Result<ConfAt, String> {
-    let mut body = open_seal(key, value)?;
-    let index = u64_of(&mut body)?;
-    let conf_state = conf_of(&mut body)?;
-    at_end(body)?;
-    Ok(ConfAt { index, conf_state })
+pub(crate) fn decode_conf_state(key: &[u8], value: &[u8]) -> Result<IndexedConfState, String> {
+    let mut body = verify_checksum(key, value)?;
+    let index = read_u64(&mut body)?;
+    let conf_state = read_conf(&mut body)?;
+    expect_end(body)?;
+    Ok(IndexedConfState { index, conf_state })
 }
 
 pub(crate) fn encode_snapshot(key: &[u8], meta: &SnapshotMeta) -> Vec<u8> {
     let mut value = Vec::new();
     value.extend_from_slice(&meta.index.to_be_bytes());
     value.extend_from_slice(&meta.term.to_be_bytes());
-    put_conf(&mut value, &meta.conf_state);
-    seal(key, &mut value);
+    encode_conf(&mut value, &meta.conf_state);
+    append_checksum(key, &mut value);
     value
 }
 
 pub(crate) fn decode_snapshot(key: &[u8], value: &[u8]) -> Result<SnapshotMeta, String> {
-    let mut body = open_seal(key, value)?;
-    let index = u64_of(&mut body)?;
-    let term = u64_of(&mut body)?;
-    let conf_state = conf_of(&mut body)?;
-    at_end(body)?;
+    let mut body = verify_checksum(key, value)?;
+    let index = read_u64(&mut body)?;
+    let term = read_u64(&mut body)?;
+    let conf_state = read_conf(&mut body)?;
+    expect_end(body)?;
     Ok(SnapshotMeta { conf_state, index, term })
 }
 
-fn put_conf(value: &mut Vec<u8>, conf: &ConfState) {
+fn encode_conf(value: &mut Vec<u8>, conf: &ConfState) {
     for ids in [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next] {
         // No configuration has four billion nodes. A truncated count would fail on reading.
         value.extend_from_slice(&u32::try_from(ids.len()).unwrap_or(u32::MAX).to_be_bytes());
@@ -229,14 +229,14 @@ fn put_conf(value: &mut Vec<u8>, conf: &ConfState) {
     value.push(u8::from(conf.auto_leave));
 }
 
-fn conf_of(body: &mut &[u8]) -> Result<ConfState, String> {
+fn read_conf(body: &mut &[u8]) -> Result<ConfState, String> {
     let mut lists: [Vec<u64>; 4] = Default::default();
     for ids in &mut lists {
-        for _ in 0..u32_of(body)? {
-            ids.push(u64_of(body)?);
+        for _ in 0..read_u32(body)? {
+            ids.push(read_u64(body)?);
         }
     }
-    let auto_leave = match u8_of(body)? {
+    let auto_leave = match read_u8(body)? {
         0 => false,
         1 => true,
         other => return Err(format!("auto_leave is {other}, neither 0 nor 1")),
@@ -246,13 +246,13 @@ fn conf_of(body: &mut &[u8]) -> Result<ConfState, String> {
 }
 
 /// Appends the checksum of the key and the value to the value.
-fn seal(key: &[u8], value: &mut Vec<u8>) {
+fn append_checksum(key: &[u8], value: &mut Vec<u8>) {
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), value);
     value.extend_from_slice(&crc.to_be_bytes());
 }
 
 /// Verifies the checksum at the end of a value, and returns the bytes before it.
-fn open_seal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
+fn verify_checksum<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     let (body, crc) = value
         .split_last_chunk::<CRC_BYTES>()
         .ok_or_else(|| format!("{} bytes are too few for a record", value.len()))?;
@@ -264,19 +264,19 @@ fn open_seal<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     Ok(body)
 }
 
-fn u64_of(body: &mut &[u8]) -> Result<u64, String> {
+fn read_u64(body: &mut &[u8]) -> Result<u64, String> {
     body.try_get_u64().map_err(|_| "it ends too early".to_owned())
 }
 
-fn u32_of(body: &mut &[u8]) -> Result<u32, String> {
+fn read_u32(body: &mut &[u8]) -> Result<u32, String> {
     body.try_get_u32().map_err(|_| "it ends too early".to_owned())
 }
 
-fn u8_of(body: &mut &[u8]) -> Result<u8, String> {
+fn read_u8(body: &mut &[u8]) -> Result<u8, String> {
     body.try_get_u8().map_err(|_| "it ends too early".to_owned())
 }
 
-fn at_end(body: &[u8]) -> Result<(), String> {
+fn expect_end(body: &[u8]) -> Result<(), String> {
     if body.is_empty() { Ok(()) } else { Err(format!("{} bytes are left over", body.len())) }
 }
 
@@ -356,7 +356,7 @@ mod tests {
             refuses_damage(&value, |value| decode_position(&key, value));
 
             let key = StateRecord::ConfState.key(group);
-            let conf_at = ConfAt { index: a, conf_state: conf.clone() };
+            let conf_at = IndexedConfState { index: a, conf_state: conf.clone() };
             let value = encode_conf_state(&key, &conf_at);
             prop_assert_eq!(decode_conf_state(&key, &value), Ok(conf_at));
             refuses_damage(&value, |value| decode_conf_state(&key, value));
@@ -372,7 +372,7 @@ mod tests {
         fn any_bytes_are_decoded_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             let key = StateRecord::Snapshot.key(1);
             let mut sealed = bytes.clone();
-            seal(&key, &mut sealed);
+            append_checksum(&key, &mut sealed);
             let _ = decode_snapshot(&key, &sealed);
             let _ = decode_conf_state(&key, &sealed);
             let _ = decode_hard_state(&key, &sealed);

@@ -4,10 +4,10 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use telegraft_ports::Advised;
+use telegraft_ports::ErrorWithAdvice;
 
 /// The advice for operators of a host whose log can no longer be used.
-pub const KEEP_DATA: &str = "Keep this host's data folder: it may have writes that the other hosts lack. To replace it, use \
+pub const KEEP_DATA_ADVICE: &str = "Keep this host's data folder: it may have writes that the other hosts lack. To replace it, use \
                              `telegraft host repair --replace`; or move it away, start the host with an empty one, and run \
                              `telegraft cluster replace` with the host's id; docs/operating/repair/lost-host.md has the steps";
 
@@ -60,7 +60,7 @@ pub enum OpenError {
         /// The log's folder.
         path: PathBuf,
         /// What is damaged, and where.
-        source: Advised,
+        source: ErrorWithAdvice,
     },
     /// The operating system returned an error.
     #[error("log folder {path:?}: {action} failed")]
@@ -85,7 +85,7 @@ pub enum OpenError {
 impl OpenError {
     /// The stored data is damaged: `what` says where.
     pub(crate) fn corrupt(path: &Path, what: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        let source = Advised::new(what, format!("Nothing was changed. {KEEP_DATA}"));
+        let source = ErrorWithAdvice::new(what, format!("Nothing was changed. {KEEP_DATA_ADVICE}"));
         Self::Corrupt { path: path.into(), source }
     }
 }

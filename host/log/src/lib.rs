@@ -21,7 +21,7 @@ mod plan;
 mod rocks;
 mod tail;
 
-pub use error::{KEEP_DATA, OpenError};
+pub use error::{KEEP_DATA_ADVICE, OpenError};
 pub use memory::{MemoryReader, MemoryStore, MemoryWriter, memory};
 pub use rocks::{Options, RocksReader, RocksWriter, Store, format_2, open};
 

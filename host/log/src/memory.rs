@@ -12,8 +12,8 @@ use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, Stor
 use crate::{
     LogStats,
     plan::{
-        LogMeta, Plan, Position, can_compact, check_range, each_group, not_open, of_group, refuse_if, snapshot_of,
-        unreadable_term, within,
+        LogMeta, Position, WritePlan, can_compact, check_range, for_each_group, not_open_fault, refuse_if_poisoned,
+        snapshot_of, take_within_bytes, unreadable_term, with_group,
     },
 };
 
@@ -26,7 +26,7 @@ pub struct MemoryStore {
 /// The reading half of a group's in-memory log; clones share it.
 #[derive(Clone, Default)]
 pub struct MemoryReader {
-    shared: Arc<RwLock<Contents>>,
+    shared: Arc<RwLock<LogContents>>,
 }
 
 /// The writing half of all in-memory logs.
@@ -37,7 +37,7 @@ pub struct MemoryWriter {
 }
 
 #[derive(Default)]
-struct Contents {
+struct LogContents {
     meta: LogMeta,
     /// The entries after `meta.start`.
     entries: VecDeque<Entry>,
@@ -62,12 +62,12 @@ impl MemoryStore {
     }
 
     /// The log of a group. Fails if the log is not open.
-    fn open(&self, group: u64) -> Result<MemoryReader, LogFault> {
-        self.logs().get(&group).cloned().ok_or_else(not_open)
+    fn require_open(&self, group: u64) -> Result<MemoryReader, LogFault> {
+        self.logs().get(&group).cloned().ok_or_else(not_open_fault)
     }
 }
 
-impl Contents {
+impl LogContents {
     /// The position in `entries` of the entry at `index`; `None` if it is not after the start.
     fn offset(&self, index: Index) -> Option<usize> {
         usize::try_from(index.checked_sub(self.meta.start.index)?.checked_sub(1)?).ok()
@@ -81,8 +81,8 @@ impl Contents {
         self.entries.get(offset).map(|entry| entry.term).ok_or(StorageError::Unavailable)
     }
 
-    fn carry_out(&mut self, plan: Plan) {
-        if plan.cleared {
+    fn apply_plan(&mut self, plan: WritePlan) {
+        if plan.clears_entries {
             self.entries.clear();
         } else if let Some(keep) = plan.entries.first().and_then(|first| self.offset(first.index)) {
             self.entries.truncate(keep);
@@ -104,11 +104,11 @@ impl Contents {
 }
 
 impl MemoryReader {
-    fn contents(&self) -> RwLockReadGuard<'_, Contents> {
+    fn contents(&self) -> RwLockReadGuard<'_, LogContents> {
         self.shared.read()
     }
 
-    fn contents_mut(&self) -> RwLockWriteGuard<'_, Contents> {
+    fn contents_mut(&self) -> RwLockWriteGuard<'_, LogContents> {
         self.shared.write()
     }
 
@@ -134,7 +134,7 @@ impl Storage for MemoryReader {
         let (Some(from), Some(to)) = (contents.offset(low), contents.offset(high)) else {
             return Err(StorageError::Compacted);
         };
-        Ok(within(contents.entries.range(from..to).cloned(), max_bytes))
+        Ok(take_within_bytes(contents.entries.range(from..to).cloned(), max_bytes))
     }
 
     fn term(&self, index: Index) -> Result<Term, StorageError> {
@@ -162,42 +162,45 @@ impl LogReader for MemoryReader {
 
 impl MemoryWriter {
     /// Runs `attempt`, unless the writer is poisoned. A failure poisons the writer.
-    fn guarded(&mut self, attempt: impl FnOnce(&MemoryStore) -> Result<(), LogFault>) -> Result<(), LogFault> {
-        refuse_if(self.poison.as_ref())?;
+    fn run_unless_poisoned(
+        &mut self,
+        attempt: impl FnOnce(&MemoryStore) -> Result<(), LogFault>,
+    ) -> Result<(), LogFault> {
+        refuse_if_poisoned(self.poison.as_ref())?;
         attempt(&self.store).inspect_err(|fault| self.poison = Some(fault.clone()))
     }
 }
 
 impl LogWriter for MemoryWriter {
     fn write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
-        self.guarded(|store| {
+        self.run_unless_poisoned(|store| {
             let mut plans = Vec::new();
-            each_group(writes, |group, group_writes| {
-                let log = store.open(group)?;
+            for_each_group(writes, |group, group_writes| {
+                let log = store.require_open(group)?;
                 let plan = {
                     let contents = log.contents();
                     let term = |index| contents.term(index).map_err(|error| unreadable_term(index, error));
-                    Plan::of(&contents.meta, group_writes, term)?
+                    WritePlan::build(&contents.meta, group_writes, term)?
                 };
                 plans.push((log, plan));
                 Ok(())
             })?;
-            plans.into_iter().for_each(|(log, plan)| log.contents_mut().carry_out(plan));
+            plans.into_iter().for_each(|(log, plan)| log.contents_mut().apply_plan(plan));
             Ok(())
         })
     }
 
     fn compact(&mut self, group: u64, through: Index) -> Result<(), LogFault> {
-        self.guarded(|store| {
-            let Ok(log) = store.open(group) else { return Ok(()) };
-            log.contents_mut().compact(through).map_err(|fault| of_group(group, fault))
+        self.run_unless_poisoned(|store| {
+            let Ok(log) = store.require_open(group) else { return Ok(()) };
+            log.contents_mut().compact(through).map_err(|fault| with_group(group, fault))
         })
     }
 
     fn remove(&mut self, group: u64) -> Result<(), LogFault> {
-        self.guarded(|store| {
+        self.run_unless_poisoned(|store| {
             if let Some(log) = store.logs().remove(&group) {
-                *log.contents_mut() = Contents::default();
+                *log.contents_mut() = LogContents::default();
             }
             Ok(())
         })

@@ -10,7 +10,7 @@
 //! vote within its term, and never leaves an entry of a newer term than the hard state's.
 
 use bytes::Bytes;
-use telegraft_ports::{Advised, ConfAt, LogFault, LogWrite};
+use telegraft_ports::{ErrorWithAdvice, IndexedConfState, LogFault, LogWrite};
 use telegraft_raft::{Entry, HardState, Index, Snapshot, SnapshotMeta, StorageError, Term};
 
 /// Index and term of an entry, which may no longer be in the log.
@@ -24,7 +24,7 @@ pub(crate) struct Position {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogMeta {
     pub(crate) hard_state: HardState,
-    pub(crate) conf: ConfAt,
+    pub(crate) conf: IndexedConfState,
     /// The position after which the entries begin.
     pub(crate) start: Position,
     /// The newest entry, or `start` if there is none.
@@ -35,29 +35,29 @@ pub(crate) struct LogMeta {
 
 /// The changes of a batch of writes to one group's log.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct WritePlan {
     /// The log's state after the batch.
     pub(crate) meta: LogMeta,
     /// Whether all stored entries are removed.
-    pub(crate) cleared: bool,
+    pub(crate) clears_entries: bool,
     /// Consecutive entries to store. They replace all entries from the first one's index on.
     pub(crate) entries: Vec<Entry>,
     /// Whether the batch must be synced, because a response waits for it.
     pub(crate) must_sync: bool,
 }
 
-impl Plan {
+impl WritePlan {
     /// Validates one group's `writes` in order, against its log in state `old`, and merges them into one plan.
     /// `stored_term` returns the term of a stored entry.
-    pub(crate) fn of(
+    pub(crate) fn build(
         old: &LogMeta,
         writes: &[&LogWrite],
         stored_term: impl Fn(Index) -> Result<Term, LogFault>,
     ) -> Result<Self, LogFault> {
-        let mut plan = Self { meta: old.clone(), cleared: false, entries: Vec::new(), must_sync: false };
+        let mut plan = Self { meta: old.clone(), clears_entries: false, entries: Vec::new(), must_sync: false };
         for write in writes {
             if let Some(snapshot) = &write.snapshot {
-                plan.install(snapshot)?;
+                plan.install_snapshot(snapshot)?;
             }
             if !write.entries.is_empty() {
                 plan.append(&write.entries, &stored_term)?;
@@ -66,26 +66,26 @@ impl Plan {
                 plan.set_hard_state(hard_state)?;
             }
             if let Some(conf) = &write.conf_state {
-                plan.configure(conf)?;
+                plan.set_configuration(conf)?;
             }
-            plan.check()?;
+            plan.check_consistency()?;
             plan.must_sync |= write.must_sync;
         }
         Ok(plan)
     }
 
     /// Whether anything must be stored.
-    pub(crate) fn changes(&self, old: &LogMeta) -> bool {
-        self.cleared || !self.entries.is_empty() || self.meta != *old
+    pub(crate) fn has_changes(&self, old: &LogMeta) -> bool {
+        self.clears_entries || !self.entries.is_empty() || self.meta != *old
     }
 
     /// Whether stored entries are removed or replaced.
-    pub(crate) fn rewrites(&self, old: &LogMeta) -> bool {
-        self.cleared || self.entries.first().is_some_and(|first| first.index <= old.last.index)
+    pub(crate) fn rewrites_entries(&self, old: &LogMeta) -> bool {
+        self.clears_entries || self.entries.first().is_some_and(|first| first.index <= old.last.index)
     }
 
     /// Plans to replace the whole log by a snapshot.
-    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), LogFault> {
+    fn install_snapshot(&mut self, meta: &SnapshotMeta) -> Result<(), LogFault> {
         let commit = self.meta.hard_state.commit;
         if meta.index == 0 {
             return Err(LogFault::new("a snapshot with index 0 was passed in: there is nothing to install"));
@@ -98,12 +98,12 @@ impl Plan {
         }
         self.meta.start = Position { index: meta.index, term: meta.term };
         self.meta.last = self.meta.start;
-        self.meta.conf = ConfAt { index: meta.index, conf_state: meta.conf_state.clone() };
+        self.meta.conf = IndexedConfState { index: meta.index, conf_state: meta.conf_state.clone() };
         self.meta.snapshot = Some(meta.clone());
         // A snapshot contains only committed entries. The hard state with this commit index may come with a later
         // write.
         self.meta.hard_state.commit = meta.index;
-        self.cleared = true;
+        self.clears_entries = true;
         self.entries.clear();
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Plan {
             } else if previous_index == start.index {
                 start.term
             } else if let Some(entry) =
-                first_planned_index.and_then(|from| self.pending(previous_index.checked_sub(from)?))
+                first_planned_index.and_then(|from| self.planned_entry(previous_index.checked_sub(from)?))
             {
                 entry.term
             } else {
@@ -181,7 +181,7 @@ impl Plan {
         Ok(())
     }
 
-    fn configure(&mut self, conf: &ConfAt) -> Result<(), LogFault> {
+    fn set_configuration(&mut self, conf: &IndexedConfState) -> Result<(), LogFault> {
         let before = self.meta.conf.index;
         if conf.index < before {
             return Err(LogFault::new(format!("the configuration would revert from entry {before} to {}", conf.index)));
@@ -191,7 +191,7 @@ impl Plan {
     }
 
     /// The entry at this offset among those that the plan stores so far.
-    fn pending(&self, offset: u64) -> Option<&Entry> {
+    fn planned_entry(&self, offset: u64) -> Option<&Entry> {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
@@ -208,7 +208,7 @@ impl Plan {
         }
         // A snapshot in this batch has raised the commit index to its own index. The core may have created the hard
         // state before it knew that snapshot, so a lower commit index is no error then.
-        let is_raised_by_snapshot = self.cleared && old.commit == self.meta.start.index;
+        let is_raised_by_snapshot = self.clears_entries && old.commit == self.meta.start.index;
         if new.commit < old.commit && !is_raised_by_snapshot {
             return Err(LogFault::new(format!(
                 "the commit index would decrease from {} to {}",
@@ -220,7 +220,7 @@ impl Plan {
     }
 
     /// Checks that the hard state and the last entry are consistent. That must hold after each write.
-    fn check(&self) -> Result<(), LogFault> {
+    fn check_consistency(&self) -> Result<(), LogFault> {
         let LogMeta { hard_state, last, .. } = &self.meta;
         if hard_state.commit > last.index {
             return Err(LogFault::new(format!(
@@ -240,7 +240,7 @@ impl Plan {
 
 /// Calls `visit` once for each group in a batch, with that group's writes in their original order. A fault names the
 /// group that it concerns.
-pub(crate) fn each_group(
+pub(crate) fn for_each_group(
     writes: &[LogWrite],
     mut visit: impl FnMut(u64, &[&LogWrite]) -> Result<(), LogFault>,
 ) -> Result<(), LogFault> {
@@ -248,19 +248,19 @@ pub(crate) fn each_group(
     sorted.sort_by_key(|write| write.group);
     for group_writes in sorted.chunk_by(|write, next| write.group == next.group) {
         let group = group_writes[0].group;
-        visit(group, group_writes).map_err(|fault| of_group(group, fault))?;
+        visit(group, group_writes).map_err(|fault| with_group(group, fault))?;
     }
     Ok(())
 }
 
 /// Adds the group's number to a fault.
-pub(crate) fn of_group(group: u64, mut fault: LogFault) -> LogFault {
+pub(crate) fn with_group(group: u64, mut fault: LogFault) -> LogFault {
     fault.message.insert_str(0, &format!("group {group}: "));
     fault
 }
 
 /// The fault for a write to a group that is not open.
-pub(crate) fn not_open() -> LogFault {
+pub(crate) fn not_open_fault() -> LogFault {
     LogFault::new("its log is not open: it must be opened before anything is written to it")
 }
 
@@ -283,27 +283,27 @@ pub(crate) fn check_range(meta: &LogMeta, low: Index, high: Index) -> Result<(),
 
 /// Limits the bytes of one read. The first entry always fits, because a large one must not block the log.
 pub(crate) struct ByteLimit {
-    left: u64,
-    first: bool,
+    remaining_bytes: u64,
+    is_first_entry: bool,
 }
 
 impl ByteLimit {
     pub(crate) fn new(max_bytes: u64) -> Self {
-        Self { left: max_bytes, first: true }
+        Self { remaining_bytes: max_bytes, is_first_entry: true }
     }
 
     /// Counts an entry against the limit, and returns whether it fits.
     pub(crate) fn admits(&mut self, entry: &Entry) -> bool {
-        let remaining = self.left.checked_sub(entry.size());
-        let fits = remaining.is_some() || self.first;
-        self.left = remaining.unwrap_or(0);
-        self.first = false;
+        let remaining = self.remaining_bytes.checked_sub(entry.size());
+        let fits = remaining.is_some() || self.is_first_entry;
+        self.remaining_bytes = remaining.unwrap_or(0);
+        self.is_first_entry = false;
         fits
     }
 }
 
 /// The longest prefix of `entries` that fits.
-pub(crate) fn within(entries: impl Iterator<Item = Entry>, max_bytes: u64) -> Vec<Entry> {
+pub(crate) fn take_within_bytes(entries: impl Iterator<Item = Entry>, max_bytes: u64) -> Vec<Entry> {
     let mut limit = ByteLimit::new(max_bytes);
     entries.take_while(|entry| limit.admits(entry)).collect()
 }
@@ -320,11 +320,11 @@ pub(crate) fn snapshot_of(meta: &LogMeta) -> Result<Snapshot, StorageError> {
 }
 
 /// Refuses a write if the log is poisoned.
-pub(crate) fn refuse_if(poison: Option<&LogFault>) -> Result<(), LogFault> {
+pub(crate) fn refuse_if_poisoned(poison: Option<&LogFault>) -> Result<(), LogFault> {
     match poison {
         None => Ok(()),
         Some(first) => {
-            let first = Advised::new(first.clone(), "Fix the cause and restart the host");
+            let first = ErrorWithAdvice::new(first.clone(), "Fix the cause and restart the host");
             Err(LogFault::new("it failed before and accepts no more writes").caused_by(first))
         }
     }

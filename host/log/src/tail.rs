@@ -21,12 +21,12 @@ impl Tail {
     pub(crate) fn replace_from(&mut self, entries: Vec<Entry>) -> usize {
         let Some(first) = entries.first().map(|entry| entry.index) else { return 0 };
         while let Some(replaced) = self.entries.pop_back_if(|entry| entry.index >= first) {
-            self.bytes -= bytes_of(&replaced);
+            self.bytes -= cached_size(&replaced);
         }
         if self.entries.back().is_some_and(|entry| entry.index + 1 != first) {
             self.clear();
         }
-        let bytes = entries.iter().map(bytes_of).sum();
+        let bytes = entries.iter().map(cached_size).sum();
         self.bytes += bytes;
         self.entries.extend(entries);
         bytes
@@ -39,7 +39,7 @@ impl Tail {
         while freed < bytes
             && let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= through)
         {
-            freed += bytes_of(&entry);
+            freed += cached_size(&entry);
         }
         self.bytes -= freed;
         // Shrink the buffer, so that an idle group does not keep that of a busy one.
@@ -76,7 +76,7 @@ impl Tail {
     }
 }
 
-fn bytes_of(entry: &Entry) -> usize {
+fn cached_size(entry: &Entry) -> usize {
     entry.data.len() + ENTRY_OVERHEAD_BYTES
 }
 
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn oldest_entries_are_dropped_until_enough_is_free() {
         let mut tail = Tail::default();
-        let size = bytes_of(&entry(1, 1));
+        let size = cached_size(&entry(1, 1));
         assert_eq!(tail.replace_from((1..=5).map(|index| entry(index, 1)).collect()), 5 * size);
         assert_eq!(tail.drop_oldest(5, size + 1), 2 * size);
         assert_eq!(held(&tail), [(3, 1), (4, 1), (5, 1)]);
@@ -119,7 +119,7 @@ mod tests {
         tail.replace_from((1..=5).map(|index| entry(index, 1)).collect());
         tail.replace_from(vec![entry(3, 2)]);
         assert_eq!(held(&tail), [(1, 1), (2, 1), (3, 2)]);
-        assert_eq!(tail.bytes(), 3 * bytes_of(&entry(1, 1)));
+        assert_eq!(tail.bytes(), 3 * cached_size(&entry(1, 1)));
     }
 
     #[test]

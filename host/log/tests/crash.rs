@@ -25,7 +25,7 @@ const TWIN: u64 = GROUP + 1;
 const REMOVED: u64 = GROUP + 2;
 
 /// A random generator good enough to choose moments and sizes.
-fn next(state: &mut u64) -> u64 {
+fn next_random(state: &mut u64) -> u64 {
     *state ^= *state << 13;
     *state ^= *state >> 7;
     *state ^= *state << 17;
@@ -46,29 +46,29 @@ fn child() {
     loop {
         let mut first = reader.last_index() + 1;
         // Sometimes a new leader replaces uncommitted entries.
-        if next(&mut random).is_multiple_of(8) {
+        if next_random(&mut random).is_multiple_of(8) {
             hard_state = HardState { term: hard_state.term + 1, vote: 0, ..hard_state };
-            first = first.saturating_sub(next(&mut random) % 5).max(hard_state.commit + 1);
+            first = first.saturating_sub(next_random(&mut random) % 5).max(hard_state.commit + 1);
         }
-        let last = first + next(&mut random) % 20;
-        let bytes = 1 << (next(&mut random) % 13);
+        let last = first + next_random(&mut random) % 20;
+        let bytes = 1 << (next_random(&mut random) % 13);
         let written = (first..=last).map(|index| entry_of(index, hard_state.term, bytes)).collect();
         let twins = entries(first..=last, hard_state.term);
-        let commit = last.saturating_sub(next(&mut random) % 10).max(hard_state.commit);
+        let commit = last.saturating_sub(next_random(&mut random) % 10).max(hard_state.commit);
         hard_state = HardState { vote: 3, commit, ..hard_state };
         // From here on the later entries count as acknowledged. The entries that they replace are no longer promised.
         println!("replaces {first}");
         let one = removed.last_index() + 1;
         let mut done = writer.write(&[
             write(written, hard_state),
-            of(TWIN, write(twins, hard_state)),
-            of(REMOVED, write(entries(one..=one, 1), hard(1, 0, one))),
+            for_group(TWIN, write(twins, hard_state)),
+            for_group(REMOVED, write(entries(one..=one, 1), hard_state_of(1, 0, one))),
         ]);
         if done.is_ok() {
             println!("written {last} {} {commit}", hard_state.term);
         }
-        if done.is_ok() && next(&mut random).is_multiple_of(16) {
-            done = clear_up(&mut writer, commit.saturating_sub(40));
+        if done.is_ok() && next_random(&mut random).is_multiple_of(16) {
+            done = compact_and_remove(&mut writer, commit.saturating_sub(40));
             removed = store.open(REMOVED);
         }
         if let Err(fault) = done {
@@ -80,7 +80,7 @@ fn child() {
 }
 
 /// Compacts the logs of `GROUP` and `TWIN`, and removes that of `REMOVED`.
-fn clear_up(writer: &mut impl LogWriter, through: Index) -> Result<(), LogFault> {
+fn compact_and_remove(writer: &mut impl LogWriter, through: Index) -> Result<(), LogFault> {
     writer.compact(GROUP, through)?;
     writer.compact(TWIN, through)?;
     writer.remove(REMOVED)
@@ -108,20 +108,23 @@ fn start_child(folder: &Path, wrapper: &[&str]) -> Child {
 
 /// The entries that the log has acknowledged to the child.
 #[derive(Debug, Default)]
-struct Promised {
+struct AcknowledgedState {
     last: Index,
     term: u64,
     commit: Index,
 }
 
 /// Updates `promised` from a line that the child has printed. Returns whether the line was about a write.
-fn follow(line: &str, promised: &mut Promised) -> bool {
+fn track_line(line: &str, promised: &mut AcknowledgedState) -> bool {
     let words: Vec<&str> = line.split_whitespace().collect();
     match words.as_slice() {
         ["replaces", first] => promised.last = promised.last.min(first.parse::<Index>().unwrap() - 1),
         ["written", last, term, commit] => {
-            *promised =
-                Promised { last: last.parse().unwrap(), term: term.parse().unwrap(), commit: commit.parse().unwrap() };
+            *promised = AcknowledgedState {
+                last: last.parse().unwrap(),
+                term: term.parse().unwrap(),
+                commit: commit.parse().unwrap(),
+            };
         }
         _ => return false,
     }
@@ -129,7 +132,7 @@ fn follow(line: &str, promised: &mut Promised) -> bool {
 }
 
 /// Opens the log, and checks that it has all that was acknowledged, and that the groups are consistent.
-fn verify(folder: &Path, promised: &Promised) {
+fn verify(folder: &Path, promised: &AcknowledgedState) {
     let (store, _writer) = open_store(folder);
     let reader = store.open(GROUP);
     let twin = store.open(TWIN);
@@ -139,7 +142,7 @@ fn verify(folder: &Path, promised: &Promised) {
     assert!(hard_state.term >= promised.term && hard_state.commit >= promised.commit, "{hard_state:?} {promised:?}");
     assert!(promised.term == 0 || hard_state.vote == 3);
     let mut previous = (reader.first_index() - 1, 0);
-    for entry in all(&reader) {
+    for entry in all_entries(&reader) {
         assert_eq!(entry.index, previous.0 + 1);
         assert!(entry.term >= previous.1);
         assert_eq!(entry, entry_of(entry.index, entry.term, entry.data.len()));
@@ -160,24 +163,24 @@ fn verify(folder: &Path, promised: &Promised) {
 fn what_was_acknowledged_survives_kill_9() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
-    let mut promised = Promised::default();
+    let mut promised = AcknowledgedState::default();
     let mut random = 0x5eed_1234_u64;
     let mut acknowledged = 0;
     for _ in 0..KILLS {
         let mut child = start_child(&log, &[]);
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         // A random time, from before the log is open until it has been written for a while.
-        let life = Duration::from_micros(next(&mut random) % 120_000);
+        let life = Duration::from_micros(next_random(&mut random) % 120_000);
         let started_at = Instant::now();
         while started_at.elapsed() < life {
             let Some(Ok(line)) = lines.next() else { panic!("the child exited on its own") };
-            acknowledged += u64::from(follow(&line, &mut promised));
+            acknowledged += u64::from(track_line(&line, &mut promised));
         }
         child.kill().unwrap();
         child.wait().unwrap();
         for line in lines.map_while(Result::ok) {
             // The kill may truncate the last line, but the pipe delivers the lines before it.
-            acknowledged += u64::from(follow(&line, &mut promised));
+            acknowledged += u64::from(track_line(&line, &mut promised));
         }
         verify(&log, &promised);
     }
@@ -193,9 +196,9 @@ fn a_full_disk_poisons_the_log_and_loses_nothing_acknowledged() {
     let child = start_child(&log, &["sh", "-c", "trap '' XFSZ; ulimit -f 64; exec \"$0\" \"$@\""]);
     let output = child.wait_with_output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
-    let mut promised = Promised::default();
+    let mut promised = AcknowledgedState::default();
     for line in printed.lines() {
-        follow(line, &mut promised);
+        track_line(line, &mut promised);
     }
     assert!(promised.last > 0, "nothing was written at all:\n{printed}");
     let line_of = |word: &str| printed.lines().find(|line| line.starts_with(word)).unwrap_or_default();
@@ -211,11 +214,11 @@ fn the_log_belongs_to_one_process() {
     let mut child = start_child(&log, &[]);
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap() == "opened"));
-    let error = telegraft_log::open(&log, small()).err().expect("opened twice");
+    let error = telegraft_log::open(&log, small_options()).err().expect("opened twice");
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(matches!(error, telegraft_log::OpenError::Locked { .. }), "{error}");
-    verify(&log, &Promised::default());
+    verify(&log, &AcknowledgedState::default());
 }
 
 #[test]
@@ -223,8 +226,8 @@ fn an_unsynced_write_survives_a_clean_exit() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     let (_, mut writer) = open(&log);
-    writer.write(&[write(entries(1..=3, 1), hard(1, 3, 0))]).unwrap();
-    writer.write(&[LogWrite { hard_state: Some(hard(1, 3, 2)), ..LogWrite::default() }]).unwrap();
+    writer.write(&[write(entries(1..=3, 1), hard_state_of(1, 3, 0))]).unwrap();
+    writer.write(&[LogWrite { hard_state: Some(hard_state_of(1, 3, 2)), ..LogWrite::default() }]).unwrap();
     drop(writer);
-    assert_eq!(open(&log).0.initial_state().unwrap().0, hard(1, 3, 2));
+    assert_eq!(open(&log).0.initial_state().unwrap().0, hard_state_of(1, 3, 2));
 }

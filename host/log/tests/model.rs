@@ -152,7 +152,7 @@ impl Model {
         for entry in &expected {
             prop_assert_eq!(reader.term(entry.index), Ok(entry.term));
         }
-        prop_assert_eq!(all(reader), expected.as_slice());
+        prop_assert_eq!(all_entries(reader), expected.as_slice());
         // Read from the middle, with a byte limit.
         if let Some(middle) = expected.get(expected.len() / 2) {
             let some = reader.entries(middle.index, self.last().0 + 1, 300).unwrap();
@@ -175,7 +175,7 @@ fn run<L: Logs, W: LogWriter>(
     for step in steps {
         match step {
             Step::Write(changes) => {
-                let write = |(at, change): &(usize, Change)| of(GROUPS[*at], models[*at].change(change));
+                let write = |(at, change): &(usize, Change)| for_group(GROUPS[*at], models[*at].change(change));
                 writer.write(&changes.iter().map(write).collect::<Vec<_>>()).unwrap();
             }
             Step::Compact(at, choice) => {
@@ -229,7 +229,7 @@ proptest! {
     ) {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
-        let options = Options { tail_cache_bytes, ..small() };
+        let options = Options { tail_cache_bytes, ..small_options() };
         let open = || telegraft_log::open(&path, options).unwrap();
         run(&steps, open(), |logs| { drop(logs); open() })?;
     }

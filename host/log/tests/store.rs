@@ -15,7 +15,7 @@ use telegraft_raft::{Index, Storage};
 /// Writes entries with this term to a group, all committed.
 fn append(writer: &mut RocksWriter, group: u64, span: std::ops::RangeInclusive<Index>) {
     let commit = *span.end();
-    writer.write(&[of(group, write(entries(span, 1), hard(1, 0, commit)))]).unwrap();
+    writer.write(&[for_group(group, write(entries(span, 1), hard_state_of(1, 0, commit)))]).unwrap();
 }
 
 #[test]
@@ -30,14 +30,14 @@ fn groups_with_anything_stored_are_found() {
     append(&mut writer, u64::MAX, 1..=3);
     append(&mut writer, 0, 1..=1);
     append(&mut writer, 9, 1..=1);
-    writer.write(&[of(7, LogWrite { conf_state: Some(conf(0, &[1])), ..LogWrite::default() })]).unwrap();
+    writer.write(&[for_group(7, LogWrite { conf_state: Some(conf(0, &[1])), ..LogWrite::default() })]).unwrap();
     writer.remove(9).unwrap();
     assert_eq!(store.groups().unwrap(), [0, 7, u64::MAX]);
     drop((store, writer));
 
     let (store, _writer) = open_store(&path);
     assert_eq!(store.groups().unwrap(), [0, 7, u64::MAX]);
-    assert_eq!(all(&store.open(u64::MAX)), entries(1..=3, 1));
+    assert_eq!(all_entries(&store.open(u64::MAX)), entries(1..=3, 1));
     assert_eq!(store.open(8).last_index(), 0);
 }
 
@@ -57,11 +57,11 @@ fn a_log_that_nobody_uses_is_closed_and_read_again() {
     let reader = store.open(1);
     assert_eq!((reader.last_index(), reader.stats().cached_entries), (5, 0));
     append(&mut writer, 1, 6..=7);
-    assert_eq!(all(&reader), entries(1..=7, 1));
+    assert_eq!(all_entries(&reader), entries(1..=7, 1));
 
     drop(reader);
     store.close(1);
-    let refused = writer.write(&[of(1, write(entries(8..=8, 1), hard(1, 0, 8)))]).unwrap_err();
+    let refused = writer.write(&[for_group(1, write(entries(8..=8, 1), hard_state_of(1, 0, 8)))]).unwrap_err();
     assert!(refused.message.contains("group 1: its log is not open"), "{refused}");
 }
 
@@ -98,12 +98,12 @@ fn groups_are_opened_while_another_is_written() {
         }
         openers.into_iter().map(|opener| opener.join().unwrap()).collect()
     });
-    assert_eq!(all(&written), entries(1..=written.last_index(), 1));
+    assert_eq!(all_entries(&written), entries(1..=written.last_index(), 1));
     // All readers of a group share one log, and see all its writes.
     for group in 1..=GROUPS {
         append(&mut writer, group, group + 1..=group + 1);
         for reader in readers.iter().map(|readers| &readers[group as usize - 1]) {
-            assert_eq!(all(reader), entries(1..=group + 1, 1));
+            assert_eq!(all_entries(reader), entries(1..=group + 1, 1));
         }
     }
 }
@@ -117,7 +117,7 @@ fn all_groups_share_one_cache_that_drops_what_was_written_first() {
         append(&mut writer, 1, 1..=1);
         usize::try_from(reader.stats().cached_bytes).unwrap()
     };
-    let options = Options { tail_cache_bytes: 10 * entry_bytes, ..small() };
+    let options = Options { tail_cache_bytes: 10 * entry_bytes, ..small_options() };
     let (store, mut writer) = telegraft_log::open(&folder.path().join("log"), options).unwrap();
     let readers = [1, 2, 3].map(|group| store.open(group));
     let cached = || readers.each_ref().map(|reader| reader.stats().cached_entries);
@@ -134,7 +134,7 @@ fn all_groups_share_one_cache_that_drops_what_was_written_first() {
     append(&mut writer, 2, 5..=30);
     assert_eq!(cached(), [0, 10, 0]);
     for (reader, last) in readers.iter().zip([7, 30, 9]) {
-        assert_eq!(all(reader), entries(1..=last, 1));
+        assert_eq!(all_entries(reader), entries(1..=last, 1));
     }
 }
 
@@ -151,8 +151,8 @@ fn fill(writer: &mut RocksWriter, group: u64) {
         }
         let mut entry = entry_of(index, 1, 0);
         entry.data = random.into();
-        let append = LogWrite { must_sync: false, ..write(vec![entry], hard(1, 2, index - 1)) };
-        writer.write(&[of(group, append)]).unwrap();
+        let append = LogWrite { must_sync: false, ..write(vec![entry], hard_state_of(1, 2, index - 1)) };
+        writer.write(&[for_group(group, append)]).unwrap();
     }
 }
 
@@ -167,8 +167,9 @@ fn write_until_freed(store: &Store, writer: &mut RocksWriter) {
             break;
         }
         assert!(Instant::now() < deadline, "{:?}", reader.stats());
-        let append = LogWrite { must_sync: false, ..write(vec![entry_of(index, 1, 8_000)], hard(1, 2, index - 1)) };
-        writer.write(&[of(OTHER, append)]).unwrap();
+        let append =
+            LogWrite { must_sync: false, ..write(vec![entry_of(index, 1, 8_000)], hard_state_of(1, 2, index - 1)) };
+        writer.write(&[for_group(OTHER, append)]).unwrap();
         thread::sleep(Duration::from_millis(1));
     }
 }
@@ -210,6 +211,6 @@ fn a_removed_group_frees_its_space_and_leaves_nothing() {
     append(&mut writer, 2, 1..=2);
     drop((store, again, writer));
     let (store, _writer) = open_store(&path);
-    assert_eq!(all(&store.open(2)), entries(1..=2, 1));
-    assert_eq!([1, 3].map(|group| all(&store.open(group))), [entries(1..=20, 1), entries(1..=20, 1)]);
+    assert_eq!(all_entries(&store.open(2)), entries(1..=2, 1));
+    assert_eq!([1, 3].map(|group| all_entries(&store.open(group))), [entries(1..=20, 1), entries(1..=20, 1)]);
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use telegraft_log::{MemoryReader, MemoryStore, Options, RocksReader, RocksWriter, Store};
-use telegraft_ports::{ConfAt, LogReader, LogWrite};
+use telegraft_ports::{IndexedConfState, LogReader, LogWrite};
 use telegraft_raft::{ConfState, Entry, EntryKind, HardState, Index, SnapshotMeta, Storage, Term};
 
 /// The group of writes that name none.
@@ -50,7 +50,7 @@ pub fn entries(span: std::ops::RangeInclusive<Index>, term: Term) -> Vec<Entry> 
     span.map(|index| entry(index, term)).collect()
 }
 
-pub fn hard(term: Term, vote: u64, commit: Index) -> HardState {
+pub fn hard_state_of(term: Term, vote: u64, commit: Index) -> HardState {
     HardState { term, vote, commit }
 }
 
@@ -60,7 +60,7 @@ pub fn write(entries: Vec<Entry>, hard_state: HardState) -> LogWrite {
 }
 
 /// The same write for another group.
-pub fn of(group: u64, write: LogWrite) -> LogWrite {
+pub fn for_group(group: u64, write: LogWrite) -> LogWrite {
     LogWrite { group, ..write }
 }
 
@@ -69,8 +69,8 @@ pub fn voters(ids: &[u64]) -> ConfState {
 }
 
 /// A configuration, and the index of the entry that put it into effect.
-pub fn conf(index: Index, ids: &[u64]) -> ConfAt {
-    ConfAt { index, conf_state: voters(ids) }
+pub fn conf(index: Index, ids: &[u64]) -> IndexedConfState {
+    IndexedConfState { index, conf_state: voters(ids) }
 }
 
 pub fn snapshot(index: Index, term: Term, conf_state: ConfState) -> SnapshotMeta {
@@ -78,17 +78,17 @@ pub fn snapshot(index: Index, term: Term, conf_state: ConfState) -> SnapshotMeta
 }
 
 /// All entries of a log, read through the port.
-pub fn all(reader: &impl Storage) -> Vec<Entry> {
+pub fn all_entries(reader: &impl Storage) -> Vec<Entry> {
     reader.entries(reader.first_index(), reader.last_index() + 1, u64::MAX).expect("the log's own range")
 }
 
 /// Options with a small memtable, so that tests soon get table files.
-pub fn small() -> Options {
+pub fn small_options() -> Options {
     Options { memtable_bytes: 64 << 10, ..Options::default() }
 }
 
 pub fn open_store(path: &Path) -> (Store, RocksWriter) {
-    telegraft_log::open(path, small()).expect("the database opens")
+    telegraft_log::open(path, small_options()).expect("the database opens")
 }
 
 pub fn open(path: &Path) -> (RocksReader, RocksWriter) {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_ports::{CallAbort, Cause, MachineFault};
 use telegraft_raft::defects::{self, Defect};
 use telegraft_sqlite::CallEnd;
-use telegraft_wasm::{Ask, Cost, Guest};
+use telegraft_wasm::{Cost, Guest, GuestRequest};
 
 use crate::{
     core::{Core, batch::Batch},
@@ -18,8 +18,8 @@ use crate::{
 };
 
 /// The result of a call.
-pub(crate) struct Called {
-    pub answer: Result<Bytes, Ended>,
+pub(crate) struct CallOutcome {
+    pub answer: Result<Bytes, CallAbort>,
     /// Whether a reused instance came near its fuel limit or had no room to grow. That depends on the instance's
     /// history, so it must not decide the entry's outcome.
     pub worn: bool,
@@ -28,28 +28,28 @@ pub(crate) struct Called {
 }
 
 /// The result of one attempt of a call.
-struct Asked {
+struct CallAttempt {
     guest: Guest,
-    answer: Result<Bytes, Ended>,
+    answer: Result<Bytes, CallAbort>,
     /// If given, the call must be undone and restarted, with this value as its `restart_reach`.
     restart_reach: Option<i32>,
 }
 
-impl From<Ended> for Called {
+impl From<CallAbort> for CallOutcome {
     /// The result of a call that ended without an instance.
-    fn from(ended: Ended) -> Called {
-        Called { answer: Err(ended), worn: false, died: false }
+    fn from(ended: CallAbort) -> CallOutcome {
+        CallOutcome { answer: Err(ended), worn: false, died: false }
     }
 }
 
 impl Core {
     /// Calls the active module. With `reuse`, the call runs in the kept instance if there is one, and its instance is
     /// kept for the next call. Otherwise it runs in a fresh instance.
-    pub(crate) fn call(&mut self, batch: &mut Batch, ask: &Ask<'_>, reuse: bool) -> Called {
-        self.try_call(batch, ask, reuse).unwrap_or_else(Called::from)
+    pub(crate) fn call_module(&mut self, batch: &mut Batch, ask: &GuestRequest<'_>, reuse: bool) -> CallOutcome {
+        self.try_call(batch, ask, reuse).unwrap_or_else(CallOutcome::from)
     }
 
-    fn try_call(&mut self, batch: &mut Batch, ask: &Ask<'_>, reuse: bool) -> Result<Called, Ended> {
+    fn try_call(&mut self, batch: &mut Batch, ask: &GuestRequest<'_>, reuse: bool) -> Result<CallOutcome, CallAbort> {
         let Some(active) = batch.active().cloned() else {
             return Err(Cause::NoModuleActive.into());
         };
@@ -60,15 +60,15 @@ impl Core {
         // Every replica must use the machine's replicated limits. The injected defect uses a limit of this host
         // instead.
         if defects::active(Defect::NondeterministicGuest) {
-            limits.sql_steps = self.own_limit(batch.meta());
+            limits.sql_steps = self.host_dependent_step_limit(batch.meta());
         }
         let mut restart_reach = None;
         let (mut guest, answer) = loop {
             let guest = match reused.take() {
                 Some(guest) => guest,
-                None => active.fresh(self.compiler())?,
+                None => active.fresh_instance(self.compiler())?,
             };
-            let attempt = self.ask(batch.meta(), guest, &limits, ask, restart_reach)?;
+            let attempt = self.attempt_call(batch.meta(), guest, &limits, ask, restart_reach)?;
             restart_reach = attempt.restart_reach;
             // SQLite may need the call to be restarted. A fresh instance is simply restarted in this loop. A reused
             // instance has died of the interruption, and the caller runs the entry again in a fresh one.
@@ -80,30 +80,30 @@ impl Core {
         if let Some(started_at) = started_at {
             self.costs().set_time(started_at.elapsed());
         }
-        let worn = was_reused && guest.is_worn();
+        let worn = was_reused && guest.was_near_limits();
         let died = was_reused && guest.is_dead();
         if reuse && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
             batch.keep_instance(guest);
         } else {
             self.compiler().give_back(guest);
         }
-        Ok(Called { answer, worn, died })
+        Ok(CallOutcome { answer, worn, died })
     }
 
     /// Calls a fresh instance of `module`, which need not be the active one, within the open entry. If SQLite needs the
     /// call to be restarted, undoes it and calls another fresh instance.
-    pub(crate) fn ask_fresh(
+    pub(crate) fn call_fresh_instance(
         &mut self,
         batch: &Batch,
         module: &ActiveModule,
         limits: &Limits,
-        ask: &Ask<'_>,
-    ) -> Result<Bytes, Ended> {
+        ask: &GuestRequest<'_>,
+    ) -> Result<Bytes, CallAbort> {
         self.execute("SAVEPOINT _telegraft_ask")?;
         let mut restart_reach = None;
         let answer = loop {
             let guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
-            let attempt = self.ask(batch.meta(), guest, limits, ask, restart_reach)?;
+            let attempt = self.attempt_call(batch.meta(), guest, limits, ask, restart_reach)?;
             restart_reach = attempt.restart_reach;
             if restart_reach.is_none() {
                 break attempt.answer;
@@ -128,16 +128,16 @@ impl Core {
 
     /// Makes one call, and lends the database to the instance for it. If `restart_reach` is given (the
     /// [`CallEnd::restart_reach`] of the previous attempt), statements can be undone one by one.
-    fn ask(
+    fn attempt_call(
         &mut self,
         meta: &Meta,
         mut guest: Guest,
         limits: &Limits,
-        ask: &Ask<'_>,
+        ask: &GuestRequest<'_>,
         restart_reach: Option<i32>,
-    ) -> Result<Asked, MachineFault> {
-        if let (Some(failpoint), Ask::Apply { payload, .. }) = (&self.options().failpoint, ask) {
-            failpoint.pass(payload)?;
+    ) -> Result<CallAttempt, MachineFault> {
+        if let (Some(failpoint), GuestRequest::Apply { payload, .. }) = (&self.options().failpoint, ask) {
+            failpoint.check_payload(payload)?;
         }
         let mut database = self.lend_database()?;
         let started_at = self.costs().begin();
@@ -151,12 +151,12 @@ impl Core {
             let cost = Cost { fuel: guest.fuel_used(), sql_steps, time: started_at.elapsed() };
             self.costs().add(meta.applied, cost);
         }
-        Ok(Asked { guest, answer, restart_reach })
+        Ok(CallAttempt { guest, answer, restart_reach })
     }
 
     /// A limit of SQL steps that depends on the machine's folder, and so differs between hosts. Only for the
     /// simulator's defect `NondeterministicGuest`.
-    fn own_limit(&self, meta: &Meta) -> u64 {
+    fn host_dependent_step_limit(&self, meta: &Meta) -> u64 {
         let folder_hash = self
             .dir()
             .as_os_str()

@@ -34,14 +34,14 @@ pub fn set_entry_being_applied(index: Index) {
 
 /// Where a machine halts, because the host has crashed there before.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stop {
+pub struct CrashHalt {
     /// The entry before which it halts. `None`: it halts at once.
     pub before: Option<Index>,
     /// The reason, and what to do.
     pub why: String,
 }
 
-impl Stop {
+impl CrashHalt {
     /// The halt of the machine `name` before an entry that needs more memory than this host has.
     #[must_use]
     pub fn oversized(entry: Index, name: &str) -> Self {
@@ -80,13 +80,13 @@ impl Failpoint {
     /// Triggers the failpoint if `payload` contains its text. Returns `Ok` if it does not, or if the abort is to come
     /// with the next commit, and an error for the kind `fault`. All other kinds end the process.
     #[allow(clippy::panic, reason = "a test has asked for it")]
-    pub(crate) fn pass(&self, payload: &[u8]) -> Result<(), MachineFault> {
+    pub(crate) fn check_payload(&self, payload: &[u8]) -> Result<(), MachineFault> {
         if !payload.windows(self.text.len().max(1)).any(|part| part == self.text.as_bytes()) {
             return Ok(());
         }
         match &*self.how {
             "panic" => panic!("a failpoint was reached"),
-            "stack" => Err(MachineFault::new(format!("the stack has held {} frames", overflow(0)))),
+            "stack" => Err(MachineFault::new(format!("the stack has held {} frames", overflow_stack(0)))),
             "fault" => Err(MachineFault::new("a failpoint was reached")),
             "commit" => {
                 ABORTS_IN_COMMIT.store(true, Relaxed);
@@ -97,13 +97,13 @@ impl Failpoint {
     }
 
     /// Aborts the process if an earlier call has reached a failpoint of the kind `commit`.
-    pub(crate) fn pass_commit() {
+    pub(crate) fn check_commit() {
         if ABORTS_IN_COMMIT.load(Relaxed) {
             std::process::abort();
         }
     }
 }
 
-fn overflow(depth: u64) -> u64 {
-    if black_box(depth) == u64::MAX { depth } else { black_box(overflow(depth + 1)) }
+fn overflow_stack(depth: u64) -> u64 {
+    if black_box(depth) == u64::MAX { depth } else { black_box(overflow_stack(depth + 1)) }
 }

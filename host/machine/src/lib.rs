@@ -68,7 +68,7 @@
 //!
 //! # Sessions
 //!
-//! The answer to a request with a client id is kept for [`REMEMBERED`] entries, and returned again if the same client
+//! The answer to a request with a client id is kept for [`SESSION_ENTRIES`] entries, and returned again if the same client
 //! repeats the request.
 //!
 //! # Events and alarms
@@ -130,46 +130,47 @@ pub use self::{
         outputs::{can_be_watched, sql_value},
         policy::CommitPolicy,
     },
-    crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
+    crashes::{CrashHalt, Failpoint, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
     options::{
-        MachineOptions, REMEMBERED, Surroundings, engine_name, is_first_engine, keep_temporary_files_in, rename_engine,
+        HostEnvironment, MachineOptions, SESSION_ENTRIES, engine_name, is_first_engine, keep_temporary_files_in,
+        rename_engine,
     },
     read::{
         export::Export,
         live::OutsideWindow,
         live_reads::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveLane, LiveReads, LiveUpdate, LiveWork},
-        reader::{LimitsAndUsage, MachineReader, calls_in_folder, check_folder},
-        select::{SelectAnswer, SelectError, Selected},
+        reader::{LimitsAndUsage, MachineReader, calls_in_folder, check_restored_folder},
+        select::{SelectAnswer, SelectError, SelectResult},
         short::{Read, ReadAnswer},
-        subscription::{BadPosition, Position, Rewound, Subscription},
+        subscription::{BadPosition, Position, RewoundSubscription, Subscription},
     },
     sending::{
         attempt::Attempt,
-        dropping::{DropStep, Holder},
-        requests::REPEATED,
+        dropping::{DropStep, NameHolder},
+        requests::REPEATED_HEADER,
         results::FailureCode,
-        retries::{Pauses, Retries},
+        retries::{RetryPauses, RetryState},
         sender::{Sender, Task},
         shipment::{
-            Declined, Receiver, SHIPMENT_CALLS_MAX, Shipment, Shipped, Step, answer as answer_delivery,
-            command_of as delivery_command,
+            DeliveryRejection, Receiver, SHIPMENT_CALLS_MAX, Shipment, ShipmentOutcome, Step,
+            add_outcome_to_reply as answer_delivery, command_of as delivery_command,
         },
         slot::Slot,
     },
     snapshots::{
         arrival::has_arrived_intact,
         backup::{
-            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, Label, back_up_images, back_up_marked, found,
-            inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
+            BackupFile, BackupInfo, BackupLabel, BackupLine, BackupState, BadBackup, back_up, back_up_images,
+            bootstrap_from_backup, inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
         },
-        check::CheckedPart,
+        check::ScrubReport,
         cluster_backup::{
             ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,
         },
-        files::{BUNDLE, SnapshotFolder, files_of, in_files},
-        images::Images,
+        files::{BUNDLE, SnapshotFolder, decode_snapshot_info, encode_snapshot_info},
+        images::MachineImages,
         segment::{BadSegment, Segment},
     },
     state::{
@@ -179,32 +180,32 @@ pub use self::{
             CALLS_MAX, CallTotals,
             ledger::{Exchanges, Fact, Ledger, LedgerSnapshot},
             list::CallFilter,
-            peers::{origin_beside, origin_id},
+            peers::{origin_id, origin_in_same_cluster},
             pending::{DROP_METHOD, IDEMPOTENCY_KEY, is_drop, stream_of},
             routes::Route,
         },
         detail::{Detail as HistoryDetail, Part as HistoryPart},
         files::FileTotals,
-        history::{Happened, HistoryRecord, KEPT as HISTORY_KEPT},
+        history::{HISTORY_LINES_MAX as HISTORY_KEPT, HistoryEvent, HistoryRecord},
         live::{
-            AlarmSummary, Live, WATCHED_TABLES_MAX, Window,
+            AlarmSummary, EventWindow, EventsAndAlarms, WATCHED_TABLES_MAX,
             alarms::AlarmKey,
             events::{EntryEvents, EventRange},
         },
         published::{CallChange, CallListener, ChangeListener, Listener},
         record::ModuleRecord,
         sessions::{CLIENT_ID_BYTES_MAX, REPLY_BYTES_KEPT_MAX},
-        settings::{Inherited, Settings, Source as SettingSource},
+        settings::{InheritedVersion, Settings, Source as SettingSource},
     },
 };
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
-    Background, CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES,
+    BackgroundWork, CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES,
     TracedStatement, Value, enable_memory_budgets, follow_anchors, keep_less_memory, quote, return_free_memory,
     stop_counting_memory,
     stored_files::{FileState, Linker, StoredFile},
 };
 pub use telegraft_states::{
-    CHUNK_BYTES, Effort, Image, Plain, check_space,
+    CHUNK_BYTES, FileImage, Image, IoThrottle, check_space,
     chunk::{ChunkCopy, ChunkId},
 };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use rusqlite::{Connection, OptionalExtension};
-use telegraft_ports::{Advised, MachineFault, ModuleStore, conf_state};
+use telegraft_ports::{ErrorWithAdvice, MachineFault, ModuleStore, conf_state};
 use telegraft_proto::internal;
 use telegraft_raft::SnapshotMeta;
 use telegraft_sqlite::{Database, fault};
@@ -12,7 +12,7 @@ use telegraft_wasm::Compiler;
 
 use crate::{
     agree::checkpoints,
-    core::{Halt, Loaded, batch::Volatile},
+    core::{Halt, LoadedState, batch::MemoryState},
     modules::catalog::{self, ActiveRow},
     state::{
         active::ActiveModule,
@@ -21,11 +21,11 @@ use crate::{
         files::FileTotals,
         history,
         limits::{self, Limits},
-        live::Live,
+        live::EventsAndAlarms,
         module_needs::ModuleNeeds,
         schema,
         sessions::Sessions,
-        settings::Inherited,
+        settings::InheritedVersion,
     },
 };
 
@@ -34,39 +34,47 @@ pub(crate) fn load(
     compiler: &Compiler,
     modules: Option<&dyn ModuleStore>,
     database: &Database,
-) -> Result<Loaded, MachineFault> {
+) -> Result<LoadedState, MachineFault> {
     let conn = database.host();
     let meta = schema::read_meta(conn)?;
     let sessions = Sessions::load(conn, meta.applied)?;
     let limits = limits::read(conn)?;
     let active = match catalog::active(conn)? {
         Some(row) => {
-            Some(Arc::new(restore_active(compiler, modules, database, row, limits.unwrap_or(Limits::DEFAULT))?))
+            Some(Arc::new(load_active_module(compiler, modules, database, row, limits.unwrap_or(Limits::DEFAULT))?))
         }
         None => None,
     };
-    let inherited = Inherited::read(conn)?;
+    let inherited = InheritedVersion::read(conn)?;
     let calls = Calls::read(conn)?;
     let files = FileTotals::read(conn)?;
-    let committed =
-        Volatile { meta, active, limits, inherited, live: Live::read(conn)?, calls, files, fence: fence::read(conn)? };
+    let committed = MemoryState {
+        meta,
+        active,
+        limits,
+        inherited,
+        live: EventsAndAlarms::read(conn)?,
+        calls,
+        files,
+        fence: fence::read(conn)?,
+    };
     let restored_from = restored_from(conn)?;
-    let halted = checkpoints::halted(conn)?.map(Halt::from);
-    check_published(conn)?;
-    Ok(Loaded { committed, sessions, restored_from, halted })
+    let halted = checkpoints::halt_reason(conn)?.map(Halt::from);
+    check_published_tables(conn)?;
+    Ok(LoadedState { committed, sessions, restored_from, halted })
 }
 
 /// Reads, as a test, what the machine publishes once it uses this database. A snapshot is loaded before it replaces the
 /// live database, so damage in these tables must show now. If it showed only when they are published, the damaged state
 /// would already have replaced a sound one.
-fn check_published(conn: &Connection) -> Result<(), MachineFault> {
+fn check_published_tables(conn: &Connection) -> Result<(), MachineFault> {
     catalog::digests(conn)?;
     ModuleNeeds::read(conn)?;
-    history::alarms(conn).map(drop)
+    history::warnings(conn).map(drop)
 }
 
 /// Compiles the module that the database names as active, or takes it from the compiler's cache.
-fn restore_active(
+fn load_active_module(
     compiler: &Compiler,
     modules: Option<&dyn ModuleStore>,
     database: &Database,
@@ -78,7 +86,8 @@ fn restore_active(
     let record = catalog::module(conn, &row.digest)?
         .ok_or_else(|| broken().caused_by("it is not among the uploaded modules"))?;
     let prepared = compiler.prepare(&row.digest, || catalog::bytes(conn, modules, &row.digest))?.map_err(|bad| {
-        broken().caused_by(Advised::new(bad, "It worked before: does this host run another version of Telegraft?"))
+        broken()
+            .caused_by(ErrorWithAdvice::new(bad, "It worked before: does this host run another version of Telegraft?"))
     })?;
     let service = prepared.service(&row.service).map_err(|bad| broken().caused_by(bad))?;
     Ok(ActiveModule::new(record, limits, service, prepared))

@@ -14,7 +14,7 @@ pub(crate) struct Costs {
 
 impl Costs {
     /// Starts or stops measuring.
-    pub(crate) fn keep(&mut self, on: bool) {
+    pub(crate) fn set_enabled(&mut self, on: bool) {
         self.calls = on.then(Vec::new);
     }
 

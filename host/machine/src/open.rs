@@ -15,13 +15,13 @@ use crate::{
     modules::catalog,
     options::MachineOptions,
     read::reader::MachineReader,
-    snapshots::{beside, files::SnapshotFolder},
+    snapshots::{files::SnapshotFolder, staged},
     state::{
         connections::Connections,
         history,
-        keeper::{Keeper, Keeping},
+        keeper::{PinGuard, StateKeeper},
         module_needs::ModuleNeeds,
-        published::Published,
+        published::PublishedState,
         schema::{self, DATABASE_FILE},
     },
 };
@@ -45,19 +45,19 @@ pub fn open_with(
     dir: &Path,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
-    let keeper = Keeper::new(dir)?;
+    let keeper = StateKeeper::new(dir)?;
     keeper.file().room().set_limit(options.space_limit());
-    open_kept_by(compiler, keeper, options)
+    open_with_keeper(compiler, keeper, options)
 }
 
 /// Opens the machine in a keeper's folder.
-pub(crate) fn open_kept_by(
+pub(crate) fn open_with_keeper(
     compiler: Compiler,
-    keeper: Arc<Keeper>,
+    keeper: Arc<StateKeeper>,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     // SQLite checks the file, and compiles the guest's generated columns for that.
-    on_large_stack(|| open_here(compiler, &keeper, options))
+    on_large_stack(|| open_on_this_stack(compiler, &keeper, options))
 }
 
 /// Like [`open_with`], for a machine whose log begins at `first_index`. If its data is damaged or lost, rebuilds it
@@ -73,7 +73,7 @@ pub fn open_or_rebuild(
     first_index: Index,
     options: &MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader, bool), MachineFault> {
-    let snapshots = SnapshotFolder::of(dir).with_reserve(options.reserve_bytes);
+    let snapshots = SnapshotFolder::new(dir).with_reserve(options.reserve_bytes);
     let mut installed = snapshots.rebuild(first_index)?;
     let mut is_damaged = installed.is_some();
     let (mut machine, reader) = loop {
@@ -114,26 +114,26 @@ pub fn check_database(dir: &Path) -> Result<Index, MachineFault> {
             return Ok(0);
         }
         let unsound = |why| MachineFault::new("the machine's database cannot be used").caused_by(why);
-        schema::check(&database, 0).map_err(failed)?.map_err(|why| unsound(why).of_kind(FaultKind::Damaged))?;
+        schema::check(&database, 0).map_err(failed)?.map_err(|why| unsound(why).with_kind(FaultKind::Damaged))?;
         Ok(schema::read_meta(database.host())?.applied)
     })
 }
 
-/// Does the work of [`open_kept_by`] on the caller's stack, which must be a large one.
-fn open_here(
+/// Does the work of [`open_with_keeper`] on the caller's stack, which must be a large one.
+fn open_on_this_stack(
     compiler: Compiler,
-    keeper: &Arc<Keeper>,
+    keeper: &Arc<StateKeeper>,
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     let dir = keeper.dir();
-    let keeping = Keeping(Arc::clone(keeper));
-    beside::clear_leftovers(dir)?;
+    let keeping = PinGuard(Arc::clone(keeper));
+    staged::clear_leftovers(dir)?;
     keeper.resume(&options)?;
     let mut database = schema::open(&dir.join(DATABASE_FILE))?;
     // The host may have stopped during a large transaction.
     database.cut_wal()?;
     keeper.file().room().measure_wal();
-    if checkpoints::is_ignored(dir) {
+    if checkpoints::has_ignore_file(dir) {
         tracing::warn!(
             file = checkpoints::IGNORE_FILE,
             "an operator has created this file: differing replicas do not halt this one"
@@ -141,13 +141,13 @@ fn open_here(
         checkpoints::resume(database.host())?;
     }
     let loaded = load(&compiler, options.modules.as_deref(), &database)?;
-    let published = Arc::new(Published::default());
-    if !checkpoints::is_ignored(dir) {
-        published.unsettle(checkpoints::unsettled(database.host())?);
+    let published = Arc::new(PublishedState::default());
+    if !checkpoints::has_ignore_file(dir) {
+        published.mark_unsettled(checkpoints::newest_unsettled(database.host())?);
     }
     published.publish(&loaded.committed.meta, loaded.committed.active.as_ref());
-    published.alarm(history::alarms(database.host())?);
-    published.list_modules(catalog::digests(database.host())?, ModuleNeeds::read(database.host())?);
+    published.set_warnings(history::warnings(database.host())?);
+    published.set_modules(catalog::digests(database.host())?, ModuleNeeds::read(database.host())?);
     let connections = Arc::new(Connections::new(Arc::clone(keeper), options.idle_readers_max));
     let short_reads = Arc::default();
     let reader = MachineReader::new(
@@ -158,14 +158,14 @@ fn open_here(
         Arc::downgrade(&short_reads),
     );
     let mut core = Core::new(CoreParts { compiler, options, keeping, database, loaded, published, connections });
-    core.tell(core.committed().meta.applied, None);
+    core.notify_listeners(core.committed().meta.applied, None);
     core.remove_old_states()?;
     // The host may have been killed for an upgrade, with commits that are not synced yet. This engine could not apply
     // their entries again after a power loss, so they are made durable now.
     if core.belongs_to_another_engine(core.committed()) {
         core.make_durable()?;
     }
-    if let Some(stop) = core.options().stop.clone().filter(|stop| stop.before.is_none()) {
+    if let Some(stop) = core.options().crash_halt.clone().filter(|stop| stop.before.is_none()) {
         core.halt(stop.why.into());
     }
     Ok((SqliteMachine::new(core, short_reads), reader))

@@ -11,13 +11,13 @@ use telegraft_ports::ModuleStore;
 use telegraft_raft::Index;
 use telegraft_sqlite::SpaceLimit;
 
-use crate::crashes::{Failpoint, Stop};
+use crate::crashes::{CrashHalt, Failpoint};
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
-const SETTINGS: u32 = 6;
+const RESULTS_VERSION: u32 = 6;
 
 /// Number of entries after which a session forgets its answer to a request.
-pub const REMEMBERED: u64 = 65_536;
+pub const SESSION_ENTRIES: u64 = 65_536;
 
 /// Default maximum number of idle connections that a machine keeps open for reads.
 const IDLE_READERS_MAX: usize = 8;
@@ -43,7 +43,7 @@ fn real_engine_name() -> String {
     let wasmtime = telegraft_wasm::WASMTIME;
     let sqlite = telegraft_sqlite::version();
     // Each number only ever rises, so no two versions have the same sum.
-    let settings = telegraft_wasm::SETTINGS + telegraft_sqlite::SETTINGS + SETTINGS;
+    let settings = telegraft_wasm::SETTINGS + telegraft_sqlite::SETTINGS + RESULTS_VERSION;
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
 }
 
@@ -67,12 +67,12 @@ pub(crate) fn is_estimating_engine(name: &str) -> bool {
 }
 
 /// What a machine must know of a running host, which changes over time.
-pub trait Surroundings: fmt::Debug + Send + Sync {
+pub trait HostEnvironment: fmt::Debug + Send + Sync {
     /// Whether all hosts of the cluster know states that share chunks. Until then, each is a whole database.
     fn shares_chunks(&self) -> bool;
 
     /// The disk space that a trial must leave free, in bytes.
-    fn left_by_trials(&self) -> u64;
+    fn trial_reserve_bytes(&self) -> u64;
 }
 
 /// Settings of this host's machines. They may differ between hosts, so none of them may decide a result.
@@ -101,9 +101,9 @@ pub struct MachineOptions {
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
     /// The host. Without one, an activation waits until its kept state is written.
-    pub host: Option<Arc<dyn Surroundings>>,
+    pub host: Option<Arc<dyn HostEnvironment>>,
     /// Where the machine halts, because the host has crashed there.
-    pub stop: Option<Stop>,
+    pub crash_halt: Option<CrashHalt>,
     /// The entries that this replica applies as a stand-in, although they were written for an engine that no host has
     /// any more. No other replica may apply them: the others continue from this replica's state.
     pub stands_in: Option<RangeInclusive<Index>>,
@@ -124,8 +124,8 @@ impl MachineOptions {
     /// that full takes no clients' writes, and must still apply the entries that free space.
     pub(crate) fn space_limit(&self) -> SpaceLimit {
         SpaceLimit {
-            left_by_large: self.reserve_bytes,
-            left_by_small: self.reserve_bytes / 4,
+            reserve_for_large_bytes: self.reserve_bytes,
+            reserve_for_small_bytes: self.reserve_bytes / 4,
             free_bytes: self.free_bytes,
         }
     }
@@ -144,10 +144,10 @@ impl Default for MachineOptions {
             checkpoint_bytes: None,
             modules: None,
             host: None,
-            stop: None,
+            crash_halt: None,
             stands_in: None,
             commits_singly_through: 0,
-            session_entries: REMEMBERED,
+            session_entries: SESSION_ENTRIES,
             failpoint: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Runs an operator's statement under the rules of a module's writes, for an entry or a dry run. Owns its limit of
 //! steps.
 
-use telegraft_ports::{Cause, Ended, MachineFault, Rejection, cut};
+use telegraft_ports::{CallAbort, Cause, MachineFault, Rejection, truncate_text};
 use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value, fault};
 
 use crate::state::{
@@ -27,16 +27,21 @@ pub(crate) struct Statement<'a> {
 }
 
 /// How a statement has ended.
-pub(crate) struct Ran {
+pub(crate) struct StatementResult {
     /// The number of rows that it has changed itself.
-    pub changed: Result<u64, Ended>,
+    pub changed: Result<u64, CallAbort>,
     pub sql_steps: u64,
 }
 
 impl Statement<'_> {
     /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be
     /// undone.
-    pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> Result<Ran, MachineFault> {
+    pub(crate) fn run(
+        &self,
+        database: &mut Database,
+        meta: &Meta,
+        limits: &Limits,
+    ) -> Result<StatementResult, MachineFault> {
         let extra_steps = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
         let extra_steps = extra_steps.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
         let sql_steps = limits.sql_steps.saturating_add(extra_steps).min(Limits::MAX.sql_steps);
@@ -48,7 +53,7 @@ impl Statement<'_> {
             let end = database.leave_guest();
             restart_reach = end.restart_reach;
             if restart_reach.is_none() {
-                return Ok(Ran { changed, sql_steps: end.sql_steps });
+                return Ok(StatementResult { changed, sql_steps: end.sql_steps });
             }
             // SQLite needs the statement to be restarted, so what it has done is undone first.
             database.effects().forget();
@@ -60,11 +65,11 @@ impl Statement<'_> {
     }
 
     /// Runs the statement once for each row of parameters. Returns the number of changed rows.
-    fn run_rows(&self, database: &mut Database) -> Result<u64, Ended> {
+    fn run_rows(&self, database: &mut Database) -> Result<u64, CallAbort> {
         let Some(width) = (self.values.len() as u64).checked_div(self.rows) else { return Ok(0) };
         let width = usize::try_from(width).unwrap_or_default();
         database.check_change(self.sql, width).map_err(|end| match end {
-            SqlEnd::Guest(error) => Cause::BadStatement { why: shortened(&error.into_message()) }.into(),
+            SqlEnd::Guest(error) => Cause::BadStatement { why: truncate_message(&error.into_message()) }.into(),
             SqlEnd::Ended(ended) => ended,
         })?;
         // A deferred foreign key may be violated until a later row comes. If it still is at the end, the row is blamed
@@ -73,7 +78,8 @@ impl Statement<'_> {
         let mut violated_since = None;
         let mut rows = self.values.chunks(width.max(1));
         for row in 0..self.rows {
-            changed += database.execute(self.sql, rows.next().unwrap_or_default()).map_err(|end| of_row(row, end))?;
+            changed +=
+                database.execute(self.sql, rows.next().unwrap_or_default()).map_err(|end| row_error(row, end))?;
             violated_since = if database.violates_foreign_keys() { violated_since.or(Some(row)) } else { None };
         }
         match violated_since {
@@ -84,16 +90,16 @@ impl Statement<'_> {
 }
 
 /// Blames a row for the end of its statement, unless the cause is a limit of the whole entry.
-fn of_row(row: u64, end: SqlEnd) -> Ended {
+fn row_error(row: u64, end: SqlEnd) -> CallAbort {
     let why = match end {
         SqlEnd::Guest(error) => error.into_message(),
-        SqlEnd::Ended(Ended::Rejected(Rejection { cause: Cause::TransactionLost { sqlite } })) => sqlite,
-        SqlEnd::Ended(Ended::Rejected(rejection)) if rejection.cause.limit().is_none() => rejection.message(),
+        SqlEnd::Ended(CallAbort::Rejected(Rejection { cause: Cause::TransactionLost { sqlite } })) => sqlite,
+        SqlEnd::Ended(CallAbort::Rejected(rejection)) if rejection.cause.limit().is_none() => rejection.message(),
         SqlEnd::Ended(ended) => return ended,
     };
-    Cause::RowRefused { row, why: shortened(&why) }.into()
+    Cause::RowRefused { row, why: truncate_message(&why) }.into()
 }
 
-fn shortened(message: &str) -> String {
-    cut(message, MESSAGE_BYTES_MAX).to_owned()
+fn truncate_message(message: &str) -> String {
+    truncate_text(message, MESSAGE_BYTES_MAX).to_owned()
 }

@@ -22,7 +22,7 @@ pub struct Backlog {
 
 /// What a machine's stage does next, in the order of the fields.
 #[derive(Debug, Default)]
-pub struct Due {
+pub struct DueWork {
     /// Restore the machine from this state. The node does not hear of it, because its log stays as it is.
     pub state: Option<Snapshot>,
     /// Report these entries as applied: the other host's state has their effects. No caller waits for their outcomes,
@@ -53,20 +53,20 @@ impl Backlog {
     /// Records that the machine was restored from a leader's snapshot at `index`. That snapshot has the effects of all
     /// entries that were handed out before it. A replacement with a higher index is kept, because its sender may be the
     /// only host that has the right engine.
-    pub fn restored(&mut self, index: Index) {
+    pub fn on_restored(&mut self, index: Index) {
         self.held = Vec::new();
         self.replacement.take_if(|state| state.meta.index <= index);
     }
 
     /// Takes the entries that the node has handed out, and returns the work that is due. The log begins at
     /// `first_index`, and the machine is at `applied`.
-    pub fn due(&mut self, mut entries: Vec<Entry>, first_index: Index, applied: Index) -> Due {
+    pub fn take_due_work(&mut self, mut entries: Vec<Entry>, first_index: Index, applied: Index) -> DueWork {
         if !self.held.is_empty() {
             self.held.append(&mut entries);
             entries = mem::take(&mut self.held);
         }
         let Some(state_index) = self.replacement.as_ref().map(|state| state.meta.index) else {
-            return Due { entries, ..Due::default() };
+            return DueWork { entries, ..DueWork::default() };
         };
         let rest = entries.split_off(entries.partition_point(|entry| entry.index <= state_index));
         // The machine must not get this state before the core has handed out all entries up to it, because a
@@ -79,7 +79,7 @@ impl Backlog {
         let skip = |Entry { index, term, .. }| AppliedEntry { index, term, outcome: Ok(Bytes::new()) };
         let skipped = entries.into_iter().map(skip).collect();
         let state = if is_complete { self.replacement.take() } else { None };
-        Due { state, skipped, entries: rest }
+        DueWork { state, skipped, entries: rest }
     }
 }
 
@@ -96,11 +96,11 @@ mod tests {
         let state = Snapshot { meta: SnapshotMeta { index: 8, ..SnapshotMeta::default() }, data: Bytes::new() };
         backlog.hold(vec![entry(1), entry(2)], 1);
         backlog.replace_by(state.clone());
-        backlog.restored(6);
-        let due = backlog.due((7..=9).map(entry).collect(), 7, 6);
+        backlog.on_restored(6);
+        let due = backlog.take_due_work((7..=9).map(entry).collect(), 7, 6);
         assert_eq!((due.state.as_ref(), due.skipped.len(), due.entries), (Some(&state), 2, vec![entry(9)]));
         backlog.replace_by(state);
-        backlog.restored(8);
+        backlog.on_restored(8);
         assert!(!backlog.is_replacing());
     }
 }

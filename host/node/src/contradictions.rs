@@ -34,7 +34,7 @@ pub(crate) struct Contradictions(Vec<Contradiction>);
 
 impl Contradictions {
     /// Records a message that the core refused, if it is a contradiction.
-    pub(crate) fn refused(&mut self, from: NodeId, kind: MessageKind, why: StepError) {
+    pub(crate) fn record_refusal(&mut self, from: NodeId, kind: MessageKind, why: StepError) {
         let contradicts = match why {
             StepError::BadTerm
             | StepError::BadEntries

@@ -31,7 +31,7 @@ use telegraft_raft::{
 
 /// The state that a lease depends on. The lease ends when it changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Reign {
+pub(crate) struct LeaseScope {
     pub term: Term,
     /// Index of the configuration in effect.
     pub conf_index: Index,
@@ -42,9 +42,9 @@ pub(crate) struct Leases {
     /// The duration of a lease; `None`: leases are disabled.
     length: Option<Duration>,
     /// The newest lease of this node as a leader: what it is valid for, and when it began.
-    held: Option<(Reign, Duration)>,
+    held: Option<(LeaseScope, Duration)>,
     /// The newest term in which a leadership transfer was started.
-    transferred_in: Term,
+    last_transfer_term: Term,
     /// Ticks since a leader was heard from, or since the start: what happened before a restart is not known.
     silence_ticks: u32,
     /// Number of ticks without a leader's message for which this node refuses its vote.
@@ -53,7 +53,7 @@ pub(crate) struct Leases {
 
 impl Leases {
     pub(crate) fn new(length: Option<Duration>, refuse_ticks: u32) -> Self {
-        Leases { length, held: None, transferred_in: 0, silence_ticks: 0, refuse_ticks }
+        Leases { length, held: None, last_transfer_term: 0, silence_ticks: 0, refuse_ticks }
     }
 
     pub(crate) fn tick(&mut self) {
@@ -78,18 +78,18 @@ impl Leases {
     }
 
     /// Records that a leadership transfer may be in progress in `term`.
-    pub(crate) fn transfer_begun(&mut self, term: Term) {
+    pub(crate) fn record_transfer(&mut self, term: Term) {
         // A transfer must end the lease, because voters elect the transferee without waiting for it to expire. In class
         // 9, the lease continues.
         if defects::active(Defect::LeaseSurvivesTransfer) {
             return;
         }
-        self.transferred_in = self.transferred_in.max(term);
+        self.last_transfer_term = self.last_transfer_term.max(term);
     }
 
-    /// Begins or renews the lease, because a quorum has confirmed that this node led at `asked_at`, when it asked.
-    pub(crate) fn confirmed(&mut self, scope: Reign, asked_at: Duration) {
-        if self.length.is_some() && self.transferred_in < scope.term {
+    /// Begins or renews the lease, because a quorum has confirmed that this node led at `requested_at`, when it asked.
+    pub(crate) fn renew(&mut self, scope: LeaseScope, asked_at: Duration) {
+        if self.length.is_some() && self.last_transfer_term < scope.term {
             // The lease must begin with the request, by a clock that runs while the process is paused. In class 36, it
             // begins with the response, and is measured in ticks, which do not pass during a pause.
             let started_at = if defects::active(Defect::LeaseIgnoresPauses) { self.tick_clock() } else { asked_at };
@@ -98,16 +98,16 @@ impl Leases {
     }
 
     /// Whether this node may answer a read at `now` without asking a quorum. `scope` describes its current leadership.
-    pub(crate) fn holds(&self, scope: Reign, now: Duration) -> bool {
+    pub(crate) fn is_valid(&self, scope: LeaseScope, now: Duration) -> bool {
         let (Some(length), Some((lease_scope, started_at))) = (self.length, self.held) else { return false };
-        // Class 36 measures the lease in ticks; see `confirmed`.
+        // Class 36 measures the lease in ticks; see `renew`.
         let counts_ticks = defects::active(Defect::LeaseIgnoresPauses);
         let (now, length) = if counts_ticks {
             (self.tick_clock(), Duration::from_secs(self.refuse_ticks.into()))
         } else {
             (now, length)
         };
-        lease_scope == scope && self.transferred_in < scope.term && now.saturating_sub(started_at) < length
+        lease_scope == scope && self.last_transfer_term < scope.term && now.saturating_sub(started_at) < length
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     const LENGTH: Duration = Duration::from_millis(90);
-    const REIGN: Reign = Reign { term: 3, conf_index: 0 };
+    const REIGN: LeaseScope = LeaseScope { term: 3, conf_index: 0 };
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -133,23 +133,23 @@ mod tests {
     #[test]
     fn a_lease_begins_with_the_request_not_with_the_response() {
         let mut leases = Leases::new(Some(LENGTH), 10);
-        assert!(!leases.holds(REIGN, ms(0)));
-        leases.confirmed(REIGN, ms(100));
-        assert!(leases.holds(REIGN, ms(189)) && !leases.holds(REIGN, ms(190)));
+        assert!(!leases.is_valid(REIGN, ms(0)));
+        leases.renew(REIGN, ms(100));
+        assert!(leases.is_valid(REIGN, ms(189)) && !leases.is_valid(REIGN, ms(190)));
     }
 
     #[test]
     fn another_term_another_configuration_or_a_transfer_ends_it() {
         let mut leases = Leases::new(Some(LENGTH), 10);
-        leases.confirmed(REIGN, ms(100));
-        assert!(!leases.holds(Reign { term: 4, ..REIGN }, ms(101)));
-        assert!(!leases.holds(Reign { conf_index: 7, ..REIGN }, ms(101)));
-        leases.transfer_begun(3);
-        assert!(!leases.holds(REIGN, ms(101)));
-        leases.confirmed(REIGN, ms(102));
-        assert!(!leases.holds(REIGN, ms(103)), "for the rest of the term");
-        leases.confirmed(Reign { term: 4, ..REIGN }, ms(104));
-        assert!(leases.holds(Reign { term: 4, ..REIGN }, ms(105)));
+        leases.renew(REIGN, ms(100));
+        assert!(!leases.is_valid(LeaseScope { term: 4, ..REIGN }, ms(101)));
+        assert!(!leases.is_valid(LeaseScope { conf_index: 7, ..REIGN }, ms(101)));
+        leases.record_transfer(3);
+        assert!(!leases.is_valid(REIGN, ms(101)));
+        leases.renew(REIGN, ms(102));
+        assert!(!leases.is_valid(REIGN, ms(103)), "for the rest of the term");
+        leases.renew(LeaseScope { term: 4, ..REIGN }, ms(104));
+        assert!(leases.is_valid(LeaseScope { term: 4, ..REIGN }, ms(105)));
     }
 
     #[test]

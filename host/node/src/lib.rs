@@ -42,9 +42,9 @@ mod quiescence;
 mod reads;
 mod start;
 
-pub use backlog::{Backlog, Due};
+pub use backlog::{Backlog, DueWork};
 pub use contradictions::Contradiction;
 pub use input::{AppliedEntry, Input, Write};
 pub use node::{Node, NodeConfig, NodeFault};
 pub use pending::{ReadOutcome, Responder, WriteOutcome};
-pub use start::{Beginning, Promised, UnusableLog, prepare_log};
+pub use start::{ReplicaPromises, StartContext, UnusableLog, prepare_log};

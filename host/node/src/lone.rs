@@ -18,27 +18,27 @@ use crate::{input::Input, quiescence};
 
 /// A leader's round for a lone write.
 #[derive(Default)]
-struct Round {
+struct LoneWriteRound {
     /// The members that have been sent the last heartbeat.
-    told: Vec<NodeId>,
+    notified: Vec<NodeId>,
     /// The core's empty appends that announce the commit to the other members. They are dropped when the last heartbeat
     /// replaces them, and sent if the round ends early. To Raft, this is a network that delays and loses messages.
-    held: Vec<Message>,
+    held_appends: Vec<Message>,
 }
 
 /// Recognizes the lone writes of one node.
 #[derive(Default)]
 pub(crate) struct LoneWrites {
     /// The time without requests after which a write is lone; `None`: never.
-    after: Option<Duration>,
+    min_pause: Option<Duration>,
     /// When the last input came that woke the node or kept it awake.
     woken_at: Duration,
-    round: Option<Round>,
+    round: Option<LoneWriteRound>,
 }
 
 impl LoneWrites {
-    pub(crate) fn set_after(&mut self, pause: Duration) {
-        self.after = Some(pause);
+    pub(crate) fn set_min_pause(&mut self, pause: Duration) {
+        self.min_pause = Some(pause);
     }
 
     pub(crate) fn is_in_round(&self) -> bool {
@@ -47,7 +47,7 @@ impl LoneWrites {
 
     /// Handles an input that wakes the node, or keeps it awake. A write to a quiescent leader after a long pause begins
     /// a round. An acknowledgement belongs to the round, and any other input ends it.
-    pub(crate) fn wake<R>(
+    pub(crate) fn on_waking_input<R>(
         &mut self,
         input: &Input<R>,
         is_quiescent_leader: bool,
@@ -56,11 +56,11 @@ impl LoneWrites {
     ) {
         let pause = now.saturating_sub(std::mem::replace(&mut self.woken_at, now));
         match input {
-            Input::Write(_) if is_quiescent_leader && self.after.is_some_and(|min_pause| pause >= min_pause) => {
-                self.round = Some(Round::default());
+            Input::Write(_) if is_quiescent_leader && self.min_pause.is_some_and(|min_pause| pause >= min_pause) => {
+                self.round = Some(LoneWriteRound::default());
             }
             Input::Peer(message) if message.kind == MessageKind::AppendResponse && !message.reject => {}
-            _ => self.give_up(ports),
+            _ => self.abandon_round(ports),
         }
     }
 
@@ -68,18 +68,20 @@ impl LoneWrites {
     /// message other than an append ends the round.
     pub(crate) fn send(&mut self, message: Message, ports: &mut impl Ports) {
         if message.kind != MessageKind::Append {
-            self.give_up(ports);
+            self.abandon_round(ports);
         }
         match &mut self.round {
-            Some(round) if message.entries.is_empty() && message.index == message.commit => round.held.push(message),
+            Some(round) if message.entries.is_empty() && message.index == message.commit => {
+                round.held_appends.push(message)
+            }
             _ => ports.send(message),
         }
     }
 
     /// Sends the last heartbeat to the members that have acknowledged the whole log and have not had it yet. The log
     /// must be committed. Returns whether all members have had the heartbeat by now.
-    pub(crate) fn announce<S: Storage>(&mut self, raft: &Raft<S>, ports: &mut impl Ports) -> bool {
-        let Some(Round { told, held }) = &mut self.round else { return false };
+    pub(crate) fn announce_commit<S: Storage>(&mut self, raft: &Raft<S>, ports: &mut impl Ports) -> bool {
+        let Some(LoneWriteRound { notified: told, held_appends: held }) = &mut self.round else { return false };
         let me = raft.id();
         let last = raft.last_index();
         let progress = raft.status().progress;
@@ -99,9 +101,9 @@ impl LoneWrites {
     }
 
     /// Ends the round of a group that stays awake, and sends the appends that were held back.
-    fn give_up(&mut self, ports: &mut impl Ports) {
+    fn abandon_round(&mut self, ports: &mut impl Ports) {
         let Some(round) = self.round.take() else { return };
-        for message in round.held {
+        for message in round.held_appends {
             ports.send(message);
         }
     }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use telegraft_ports::{ConfAt, LogWrite, Ports};
+use telegraft_ports::{IndexedConfState, LogWrite, Ports};
 use telegraft_raft::{
-    CatchUp, ConfChangeDecodeError, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index,
+    CatchUpLimit, ConfChangeDecodeError, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index,
     Message, MessageKind, NodeId, ProposeError, Raft, Ready, Role, Snapshot, SnapshotMeta, Storage, StorageError,
     defects::{self, Defect},
 };
@@ -13,12 +13,12 @@ use telegraft_raft::{
 use crate::{
     contradictions::{Contradiction, Contradictions},
     input::{Input, Write},
-    lease::{Leases, Reign},
+    lease::{LeaseScope, Leases},
     lone::LoneWrites,
-    order::{Configurations, Order, Promises},
-    pending::{Pending, ReadOutcome, Responder, WriteOutcome},
+    order::{ConfigurationHistory, DeferredMessages, WorkSequencer},
+    pending::{PendingWrites, ReadOutcome, Responder, WriteOutcome},
     quiescence::{self, Quiescence},
-    reads::Reads,
+    reads::PendingReadQueue,
 };
 
 /// Settings of the node itself; those of the core are in [`telegraft_raft::Config`].
@@ -72,16 +72,16 @@ pub enum NodeFault {
 pub struct Node<S: Storage, R> {
     raft: Raft<S>,
     config: NodeConfig,
-    pending: Pending<R>,
-    reads: Reads<R>,
+    pending_writes: PendingWrites<R>,
+    reads: PendingReadQueue<R>,
     leases: Leases,
     quiescence: Quiescence,
-    lone: LoneWrites,
-    order: Order,
-    configurations: Configurations,
+    lone_writes: LoneWrites,
+    order: WorkSequencer,
+    configurations: ConfigurationHistory,
     /// A hard state that has not been persisted with any write yet, because only its commit index is new. That makes no
     /// promise, so it waits for the next necessary write. (After a restart, the machine's applied index replaces it.)
-    unwritten: Option<HardState>,
+    unwritten_hard_state: Option<HardState>,
     /// Writes of the current turn. They are proposed together, so that each peer gets one append instead of one per
     /// write.
     proposals: Vec<Write<R>>,
@@ -89,7 +89,7 @@ pub struct Node<S: Storage, R> {
     readers: Vec<R>,
     /// Set if an append of this turn has only announced a commit index: the index in the core's acknowledgement of that
     /// append. [`Self::drop_needless_responses`] drops this acknowledgement.
-    announced: Option<Index>,
+    needless_acknowledgement: Option<Index>,
     contradictions: Contradictions,
 }
 
@@ -98,17 +98,20 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// `conf_index`.
     pub fn new(raft: Raft<S>, conf_index: Index, config: NodeConfig) -> Self {
         Self {
-            pending: Pending::new(),
-            reads: Reads::new(config.incarnation),
+            pending_writes: PendingWrites::new(),
+            reads: PendingReadQueue::new(config.incarnation),
             leases: Leases::new(config.lease, config.election_ticks),
             quiescence: Quiescence::new(config.quiesce_after_ticks),
-            lone: LoneWrites::default(),
-            order: Order::default(),
-            configurations: Configurations::new(ConfAt { index: conf_index, conf_state: raft.conf_state() }),
-            unwritten: None,
+            lone_writes: LoneWrites::default(),
+            order: WorkSequencer::default(),
+            configurations: ConfigurationHistory::new(IndexedConfState {
+                index: conf_index,
+                conf_state: raft.conf_state(),
+            }),
+            unwritten_hard_state: None,
             proposals: Vec::new(),
             readers: Vec::new(),
-            announced: None,
+            needless_acknowledgement: None,
             contradictions: Contradictions::default(),
             raft,
             config,
@@ -122,41 +125,42 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Whether the node ignores ticks until another input arrives.
     pub fn is_quiescent(&self) -> bool {
-        self.quiescence.holds()
+        self.quiescence.is_quiescent()
     }
 
     /// Changes [`NodeConfig::quiesce_after_ticks`], unless that is `None`.
     pub fn quiesce_after(&mut self, ticks: u32) {
-        self.quiescence.set_after(ticks);
+        self.quiescence.set_idle_ticks(ticks);
     }
 
     /// Lets a write wake a quiescent group for only one round, if there was no request for this long.
-    pub fn take_writes_as_lone_after(&mut self, pause: Duration) {
-        self.lone.set_after(pause);
+    pub fn set_lone_write_pause(&mut self, pause: Duration) {
+        self.lone_writes.set_min_pause(pause);
     }
 
     /// Lets the group become quiescent without the learners whose hosts are away, until the next call. The runner must
     /// wake this node when such a host is back, for example with a read.
     pub fn excuse_learners(&mut self, is_away: impl Fn(NodeId) -> bool) {
-        self.quiescence.excuse(self.raft.configuration().learners.iter().copied().filter(|id| is_away(*id)));
+        self.quiescence
+            .set_excused_learners(self.raft.configuration().learners.iter().copied().filter(|id| is_away(*id)));
     }
 
     /// Lets the group become quiescent without the acknowledgements of the members whose disks have stalled, until the
     /// next call.
     pub fn excuse_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) {
         let members = self.raft.configuration();
-        self.quiescence.stalled =
+        self.quiescence.stalled_members =
             members.voters.iter().chain(&members.learners).copied().filter(|id| is_stalled(*id)).collect();
     }
 
     /// See [`Raft::limit_catch_up`].
-    pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
+    pub fn limit_catch_up(&mut self, limit: Option<CatchUpLimit>) -> u64 {
         self.raft.limit_catch_up(limit)
     }
 
     /// Number of writes that wait for their results.
     pub fn pending_writes(&self) -> usize {
-        self.pending.len()
+        self.pending_writes.len()
     }
 
     /// Number of reads that wait for their results.
@@ -171,7 +175,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Whether this node waits for the confirmation of reads.
     pub fn is_confirming_reads(&self) -> bool {
-        self.reads.is_asking()
+        self.reads.has_open_request()
     }
 
     /// Takes the contradictions that were recorded since the last call.
@@ -221,17 +225,17 @@ impl<S: Storage, R: Responder> Node<S, R> {
         for input in inbox {
             self.receive(now, input, ports)?;
         }
-        self.propose_collected();
-        self.ask_for_reads(now);
+        self.propose_collected_writes();
+        self.request_read_index(now);
         while self.raft.has_ready() {
             let ready = self.raft.ready();
-            self.carry_out(ready, ports)?;
+            self.handle_ready(ready, ports)?;
         }
-        if self.lone.is_in_round() {
-            self.complete_round(ports);
+        if self.lone_writes.is_in_round() {
+            self.advance_lone_write_round(ports);
         }
         if self.quiescence.is_due(0) && self.leads() {
-            self.quiesce_the_group(ports);
+            self.maybe_quiesce_group(ports);
         }
         match self.raft.fault() {
             Some(fault) => Err(NodeFault::Core(fault.clone())),
@@ -243,20 +247,20 @@ impl<S: Storage, R: Responder> Node<S, R> {
     fn receive(&mut self, now: Duration, input: Input<R>, ports: &mut impl Ports) -> Result<(), NodeFault> {
         // Writes are collected only while they follow each other, so that they keep their order with other inputs.
         if !matches!(input, Input::Write(_)) {
-            self.propose_collected();
+            self.propose_collected_writes();
         }
         if self.is_woken_by(&input) {
-            let is_quiescent_leader = self.quiescence.holds() && self.leads();
-            self.lone.wake(&input, is_quiescent_leader, now, ports);
+            let is_quiescent_leader = self.quiescence.is_quiescent() && self.leads();
+            self.lone_writes.on_waking_input(&input, is_quiescent_leader, now, ports);
             self.quiescence.wake();
         }
         match input {
             Input::Persisted { count } => {
                 for _ in 0..count {
-                    let Some(promises) = self.order.durable(ports) else {
+                    let Some(promises) = self.order.on_write_durable(ports) else {
                         return Err(NodeFault::UnknownWrite);
                     };
-                    self.keep(promises, ports);
+                    self.release_promises(promises, ports);
                 }
             }
             Input::Applied(entries) => {
@@ -265,20 +269,20 @@ impl<S: Storage, R: Responder> Node<S, R> {
                     self.configurations.forget_before(last.index);
                 }
                 for entry in entries {
-                    self.pending.applied(entry.index, entry.term, entry.outcome);
+                    self.pending_writes.on_applied(entry.index, entry.term, entry.outcome);
                 }
-                self.reads.applied(self.raft.applied_index());
+                self.reads.on_applied(self.raft.applied_index());
             }
-            Input::Restored => self.order.restored(ports),
+            Input::Restored => self.order.on_restored(ports),
             // A wake-up has had its only effect above.
             Input::Peer(message) if quiescence::is_wake_up(&message) => {}
             Input::Peer(message) => self.step(message),
             Input::Unreachable(peer) => {
-                self.quiescence.lose_peer();
+                self.quiescence.record_lost_peer();
                 self.raft.report_unreachable(peer);
             }
             Input::SnapshotSent { to, arrived } => self.raft.report_snapshot(to, arrived),
-            Input::Tick if self.quiescence.holds() => {}
+            Input::Tick if self.quiescence.is_quiescent() => {}
             Input::Tick => {
                 self.quiescence.tick();
                 self.raft.tick();
@@ -293,7 +297,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             Input::DescribeSnapshot { index, responder } => responder.respond_snapshot(self.snapshot_meta(index)),
             Input::ChangeMembers { change, responder } => self.propose_change(change, responder),
             Input::TransferLeader(to) => {
-                self.leases.transfer_begun(self.raft.term());
+                self.leases.record_transfer(self.raft.term());
                 self.raft.transfer_leader(to);
             }
         }
@@ -303,12 +307,12 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// Passes a peer's message to the core, unless the rules of leases refuse it. A message that the core refuses has
     /// changed nothing. If it contradicts this node's log, it is recorded for the runner to report.
     fn step(&mut self, message: Message) {
-        self.quiescence.hear(&message);
+        self.quiescence.observe_message(&message);
         if !self.leases.admits(&message, self.raft.term()) {
             return;
         }
         if message.kind == MessageKind::TransferLeader {
-            self.leases.transfer_begun(self.raft.term());
+            self.leases.record_transfer(self.raft.term());
         }
         let Message { from, kind, index, .. } = message;
         let is_last_heartbeat = quiescence::is_last_heartbeat(&message);
@@ -317,10 +321,10 @@ impl<S: Storage, R: Responder> Node<S, R> {
         match self.raft.step(message) {
             Ok(()) if is_last_heartbeat && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
             Ok(()) if kind == MessageKind::Append && has_no_entries && self.raft.commit_index() > commit_before => {
-                self.announced = Some(index);
+                self.needless_acknowledgement = Some(index);
             }
             Ok(()) => {}
-            Err(error) => self.contradictions.refused(from, kind, error),
+            Err(error) => self.contradictions.record_refusal(from, kind, error),
         }
     }
 
@@ -336,7 +340,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             Input::Peer(message) if quiescence::is_wake_up(message) => {
                 self.leads() && self.raft.configuration().members().contains(&message.from)
             }
-            Input::Peer(message) => !quiescence::permits(message),
+            Input::Peer(message) => !quiescence::keeps_quiescent(message),
             // A leader without a quorum must step down, and a follower without a leader must campaign.
             Input::Unreachable(peer) => self.leads() || self.raft.leader() == *peer,
             Input::Write(_) | Input::Read(_) | Input::ChangeMembers { .. } | Input::TransferLeader(_) => true,
@@ -350,7 +354,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let term = self.raft.term();
         let members = self.raft.configuration();
         if term > 0 && !members.is_voter(me) && self.quiescence.misses_leader(self.config.election_ticks) {
-            members.all_voters().into_iter().for_each(|voter| ports.send(quiescence::wake_up(me, voter, term)));
+            members.all_voters().into_iter().for_each(|voter| ports.send(quiescence::wake_up_message(me, voter, term)));
         }
     }
 
@@ -362,7 +366,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Makes the whole group quiescent, if a quorum responds, and each member has the whole log or may be left out.
     /// Only a leader calls this.
-    fn quiesce_the_group(&mut self, ports: &mut impl Ports) {
+    fn maybe_quiesce_group(&mut self, ports: &mut impl Ports) {
         let me = self.raft.id();
         let last_index = self.raft.last_index();
         if !self.is_idle() || self.raft.applied_index() < last_index || self.raft.configuration().is_joint() {
@@ -370,7 +374,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
         let status = self.raft.status();
         let peers = || status.progress.iter().filter(|(id, _)| **id != me);
-        let is_stalled = |id: &NodeId| self.quiescence.stalled.contains(id);
+        let is_stalled = |id: &NodeId| self.quiescence.stalled_members.contains(id);
 
         // A peer that is silent, or was reported unreachable, gets two more election timeouts. Any live peer responds
         // within that time, although the core forgets after each timeout which peers have responded.
@@ -390,7 +394,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
 
         for (id, peer) in peers() {
-            if quiescence::is_told(peer, last_index) || is_stalled(id) {
+            if quiescence::gets_last_heartbeat(peer, last_index) || is_stalled(id) {
                 ports.send(quiescence::last_heartbeat(me, *id, self.raft.term(), peer.match_index));
             }
         }
@@ -399,11 +403,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
 
     /// Announces the commit of a lone write. The leader stays awake until it has applied the entry: if that takes long,
     /// a follower that waits for the answer wakes up, and needs heartbeats.
-    fn complete_round(&mut self, ports: &mut impl Ports) {
+    fn advance_lone_write_round(&mut self, ports: &mut impl Ports) {
         if !self.leads() {
-            self.lone.finish();
+            self.lone_writes.finish();
         } else if self.is_idle()
-            && self.lone.announce(&self.raft, ports)
+            && self.lone_writes.announce_commit(&self.raft, ports)
             && self.raft.applied_index() == self.raft.last_index()
         {
             self.quiesce_as_leader();
@@ -411,14 +415,14 @@ impl<S: Storage, R: Responder> Node<S, R> {
     }
 
     fn quiesce_as_leader(&mut self) {
-        self.lone.finish();
+        self.lone_writes.finish();
         self.raft.postpone_heartbeat();
         self.quiescence.begin();
     }
 
     /// Requests one read index for all reads of this turn from the leader, which may be this node. A leader with a
     /// valid lease uses its commit index without asking. The newest reads are refused if too many wait.
-    fn ask_for_reads(&mut self, now: Duration) {
+    fn request_read_index(&mut self, now: Duration) {
         let room = self.config.pending_reads_max.saturating_sub(self.reads.len());
         while self.readers.len() > room {
             if let Some(reader) = self.readers.pop() {
@@ -431,11 +435,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let readers = std::mem::take(&mut self.readers);
         if self.raft.leader() == 0 {
             readers.into_iter().for_each(|reader| reader.respond_read(ReadOutcome::NoLeader));
-        } else if self.leads() && self.leases.holds(self.reign(), now) {
-            self.reads.confirm_at(self.raft.commit_index(), readers);
-            self.reads.applied(self.raft.applied_index());
+        } else if self.leads() && self.leases.is_valid(self.lease_scope(), now) {
+            self.reads.add_confirmed(self.raft.commit_index(), readers);
+            self.reads.on_applied(self.raft.applied_index());
         } else {
-            let token = self.reads.ask(now, readers);
+            let token = self.reads.add_request(now, readers);
             self.raft.read_index(token);
         }
     }
@@ -444,8 +448,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.raft.role() == Role::Leader
     }
 
-    fn reign(&self) -> Reign {
-        Reign { term: self.raft.term(), conf_index: self.configurations.newest_index() }
+    fn lease_scope(&self) -> LeaseScope {
+        LeaseScope { term: self.raft.term(), conf_index: self.configurations.newest_index() }
     }
 
     fn propose_change(&mut self, change: ConfChangeV2, responder: R) {
@@ -453,7 +457,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             return responder.respond(WriteOutcome::TransferFirst);
         }
         match self.raft.propose_conf_change(change) {
-            Ok(index) => self.pending.add(index, self.raft.term(), responder),
+            Ok(index) => self.pending_writes.add(index, self.raft.term(), responder),
             Err(ProposeError::TooManyUncommitted) => responder.respond(WriteOutcome::Overloaded),
             Err(error) if error.left_an_empty_entry() => responder.respond(WriteOutcome::ChangeRefused(error)),
             Err(_) => responder.respond(WriteOutcome::NotLeader { leader: self.raft.leader() }),
@@ -461,21 +465,21 @@ impl<S: Storage, R: Responder> Node<S, R> {
     }
 
     /// Proposes the writes that were collected in this turn. The newest ones are refused if too many wait.
-    fn propose_collected(&mut self) {
-        let room = self.config.pending_writes_max.saturating_sub(self.pending.len());
+    fn propose_collected_writes(&mut self) {
+        let room = self.config.pending_writes_max.saturating_sub(self.pending_writes.len());
         while self.proposals.len() > room {
             if let Some(write) = self.proposals.pop() {
                 write.responder.respond(WriteOutcome::Overloaded);
             }
         }
         while !self.proposals.is_empty() {
-            self.propose_some();
+            self.propose_batch();
         }
     }
 
     /// Proposes the oldest of the collected writes together, up to the size of one message. If they are refused for
     /// lack of room, the others are not affected.
-    fn propose_some(&mut self) {
+    fn propose_batch(&mut self) {
         let mut bytes = 0;
         let fitting = self.proposals.iter().take_while(|write| {
             bytes += write.data.len();
@@ -488,7 +492,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             Ok(first_index) => {
                 let term = self.raft.term();
                 for (index, responder) in (first_index..).zip(responders) {
-                    self.pending.add(index, term, responder);
+                    self.pending_writes.add(index, term, responder);
                 }
             }
             Err(error) => {
@@ -517,7 +521,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// loses messages. If the leader needs a response after all, it repeats the append after its next heartbeat.
     fn drop_needless_responses(&mut self, ready: &mut Ready) {
         ready.messages.retain(|message| !quiescence::answers_last_heartbeat(message));
-        let needless_index = self.announced.take();
+        let needless_index = self.needless_acknowledgement.take();
         let is_needless = |message: &Message| {
             message.kind == MessageKind::AppendResponse && !message.reject && Some(message.index) == needless_index
         };
@@ -528,7 +532,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
     }
 
     /// Hands the work of one [`Ready`] to the ports: messages, the write to the log, and committed entries.
-    fn carry_out(&mut self, mut ready: Ready, ports: &mut impl Ports) -> Result<(), NodeFault> {
+    fn handle_ready(&mut self, mut ready: Ready, ports: &mut impl Ports) -> Result<(), NodeFault> {
         self.drop_needless_responses(&mut ready);
         // The core lets a candidate ask for votes before its own vote is durable, since that vote counts only then. But
         // a node that crashed in between could campaign in that term again, on a shorter log, and count the responses
@@ -536,30 +540,30 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let holds_vote_requests = !defects::active(Defect::AskedBeforeDurable);
         let (vote_requests, messages): (Vec<_>, Vec<_>) =
             ready.messages.into_iter().partition(|message| message.kind == MessageKind::Vote && holds_vote_requests);
-        messages.into_iter().for_each(|message| self.lone.send(message, ports));
+        messages.into_iter().for_each(|message| self.lone_writes.send(message, ports));
 
         for state in &ready.read_states {
-            if let Some(asked_at) = self.reads.confirmed(state)
+            if let Some(asked_at) = self.reads.on_confirmed(state)
                 && self.leads()
             {
-                self.leases.confirmed(self.reign(), asked_at);
+                self.leases.renew(self.lease_scope(), asked_at);
             }
         }
         // The leader or the role has changed, so the requests that are still open may never be answered.
         if ready.soft_state.is_some() {
-            self.reads.give_up();
+            self.reads.fail_open_requests();
         }
-        self.reads.applied(self.raft.applied_index());
+        self.reads.on_applied(self.raft.applied_index());
 
         let messages = vote_requests.into_iter().chain(ready.messages_after_append).collect();
-        let promises = Promises { tickets: ready.append.into_iter().collect(), messages };
-        self.unwritten = ready.hard_state.or(self.unwritten);
+        let promises = DeferredMessages { tickets: ready.append.into_iter().collect(), messages };
+        self.unwritten_hard_state = ready.hard_state.or(self.unwritten_hard_state);
         if ready.must_sync || !ready.entries.is_empty() || ready.snapshot.is_some() {
             let has_only_hard_state = ready.entries.is_empty() && ready.snapshot.is_none();
             let delayed_vote = if has_only_hard_state { self.split_off_vote_if_defective() } else { None };
             let snapshot = ready.snapshot.map(|snapshot| self.restore(snapshot, ports));
             let write = LogWrite {
-                hard_state: self.unwritten.take(),
+                hard_state: self.unwritten_hard_state.take(),
                 must_sync: ready.must_sync || snapshot.is_some(),
                 entries: ready.entries,
                 snapshot,
@@ -568,11 +572,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
             self.order.persist(write, promises, ports);
             if delayed_vote.is_some() {
                 let write = LogWrite { hard_state: delayed_vote, must_sync: true, ..LogWrite::default() };
-                self.order.persist(write, Promises::default(), ports);
+                self.order.persist(write, DeferredMessages::default(), ports);
             }
-        } else if let Some(promises) = self.order.join_last(promises) {
+        } else if let Some(promises) = self.order.attach_to_newest_write(promises) {
             // There is nothing to write, and no earlier write is in progress.
-            self.keep(promises, ports);
+            self.release_promises(promises, ports);
         }
 
         if !ready.committed_entries.is_empty() {
@@ -585,11 +589,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// and writes the vote later. With that defect, this removes the vote from the hard state that is written next, and
     /// returns the complete hard state for the later write. Without it, this does nothing and returns `None`.
     fn split_off_vote_if_defective(&mut self) -> Option<HardState> {
-        let hard_state = self.unwritten?;
+        let hard_state = self.unwritten_hard_state?;
         if !defects::active(Defect::TermWrittenWithoutVote) || hard_state.vote == 0 {
             return None;
         }
-        self.unwritten = Some(HardState { vote: 0, ..hard_state });
+        self.unwritten_hard_state = Some(HardState { vote: 0, ..hard_state });
         Some(hard_state)
     }
 
@@ -597,13 +601,13 @@ impl<S: Storage, R: Responder> Node<S, R> {
     fn restore(&mut self, snapshot: Snapshot, ports: &mut impl Ports) -> SnapshotMeta {
         let meta = snapshot.meta.clone();
         self.order.restore(snapshot, ports);
-        self.configurations.add(ConfAt { index: meta.index, conf_state: meta.conf_state.clone() });
-        self.pending.skipped_to(meta.index);
+        self.configurations.add(IndexedConfState { index: meta.index, conf_state: meta.conf_state.clone() });
+        self.pending_writes.on_restored(meta.index);
         meta
     }
 
     /// Sends the messages that had to wait for a durable write: first those to this node itself, then the others.
-    fn keep(&mut self, promises: Promises, ports: &mut impl Ports) {
+    fn release_promises(&mut self, promises: DeferredMessages, ports: &mut impl Ports) {
         promises.tickets.into_iter().for_each(|ticket| self.raft.persisted(ticket));
         promises.messages.into_iter().for_each(|message| ports.send(message));
     }
@@ -640,10 +644,10 @@ impl<S: Storage, R: Responder> Node<S, R> {
             return Ok(());
         }
         let change = ConfChangeV2::decode(entry).map_err(|source| NodeFault::NotAChange { index, source })?;
-        let conf = ConfAt { index, conf_state: self.raft.apply_conf_change(&change) };
+        let conf = IndexedConfState { index, conf_state: self.raft.apply_conf_change(&change) };
         self.configurations.add(conf.clone());
         let write = LogWrite { conf_state: Some(conf), must_sync: true, ..LogWrite::default() };
-        self.order.persist(write, Promises::default(), ports);
+        self.order.persist(write, DeferredMessages::default(), ports);
         self.order.raise_barrier();
         Ok(())
     }

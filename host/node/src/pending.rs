@@ -71,13 +71,13 @@ pub trait Responder {
 /// bring the older one back (Raft, figure 8). So a client is told "replaced" only when another entry is applied at its
 /// index, or when an entry of a later term is applied before its index. The latter suffices because the terms in a log
 /// never decrease, and it is needed because an idle machine may not reach the write's index for a long time.
-pub(crate) struct Pending<R> {
+pub(crate) struct PendingWrites<R> {
     waiting: BTreeMap<(Index, Term), R>,
     /// The term of the newest applied entry.
     applied_term: Term,
 }
 
-impl<R: Responder> Pending<R> {
+impl<R: Responder> PendingWrites<R> {
     pub(crate) fn new() -> Self {
         Self { waiting: BTreeMap::new(), applied_term: 0 }
     }
@@ -92,7 +92,7 @@ impl<R: Responder> Pending<R> {
     }
 
     /// Reports an unknown outcome for all writes up to `index`, where the machine was restored from a snapshot.
-    pub(crate) fn skipped_to(&mut self, index: Index) {
+    pub(crate) fn on_restored(&mut self, index: Index) {
         while let Some(first) = self.waiting.first_entry() {
             if first.key().0 > index {
                 return;
@@ -103,7 +103,7 @@ impl<R: Responder> Pending<R> {
 
     /// Answers the writes at `index`, where an entry of `term` was applied: they were either applied or replaced.
     /// Writes at earlier indexes were skipped by a snapshot, so their outcome is unknown.
-    pub(crate) fn applied(&mut self, index: Index, term: Term, outcome: Outcome) {
+    pub(crate) fn on_applied(&mut self, index: Index, term: Term, outcome: Outcome) {
         let mut outcome = Some(outcome);
         while let Some(first) = self.waiting.first_entry() {
             let (waiting_index, waiting_term) = *first.key();
@@ -153,12 +153,12 @@ mod tests {
     #[test]
     fn the_writer_of_the_applied_entry_is_answered() {
         let answers = Answers::default();
-        let mut pending = Pending::new();
+        let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
         pending.add(6, 2, Note(2, answers.clone()));
-        pending.applied(4, 2, ok());
+        pending.on_applied(4, 2, ok());
         assert!(answers.borrow().is_empty());
-        pending.applied(5, 2, ok());
+        pending.on_applied(5, 2, ok());
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Applied { index: 5, outcome: ok() })]);
         assert_eq!(pending.len(), 1);
     }
@@ -166,9 +166,9 @@ mod tests {
     #[test]
     fn an_entry_of_another_term_at_the_index_replaces_the_write() {
         let answers = Answers::default();
-        let mut pending = Pending::new();
+        let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
-        pending.applied(5, 3, ok());
+        pending.on_applied(5, 3, ok());
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Replaced)]);
     }
 
@@ -176,11 +176,11 @@ mod tests {
     fn of_two_writes_at_one_index_the_applied_one_wins_in_either_order() {
         for (term, winner) in [(2, 1), (4, 2)] {
             let answers = Answers::default();
-            let mut pending = Pending::new();
+            let mut pending = PendingWrites::new();
             pending.add(6, 2, Note(1, answers.clone()));
             pending.add(6, 4, Note(2, answers.clone()));
             assert!(answers.borrow().is_empty(), "nothing is decided before something is applied at the index");
-            pending.applied(6, term, ok());
+            pending.on_applied(6, term, ok());
             let mut answers = answers.borrow().clone();
             answers.sort_by_key(|(number, _)| *number != winner);
             assert_eq!(answers[0], (winner, WriteOutcome::Applied { index: 6, outcome: ok() }));
@@ -191,19 +191,19 @@ mod tests {
     #[test]
     fn a_write_that_was_skipped_has_an_unknown_outcome() {
         let answers = Answers::default();
-        let mut pending = Pending::new();
+        let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
-        pending.applied(9, 3, ok());
+        pending.on_applied(9, 3, ok());
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Unknown)]);
     }
 
     #[test]
     fn after_a_restoration_the_writes_up_to_its_index_have_unknown_outcomes() {
         let answers = Answers::default();
-        let mut pending = Pending::new();
+        let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
         pending.add(6, 2, Note(2, answers.clone()));
-        pending.skipped_to(5);
+        pending.on_restored(5);
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Unknown)]);
         assert_eq!(pending.len(), 1);
     }
@@ -211,12 +211,12 @@ mod tests {
     #[test]
     fn a_write_beyond_an_applied_entry_of_a_later_term_is_replaced() {
         let answers = Answers::default();
-        let mut pending = Pending::new();
+        let mut pending = PendingWrites::new();
         pending.add(6, 1, Note(1, answers.clone()));
         pending.add(7, 2, Note(2, answers.clone()));
-        pending.applied(4, 1, ok());
+        pending.on_applied(4, 1, ok());
         assert!(answers.borrow().is_empty());
-        pending.applied(5, 2, ok());
+        pending.on_applied(5, 2, ok());
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Replaced)]);
     }
 }

@@ -15,30 +15,36 @@ use telegraft_raft::{
 use crate::pending::{ReadOutcome, Responder};
 
 /// A request to the leader for all reads that arrived in one turn.
-struct Asked<R> {
+struct ReadIndexRequest<R> {
     number: u64,
     /// Ticks since the request, or a newer one that covers it, was last repeated or sent.
     age_ticks: u32,
-    asked_at: Duration,
+    requested_at: Duration,
     readers: Vec<R>,
 }
 
 /// The reads that wait on this node.
-pub(crate) struct Reads<R> {
+pub(crate) struct PendingReadQueue<R> {
     /// Distinguishes this run of the node from earlier ones, whose responses may still arrive.
     incarnation: u64,
     last_number: u64,
     /// The requests that the leader has not confirmed yet, oldest first.
-    asked: VecDeque<Asked<R>>,
+    requests: VecDeque<ReadIndexRequest<R>>,
     /// The confirmed reads, by the index that the machine must apply before they are answered.
     confirmed: BTreeMap<Index, Vec<R>>,
     /// Number of reads in both collections.
     waiting: usize,
 }
 
-impl<R: Responder> Reads<R> {
+impl<R: Responder> PendingReadQueue<R> {
     pub(crate) fn new(incarnation: u64) -> Self {
-        Reads { incarnation, last_number: 0, asked: VecDeque::new(), confirmed: BTreeMap::new(), waiting: 0 }
+        PendingReadQueue {
+            incarnation,
+            last_number: 0,
+            requests: VecDeque::new(),
+            confirmed: BTreeMap::new(),
+            waiting: 0,
+        }
     }
 
     /// Number of waiting reads.
@@ -47,28 +53,33 @@ impl<R: Responder> Reads<R> {
     }
 
     /// Whether a request to the leader is not answered yet.
-    pub(crate) fn is_asking(&self) -> bool {
-        !self.asked.is_empty()
+    pub(crate) fn has_open_request(&self) -> bool {
+        !self.requests.is_empty()
     }
 
     /// Records a request for all `readers`. Returns its token.
-    pub(crate) fn ask(&mut self, now: Duration, readers: Vec<R>) -> Bytes {
+    pub(crate) fn add_request(&mut self, now: Duration, readers: Vec<R>) -> Bytes {
         self.waiting += readers.len();
         // A read needs a request that is sent after it arrived, or its index may miss a write that was acknowledged
         // before. In class 7, a read joins a pending request.
         if defects::active(Defect::ReadRoundsReused)
-            && let Some(last) = self.asked.back_mut()
+            && let Some(last) = self.requests.back_mut()
         {
             last.readers.extend(readers);
             let number = last.number;
             return self.token(number);
         }
         // Tokens must never be reused, or a late response could confirm a newer request. In class 7, they start over.
-        if defects::active(Defect::ReadRoundsReused) && self.asked.is_empty() {
+        if defects::active(Defect::ReadRoundsReused) && self.requests.is_empty() {
             self.last_number = 0;
         }
         self.last_number += 1;
-        self.asked.push_back(Asked { number: self.last_number, age_ticks: 0, asked_at: now, readers });
+        self.requests.push_back(ReadIndexRequest {
+            number: self.last_number,
+            age_ticks: 0,
+            requested_at: now,
+            readers,
+        });
         self.token(self.last_number)
     }
 
@@ -81,13 +92,13 @@ impl<R: Responder> Reads<R> {
     ///
     /// The token stays the same, because on a slow link the first response may still be on its way.
     pub(crate) fn tick(&mut self, again_after_ticks: u32) -> Option<Bytes> {
-        for request in &mut self.asked {
+        for request in &mut self.requests {
             request.age_ticks += 1;
         }
-        if self.asked.front()?.age_ticks < again_after_ticks {
+        if self.requests.front()?.age_ticks < again_after_ticks {
             return None;
         }
-        for request in &mut self.asked {
+        for request in &mut self.requests {
             request.age_ticks = 0;
         }
         Some(self.token(self.last_number))
@@ -98,22 +109,22 @@ impl<R: Responder> Reads<R> {
     ///
     /// That confirms the older requests too: their reads began before this request, so its index covers all writes that
     /// they must see.
-    pub(crate) fn confirmed(&mut self, state: &ReadState) -> Option<Duration> {
-        let position = self.asked.iter().position(|request| self.token(request.number) == state.context)?;
-        let asked_at = self.asked[position].asked_at;
-        let readers = self.asked.drain(..=position).flat_map(|request| request.readers);
+    pub(crate) fn on_confirmed(&mut self, state: &ReadState) -> Option<Duration> {
+        let position = self.requests.iter().position(|request| self.token(request.number) == state.context)?;
+        let asked_at = self.requests[position].requested_at;
+        let readers = self.requests.drain(..=position).flat_map(|request| request.readers);
         self.confirmed.entry(state.index).or_default().extend(readers);
         Some(asked_at)
     }
 
     /// Adds reads that need no request, and only wait until `index` is applied.
-    pub(crate) fn confirm_at(&mut self, index: Index, readers: Vec<R>) {
+    pub(crate) fn add_confirmed(&mut self, index: Index, readers: Vec<R>) {
         self.waiting += readers.len();
         self.confirmed.entry(index).or_default().extend(readers);
     }
 
     /// Answers the reads that waited for an index up to `applied`.
-    pub(crate) fn applied(&mut self, applied: Index) {
+    pub(crate) fn on_applied(&mut self, applied: Index) {
         while let Some(first) = self.confirmed.first_entry() {
             if *first.key() > applied {
                 return;
@@ -125,8 +136,8 @@ impl<R: Responder> Reads<R> {
     }
 
     /// Answers all requested reads with "no leader", because the previous leader may have dropped the requests.
-    pub(crate) fn give_up(&mut self) {
-        for request in self.asked.drain(..) {
+    pub(crate) fn fail_open_requests(&mut self) {
+        for request in self.requests.drain(..) {
             self.waiting -= request.readers.len();
             request.readers.into_iter().for_each(|reader| reader.respond_read(ReadOutcome::NoLeader));
         }
@@ -156,13 +167,13 @@ mod tests {
     #[test]
     fn a_confirmed_read_waits_for_its_index() {
         let answers = Answers::default();
-        let mut reads = Reads::new(7);
-        let token = reads.ask(NOW, vec![Note(1, answers.clone()), Note(2, answers.clone())]);
-        reads.confirmed(&ReadState { index: 5, context: token.clone() });
-        reads.confirmed(&ReadState { index: 3, context: token });
-        reads.applied(4);
+        let mut reads = PendingReadQueue::new(7);
+        let token = reads.add_request(NOW, vec![Note(1, answers.clone()), Note(2, answers.clone())]);
+        reads.on_confirmed(&ReadState { index: 5, context: token.clone() });
+        reads.on_confirmed(&ReadState { index: 3, context: token });
+        reads.on_applied(4);
         assert!(answers.borrow().is_empty());
-        reads.applied(6);
+        reads.on_applied(6);
         assert_eq!(*answers.borrow(), [(1, ReadOutcome::At { index: 6 }), (2, ReadOutcome::At { index: 6 })]);
         assert_eq!(reads.len(), 0);
     }
@@ -170,25 +181,25 @@ mod tests {
     #[test]
     fn a_response_to_an_earlier_run_finds_no_reader() {
         let answers = Answers::default();
-        let earlier = Reads::<Note>::new(6).token(1);
-        let mut reads = Reads::new(7);
-        reads.ask(NOW, vec![Note(1, answers.clone())]);
-        reads.confirmed(&ReadState { index: 1, context: earlier });
-        reads.applied(9);
+        let earlier = PendingReadQueue::<Note>::new(6).token(1);
+        let mut reads = PendingReadQueue::new(7);
+        reads.add_request(NOW, vec![Note(1, answers.clone())]);
+        reads.on_confirmed(&ReadState { index: 1, context: earlier });
+        reads.on_applied(9);
         assert!(answers.borrow().is_empty());
     }
 
     #[test]
     fn a_late_response_confirms_its_own_reads_and_older_ones_but_no_newer_ones() {
         let answers = Answers::default();
-        let mut reads = Reads::new(7);
-        let [_, second, third] = [1, 2, 3].map(|number| reads.ask(NOW, vec![Note(number, answers.clone())]));
+        let mut reads = PendingReadQueue::new(7);
+        let [_, second, third] = [1, 2, 3].map(|number| reads.add_request(NOW, vec![Note(number, answers.clone())]));
         for _ in 0..3 {
             assert_eq!(reads.tick(2), None);
             assert_eq!(reads.tick(2), Some(third.clone()));
         }
-        reads.confirmed(&ReadState { index: 1, context: second });
-        reads.applied(9);
+        reads.on_confirmed(&ReadState { index: 1, context: second });
+        reads.on_applied(9);
         assert_eq!(*answers.borrow(), [(1, ReadOutcome::At { index: 9 }), (2, ReadOutcome::At { index: 9 })]);
         assert_eq!(reads.len(), 1);
     }
@@ -196,13 +207,13 @@ mod tests {
     #[test]
     fn a_leadership_change_returns_unconfirmed_reads() {
         let answers = Answers::default();
-        let mut reads = Reads::new(7);
-        let token = reads.ask(NOW, vec![Note(1, answers.clone())]);
-        reads.ask(NOW, vec![Note(2, answers.clone())]);
-        reads.confirmed(&ReadState { index: 5, context: token });
-        reads.give_up();
+        let mut reads = PendingReadQueue::new(7);
+        let token = reads.add_request(NOW, vec![Note(1, answers.clone())]);
+        reads.add_request(NOW, vec![Note(2, answers.clone())]);
+        reads.on_confirmed(&ReadState { index: 5, context: token });
+        reads.fail_open_requests();
         assert_eq!(*answers.borrow(), [(2, ReadOutcome::NoLeader)]);
-        reads.applied(5);
+        reads.on_applied(5);
         assert_eq!(answers.borrow().len(), 2);
     }
 }

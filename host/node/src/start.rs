@@ -2,7 +2,7 @@
 //! before a crash, and the promises of an earlier replica on the same host. Hosts and the simulator both start their
 //! nodes with [`prepare_log`].
 
-use telegraft_ports::{ConfAt, LogWrite};
+use telegraft_ports::{IndexedConfState, LogWrite};
 use telegraft_raft::{
     ConfState, HardState, Index, NodeId, SnapshotMeta, Storage, StorageError, Term,
     defects::{self, Defect},
@@ -11,21 +11,21 @@ use telegraft_raft::{
 /// What a replica had promised when its host gave it up. If the group returns to that host, the new replica must not
 /// contradict it: the old one may have voted, and acknowledged entries that are now in the logs of fewer hosts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promised {
+pub struct ReplicaPromises {
     /// The newest term in which the replica may have voted.
     pub term: Term,
     /// Term and index of the last entry in its log.
     pub last_entry: (Term, Index),
 }
 
-impl Promised {
+impl ReplicaPromises {
     /// The promises of the replica with this log, which no longer runs, and those of an `earlier` one that it had not
     /// caught up with.
     ///
     /// # Errors
     ///
     /// Fails if the log cannot be read.
-    pub fn of(log: &impl Storage, earlier: Option<Self>) -> Result<Self, StorageError> {
+    pub fn from_log(log: &impl Storage, earlier: Option<Self>) -> Result<Self, StorageError> {
         let earlier = earlier.unwrap_or_default();
         let last = log.last_index();
         Ok(Self {
@@ -37,7 +37,7 @@ impl Promised {
 
 /// What a host knows of a replica besides its log.
 #[derive(Clone, Debug, Default)]
-pub struct Beginning<'a> {
+pub struct StartContext<'a> {
     /// The voters with which the group was created.
     pub first_voters: &'a [NodeId],
     /// The machine's applied index.
@@ -45,7 +45,7 @@ pub struct Beginning<'a> {
     /// The snapshot that the machine was last restored from.
     pub restored_from: Option<SnapshotMeta>,
     /// The promises of an earlier replica of the group on this host.
-    pub promised: Option<Promised>,
+    pub promises: Option<ReplicaPromises>,
 }
 
 /// Why a node cannot start on a log.
@@ -69,8 +69,8 @@ pub enum UnusableLog {
 /// # Errors
 ///
 /// Fails if the log cannot be read, or if log and machine do not belong together.
-pub fn prepare_log(log: &impl Storage, context: Beginning<'_>) -> Result<Vec<LogWrite>, UnusableLog> {
-    let Beginning { first_voters, applied, restored_from, promised } = context;
+pub fn prepare_log(log: &impl Storage, context: StartContext<'_>) -> Result<Vec<LogWrite>, UnusableLog> {
+    let StartContext { first_voters, applied, restored_from, promises: promised } = context;
     let (mut stored, mut members) = log.initial_state()?;
     let mut writes = Vec::new();
     // The machine is restored before the log records the snapshot, so a crash in between leaves the log behind, and
@@ -78,20 +78,20 @@ pub fn prepare_log(log: &impl Storage, context: Beginning<'_>) -> Result<Vec<Log
     if !defects::active(Defect::LogBehindSnapshot)
         && let Some(meta) = restored_from
         && meta.index == applied
-        && lacks(log, &meta)
+        && lacks_snapshot(log, &meta)
     {
         // The node would have written this if the host had not stopped directly after the machine was restored. The
         // term in which the snapshot arrived may be lost too. This host promised nothing in that term, and did not
         // vote.
-        stored = HardState { commit: stored.commit.max(meta.index), ..at_least(stored, meta.term) };
+        stored = HardState { commit: stored.commit.max(meta.index), ..with_term_at_least(stored, meta.term) };
         members = meta.conf_state.clone();
-        writes.push(LogWrite { hard_state: Some(stored), snapshot: Some(meta), ..synced() });
+        writes.push(LogWrite { hard_state: Some(stored), snapshot: Some(meta), ..synced_write() });
     } else if applied > log.last_index() {
         return Err(UnusableLog::Behind { applied, last: log.last_index() });
     }
     if members == ConfState::default() {
         let conf_state = ConfState { voters: first_voters.to_vec(), ..ConfState::default() };
-        writes.push(LogWrite { conf_state: Some(ConfAt { index: 0, conf_state }), ..synced() });
+        writes.push(LogWrite { conf_state: Some(IndexedConfState { index: 0, conf_state }), ..synced_write() });
     }
     // The commit index is written without a sync, together with the next entries. After a power loss the machine's
     // index may be higher.
@@ -99,26 +99,26 @@ pub fn prepare_log(log: &impl Storage, context: Beginning<'_>) -> Result<Vec<Log
     if let Some(promised) = promised {
         // The replica starts in a later term than the earlier one knew. So it cannot vote twice in one term, and it
         // deposes the current leader, which may count on entries that the earlier replica had acknowledged.
-        needed = at_least(needed, promised.term + 1);
+        needed = with_term_at_least(needed, promised.term + 1);
     }
     if needed != stored {
-        writes.push(LogWrite { hard_state: Some(needed), ..synced() });
+        writes.push(LogWrite { hard_state: Some(needed), ..synced_write() });
     }
     Ok(writes)
 }
 
-fn synced() -> LogWrite {
+fn synced_write() -> LogWrite {
     LogWrite { must_sync: true, ..LogWrite::default() }
 }
 
 /// The hard state with its term raised to `term`, and without a vote in that term. Unchanged if `term` is not later.
-fn at_least(state: HardState, term: Term) -> HardState {
+fn with_term_at_least(state: HardState, term: Term) -> HardState {
     if term > state.term { HardState { term, vote: 0, ..state } } else { state }
 }
 
 /// Whether the log lacks a snapshot: it begins before the snapshot's end, and does not contain the snapshot's last
 /// entry.
-fn lacks(log: &impl Storage, meta: &SnapshotMeta) -> bool {
+fn lacks_snapshot(log: &impl Storage, meta: &SnapshotMeta) -> bool {
     let begins_later = log.first_index() > meta.index + 1;
     !begins_later && log.term(meta.index).ok() != Some(meta.term)
 }

@@ -39,11 +39,11 @@ impl FolderId {
     /// # Errors
     ///
     /// Fails if the path leads nowhere, or the disk does not tell.
-    pub fn at(path: &Path) -> io::Result<Self> {
-        fs::metadata(path).map(|metadata| Self::of(&metadata))
+    pub fn at_path(path: &Path) -> io::Result<Self> {
+        fs::metadata(path).map(|metadata| Self::from_metadata(&metadata))
     }
 
-    fn of(metadata: &Metadata) -> Self {
+    fn from_metadata(metadata: &Metadata) -> Self {
         Self { device: metadata.dev(), inode: metadata.ino() }
     }
 }
@@ -65,8 +65,8 @@ impl AnchoredFolder {
     ///
     /// Fails if the handle cannot be examined.
     pub fn keep(handle: File, opened_as: &Path) -> io::Result<Arc<Self>> {
-        let id = FolderId::of(&handle.metadata()?);
-        let anchor = anchor_of(&handle).filter(|anchor| FolderId::at(anchor).is_ok_and(|reached| reached == id));
+        let id = FolderId::from_metadata(&handle.metadata()?);
+        let anchor = anchor_of(&handle).filter(|anchor| FolderId::at_path(anchor).is_ok_and(|reached| reached == id));
         let folder = Arc::new(Self { handle, opened_as: opened_as.to_owned(), anchor });
         FOLDERS.write().push(Arc::clone(&folder));
         Ok(folder)
@@ -88,8 +88,8 @@ impl AnchoredFolder {
     /// answer proves neither.
     #[must_use]
     pub fn is_displaced(&self) -> bool {
-        match (FolderId::at(&self.opened_as), self.handle.metadata()) {
-            (Ok(reached), Ok(own)) => reached != FolderId::of(&own),
+        match (FolderId::at_path(&self.opened_as), self.handle.metadata()) {
+            (Ok(reached), Ok(own)) => reached != FolderId::from_metadata(&own),
             (Err(error), _) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
             (Ok(_), Err(_)) => false,
         }

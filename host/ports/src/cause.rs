@@ -580,7 +580,7 @@ impl Cause {
     /// The parts that are results, encoded for the effect digest: the cause's number and its values.
     #[must_use]
     pub fn for_digest(&self) -> Vec<u8> {
-        self.result().encode()
+        self.without_details().encode()
     }
 
     /// All values, encoded for [`Cause::decode`]. Includes those that are not results, so that a repeated request gets
@@ -601,7 +601,7 @@ impl Cause {
     }
 
     /// The cause without texts that are not results.
-    fn result(&self) -> Self {
+    fn without_details(&self) -> Self {
         let nothing = String::new;
         match self.clone() {
             Self::ModuleUnusable { digest, flaw, .. } => Self::ModuleUnusable { digest, flaw, details: nothing() },
@@ -609,7 +609,7 @@ impl Cause {
             Self::BadStatement { .. } => Self::BadStatement { why: nothing() },
             Self::RowRefused { row, .. } => Self::RowRefused { row, why: nothing() },
             Self::MigrationFailed { migration, label, cause } => {
-                Self::MigrationFailed { migration, label, cause: Box::new(cause.result()) }
+                Self::MigrationFailed { migration, label, cause: Box::new(cause.without_details()) }
             }
             other => other,
         }

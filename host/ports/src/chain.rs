@@ -10,12 +10,12 @@ use crate::anchor;
 /// itself. [`chain`] puts the advice last, after all causes.
 #[derive(Debug, thiserror::Error)]
 #[error("{advice}")]
-pub struct Advised {
+pub struct ErrorWithAdvice {
     advice: Cow<'static, str>,
     source: Box<dyn Error + Send + Sync>,
 }
 
-impl Advised {
+impl ErrorWithAdvice {
     /// `advice`: whole sentences, without the last period.
     pub fn new(source: impl Into<Box<dyn Error + Send + Sync>>, advice: impl Into<Cow<'static, str>>) -> Self {
         Self { advice: advice.into(), source: source.into() }
@@ -25,15 +25,15 @@ impl Advised {
 /// An error of another crate whose message repeats what its sources say, as SQLite's do. It ends the chain, so that
 /// nothing is said twice.
 #[derive(Debug)]
-pub struct Root<E>(pub E);
+pub struct RootCause<E>(pub E);
 
-impl<E: fmt::Display> fmt::Display for Root<E> {
+impl<E: fmt::Display> fmt::Display for RootCause<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<E: fmt::Debug + fmt::Display> Error for Root<E> {}
+impl<E: fmt::Debug + fmt::Display> Error for RootCause<E> {}
 
 /// What failed, why, and what to do about it: the messages of the error and of all its sources, then all
 /// [advice](Advised) among them.
@@ -55,7 +55,7 @@ pub fn chain_verbatim(error: &(dyn Error + 'static)) -> String {
             Some(shared) => &**shared,
             None => link,
         };
-        match link.downcast_ref::<Advised>() {
+        match link.downcast_ref::<ErrorWithAdvice>() {
             Some(advised) => advice = format!(". {}{advice}", advised.advice),
             None if causes.is_empty() => causes = link.to_string(),
             None => causes.push_str(&format!(": {link}")),
@@ -73,10 +73,10 @@ mod tests {
 
     #[test]
     fn a_chain_says_each_cause_once_and_the_advice_last() {
-        let full = Advised::new(io::Error::other("the disk is full"), "Free some space");
+        let full = ErrorWithAdvice::new(io::Error::other("the disk is full"), "Free some space");
         let inner = MachineFault::new("cannot write a.db").caused_by(full);
         assert_eq!(chain(&inner), "machine: cannot write a.db: the disk is full. Free some space");
-        let outer = MachineFault::new("no copy").caused_by(Advised::new(inner, "Try another host"));
+        let outer = MachineFault::new("no copy").caused_by(ErrorWithAdvice::new(inner, "Try another host"));
         assert_eq!(
             chain(&outer),
             "machine: no copy: machine: cannot write a.db: the disk is full. Free some space. Try another host"
@@ -100,7 +100,7 @@ mod tests {
         #[error("it failed: {0}")]
         struct Repeats(#[source] io::Error);
 
-        let error = MachineFault::new("no copy").caused_by(Root(Repeats(io::Error::other("no disk"))));
+        let error = MachineFault::new("no copy").caused_by(RootCause(Repeats(io::Error::other("no disk"))));
         assert_eq!(chain(&error), "machine: no copy: it failed: no disk");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{error::Error, io, iter::successors, sync::Arc};
 
-use crate::chain::Advised;
+use crate::chain::ErrorWithAdvice;
 
 /// The error that caused a fault.
 type Source = Arc<dyn Error + Send + Sync>;
@@ -47,12 +47,12 @@ impl MachineFault {
     #[must_use]
     pub fn oversized() -> Self {
         let message = "the call needs more memory than this host has for it (memory_max)";
-        Self::new(message).of_kind(FaultKind::Oversized)
+        Self::new(message).with_kind(FaultKind::Oversized)
     }
 
     /// Sets the fault's kind.
     #[must_use]
-    pub fn of_kind(self, kind: FaultKind) -> Self {
+    pub fn with_kind(self, kind: FaultKind) -> Self {
         Self { kind, ..self }
     }
 
@@ -61,7 +61,7 @@ impl MachineFault {
     pub fn is_defect(&self) -> bool {
         let source = self.source.as_deref().map(|source| source as &(dyn Error + 'static));
         let mut links = successors(source, |&link| link.source());
-        self.kind == FaultKind::Other && !links.any(|link| link.is::<Advised>() || link.is::<io::Error>())
+        self.kind == FaultKind::Other && !links.any(|link| link.is::<ErrorWithAdvice>() || link.is::<io::Error>())
     }
 
     /// Sets the error that caused the fault.

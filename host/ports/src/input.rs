@@ -70,13 +70,13 @@ pub fn text(path: &Path) -> io::Result<String> {
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     // Without a mark, the zeros of the first character tell the encoding: all formats here begin with ASCII.
     let text = match bytes {
-        [0xff, 0xfe, 0, 0, ..] | [1..=0x7f, 0, 0, 0, ..] => utf32(bytes, u32::from_le_bytes),
-        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0x7f, ..] => utf32(bytes, u32::from_be_bytes),
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
+        [0xff, 0xfe, 0, 0, ..] | [1..=0x7f, 0, 0, 0, ..] => decode_utf32(bytes, u32::from_le_bytes),
+        [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0x7f, ..] => decode_utf32(bytes, u32::from_be_bytes),
+        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => decode_utf16(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => decode_utf16(bytes, u16::from_be_bytes),
         _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
             let before = bytes.iter().take(error.valid_up_to());
-            not_in("UTF-8", before.filter(|byte| **byte == b'\n').count())
+            invalid_encoding_error("UTF-8", before.filter(|byte| **byte == b'\n').count())
         }),
     }?;
     // Files that were joined have a mark each.
@@ -84,26 +84,30 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     Ok(if text.contains('\n') { text.replace("\r\n", "\n") } else { text.replace('\r', "\n") })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     let (units, rest) = bytes.as_chunks();
-    collect(char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok), rest, "UTF-16")
+    collect_characters(char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok), rest, "UTF-16")
 }
 
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> io::Result<String> {
+fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> io::Result<String> {
     let (units, rest) = bytes.as_chunks();
-    collect(units.iter().copied().map(unit).map(char::from_u32), rest, "UTF-32")
+    collect_characters(units.iter().copied().map(unit).map(char::from_u32), rest, "UTF-32")
 }
 
 /// Collects characters; `None` is an invalid one. `rest` has the bytes after the last whole unit.
-fn collect(characters: impl Iterator<Item = Option<char>>, rest: &[u8], encoding: &str) -> io::Result<String> {
+fn collect_characters(
+    characters: impl Iterator<Item = Option<char>>,
+    rest: &[u8],
+    encoding: &str,
+) -> io::Result<String> {
     let mut text = String::new();
     for character in characters.chain(rest.first().map(|_| None)) {
-        text.push(character.ok_or_else(|| not_in(encoding, text.matches('\n').count()))?);
+        text.push(character.ok_or_else(|| invalid_encoding_error(encoding, text.matches('\n').count()))?);
     }
     Ok(text)
 }
 
-fn not_in(encoding: &str, lines_before: usize) -> io::Error {
+fn invalid_encoding_error(encoding: &str, lines_before: usize) -> io::Error {
     let line = lines_before + 1;
     io::Error::new(ErrorKind::InvalidData, format!("line {line} is not valid {encoding}: save the text as UTF-8"))
 }

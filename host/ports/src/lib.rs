@@ -57,14 +57,14 @@ pub mod sizes;
 
 pub use cancel::Cancellation;
 pub use cause::Cause;
-pub use chain::{Advised, Root, chain, chain_verbatim};
+pub use chain::{ErrorWithAdvice, RootCause, chain, chain_verbatim};
 pub use code::Code;
 pub use digest::{BadDigest, Digest};
 pub use disk::free_bytes;
 pub use fault::{FaultKind, LogFault, MachineFault};
 pub use limits::Limits;
-pub use log::{ConfAt, LogReader, LogWrite, LogWriter};
-pub use machine::{Machine, ModuleStore, Queries, ReadsNeed, WaitsFor};
+pub use log::{IndexedConfState, LogReader, LogWrite, LogWriter};
+pub use machine::{Machine, ModuleStore, PendingReads, Queries, WaitReason};
 pub use node::Ports;
 pub use opaque::Opaque;
-pub use outcome::{Ended, Outcome, Rejection, cut};
+pub use outcome::{CallAbort, Outcome, Rejection, truncate_text};

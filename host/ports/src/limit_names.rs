@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use telegraft_proto::v1::Limits;
 
-use crate::sizes::{format_size, grouped, parse_size};
+use crate::sizes::{format_count, format_size, parse_size};
 
 /// The unit of a limit's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,17 +53,17 @@ limits! { fuel, Count, "Wasm fuel of one call, about one unit per instruction";
 
 impl Limit {
     /// Formats a value in its unit.
-    pub fn text(&self, value: u64) -> String {
+    pub fn format_value(&self, value: u64) -> String {
         match self.unit {
             Unit::Bytes => size(value),
-            Unit::Count => grouped(value),
+            Unit::Count => format_count(value),
         }
     }
 }
 
 /// Formats a size in the largest unit that divides it.
 pub fn size(bytes: u64) -> String {
-    if bytes < 1 << 10 { grouped(bytes) } else { format_size(bytes) }
+    if bytes < 1 << 10 { format_count(bytes) } else { format_size(bytes) }
 }
 
 /// A value of a limit, parsed from `NAME=VALUE`.
@@ -77,7 +77,7 @@ pub struct Setting {
 
 impl Setting {
     /// Sets its limit among `limits`.
-    pub fn put(&self, limits: &mut Limits) {
+    pub fn apply_to(&self, limits: &mut Limits) {
         (self.limit.set)(limits, self.value);
     }
 }

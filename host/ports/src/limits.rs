@@ -13,7 +13,7 @@ pub const SQL_BYTES_MAX: i32 = 256 << 10;
 pub const MODULE_BYTES_MAX: u64 = 256 << 20;
 
 /// For each so many logical bytes of a machine's data, a migration gets more fuel and SQL steps; see
-/// [`Limits::of_migration`]. This value decides the results of entries, so all replicas must have the same one.
+/// [`Limits::for_migration`]. This value decides the results of entries, so all replicas must have the same one.
 pub const MIGRATION_UNIT_BYTES: u64 = 1 << 20;
 
 /// The limits of one call and of the machine's data. A field that is 0 takes its default. A field above its maximum or
@@ -114,7 +114,7 @@ impl Limits {
     /// by the machine's own limit or by the default, whichever is lower. The growth is bounded, and fuel keeps its
     /// maximum, because nothing but these limits can end a migration that loops forever.
     #[must_use]
-    pub fn of_migration(self, data_bytes: u64) -> Limits {
+    pub fn for_migration(self, data_bytes: u64) -> Limits {
         let units = data_bytes / MIGRATION_UNIT_BYTES;
         let grown = |limit: u64, default: u64| limit.saturating_add(limit.min(default).saturating_mul(units));
         let fuel = grown(self.fuel, Limits::DEFAULT.fuel).min(Limits::MAX.fuel);
@@ -188,10 +188,10 @@ mod tests {
     #[test]
     fn a_migration_gets_its_limits_once_more_for_each_mebibyte_but_no_more_than_the_defaults() {
         let of = |limits: Limits, data_bytes| {
-            let Limits { fuel, sql_steps, .. } = limits.of_migration(data_bytes);
+            let Limits { fuel, sql_steps, .. } = limits.for_migration(data_bytes);
             (fuel, sql_steps)
         };
-        assert_eq!(Limits::DEFAULT.of_migration((1 << 20) - 1), Limits::DEFAULT);
+        assert_eq!(Limits::DEFAULT.for_migration((1 << 20) - 1), Limits::DEFAULT);
         assert_eq!(of(Limits::DEFAULT, 9 << 20), (10_000_000_000, 30_000_000));
         assert_eq!(of(Limits { fuel: 7, sql_steps: 100_000_000, ..Limits::DEFAULT }, 9 << 20), (70, 127_000_000));
         assert_eq!(of(Limits::MAX, u64::MAX), (Limits::MAX.fuel, u64::MAX));

@@ -17,7 +17,7 @@ pub struct LogWrite {
     /// A snapshot that the machine was restored from. The log becomes empty, and begins after the snapshot's index.
     pub snapshot: Option<SnapshotMeta>,
     /// The configuration in force, if it has changed.
-    pub conf_state: Option<ConfAt>,
+    pub conf_state: Option<IndexedConfState>,
     /// Whether an answer depends on this write, so that it must be on stable storage before `write` returns. A write of
     /// only a commit index need not be.
     pub must_sync: bool,
@@ -25,7 +25,7 @@ pub struct LogWrite {
 
 /// A configuration, and the index of the entry or snapshot that brought it into force; 0 for the first one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConfAt {
+pub struct IndexedConfState {
     /// Index of the entry or snapshot. The configuration is in force once that is applied.
     pub index: Index,
     /// The members.

@@ -12,7 +12,7 @@ use crate::{cancel::Cancellation, digest::Digest, fault::MachineFault, outcome::
 /// What a machine waits for before it can continue: an entry, or the state of another host. Meanwhile other hosts
 /// answer its calls. The text says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WaitsFor {
+pub enum WaitReason {
     /// The machine has applied everything so far. It continues when an entry names this host's engine.
     #[error(
         "this host waits until most hosts have its version of Telegraft, and the others serve the machine: upgrade them too, \
@@ -42,7 +42,7 @@ pub enum WaitsFor {
     Data,
 }
 
-impl WaitsFor {
+impl WaitReason {
     /// Whether the machine waits because its module runs on another engine than this host's.
     #[must_use]
     pub fn is_engine(&self) -> bool {
@@ -52,7 +52,7 @@ impl WaitsFor {
 
 /// What the reads that were offered to a machine's writing half need next, after [`Machine::answer_reads`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReadsNeed {
+pub enum PendingReads {
     /// No read is left.
     Nothing,
     /// Some reads are left for another call of [`Machine::answer_reads`].
@@ -112,8 +112,8 @@ pub trait Machine: Send {
     /// # Errors
     ///
     /// Only for faults of this host that affect more than a read.
-    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
-        Ok(ReadsNeed::Nothing)
+    fn answer_reads(&mut self) -> Result<PendingReads, MachineFault> {
+        Ok(PendingReads::Nothing)
     }
 
     /// Makes the effects of all applied entries visible to reads.
@@ -172,7 +172,7 @@ pub trait Machine: Send {
     /// What the machine waits for; `None` if it waits for nothing, or is halted for another reason. It must not be read
     /// meanwhile. Pass the entries for which [`Machine::apply`] returned no
     /// outcomes again after a restoration.
-    fn waits_for(&self) -> Option<WaitsFor> {
+    fn waits_for(&self) -> Option<WaitReason> {
         None
     }
 
@@ -199,13 +199,13 @@ pub trait Machine: Send {
 
     /// The module that this host must have before the next entry can be applied; `None` if none is missing. Pass the
     /// remaining entries to [`Machine::apply`] again when it is in the [`ModuleStore`].
-    fn missing(&self) -> Option<Digest> {
+    fn missing_module(&self) -> Option<Digest> {
         None
     }
 
     /// The newest checkpoint at which replicas differ and no majority shows which is right; `None` if there is none.
     /// Until that is settled, writes and linearizable reads must not be answered.
-    fn unsettled(&self) -> Option<Index> {
+    fn unsettled_checkpoint(&self) -> Option<Index> {
         None
     }
 

@@ -42,7 +42,7 @@ pub type Outcome = Result<Bytes, Rejection>;
 
 /// Why a call has ended without a reply. The reason is classified once, where it occurs.
 #[derive(Debug)]
-pub enum Ended {
+pub enum CallAbort {
     /// The call was rejected, which is a result.
     Rejected(Rejection),
     /// This host failed.
@@ -51,43 +51,43 @@ pub enum Ended {
     Again,
 }
 
-impl Ended {
+impl CallAbort {
     /// The rejection, if the call cannot begin again.
     ///
     /// # Errors
     ///
     /// The fault, if the call did not end with a rejection.
-    pub fn rejected(self) -> Result<Rejection, MachineFault> {
+    pub fn into_rejection(self) -> Result<Rejection, MachineFault> {
         match self {
-            Ended::Rejected(rejection) => Ok(rejection),
-            Ended::Fault(fault) => Err(fault),
-            Ended::Again => Err(MachineFault::new(
+            CallAbort::Rejected(rejection) => Ok(rejection),
+            CallAbort::Fault(fault) => Err(fault),
+            CallAbort::Again => Err(MachineFault::new(
                 "a call was to begin again, and did not: this is a bug in Telegraft; please report it",
             )),
         }
     }
 }
 
-impl From<Cause> for Ended {
+impl From<Cause> for CallAbort {
     fn from(cause: Cause) -> Self {
-        Ended::Rejected(cause.into())
+        CallAbort::Rejected(cause.into())
     }
 }
 
-impl From<MachineFault> for Ended {
+impl From<MachineFault> for CallAbort {
     fn from(fault: MachineFault) -> Self {
-        Ended::Fault(fault)
+        CallAbort::Fault(fault)
     }
 }
 
-impl From<Rejection> for Ended {
+impl From<Rejection> for CallAbort {
     fn from(rejection: Rejection) -> Self {
-        Ended::Rejected(rejection)
+        CallAbort::Rejected(rejection)
     }
 }
 
 /// Cuts `text` at a character boundary to at most `max` bytes.
-pub fn cut(text: &str, max: usize) -> &str {
+pub fn truncate_text(text: &str, max: usize) -> &str {
     if text.len() <= max {
         return text;
     }
@@ -101,9 +101,9 @@ mod tests {
 
     #[test]
     fn text_is_cut_at_a_character_boundary() {
-        assert_eq!(cut("abc", 3), "abc");
-        assert_eq!(cut("abc", 2), "ab");
-        assert_eq!(cut("aé", 2), "a");
-        assert_eq!(cut("é", 1), "");
+        assert_eq!(truncate_text("abc", 3), "abc");
+        assert_eq!(truncate_text("abc", 2), "ab");
+        assert_eq!(truncate_text("aé", 2), "a");
+        assert_eq!(truncate_text("é", 1), "");
     }
 }

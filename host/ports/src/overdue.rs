@@ -13,11 +13,11 @@ use std::{
 use parking_lot::Mutex;
 
 /// Number of separately locked lists of waits. Each thread uses one, and threads rarely share one.
-const LISTS: usize = 32;
+const SHARD_COUNT: usize = 32;
 
 /// What is waited for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Work {
+pub enum WaitKind {
     /// A write of the log, with its sync.
     Log,
     /// One read, write or sync of a machine's database, or a commit of the directory.
@@ -34,7 +34,7 @@ pub enum Work {
     Stderr,
 }
 
-impl Work {
+impl WaitKind {
     /// All kinds.
     pub const ALL: &[Self] =
         &[Self::Log, Self::Database, Self::DataFolder, Self::Backups, Self::KeyFiles, Self::Names, Self::Stderr];
@@ -72,7 +72,7 @@ impl Work {
 
     /// Whether this kind waits for the disk that holds the host's replicas.
     #[must_use]
-    pub fn is_of_disk(self) -> bool {
+    pub fn needs_data_disk(self) -> bool {
         matches!(self, Self::Log | Self::Database | Self::DataFolder)
     }
 }
@@ -86,27 +86,27 @@ struct WaitProperties {
 
 /// A slot in a list of waits; `None` if it is free. A wait's age is counted from the first [`advance`] that has seen
 /// the wait, and is `None` before that.
-type Place = Option<(Work, Option<Duration>)>;
+type WaitSlot = Option<(WaitKind, Option<Duration>)>;
 
-static WAITS: [Mutex<Vec<Place>>; LISTS] = [const { Mutex::new(Vec::new()) }; LISTS];
+static WAITS: [Mutex<Vec<WaitSlot>>; SHARD_COUNT] = [const { Mutex::new(Vec::new()) }; SHARD_COUNT];
 
 /// A wait, which ends when this is dropped.
 #[must_use]
 pub struct Wait {
     list: usize,
-    place: usize,
+    slot: usize,
 }
 
 impl Drop for Wait {
     fn drop(&mut self) {
-        WAITS[self.list].lock()[self.place] = None;
+        WAITS[self.list].lock()[self.slot] = None;
     }
 }
 
 /// Begins a wait.
-pub fn begin(work: Work) -> Wait {
+pub fn begin(work: WaitKind) -> Wait {
     static THREADS: AtomicUsize = AtomicUsize::new(0);
-    thread_local!(static LIST: usize = THREADS.fetch_add(1, Relaxed) % LISTS);
+    thread_local!(static LIST: usize = THREADS.fetch_add(1, Relaxed) % SHARD_COUNT);
     let list = LIST.with(|list| *list);
     let mut waits = WAITS[list].lock();
     let slot = waits.iter().position(Option::is_none).unwrap_or_else(|| {
@@ -114,7 +114,7 @@ pub fn begin(work: Work) -> Wait {
         waits.len() - 1
     });
     waits[slot] = Some((work, None));
-    Wait { list, place: slot }
+    Wait { list, slot }
 }
 
 thread_local!(static HOLDS_UP_WRITES: Cell<bool> = const { Cell::new(false) });
@@ -128,12 +128,12 @@ pub fn watch_databases_of_this_thread() {
 /// Begins a wait for a database's file, if this thread is [watched](watch_databases_of_this_thread).
 #[must_use]
 pub fn begin_for_database() -> Option<Wait> {
-    HOLDS_UP_WRITES.get().then(|| begin(Work::Database))
+    HOLDS_UP_WRITES.get().then(|| begin(WaitKind::Database))
 }
 
 /// Lets `elapsed` pass. Returns, for each kind with waits, how long the oldest one has lasted at least.
-pub fn advance(elapsed: Duration) -> BTreeMap<Work, Duration> {
-    let mut oldest = BTreeMap::<Work, Duration>::new();
+pub fn advance(elapsed: Duration) -> BTreeMap<WaitKind, Duration> {
+    let mut oldest = BTreeMap::<WaitKind, Duration>::new();
     for list in &WAITS {
         for (work, age) in list.lock().iter_mut().flatten() {
             let new_age = *age.insert(age.map_or(Duration::ZERO, |age| age + elapsed));
@@ -149,10 +149,10 @@ mod tests {
 
     #[test]
     fn the_oldest_wait_of_a_kind_counts_until_it_ends() {
-        let after_a_second = || advance(Duration::from_secs(1)).get(&Work::Log).map(Duration::as_secs);
-        let first = begin(Work::Log);
+        let after_a_second = || advance(Duration::from_secs(1)).get(&WaitKind::Log).map(Duration::as_secs);
+        let first = begin(WaitKind::Log);
         assert_eq!([after_a_second(), after_a_second()], [Some(0), Some(1)]);
-        let second = begin(Work::Log);
+        let second = begin(WaitKind::Log);
         assert_eq!(after_a_second(), Some(2));
         drop(first);
         assert_eq!(after_a_second(), Some(1));

@@ -13,7 +13,7 @@ use nix::{
 /// # Errors
 ///
 /// If the process with this id is no longer the parent, or cannot be watched.
-pub fn end_with(parent: i32) -> io::Result<()> {
+pub fn exit_with_parent(parent: i32) -> io::Result<()> {
     let parent = Pid::from_raw(parent);
     #[cfg(target_os = "linux")]
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;

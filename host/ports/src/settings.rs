@@ -1,6 +1,6 @@
 //! The rules for the settings of machines, which the directory, the machines and the hosts' services share.
 
-use crate::outcome::cut;
+use crate::outcome::truncate_text;
 
 /// Maximum length of the name of a setting or a secret, in bytes.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -32,7 +32,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
 ///
 /// Says which rule it breaks.
 pub fn check(name: &str, value: &str) -> Result<(), String> {
-    check_name(name).map_err(|rule| format!("{:?} cannot be a setting: {rule}", cut(name, NAME_BYTES_MAX)))?;
+    check_name(name)
+        .map_err(|rule| format!("{:?} cannot be a setting: {rule}", truncate_text(name, NAME_BYTES_MAX)))?;
     if value.len() <= VALUE_BYTES_MAX {
         return Ok(());
     }
@@ -40,15 +41,15 @@ pub fn check(name: &str, value: &str) -> Result<(), String> {
 }
 
 /// Whether a machine may have all of these names and values as its own settings, or from prefixes.
-pub fn fit<'a>(settings: impl IntoIterator<Item = (&'a str, &'a str)>) -> bool {
+pub fn fit_limits<'a>(settings: impl IntoIterator<Item = (&'a str, &'a str)>) -> bool {
     let add = |(count, bytes), (name, value): (&str, &str)| (count + 1, bytes + name.len() + value.len());
     let (count, bytes) = settings.into_iter().fold((0, 0), add);
     count <= COUNT_MAX && bytes <= BYTES_MAX
 }
 
-/// The message about settings that do not [`fit`].
+/// The message about settings that do not [`fit_limits`].
 #[must_use]
-pub fn too_many() -> String {
+pub fn too_many_message() -> String {
     format!(
         "a machine has at most {COUNT_MAX} settings of {} KiB in all, and as many from prefixes: unset some, or keep such data \
          in the module's tables",

@@ -36,7 +36,7 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Formats a count with its digits in groups of three.
-pub fn grouped(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (position, digit) in digits.chars().enumerate() {

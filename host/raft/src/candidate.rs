@@ -21,11 +21,11 @@ impl<S: Storage> Raft<S> {
     /// Starts an election now, if this node may: it is not the leader, is a voter, and has applied every committed
     /// configuration change.
     pub fn campaign(&mut self) {
-        self.campaign_if_allowed(self.first_campaign());
+        self.campaign_if_allowed(self.initial_campaign_kind());
     }
 
     /// The kind of campaign with which an ordinary election begins: a pre-election, if pre-vote is configured.
-    fn first_campaign(&self) -> Campaign {
+    fn initial_campaign_kind(&self) -> Campaign {
         // A pre-vote lets the node learn that a leader exists before it raises its term and deposes that leader.
         // Class 34 skips the pre-vote.
         let uses_pre_vote = self.config.pre_vote && !defects::active(Defect::NoPreVote);
@@ -44,21 +44,21 @@ impl<S: Storage> Raft<S> {
             return;
         }
         self.election_elapsed = self.election_elapsed.saturating_add(1);
-        self.campaign_pause = self.campaign_pause.saturating_sub(1);
+        self.campaign_pause_ticks = self.campaign_pause_ticks.saturating_sub(1);
         if let Some(election) = &mut self.election {
             election.voting_ticks = election.voting_ticks.saturating_add(1);
         }
         let timeout_ticks = self.backoff.timeout_ticks(self.randomized_election_ticks);
-        if !self.is_promotable() || self.election_elapsed < timeout_ticks || self.campaign_pause > 0 {
+        if !self.is_promotable() || self.election_elapsed < timeout_ticks || self.campaign_pause_ticks > 0 {
             return;
         }
-        self.backoff.expire();
-        if self.campaign_if_allowed(self.first_campaign()) {
+        self.backoff.record_timeout();
+        if self.campaign_if_allowed(self.initial_campaign_kind()) {
             self.election_elapsed = 0;
         } else {
             // The timer is not reset. That would renew the lease of the silent leader, and this node would ignore other
             // candidates. The pause only keeps the node from repeating the check, which reads the log, at every tick.
-            self.campaign_pause = self.randomized_election_ticks;
+            self.campaign_pause_ticks = self.randomized_election_ticks;
         }
     }
 
@@ -71,12 +71,12 @@ impl<S: Storage> Raft<S> {
         if self.role == Role::Leader || !self.is_promotable() || has_unapplied_change() {
             return false;
         }
-        self.hold_election(campaign);
+        self.start_election(campaign);
         true
     }
 
     /// Becomes a candidate or a pre-candidate, and asks all voters for their votes.
-    fn hold_election(&mut self, campaign: Campaign) {
+    fn start_election(&mut self, campaign: Campaign) {
         let is_pre_vote = campaign == Campaign::PreElection;
         let (request_kind, response_kind, term) = if is_pre_vote {
             self.become_pre_candidate();
@@ -97,7 +97,8 @@ impl<S: Storage> Raft<S> {
                 self.send(Message { term, ..vote });
                 continue;
             }
-            let mut message = self.with_commit(Message { term, index, log_term, ..self.message(request_kind, id) });
+            let mut message =
+                self.with_commit_hint(Message { term, index, log_term, ..self.message(request_kind, id) });
             if campaign == Campaign::Transfer {
                 message.context = CAMPAIGN_TRANSFER.into();
             } else if is_pre_vote {
@@ -132,10 +133,10 @@ impl<S: Storage> Raft<S> {
                 // A message of this term: another node has won.
                 self.silence_period.end();
                 self.become_follower(message.term, message.from);
-                self.hear_leader(message);
+                self.handle_leader_message(message);
             }
             // The response has revealed a committed configuration change, which has ended this campaign.
-            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&message) => {}
+            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.commit_hinted_conf_change(&message) => {}
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
             MessageKind::PreVoteResponse if !message.reject && message.term != self.term + 1 => {}
             MessageKind::PreVoteResponse if !self.silence_period.includes(&message.context) => {}
@@ -147,7 +148,7 @@ impl<S: Storage> Raft<S> {
 
     /// Adds the newest committed entry to a request for a vote, or to its refusal; see
     /// [`Config::commit_in_votes`](crate::Config::commit_in_votes).
-    pub(crate) fn with_commit(&self, message: Message) -> Message {
+    pub(crate) fn with_commit_hint(&self, message: Message) -> Message {
         if !self.config.commit_in_votes {
             return message;
         }
@@ -155,10 +156,10 @@ impl<S: Storage> Raft<S> {
         Message { commit, reject_hint: self.log.term(commit).unwrap_or(0), ..message }
     }
 
-    /// Uses the commit index that [`Self::with_commit`] has added to a vote request or to a refusal. If this log has
+    /// Uses the commit index that [`Self::with_commit_hint`] has added to a vote request or to a refusal. If this log has
     /// that entry, and a configuration change up to it is not applied yet, the entry is committed here too, and a
     /// candidate gives up its campaign. Returns whether that has happened.
-    pub(crate) fn learn_of_change(&mut self, message: &Message) -> bool {
+    pub(crate) fn commit_hinted_conf_change(&mut self, message: &Message) -> bool {
         let commits_conf_change = self.role != Role::Leader
             && (self.log.committed() + 1..=self.log.last_index()).contains(&message.commit)
             // In these messages, `reject_hint` is the term of the entry at `commit`.
@@ -179,7 +180,7 @@ impl<S: Storage> Raft<S> {
 
     fn count_pre_vote(&mut self, response: &Message) {
         match self.tracker.count_pre_vote(response.from, !response.reject) {
-            VoteResult::Won => self.hold_election(Campaign::Election),
+            VoteResult::Won => self.start_election(Campaign::Election),
             VoteResult::Lost => self.become_follower(self.term, 0),
             VoteResult::Pending => {}
         }
@@ -190,7 +191,7 @@ impl<S: Storage> Raft<S> {
     /// the election, and so do a victory and a restart.
     fn count_vote(&mut self, response: &Message) {
         let Some(election) = &mut self.election else { return };
-        match election.count(response.from, !response.reject, &self.tracker.configuration) {
+        match election.count_vote(response.from, !response.reject, &self.tracker.configuration) {
             VoteResult::Won => {
                 self.quorum_grace = QuorumGrace::after_election(election.voting_ticks, self.config.election_ticks);
                 self.become_leader();

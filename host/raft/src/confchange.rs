@@ -11,7 +11,7 @@ use crate::tracker::{Configuration, ProgressMap};
 use crate::types::{ConfState, Entry, EntryKind, Index, NodeId};
 
 /// Size of one encoded [`ConfChangeSingle`]: one byte for the kind, and the node's id as a little-endian `u64`.
-const SINGLE_BYTES: usize = 9;
+const SINGLE_CHANGE_BYTES: usize = 9;
 
 /// The kind of change for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,8 +104,8 @@ impl ConfChange {
     pub fn encode(&self) -> (EntryKind, Bytes) {
         match self {
             ConfChange::V1 { change, context } => {
-                let mut bytes = Vec::with_capacity(SINGLE_BYTES + context.len());
-                put_single(&mut bytes, change);
+                let mut bytes = Vec::with_capacity(SINGLE_CHANGE_BYTES + context.len());
+                encode_single_change(&mut bytes, change);
                 bytes.extend_from_slice(context);
                 (EntryKind::ConfChange, bytes.into())
             }
@@ -148,13 +148,13 @@ pub enum ConfChangeDecodeError {
     Transition(u8),
 }
 
-fn put_single(bytes: &mut Vec<u8>, change: &ConfChangeSingle) {
+fn encode_single_change(bytes: &mut Vec<u8>, change: &ConfChangeSingle) {
     bytes.push(change.kind.to_byte());
     bytes.extend_from_slice(&change.node.to_le_bytes());
 }
 
-fn read_single(bytes: &[u8]) -> Result<ConfChangeSingle, ConfChangeDecodeError> {
-    let truncated = ConfChangeDecodeError::Truncated { have: bytes.len(), need: SINGLE_BYTES };
+fn decode_single_change(bytes: &[u8]) -> Result<ConfChangeSingle, ConfChangeDecodeError> {
+    let truncated = ConfChangeDecodeError::Truncated { have: bytes.len(), need: SINGLE_CHANGE_BYTES };
     let (kind, rest) = bytes.split_first().ok_or(truncated.clone())?;
     let node = rest.first_chunk::<8>().ok_or(truncated)?;
     Ok(ConfChangeSingle { kind: ConfChangeKind::from_byte(*kind)?, node: u64::from_le_bytes(*node) })
@@ -172,7 +172,7 @@ impl ConfChangeV2 {
         if *self == ConfChangeV2::default() {
             return Bytes::new();
         }
-        let mut bytes = Vec::with_capacity(5 + SINGLE_BYTES * self.changes.len() + self.context.len());
+        let mut bytes = Vec::with_capacity(5 + SINGLE_CHANGE_BYTES * self.changes.len() + self.context.len());
         bytes.push(match self.transition {
             ConfChangeTransition::Auto => 0,
             ConfChangeTransition::Implicit => 1,
@@ -180,7 +180,7 @@ impl ConfChangeV2 {
         });
         let count = u32::try_from(self.changes.len()).unwrap_or(u32::MAX);
         bytes.extend_from_slice(&count.to_le_bytes());
-        self.changes.iter().take(count as usize).for_each(|change| put_single(&mut bytes, change));
+        self.changes.iter().take(count as usize).for_each(|change| encode_single_change(&mut bytes, change));
         bytes.extend_from_slice(&self.context);
         bytes.into()
     }
@@ -194,8 +194,8 @@ impl ConfChangeV2 {
         match entry.kind {
             EntryKind::Normal => Err(ConfChangeDecodeError::NotAConfChange),
             EntryKind::ConfChange => {
-                let change = read_single(data)?;
-                let context = data.slice(SINGLE_BYTES..);
+                let change = decode_single_change(data)?;
+                let context = data.slice(SINGLE_CHANGE_BYTES..);
                 Ok(ConfChangeV2 { transition: ConfChangeTransition::Auto, changes: vec![change], context })
             }
             EntryKind::ConfChangeV2 if data.is_empty() => Ok(ConfChangeV2::default()),
@@ -210,11 +210,12 @@ impl ConfChangeV2 {
                     other => return Err(ConfChangeDecodeError::Transition(other)),
                 };
                 let count = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
-                let need = count.saturating_mul(SINGLE_BYTES).saturating_add(5);
+                let need = count.saturating_mul(SINGLE_CHANGE_BYTES).saturating_add(5);
                 if data.len() < need {
                     return Err(ConfChangeDecodeError::Truncated { have: data.len(), need });
                 }
-                let changes = data[5..need].chunks(SINGLE_BYTES).map(read_single).collect::<Result<_, _>>()?;
+                let changes =
+                    data[5..need].chunks(SINGLE_CHANGE_BYTES).map(decode_single_change).collect::<Result<_, _>>()?;
                 Ok(ConfChangeV2 { transition, changes, context: data.slice(need..) })
             }
         }
@@ -272,14 +273,14 @@ pub struct Changer<'a> {
 }
 
 /// The next configuration and its members' progress.
-pub type Changed = (Configuration, ProgressMap);
+pub type NextConfiguration = (Configuration, ProgressMap);
 
 impl Changer<'_> {
     /// Applies `change` with its transition.
     ///
     /// # Errors
     /// See [`ConfChangeError`].
-    pub fn apply(&self, change: &ConfChangeV2) -> Result<Changed, ConfChangeError> {
+    pub fn apply(&self, change: &ConfChangeV2) -> Result<NextConfiguration, ConfChangeError> {
         if change.leaves_joint() {
             return self.leave_joint();
         }
@@ -293,7 +294,11 @@ impl Changer<'_> {
     ///
     /// # Errors
     /// If the configuration is joint already, or has or would have no voters.
-    pub fn enter_joint(&self, auto_leave: bool, changes: &[ConfChangeSingle]) -> Result<Changed, ConfChangeError> {
+    pub fn enter_joint(
+        &self,
+        auto_leave: bool,
+        changes: &[ConfChangeSingle],
+    ) -> Result<NextConfiguration, ConfChangeError> {
         if self.configuration.is_joint() {
             return Err(ConfChangeError::AlreadyJoint);
         }
@@ -312,7 +317,7 @@ impl Changer<'_> {
     ///
     /// # Errors
     /// If the configuration is not joint.
-    pub fn leave_joint(&self) -> Result<Changed, ConfChangeError> {
+    pub fn leave_joint(&self) -> Result<NextConfiguration, ConfChangeError> {
         if !self.configuration.is_joint() {
             return Err(ConfChangeError::NotJoint);
         }
@@ -337,7 +342,7 @@ impl Changer<'_> {
     ///
     /// # Errors
     /// If the configuration is joint, more than one voter would change, or none would be left.
-    pub fn simple(&self, changes: &[ConfChangeSingle]) -> Result<Changed, ConfChangeError> {
+    pub fn simple(&self, changes: &[ConfChangeSingle]) -> Result<NextConfiguration, ConfChangeError> {
         if self.configuration.is_joint() {
             return Err(ConfChangeError::SimpleInJoint);
         }
@@ -360,7 +365,7 @@ impl Changer<'_> {
             match change.kind {
                 ConfChangeKind::AddNode => self.make_voter(next, progress, change.node),
                 ConfChangeKind::AddLearnerNode => self.make_learner(next, progress, change.node),
-                ConfChangeKind::RemoveNode => remove(next, progress, change.node),
+                ConfChangeKind::RemoveNode => remove_member(next, progress, change.node),
                 ConfChangeKind::UpdateNode => {}
             }
         }
@@ -404,7 +409,7 @@ impl Changer<'_> {
 
 /// Removes a node from the incoming half and from the learners. A voter of the outgoing half keeps its progress,
 /// because it still votes until the joint configuration is left.
-fn remove(next: &mut Configuration, progress: &mut ProgressMap, id: NodeId) {
+fn remove_member(next: &mut Configuration, progress: &mut ProgressMap, id: NodeId) {
     next.voters.remove(&id);
     next.learners.remove(&id);
     next.learners_next.remove(&id);
@@ -416,7 +421,7 @@ fn remove(next: &mut Configuration, progress: &mut ProgressMap, id: NodeId) {
 /// The configuration that a stored [`ConfState`] describes; every member is probed from `last_index`.
 ///
 /// Ids of 0 are dropped. A learner that is also a voter remains a voter, because losing a vote would be worse.
-pub(crate) fn restore(state: &ConfState, last_index: Index) -> Changed {
+pub(crate) fn restore(state: &ConfState, last_index: Index) -> NextConfiguration {
     let id_set = |ids: &[NodeId]| ids.iter().copied().filter(|id| *id != 0).collect::<BTreeSet<_>>();
     let voters = id_set(&state.voters);
     let mut voters_outgoing = id_set(&state.voters_outgoing);
@@ -439,7 +444,7 @@ pub(crate) fn restore(state: &ConfState, last_index: Index) -> Changed {
 mod tests {
     use super::*;
 
-    fn changer<'a>(of: &'a Changed) -> Changer<'a> {
+    fn changer<'a>(of: &'a NextConfiguration) -> Changer<'a> {
         Changer { configuration: &of.0, progress: &of.1, last_index: 5 }
     }
 

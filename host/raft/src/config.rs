@@ -16,7 +16,7 @@ pub enum ReadOnly {
 
 /// Limits what a leader sends to learners that lack committed entries, for times when their catching up is not urgent.
 #[derive(Clone, Copy, Debug)]
-pub struct CatchUp {
+pub struct CatchUpLimit {
     /// Maximum bytes of committed entries to send to all such learners together. One entry may exceed it. A learner
     /// that had to wait gets more when it answers a heartbeat.
     pub bytes_max: u64,

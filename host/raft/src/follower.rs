@@ -21,7 +21,7 @@ impl<S: Storage> Raft<S> {
             MessageKind::Append | MessageKind::Heartbeat | MessageKind::Snapshot => {
                 self.election_elapsed = 0;
                 self.leader = message.from;
-                self.hear_leader(message);
+                self.handle_leader_message(message);
             }
             // The leader has chosen this node as its successor: skip the pre-vote, and ignore leases (thesis §3.10).
             MessageKind::TimeoutNow => self.campaign_for_transfer(),
@@ -38,7 +38,7 @@ impl<S: Storage> Raft<S> {
     }
 
     /// Handles a message from the leader of this term, which this node follows.
-    pub(crate) fn hear_leader(&mut self, message: Message) {
+    pub(crate) fn handle_leader_message(&mut self, message: Message) {
         self.backoff = ElectionBackoff::default();
         match message.kind {
             MessageKind::Append => self.handle_append(&message),
@@ -94,14 +94,14 @@ impl<S: Storage> Raft<S> {
     }
 
     fn handle_snapshot(&mut self, from: NodeId, snapshot: Snapshot) {
-        let index = if self.restore(snapshot) { self.log.last_index() } else { self.log.committed() };
+        let index = if self.restore_snapshot(snapshot) { self.log.last_index() } else { self.log.committed() };
         let answer = self.message(MessageKind::AppendResponse, from);
         self.send(Message { index, ..answer });
     }
 
     /// Replaces the log and the configuration by those of the snapshot. Returns false if the log already has everything
     /// in the snapshot.
-    fn restore(&mut self, snapshot: Snapshot) -> bool {
+    fn restore_snapshot(&mut self, snapshot: Snapshot) -> bool {
         let meta = &snapshot.meta;
         if meta.index <= self.log.committed() || self.role != Role::Follower {
             return false;
@@ -120,7 +120,7 @@ impl<S: Storage> Raft<S> {
         let (configuration, progress) = confchange::restore(&meta.conf_state, meta.index);
         self.log.restore(snapshot);
         self.tracker.progress = progress;
-        self.switch_to(configuration);
+        self.switch_to_configuration(configuration);
         true
     }
 

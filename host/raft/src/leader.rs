@@ -29,7 +29,7 @@ impl<S: Storage> Raft<S> {
         // The inherited entries may contain a configuration change that is not applied yet.
         self.pending_conf_index = self.log.last_index();
         // A leader can commit inherited entries only together with one of its own term (Raft §5.4.2, §8).
-        self.append_own(vec![(EntryKind::Normal, Bytes::new())]);
+        self.append_as_leader(vec![(EntryKind::Normal, Bytes::new())]);
         self.broadcast_append();
     }
 
@@ -74,13 +74,13 @@ impl<S: Storage> Raft<S> {
         // A leader that hears from no quorum must step down, because the nodes that still hear it refuse to elect
         // another one. Class 34 keeps leading.
         if !self.tracker.quorum_active() && !defects::active(Defect::NoPreVote) {
-            let may_continue = self.quorum_grace.fail() && self.adapts_timeouts();
+            let may_continue = self.quorum_grace.record_failed_check() && self.adapts_timeouts();
             if !may_continue {
                 self.become_follower(self.term, 0);
             }
             return;
         }
-        self.quorum_grace.pass();
+        self.quorum_grace.record_passed_check();
         for (id, progress) in &mut self.tracker.progress {
             progress.begin_interval();
             progress.set_recently_active(*id == me);
@@ -157,7 +157,7 @@ impl<S: Storage> Raft<S> {
                 }
             }
         }
-        let first_index = self.append_own(entries);
+        let first_index = self.append_as_leader(entries);
         self.broadcast_append();
         refusal.map_or(Ok(first_index), Err)
     }
@@ -220,7 +220,7 @@ impl<S: Storage> Raft<S> {
 
     /// Appends entries of the current term, and returns the index of the first. The leader acknowledges them to itself,
     /// and that acknowledgement counts once they are durable.
-    fn append_own(&mut self, entries: Vec<(EntryKind, Bytes)>) -> Index {
+    fn append_as_leader(&mut self, entries: Vec<(EntryKind, Bytes)>) -> Index {
         let first = self.log.last_index() + 1;
         let term = self.term;
         let numbered = entries.into_iter().zip(first..);
@@ -264,7 +264,7 @@ impl<S: Storage> Raft<S> {
     }
 
     /// Adapts the leader to a changed configuration.
-    pub(crate) fn after_own_conf_change(&mut self) {
+    pub(crate) fn adapt_leader_to_configuration(&mut self) {
         let own_progress = self.tracker.progress.get(&self.config.id);
         if own_progress.is_none_or(|progress| progress.is_learner()) {
             // This leader was removed or demoted. It was needed until now to commit the change, and may step down
@@ -281,7 +281,7 @@ impl<S: Storage> Raft<S> {
             self.broadcast_append();
         } else {
             for id in self.peers() {
-                self.try_append(id, false);
+                self.maybe_send_append(id, false);
             }
         }
         // With other voters, a quorum may have answered the open rounds.
@@ -330,7 +330,7 @@ impl<S: Storage> Raft<S> {
         if is_caught_up {
             self.send_timeout_now(to);
         } else {
-            self.try_append(to, true);
+            self.maybe_send_append(to, true);
         }
     }
 
@@ -355,7 +355,7 @@ impl<S: Storage> Raft<S> {
             }
             return;
         }
-        if self.rounds.is_full() {
+        if self.read_rounds.is_full() {
             return;
         }
         let request = ReadRequest { from, context };
@@ -364,40 +364,41 @@ impl<S: Storage> Raft<S> {
         let is_exempt_alone = defects::active(Defect::AloneReadsEarly) && self.tracker.is_single_voter(self.config.id);
         let is_exempt = defects::active(Defect::ReadBeforeCommitInTerm);
         if self.has_committed_in_term() || is_exempt_alone || is_exempt {
-            self.open_read(request);
+            self.start_read(request);
         } else {
             // Until then the leader's commit index may be lower than one at which its predecessor acknowledged entries,
             // even if that was this node before a restart.
-            self.rounds.postpone(request);
+            self.read_rounds.postpone(request);
         }
     }
 
     /// Starts the reads that have waited for this leader's first commit in its term, if that commit has happened.
     pub(crate) fn release_postponed_reads(&mut self) {
         if self.has_committed_in_term() {
-            for request in self.rounds.take_postponed() {
-                self.open_read(request);
+            for request in self.read_rounds.take_postponed() {
+                self.start_read(request);
             }
         }
     }
 
     /// Notes the commit index for a read, and starts the round of heartbeats that confirms the leadership. A group's
     /// only voter and a leader that trusts its lease need no confirmation, and answer at once.
-    fn open_read(&mut self, request: ReadRequest) {
+    fn start_read(&mut self, request: ReadRequest) {
         let index = self.log.committed();
         if self.tracker.is_single_voter(self.config.id) || self.reads_by_lease() {
             self.answer_read(request.from, request.context, index);
             return;
         }
-        self.rounds.open(self.config.id, index, request);
+        self.read_rounds.open(self.config.id, index, request);
         self.broadcast_heartbeat();
     }
 
     /// Answers the reads whose rounds a quorum has confirmed.
     pub(crate) fn answer_confirmed_reads(&mut self) {
         // The highest round that a quorum has answered is computed like the highest index that a quorum has stored.
-        let confirmed_round = self.tracker.configuration.committed_index(|id| self.rounds.answered_by(id));
-        for (request, index) in self.rounds.confirmed_to(confirmed_round) {
+        let confirmed_round =
+            self.tracker.configuration.committed_index(|id| self.read_rounds.highest_round_answered_by(id));
+        for (request, index) in self.read_rounds.close_rounds_through(confirmed_round) {
             self.answer_read(request.from, request.context, index);
         }
     }

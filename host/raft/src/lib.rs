@@ -137,10 +137,10 @@ mod types;
 mod unstable;
 
 pub use confchange::{
-    Changed, Changer, ConfChange, ConfChangeDecodeError, ConfChangeError, ConfChangeKind, ConfChangeSingle,
-    ConfChangeTransition, ConfChangeV2,
+    Changer, ConfChange, ConfChangeDecodeError, ConfChangeError, ConfChangeKind, ConfChangeSingle,
+    ConfChangeTransition, ConfChangeV2, NextConfiguration,
 };
-pub use config::{CatchUp, Config, ConfigError, ReadOnly};
+pub use config::{CatchUpLimit, Config, ConfigError, ReadOnly};
 pub use error::{Error, ProposeError, StepError};
 pub use inflights::{InflightLimits, Inflights};
 pub use message::{CAMPAIGN_TRANSFER, Message, MessageKind};

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use crate::defects::{self, Defect};
 use crate::storage::{Storage, StorageError};
-use crate::types::{Entry, EntryKind, Index, Snapshot, Term, entries_size, payloads_size, prefix_within};
+use crate::types::{Entry, EntryKind, Index, Snapshot, Term, count_within_bytes, entries_size, payloads_size};
 use crate::unstable::Unstable;
 
 /// Number of bytes that are read at a time when the log is searched.
@@ -15,8 +15,8 @@ const SCAN_BYTES: u64 = 1 << 20;
 
 /// A batch of committed entries that was handed out and is not applied yet.
 #[derive(Clone, Debug)]
-struct HandedOut {
-    last: Index,
+struct ApplyBatch {
+    last_index: Index,
     bytes: u64,
     payload_bytes: u64,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Log<S> {
     applying: Index,
     applied: Index,
     /// The batches between `applied` and `applying`, oldest first.
-    handed_out: VecDeque<HandedOut>,
+    handed_out: VecDeque<ApplyBatch>,
     handed_out_bytes: u64,
     handed_out_bytes_max: u64,
     /// Set while no more entries may be handed out, because the limit is reached or has truncated the last batch.
@@ -81,7 +81,7 @@ impl<S: Storage> Log<S> {
     }
 
     /// Returns `error`, after recording it as the log's fault if it means more than "this index is not in the log".
-    fn note(&self, error: StorageError) -> StorageError {
+    fn record_if_fault(&self, error: StorageError) -> StorageError {
         if let StorageError::Other(_) = error {
             let _ = self.fault.set(error.clone());
         }
@@ -90,7 +90,7 @@ impl<S: Storage> Log<S> {
 
     /// Unwraps the result of a read that must succeed, because its index is in the log. Any error is recorded as the
     /// log's fault, and gives `None`.
-    fn must<T>(&self, result: Result<T, StorageError>) -> Option<T> {
+    fn ok_or_record_fault<T>(&self, result: Result<T, StorageError>) -> Option<T> {
         result
             .map_err(|error| {
                 let _ = self.fault.set(error);
@@ -121,7 +121,7 @@ impl<S: Storage> Log<S> {
         if index > self.last_index() || index >= self.unstable.offset() {
             return Err(StorageError::Unavailable);
         }
-        self.storage.term(index).map_err(|error| self.note(error))
+        self.storage.term(index).map_err(|error| self.record_if_fault(error))
     }
 
     /// The term of the last entry; 0 for an empty log, or if the term cannot be read.
@@ -131,7 +131,7 @@ impl<S: Storage> Log<S> {
         if defects::active(Defect::LastTermZeroWhenCompacted) && last < self.first_index() {
             return 0;
         }
-        self.must(self.term(last)).unwrap_or(0)
+        self.ok_or_record_fault(self.term(last)).unwrap_or(0)
     }
 
     /// Whether the entry at `index` is known to have this term.
@@ -158,7 +158,7 @@ impl<S: Storage> Log<S> {
         let mut entries = Vec::new();
         if low < unstable_offset {
             let stored_end = high.min(unstable_offset);
-            entries = self.storage.entries(low, stored_end, max_bytes).map_err(|error| self.note(error))?;
+            entries = self.storage.entries(low, stored_end, max_bytes).map_err(|error| self.record_if_fault(error))?;
             // The storage has reached `max_bytes`. Adding the unstable tail would leave a gap.
             if (entries.len() as u64) < stored_end - low {
                 return Ok(entries);
@@ -168,7 +168,7 @@ impl<S: Storage> Log<S> {
         if high > unstable_offset && (size < max_bytes || entries.is_empty()) {
             let tail = self.unstable.range(low.max(unstable_offset), high);
             let room = max_bytes.saturating_sub(size);
-            let count = prefix_within(tail, room);
+            let count = count_within_bytes(tail, room);
             // At least one entry is guaranteed for the whole result, not for the tail.
             if entries.is_empty() || entries_size(&tail[..count]) <= room {
                 entries.extend_from_slice(&tail[..count]);
@@ -234,13 +234,13 @@ impl<S: Storage> Log<S> {
     pub fn snapshot(&self) -> Result<Snapshot, StorageError> {
         match self.unstable.snapshot() {
             Some(snapshot) => Ok(snapshot.clone()),
-            None => self.storage.snapshot().map_err(|error| self.note(error)),
+            None => self.storage.snapshot().map_err(|error| self.record_if_fault(error)),
         }
     }
 
     /// The last index that may be handed out for application. With `unstable_too`, that includes committed entries
     /// that are not durable on this node yet.
-    fn appliable(&self, unstable_too: bool) -> Index {
+    fn last_appliable_index(&self, unstable_too: bool) -> Index {
         // With asynchronous writes, an entry is applied only once it is durable here. Class 5 does not wait for that.
         let unstable_too = unstable_too || defects::active(Defect::AloneCommitsBeforeSync);
         if unstable_too { self.committed } else { self.committed.min(self.unstable.offset() - 1) }
@@ -249,7 +249,9 @@ impl<S: Storage> Log<S> {
     /// Whether [`Self::take_committed_entries`] has entries to hand out. It has none while a snapshot waits to be
     /// installed, or while the limit of bytes that are being applied is reached.
     pub fn has_committed_entries(&self, unstable_too: bool) -> bool {
-        !self.handing_out_paused && self.unstable.snapshot().is_none() && self.applying < self.appliable(unstable_too)
+        !self.handing_out_paused
+            && self.unstable.snapshot().is_none()
+            && self.applying < self.last_appliable_index(unstable_too)
     }
 
     /// Takes the committed entries to apply next.
@@ -257,12 +259,14 @@ impl<S: Storage> Log<S> {
         if !self.has_committed_entries(unstable_too) {
             return Vec::new();
         }
-        let appliable = self.appliable(unstable_too);
+        let appliable = self.last_appliable_index(unstable_too);
         let room = self.handed_out_bytes_max.saturating_sub(self.handed_out_bytes);
-        let Some(entries) = self.must(self.slice(self.applying + 1, appliable + 1, room)) else { return Vec::new() };
+        let Some(entries) = self.ok_or_record_fault(self.slice(self.applying + 1, appliable + 1, room)) else {
+            return Vec::new();
+        };
         let Some(last) = entries.last().map(|entry| entry.index) else { return entries };
         let bytes = entries_size(&entries);
-        self.handed_out.push_back(HandedOut { last, bytes, payload_bytes: payloads_size(&entries) });
+        self.handed_out.push_back(ApplyBatch { last_index: last, bytes, payload_bytes: payloads_size(&entries) });
         self.handed_out_bytes = self.handed_out_bytes.saturating_add(bytes);
         self.applying = last;
         self.handing_out_paused = self.handed_out_bytes >= self.handed_out_bytes_max || last < appliable;
@@ -275,7 +279,7 @@ impl<S: Storage> Log<S> {
         self.applying = self.applying.max(self.applied);
         let mut payload_bytes = 0u64;
         while let Some(batch) = self.handed_out.front() {
-            if batch.last > self.applied {
+            if batch.last_index > self.applied {
                 break;
             }
             self.handed_out_bytes = self.handed_out_bytes.saturating_sub(batch.bytes);
@@ -296,7 +300,7 @@ impl<S: Storage> Log<S> {
     pub fn has_conf_change_through(&self, last: Index) -> bool {
         let mut low = self.applied + 1;
         while low <= last {
-            let Some(entries) = self.must(self.slice(low, last + 1, SCAN_BYTES)) else { return true };
+            let Some(entries) = self.ok_or_record_fault(self.slice(low, last + 1, SCAN_BYTES)) else { return true };
             if entries.iter().any(|entry| entry.kind != EntryKind::Normal) {
                 return true;
             }

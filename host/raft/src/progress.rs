@@ -12,7 +12,7 @@ use crate::inflights::{InflightLimits, Inflights};
 use crate::types::Index;
 
 /// Number of election timeouts after which a snapshot without response or report is considered lost.
-const SNAPSHOT_PATIENCE: u32 = 10;
+const SNAPSHOT_ELECTION_TIMEOUTS_MAX: u32 = 10;
 
 /// The way in which the leader sends to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ impl Progress {
     }
 
     /// Records an append with `count` entries of `bytes` payload.
-    pub(crate) fn sent_entries(&mut self, count: u64, bytes: u64, limits: &InflightLimits) {
+    pub(crate) fn record_sent_entries(&mut self, count: u64, bytes: u64, limits: &InflightLimits) {
         match self.state {
             ProgressState::Replicate => {
                 if count > 0 {
@@ -251,7 +251,7 @@ impl Progress {
     pub(crate) fn age_snapshot(&mut self) {
         if self.state == ProgressState::Snapshot {
             self.snapshot_age += 1;
-            if self.snapshot_age >= SNAPSHOT_PATIENCE {
+            if self.snapshot_age >= SNAPSHOT_ELECTION_TIMEOUTS_MAX {
                 self.snapshot_failed();
             }
         }
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn a_probe_sends_one_message_until_it_is_answered() {
         let mut progress = Progress::new(5, false);
-        progress.sent_entries(1, 10, &LIMITS);
+        progress.record_sent_entries(1, 10, &LIMITS);
         assert!(progress.is_paused());
         assert!(!progress.reject(3, 1), "a response to another probe");
         assert!(progress.reject(4, 1));
@@ -292,9 +292,9 @@ mod tests {
     #[test]
     fn a_full_window_pauses_and_an_acknowledgement_resumes() {
         let mut progress = replicating(4);
-        progress.sent_entries(1, 10, &LIMITS);
+        progress.record_sent_entries(1, 10, &LIMITS);
         assert!(!progress.is_paused());
-        progress.sent_entries(2, 10, &LIMITS);
+        progress.record_sent_entries(2, 10, &LIMITS);
         assert!(progress.is_paused() && progress.next_index() == 8);
         assert!(progress.acknowledge(5));
         progress.free_inflights(5);
@@ -324,7 +324,7 @@ mod tests {
         progress.snapshot_failed();
         assert_eq!(progress.next_index(), 4);
         progress.become_snapshot(10);
-        (1..SNAPSHOT_PATIENCE).for_each(|_| progress.age_snapshot());
+        (1..SNAPSHOT_ELECTION_TIMEOUTS_MAX).for_each(|_| progress.age_snapshot());
         assert!(progress.is_paused());
         progress.age_snapshot();
         assert!(!progress.is_paused() && progress.next_index() == 4);

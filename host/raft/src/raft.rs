@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::confchange::{self, Changer, ConfChangeV2};
-use crate::config::{CatchUp, Config, ReadOnly};
+use crate::config::{CatchUpLimit, Config, ReadOnly};
 use crate::defects::{self, Defect};
 use crate::error::Error;
 use crate::inflights::InflightLimits;
@@ -36,7 +36,7 @@ pub struct Raft<S: Storage> {
     pub(crate) role: Role,
     pub(crate) log: Log<S>,
     pub(crate) tracker: Tracker,
-    pub(crate) rounds: ReadRounds,
+    pub(crate) read_rounds: ReadRounds,
     pub(crate) read_states: Vec<ReadState>,
     /// The node that leadership is being transferred to, or 0.
     pub(crate) lead_transferee: NodeId,
@@ -45,12 +45,12 @@ pub struct Raft<S: Storage> {
     /// If this node leads: payload bytes of this term's entries that are not applied yet.
     pub(crate) uncommitted_bytes: u64,
     /// If this node leads: the limit of what learners get, and the bytes that they have got since it was set.
-    pub(crate) catch_up: Option<CatchUp>,
+    pub(crate) catch_up: Option<CatchUpLimit>,
     pub(crate) catch_up_bytes: u64,
     /// Ticks since the election timer was reset. On a leader: since the last quorum check, or the start of a transfer.
     pub(crate) election_elapsed: u32,
     /// Ticks until a node that was not allowed to campaign checks that again, which reads the log.
-    pub(crate) campaign_pause: u32,
+    pub(crate) campaign_pause_ticks: u32,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) randomized_election_ticks: u32,
     pub(crate) backoff: ElectionBackoff,
@@ -68,9 +68,9 @@ pub struct Raft<S: Storage> {
     /// The hard state as of the last `Ready`.
     ready_hard_state: HardState,
     /// The sequence number of the newest ticket that was handed out.
-    tickets: u64,
+    last_issued_ticket: u64,
     /// The sequence number of the newest ticket that was returned.
-    persisted_tickets: u64,
+    last_persisted_ticket: u64,
     /// The sequence number of the ticket with which this node's newest vote becomes durable.
     vote_ticket: u64,
 }
@@ -111,13 +111,13 @@ impl<S: Storage> Raft<S> {
             role: Role::Follower,
             log: Log::new(storage, committed, applied, config.committed_bytes_per_ready_max),
             tracker: Tracker::new(configuration, progress),
-            rounds: ReadRounds::default(),
+            read_rounds: ReadRounds::default(),
             read_states: Vec::new(),
             lead_transferee: 0,
             pending_conf_index: 0,
             uncommitted_bytes: 0,
             election_elapsed: 0,
-            campaign_pause: 0,
+            campaign_pause_ticks: 0,
             heartbeat_elapsed: 0,
             randomized_election_ticks: config.election_ticks,
             backoff: ElectionBackoff::default(),
@@ -129,8 +129,8 @@ impl<S: Storage> Raft<S> {
             messages_after_append: Vec::new(),
             ready_soft_state: soft_state,
             ready_hard_state: hard_state,
-            tickets: 0,
-            persisted_tickets: 0,
+            last_issued_ticket: 0,
+            last_persisted_ticket: 0,
             vote_ticket: 0,
             config,
         };
@@ -199,10 +199,10 @@ impl<S: Storage> Raft<S> {
             let (to_self, to_peers) =
                 std::mem::take(&mut self.messages_after_append).into_iter().partition(|message| message.to == me);
             ready.messages_after_append = to_peers;
-            self.tickets += 1;
+            self.last_issued_ticket += 1;
             let mark = |entry: &crate::types::Entry| StableMark { index: entry.index, term: entry.term };
             ready.append = Some(AppendTicket {
-                sequence: self.tickets,
+                sequence: self.last_issued_ticket,
                 term: self.term,
                 stable: self.log.unstable.last_entry().map(mark),
                 snapshot: ready.snapshot.as_ref().map(|snapshot| snapshot.meta.index),
@@ -217,7 +217,7 @@ impl<S: Storage> Raft<S> {
 
     /// Reports that everything in the ticket's [`Ready`], and in all earlier ones, is durable.
     pub fn persisted(&mut self, ticket: AppendTicket) {
-        self.persisted_tickets = ticket.sequence;
+        self.last_persisted_ticket = ticket.sequence;
         for message in ticket.self_messages {
             self.step_own(message);
         }
@@ -251,16 +251,16 @@ impl<S: Storage> Raft<S> {
         };
         if let Ok((configuration, progress)) = changer.apply(change) {
             self.tracker.progress = progress;
-            self.switch_to(configuration);
+            self.switch_to_configuration(configuration);
         }
         self.conf_state()
     }
 
     /// Makes a configuration the one in effect.
-    pub(crate) fn switch_to(&mut self, configuration: Configuration) {
+    pub(crate) fn switch_to_configuration(&mut self, configuration: Configuration) {
         self.tracker.configuration = configuration;
         if self.role == Role::Leader {
-            self.after_own_conf_change();
+            self.adapt_leader_to_configuration();
         }
     }
 
@@ -405,18 +405,18 @@ impl<S: Storage> Raft<S> {
         }
         self.pending_conf_index = 0;
         self.uncommitted_bytes = 0;
-        self.rounds.reset();
+        self.read_rounds.reset();
     }
 
     /// Gives this term's vote to `candidate`. The next `Ready` stores it.
     pub(crate) fn vote_for(&mut self, candidate: NodeId) {
         self.vote = candidate;
-        self.vote_ticket = self.tickets + 1;
+        self.vote_ticket = self.last_issued_ticket + 1;
     }
 
     /// Whether this node has voted, and the vote is not durable yet.
     pub(crate) fn is_storing_vote(&self) -> bool {
-        self.persisted_tickets < self.vote_ticket
+        self.last_persisted_ticket < self.vote_ticket
     }
 
     /// Whether timeouts adapt to slow disks and links. They always do, unless the defect of class 107 is injected.

@@ -84,7 +84,7 @@ impl ReadRounds {
     }
 
     /// Records a heartbeat response. Returns whether it belongs to a round.
-    pub fn answer(&mut self, from: NodeId, context: &[u8]) -> bool {
+    pub fn record_response(&mut self, from: NodeId, context: &[u8]) -> bool {
         let Ok(number) = <[u8; 8]>::try_from(context).map(u64::from_le_bytes) else { return false };
         if number > self.last_number || self.open.is_empty() {
             return false;
@@ -95,12 +95,12 @@ impl ReadRounds {
     }
 
     /// The highest round that a member has answered.
-    pub fn answered_by(&self, id: NodeId) -> Option<u64> {
+    pub fn highest_round_answered_by(&self, id: NodeId) -> Option<u64> {
         self.answered.get(&id).copied()
     }
 
     /// Closes the rounds up to `number`. Returns their requests, with the indexes to answer.
-    pub fn confirmed_to(&mut self, number: u64) -> Vec<(ReadRequest, Index)> {
+    pub fn close_rounds_through(&mut self, number: u64) -> Vec<(ReadRequest, Index)> {
         let confirmed = self.open.iter().take_while(|round| round.number <= number).count();
         self.open.drain(..confirmed).map(|round| (round.request, round.index)).collect()
     }
@@ -120,13 +120,13 @@ mod tests {
         rounds.open(1, 10, request());
         let first = rounds.heartbeat_context();
         rounds.open(1, 12, request());
-        assert!(rounds.answer(2, &first));
-        assert_eq!(rounds.answered_by(2), Some(1));
-        assert_eq!(rounds.confirmed_to(1), vec![(request(), 10)]);
-        assert!(rounds.answer(2, &rounds.heartbeat_context()));
-        assert!(rounds.answer(2, &first), "late");
-        assert_eq!(rounds.answered_by(2), Some(2), "a late response revokes nothing");
-        assert_eq!(rounds.confirmed_to(2), vec![(request(), 12)]);
+        assert!(rounds.record_response(2, &first));
+        assert_eq!(rounds.highest_round_answered_by(2), Some(1));
+        assert_eq!(rounds.close_rounds_through(1), vec![(request(), 10)]);
+        assert!(rounds.record_response(2, &rounds.heartbeat_context()));
+        assert!(rounds.record_response(2, &first), "late");
+        assert_eq!(rounds.highest_round_answered_by(2), Some(2), "a late response revokes nothing");
+        assert_eq!(rounds.close_rounds_through(2), vec![(request(), 12)]);
     }
 
     #[test]
@@ -145,8 +145,8 @@ mod tests {
         let old = rounds.heartbeat_context();
         rounds.reset();
         rounds.open(1, 20, request());
-        assert!(rounds.answer(2, &old));
-        assert!(rounds.confirmed_to(rounds.answered_by(2).unwrap()).is_empty());
-        assert!(!rounds.answer(2, b"x") && !rounds.answer(2, &u64::MAX.to_le_bytes()));
+        assert!(rounds.record_response(2, &old));
+        assert!(rounds.close_rounds_through(rounds.highest_round_answered_by(2).unwrap()).is_empty());
+        assert!(!rounds.record_response(2, b"x") && !rounds.record_response(2, &u64::MAX.to_le_bytes()));
     }
 }

@@ -1,7 +1,7 @@
 //! The replication of entries from the leader to its followers: appends, snapshots, and the handling of their
 //! responses.
 
-use crate::config::CatchUp;
+use crate::config::CatchUpLimit;
 use crate::defects::{self, Defect};
 use crate::message::{Message, MessageKind};
 use crate::progress::ProgressState;
@@ -12,7 +12,7 @@ use crate::types::{NodeId, Role, payloads_size};
 impl<S: Storage> Raft<S> {
     /// Limits what learners that are catching up get until the next call; `None` for no limit. Returns the bytes that
     /// have counted against the previous limit.
-    pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
+    pub fn limit_catch_up(&mut self, limit: Option<CatchUpLimit>) -> u64 {
         self.catch_up = limit;
         std::mem::take(&mut self.catch_up_bytes)
     }
@@ -26,12 +26,12 @@ impl<S: Storage> Raft<S> {
 
     pub(crate) fn broadcast_append(&mut self) {
         for id in self.peers() {
-            self.try_append(id, true);
+            self.maybe_send_append(id, true);
         }
     }
 
     pub(crate) fn broadcast_heartbeat(&mut self) {
-        let context = self.rounds.heartbeat_context();
+        let context = self.read_rounds.heartbeat_context();
         let committed = self.log.committed();
         for id in self.peers() {
             let Some(progress) = self.tracker.progress.get_mut(&id) else { continue };
@@ -49,7 +49,7 @@ impl<S: Storage> Raft<S> {
 
     /// Sends the next message to `to`, unless sending is paused. Without `even_empty`, sends only a message with
     /// entries or a snapshot. Returns whether a message was sent.
-    pub(crate) fn try_append(&mut self, to: NodeId, even_empty: bool) -> bool {
+    pub(crate) fn maybe_send_append(&mut self, to: NodeId, even_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
             return false;
@@ -61,17 +61,17 @@ impl<S: Storage> Raft<S> {
             return false;
         }
         if next_index == 1 && limit.is_some_and(|limit| limit.by_snapshot) {
-            return self.try_snapshot(to);
+            return self.maybe_send_snapshot(to);
         }
         let room_bytes = limit.map_or(u64::MAX, |limit| limit.bytes_max.saturating_sub(self.catch_up_bytes));
         let may_carry_entries = progress.may_carry_entries(&self.inflight_limits) && room_bytes > 0;
         // An append names the term of the entry before it. If that entry is compacted, the member needs a snapshot.
-        let Ok(log_term) = self.log.term(next_index - 1) else { return self.try_snapshot(to) };
+        let Ok(log_term) = self.log.term(next_index - 1) else { return self.maybe_send_snapshot(to) };
         let mut entries = Vec::new();
         if may_carry_entries {
             match self.log.entries_from(next_index, self.config.message_bytes_max.min(room_bytes)) {
                 Ok(stored) => entries = stored,
-                Err(_) => return self.try_snapshot(to),
+                Err(_) => return self.maybe_send_snapshot(to),
             }
         }
         if entries.is_empty() && !even_empty {
@@ -86,7 +86,7 @@ impl<S: Storage> Raft<S> {
         let message = self.message(MessageKind::Append, to);
         self.send(Message { index: next_index - 1, log_term, entries, commit, ..message });
         if let Some(progress) = self.tracker.progress.get_mut(&to) {
-            progress.sent_entries(count, bytes, &self.inflight_limits);
+            progress.record_sent_entries(count, bytes, &self.inflight_limits);
             progress.sent_commit(commit);
         }
         true
@@ -94,7 +94,7 @@ impl<S: Storage> Raft<S> {
 
     /// Sends a snapshot to `to`, instead of its next entries. A member that is not heard from gets none, because the
     /// snapshot would be lost. Returns whether a snapshot was sent.
-    fn try_snapshot(&mut self, to: NodeId) -> bool {
+    fn maybe_send_snapshot(&mut self, to: NodeId) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if !progress.is_recently_active() || self.log.fault().is_some() {
             return false;
@@ -134,7 +134,7 @@ impl<S: Storage> Raft<S> {
             if progress.state() == ProgressState::Replicate {
                 progress.become_probe();
             }
-            self.try_append(response.from, true);
+            self.maybe_send_append(response.from, true);
         }
     }
 
@@ -165,13 +165,13 @@ impl<S: Storage> Raft<S> {
             self.release_postponed_reads();
             self.broadcast_append();
         } else if response.from != me && lacks_commit {
-            self.try_append(response.from, true);
+            self.maybe_send_append(response.from, true);
         }
         if response.from == me {
             return;
         }
         // The acknowledgement may allow several messages.
-        while self.try_append(response.from, false) {}
+        while self.maybe_send_append(response.from, false) {}
         let is_caught_up = self.tracker.progress.get(&response.from).map(|progress| progress.match_index())
             == Some(self.log.last_index());
         if response.from == self.lead_transferee && is_caught_up {
@@ -204,9 +204,9 @@ impl<S: Storage> Raft<S> {
             progress.resume();
         }
         if progress.match_index() < last_index || progress.state() == ProgressState::Probe {
-            self.try_append(response.from, true);
+            self.maybe_send_append(response.from, true);
         }
-        if self.rounds.answer(response.from, &response.context) {
+        if self.read_rounds.record_response(response.from, &response.context) {
             self.answer_confirmed_reads();
         }
     }

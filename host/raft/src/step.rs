@@ -13,7 +13,7 @@ use crate::types::{Index, Role, Term};
 
 /// The largest accepted term or index. No correct node comes near it, because both grow by one. It keeps arithmetic on
 /// received values from overflowing.
-const NUMBER_MAX: u64 = u64::MAX / 4;
+const TERM_OR_INDEX_MAX: u64 = u64::MAX / 4;
 
 impl<S: Storage> Raft<S> {
     /// Handles a message from a peer.
@@ -28,7 +28,7 @@ impl<S: Storage> Raft<S> {
         }
         let is_part_of_election = matches!(message.kind, MessageKind::Vote | MessageKind::VoteResponse);
         if is_part_of_election && self.leader == 0 && self.adapts_timeouts() {
-            self.backoff.hear_voter();
+            self.backoff.record_voter_message();
         }
         if message.term < self.term {
             self.answer_stale(&message);
@@ -148,7 +148,7 @@ impl<S: Storage> Raft<S> {
     /// Answers a vote request (Raft §5.2, §5.4.1). Learners vote too, because they may already be voters in a
     /// configuration that they have not applied yet.
     fn handle_vote_request(&mut self, request: &Message) {
-        if self.learn_of_change(request) && request.term > self.term + 1 {
+        if self.commit_hinted_conf_change(request) && request.term > self.term + 1 {
             // A pre-vote has not raised the term, but a leader of this node's term may lack the committed entry.
             self.become_follower(request.term - 1, 0);
         }
@@ -176,7 +176,7 @@ impl<S: Storage> Raft<S> {
                 self.vote_for(request.from);
             }
         } else {
-            self.send(self.with_commit(Message { reject: true, ..response }));
+            self.send(self.with_commit_hint(Message { reject: true, ..response }));
         }
     }
 
@@ -197,7 +197,7 @@ impl<S: Storage> Raft<S> {
         if message.kind.is_termless() {
             return Ok(());
         }
-        if message.term == 0 || message.term > NUMBER_MAX {
+        if message.term == 0 || message.term > TERM_OR_INDEX_MAX {
             return Err(StepError::BadTerm);
         }
         match message.kind {
@@ -256,7 +256,7 @@ impl<S: Storage> Raft<S> {
 /// Checks that an append's entries follow its preceding entry without gaps, and that their terms neither decrease nor
 /// exceed the sender's.
 fn validate_append(append: &Message) -> Result<(), StepError> {
-    if append.index > NUMBER_MAX || append.log_term > append.term {
+    if append.index > TERM_OR_INDEX_MAX || append.log_term > append.term {
         return Err(StepError::BadTerm);
     }
     let mut previous_index = append.index;
@@ -279,7 +279,8 @@ fn validate_snapshot(message: &Message) -> Result<(), StepError> {
     let Some(meta) = message.snapshot.as_ref().map(|snapshot| &snapshot.meta) else {
         return Err(StepError::BadSnapshot);
     };
-    let has_bad_position = meta.index == 0 || meta.index > NUMBER_MAX || meta.term == 0 || meta.term > message.term;
+    let has_bad_position =
+        meta.index == 0 || meta.index > TERM_OR_INDEX_MAX || meta.term == 0 || meta.term > message.term;
     if has_bad_position || meta.conf_state.voters.is_empty() {
         return Err(StepError::BadSnapshot);
     }

@@ -6,7 +6,7 @@ use std::error::Error;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use crate::types::{ConfState, Entry, HardState, Index, Snapshot, Term, prefix_within};
+use crate::types::{ConfState, Entry, HardState, Index, Snapshot, Term, count_within_bytes};
 
 /// Why the log could not be read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -183,7 +183,7 @@ impl Storage for MemStorage {
         }
         let first = self.first_index();
         let range = &self.entries[(low - first) as usize..(high - first) as usize];
-        Ok(range[..prefix_within(range, max_bytes)].to_vec())
+        Ok(range[..count_within_bytes(range, max_bytes)].to_vec())
     }
 
     fn term(&self, index: Index) -> Result<Term, StorageError> {

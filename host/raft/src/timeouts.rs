@@ -22,12 +22,12 @@ pub(crate) struct ElectionBackoff {
 
 impl ElectionBackoff {
     /// Records a vote request or a vote response of another node, whatever its term.
-    pub fn hear_voter(&mut self) {
+    pub fn record_voter_message(&mut self) {
         self.has_heard_voter = true;
     }
 
     /// Records that the timeout has expired without a leader.
-    pub fn expire(&mut self) {
+    pub fn record_timeout(&mut self) {
         if self.has_heard_voter {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         }
@@ -62,7 +62,7 @@ impl QuorumGrace {
 
     /// Records a check that has passed. The first one measures the round trip without the disks, because responses to
     /// heartbeats wait for no write. From then on, the grace is twice that round trip.
-    pub fn pass(&mut self) {
+    pub fn record_passed_check(&mut self) {
         if !self.is_measured {
             self.failures_max = self.failures.saturating_mul(2);
             self.is_measured = true;
@@ -71,7 +71,7 @@ impl QuorumGrace {
     }
 
     /// Records a check that has failed. Returns whether the leader may continue.
-    pub fn fail(&mut self) -> bool {
+    pub fn record_failed_check(&mut self) -> bool {
         self.failures = self.failures.saturating_add(1);
         self.failures <= self.failures_max
     }

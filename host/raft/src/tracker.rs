@@ -84,7 +84,7 @@ pub(crate) struct Election {
 
 impl Election {
     /// Counts a vote, and returns the result so far. A second vote of the same voter changes nothing.
-    pub fn count(&mut self, voter: NodeId, is_granted: bool, configuration: &Configuration) -> VoteResult {
+    pub fn count_vote(&mut self, voter: NodeId, is_granted: bool, configuration: &Configuration) -> VoteResult {
         self.votes.entry(voter).or_insert(is_granted);
         configuration.vote_result(|id| self.votes.get(&id).copied())
     }

@@ -142,7 +142,7 @@ pub(crate) fn payloads_size(entries: &[Entry]) -> u64 {
 }
 
 /// Number of `entries`, from the front, that fit in `max_bytes`; at least one if there are any.
-pub(crate) fn prefix_within(entries: &[Entry], max_bytes: u64) -> usize {
+pub(crate) fn count_within_bytes(entries: &[Entry], max_bytes: u64) -> usize {
     let mut size = 0u64;
     for (taken, entry) in entries.iter().enumerate() {
         size = size.saturating_add(entry.size());
@@ -164,10 +164,10 @@ mod tests {
     #[test]
     fn a_prefix_holds_at_least_one_entry_and_no_more_than_fits() {
         let entries = [entry(100), entry(100), entry(100)];
-        assert_eq!(prefix_within(&entries, 0), 1);
-        assert_eq!(prefix_within(&entries, 216), 2);
-        assert_eq!(prefix_within(&entries, 215), 1);
-        assert_eq!(prefix_within(&entries, u64::MAX), 3);
-        assert_eq!(prefix_within(&[], 5), 0);
+        assert_eq!(count_within_bytes(&entries, 0), 1);
+        assert_eq!(count_within_bytes(&entries, 216), 2);
+        assert_eq!(count_within_bytes(&entries, 215), 1);
+        assert_eq!(count_within_bytes(&entries, u64::MAX), 3);
+        assert_eq!(count_within_bytes(&[], 5), 0);
     }
 }

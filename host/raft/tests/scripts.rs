@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use interpreter::compare::{difference, side_by_side, significant};
 use interpreter::datadriven::{Directive, Piece, ScriptError, parse, render};
-use interpreter::{Kind, Machine, Trouble, explain, find_scripts, rewrite_file, run_file, run_on, run_text};
+use interpreter::{Kind, ScriptFailure, ScriptRunner, explain, find_scripts, rewrite_file, run_file, run_on, run_text};
 
 mod interpreter;
 
@@ -24,7 +24,7 @@ fn scripts_of(folder: &str) -> Vec<PathBuf> {
 /// Runs every script of a topic and names each one that fails. With UPDATE_GOLDENFILES=1 writes the
 /// core's output into the scripts instead.
 #[expect(clippy::disallowed_methods, reason = "a switch of the test, not a setting of the core")]
-fn topic(folder: &str) {
+fn run_topic(folder: &str) {
     let scripts = scripts_of(folder);
     assert!(!scripts.is_empty(), "{folder} holds no script");
     let update = std::env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1");
@@ -42,8 +42,8 @@ fn topic(folder: &str) {
 
 macro_rules! topics {
     (protocol { $($name:ident),* $(,)? } arithmetic { $($pure:ident),* $(,)? }) => {
-        $(#[test] fn $name() { topic(stringify!($name)); })*
-        $(#[test] fn $pure() { topic(stringify!($pure)); })*
+        $(#[test] fn $name() { run_topic(stringify!($name)); })*
+        $(#[test] fn $pure() { run_topic(stringify!($pure)); })*
 
         #[test]
         fn every_topic_has_scripts_and_every_script_a_topic() {
@@ -81,7 +81,7 @@ fn every_script_begins_with_a_comment() {
 fn a_wrong_expectation_is_reported_with_its_line() {
     let right =
         "add-nodes 1 voters=(1) index=2\n----\nok\n\nraft-state\n----\n1: StateFollower (Voter) Term:0 Lead:0\n";
-    assert_eq!(run_text(Kind::Interaction, right).troubles, []);
+    assert_eq!(run_text(Kind::Interaction, right).failures, []);
     for wrong in [
         right.replace("Term:0", "Term:1"),
         right.replace("1: StateFollower", "2: StateFollower"),
@@ -90,8 +90,8 @@ fn a_wrong_expectation_is_reported_with_its_line() {
         right.replace("1: StateFollower (Voter) Term:0 Lead:0", "INFO only a log line"),
     ] {
         let outcome = run_text(Kind::Interaction, &wrong);
-        let [Trouble::Difference { line: 5, command, .. }] = &outcome.troubles[..] else {
-            panic!("expected one difference at line 5, got {:?} for\n{wrong}", outcome.troubles);
+        let [ScriptFailure::Difference { line: 5, command, .. }] = &outcome.failures[..] else {
+            panic!("expected one difference at line 5, got {:?} for\n{wrong}", outcome.failures);
         };
         assert_eq!(command, "raft-state");
         assert!(explain(Path::new("some/file.txt"), &outcome).contains("some/file.txt:5: raft-state"));
@@ -101,10 +101,10 @@ fn a_wrong_expectation_is_reported_with_its_line() {
 #[test]
 fn wrong_expectations_of_the_smaller_languages_are_reported() {
     let vote = "vote cfg=(1,2,3) votes=(y,n,_)\n----\nVotePending\n";
-    assert_eq!(run_text(Kind::Quorum, vote).troubles, []);
+    assert_eq!(run_text(Kind::Quorum, vote).failures, []);
     assert!(!run_text(Kind::Quorum, &vote.replace("Pending", "Won")).passed());
     let change = "simple\nv1\n----\nvoters=(1)\n1: StateProbe match=0 next=1\n";
-    assert_eq!(run_text(Kind::ConfChange, change).troubles, []);
+    assert_eq!(run_text(Kind::ConfChange, change).failures, []);
     assert!(!run_text(Kind::ConfChange, &change.replace("next=1", "next=2")).passed());
 }
 
@@ -132,11 +132,11 @@ fn a_directive_that_cannot_be_executed_names_its_line() {
         ("snapshot-ready 1 maybe", "is not a"),
     ] {
         let outcome = run_text(Kind::Interaction, &format!("{nodes}{directive}\n----\nok\n"));
-        let bad = outcome.troubles.iter().find_map(|trouble| match trouble {
-            Trouble::Bad(error) => Some(error),
+        let bad = outcome.failures.iter().find_map(|trouble| match trouble {
+            ScriptFailure::Bad(error) => Some(error),
             _ => None,
         });
-        let error = bad.unwrap_or_else(|| panic!("{directive:?} was executed: {:?}", outcome.troubles));
+        let error = bad.unwrap_or_else(|| panic!("{directive:?} was executed: {:?}", outcome.failures));
         assert_eq!(error.line, 5, "{directive:?}: {error}");
         assert!(error.reason.contains(part), "{directive:?}: {error}");
         assert!(!outcome.completed());
@@ -146,14 +146,14 @@ fn a_directive_that_cannot_be_executed_names_its_line() {
 #[test]
 fn a_panic_is_reported_and_ends_the_script() {
     struct Panics;
-    impl Machine for Panics {
+    impl ScriptRunner for Panics {
         fn run(&mut self, directive: &Directive) -> Result<String, ScriptError> {
             assert!(directive.command != "boom", "out of order");
             Ok("ok".to_owned())
         }
     }
     let outcome = run_on(&mut Panics, "fine\n----\nok\n\nboom\n----\nok\n\nfine\n----\nwrong\n");
-    assert_eq!(outcome.troubles, [Trouble::Panicked { line: 5, message: "out of order".to_owned() }]);
+    assert_eq!(outcome.failures, [ScriptFailure::Panicked { line: 5, message: "out of order".to_owned() }]);
     assert!(!outcome.completed());
 }
 
@@ -231,6 +231,6 @@ fn the_kind_is_given_by_the_folder() {
         ("quorum/scripts/x.txt", Kind::Interaction),
         ("a/elections/x.txt", Kind::Interaction),
     ] {
-        assert_eq!(Kind::of(Path::new(path)), kind, "{path}");
+        assert_eq!(Kind::from_path(Path::new(path)), kind, "{path}");
     }
 }

@@ -8,18 +8,18 @@ use telegraft_machine::{Exchanges, origin_id};
 use telegraft_proto::v1::MachineInfo;
 
 use crate::{
-    consistent_cut::{Disagreement, Moment, Party},
-    moment::running,
+    alignment::running_party,
+    consistent_cut::{ConsistentCut, Disagreement, Party},
     plan::Plan,
     scheduled::INTERIM_SUFFIX,
     timeline::Timeline,
 };
 
 /// A running machine's name, whether it is held, and the calls that it has exchanged.
-pub type Told = (String, bool, Exchanges);
+pub type RunningMachineCalls = (String, bool, Exchanges);
 
 /// What a cluster has before a restore.
-pub struct Before {
+pub struct ClusterBeforeRestore {
     /// The planned machines that it has, with data of their own, and their groups.
     pub existing: BTreeMap<String, u64>,
     /// Whether it has the `main` of a new cluster. That one does not count, because it can have no data before its
@@ -33,7 +33,7 @@ pub struct Before {
     pub is_being_filled: bool,
 }
 
-impl Before {
+impl ClusterBeforeRestore {
     /// Compares `all` machines of a cluster with a plan.
     pub fn new(plan: &Plan, mut all: Vec<MachineInfo>, has_empty_main: bool, is_being_filled: bool) -> Self {
         let last_group = all.iter().map(|machine| machine.group).max().unwrap_or(0);
@@ -55,7 +55,7 @@ impl Before {
 }
 
 /// A machine that is about to be restored.
-pub struct Arriving<'a> {
+pub struct ArrivingMachine<'a> {
     /// The name that it gets.
     pub name: &'a str,
     /// The name of the machine whose place it takes, or would take.
@@ -67,7 +67,7 @@ pub struct Arriving<'a> {
 }
 
 /// Whether any of the arriving machines, or of those that they replace, has exchanged calls.
-pub fn have_calls(arriving: &[Arriving<'_>], leaving: &BTreeMap<String, Exchanges>) -> bool {
+pub fn have_calls(arriving: &[ArrivingMachine<'_>], leaving: &BTreeMap<String, Exchanges>) -> bool {
     let mut ledgers = arriving.iter().map(|one| one.timeline.ledger()).chain(leaving.values().map(|told| &told.ledger));
     ledgers.any(|ledger| !ledger.is_empty())
 }
@@ -75,11 +75,11 @@ pub fn have_calls(arriving: &[Arriving<'_>], leaving: &BTreeMap<String, Exchange
 /// Finds the disagreements between an arriving machine and one that stays. `leaving` has the calls of the machines that
 /// are replaced, by name. Also returns the cut to whose parties the disagreements refer.
 pub fn disagreements(
-    arriving: &[Arriving<'_>],
+    arriving: &[ArrivingMachine<'_>],
     leaving: &BTreeMap<String, Exchanges>,
-    staying: Vec<Told>,
-) -> (Moment, Vec<Disagreement>) {
-    let party = |machine: &Arriving<'_>| {
+    staying: Vec<RunningMachineCalls>,
+) -> (ConsistentCut, Vec<Disagreement>) {
+    let party = |machine: &ArrivingMachine<'_>| {
         let origins = [machine.origin]
             .into_iter()
             .chain(leaving.get(machine.replaces).map(|old| origin_id(&old.origin)))
@@ -88,11 +88,11 @@ pub fn disagreements(
         let timeline = machine.timeline.without_past();
         Party { name, origins, complete_us: timeline.time_us(), timeline, is_missing: false }
     };
-    let mut cut = Moment { parties: arriving.iter().map(party).collect() };
+    let mut cut = ConsistentCut { parties: arriving.iter().map(party).collect() };
     add_running(&mut cut, staying);
     for (at, machine) in arriving.iter().enumerate() {
         if let Some(old) = leaving.get(machine.replaces) {
-            cut.replaces(at, &old.ledger);
+            cut.record_replacement(at, &old.ledger);
         }
     }
     let mut disagreements = cut.disagreements();
@@ -104,7 +104,7 @@ pub fn disagreements(
 /// Adds running machines as parties. A machine that was restored from another one is also known by that one's origin,
 /// unless a party has that origin already. In that case a held machine is left out, because it is only a copy to look
 /// at. Machines that are not held get the first choice.
-fn add_running(cut: &mut Moment, mut machines: Vec<Told>) {
+fn add_running(cut: &mut ConsistentCut, mut machines: Vec<RunningMachineCalls>) {
     let known = cut.parties.iter().flat_map(|party| party.origins.iter().copied());
     let mut known: BTreeSet<u64> = known.chain(machines.iter().map(|(.., calls)| origin_id(&calls.origin))).collect();
     machines.sort_by_key(|(_, is_held, _)| *is_held);
@@ -115,6 +115,6 @@ fn add_running(cut: &mut Moment, mut machines: Vec<Told>) {
             1.. if is_held => continue,
             _ => {}
         }
-        cut.parties.push(running(name, origins, ledger));
+        cut.parties.push(running_party(name, origins, ledger));
     }
 }

@@ -13,7 +13,7 @@ const HEAD_BYTES: u64 = 512;
 
 /// Formats that are recognized but not supported: the first bytes, the ending of names, and the command that unpacks
 /// them.
-const OTHERS: [(&[u8], &str, &str); 4] = [
+const UNSUPPORTED_FORMATS: [(&[u8], &str, &str); 4] = [
     (b"\xfd7zXZ\0", "xz", "xz -dc"),
     (b"BZh", "bz2", "bzip2 -dc"),
     (b"\x04\x22\x4d\x18", "lz4", "lz4 -dc"),
@@ -34,11 +34,11 @@ impl Compression {
     /// # Errors
     ///
     /// Returns the ending if it is that of another format.
-    pub fn of_name(file: &Path) -> Result<Self, String> {
+    pub fn from_name(file: &Path) -> Result<Self, String> {
         match &*file.extension().unwrap_or_default().to_string_lossy().to_lowercase() {
             "gz" | "tgz" => Ok(Self::Gzip),
             "zst" | "zstd" | "tzst" => Ok(Self::Zstd),
-            ending if OTHERS.iter().any(|(_, other, _)| *other == ending) => Err(ending.to_owned()),
+            ending if UNSUPPORTED_FORMATS.iter().any(|(_, other, _)| *other == ending) => Err(ending.to_owned()),
             _ => Ok(Self::None),
         }
     }
@@ -48,8 +48,8 @@ impl Compression {
     /// # Errors
     ///
     /// If there are none, or they are those of another format.
-    pub fn of_content(head: &[u8]) -> io::Result<Self> {
-        if let Some((_, format, command)) = OTHERS.iter().find(|(magic, ..)| head.starts_with(magic)) {
+    pub fn from_content(head: &[u8]) -> io::Result<Self> {
+        if let Some((_, format, command)) = UNSUPPORTED_FORMATS.iter().find(|(magic, ..)| head.starts_with(magic)) {
             return Err(io::Error::other(format!(
                 "it is compressed as {format}, and only gzip and zstd are read: pipe it through `{command}`, and give - as the file"
             )));
@@ -68,27 +68,27 @@ impl Compression {
     /// # Errors
     ///
     /// If memory is lacking.
-    pub fn writer<W: Write>(self, to: W) -> io::Result<Compressing<W>> {
+    pub fn writer<W: Write>(self, to: W) -> io::Result<CompressingWriter<W>> {
         Ok(match self {
-            Self::None => Compressing::None(to),
-            Self::Gzip => Compressing::Gzip(Box::new(GzEncoder::new(to, flate2::Compression::default()))),
+            Self::None => CompressingWriter::None(to),
+            Self::Gzip => CompressingWriter::Gzip(Box::new(GzEncoder::new(to, flate2::Compression::default()))),
             Self::Zstd => {
                 let mut encoder = zstd::Encoder::new(to, zstd::DEFAULT_COMPRESSION_LEVEL)?;
                 encoder.include_checksum(true)?;
-                Compressing::Zstd(encoder)
+                CompressingWriter::Zstd(encoder)
             }
         })
     }
 }
 
 /// A writer that compresses. Its output is complete after [`Self::finish`].
-pub enum Compressing<W: Write> {
+pub enum CompressingWriter<W: Write> {
     None(W),
     Gzip(Box<GzEncoder<W>>),
     Zstd(zstd::Encoder<'static, W>),
 }
 
-impl<W: Write> Compressing<W> {
+impl<W: Write> CompressingWriter<W> {
     /// The writer of the plain bytes.
     pub fn plain(&mut self) -> &mut dyn Write {
         match self {
@@ -114,7 +114,7 @@ impl<W: Write> Compressing<W> {
 }
 
 /// The plain content of a stream, with its first bytes and its format.
-pub struct Unpacked {
+pub struct DecompressedStream {
     /// The first bytes of `content`.
     pub head: Vec<u8>,
     /// All plain bytes.
@@ -123,15 +123,15 @@ pub struct Unpacked {
     pub compression: Compression,
 }
 
-impl Unpacked {
+impl DecompressedStream {
     /// Begins to read a stream.
     ///
     /// # Errors
     ///
     /// If its beginning cannot be read, or has an unsupported format.
-    pub fn of(from: impl Read + 'static) -> io::Result<Self> {
+    pub fn open(from: impl Read + 'static) -> io::Result<Self> {
         let (head, content) = with_head(from)?;
-        let compression = Compression::of_content(&head)?;
+        let compression = Compression::from_content(&head)?;
         let (head, content) = match compression {
             Compression::None => (head, content),
             Compression::Gzip => with_head(MultiGzDecoder::new(content)).map_err(|error| compression.explain(error))?,
@@ -176,7 +176,7 @@ mod tests {
     fn files_that_were_joined_are_read_to_their_end() {
         for compression in [Compression::None, Compression::Gzip, Compression::Zstd] {
             let joined = [packed(compression, "one "), packed(compression, "two")].concat();
-            let unpacked = Unpacked::of(Cursor::new(joined)).unwrap();
+            let unpacked = DecompressedStream::open(Cursor::new(joined)).unwrap();
             assert_eq!(unpacked.compression, compression);
             assert_eq!(io::read_to_string(unpacked.content).unwrap(), "one two");
         }
@@ -187,13 +187,13 @@ mod tests {
         for (name, compression) in
             [("b.tar", Compression::None), ("s3://b/x.TAR.GZ", Compression::Gzip), ("b.tzst", Compression::Zstd)]
         {
-            assert_eq!(Compression::of_name(Path::new(name)), Ok(compression));
+            assert_eq!(Compression::from_name(Path::new(name)), Ok(compression));
         }
-        assert_eq!(Compression::of_name(Path::new("b.tar.xz")), Err("xz".to_owned()));
+        assert_eq!(Compression::from_name(Path::new("b.tar.xz")), Err("xz".to_owned()));
     }
 
     #[test]
     fn another_format_is_named_with_its_tool() {
-        assert!(Compression::of_content(b"\xfd7zXZ\0\0").unwrap_err().to_string().contains("`xz -dc`"));
+        assert!(Compression::from_content(b"\xfd7zXZ\0\0").unwrap_err().to_string().contains("`xz -dc`"));
     }
 }

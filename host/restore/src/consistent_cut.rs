@@ -11,7 +11,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use telegraft_machine::{Fact, Ledger, origin_beside};
+use telegraft_machine::{Fact, Ledger, origin_in_same_cluster};
 
 use crate::timeline::Timeline;
 
@@ -39,7 +39,7 @@ pub struct Party {
 
 /// How two machines disagree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Discord {
+pub enum DisagreementKind {
     /// The receiver has applied calls that the sender has not made.
     NotMade,
     /// The sender has results that the receiver has not given.
@@ -53,12 +53,12 @@ pub enum Discord {
 /// Two machines whose states do not belong to one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disagreement {
-    /// The position of the sender in [`Moment::parties`].
+    /// The position of the sender in [`ConsistentCut::parties`].
     pub sender: usize,
     /// The position of the receiver there.
     pub receiver: usize,
     /// What is wrong.
-    pub discord: Discord,
+    pub kind: DisagreementKind,
     /// A range that contains the numbers of the calls concerned. A sender numbers all its calls together, so the range
     /// may also contain calls to other machines.
     pub calls: RangeInclusive<u64>,
@@ -72,28 +72,28 @@ impl Disagreement {
     /// The place of the party that is ahead, and that of the other one.
     #[must_use]
     pub fn ahead_and_behind(&self) -> (usize, usize) {
-        match self.discord {
-            Discord::NotMade | Discord::NotKept => (self.receiver, self.sender),
-            Discord::NotGiven | Discord::MaybeNotGiven => (self.sender, self.receiver),
+        match self.kind {
+            DisagreementKind::NotMade | DisagreementKind::NotKept => (self.receiver, self.sender),
+            DisagreementKind::NotGiven | DisagreementKind::MaybeNotGiven => (self.sender, self.receiver),
         }
     }
 }
 
-/// The states of several machines, which [`Moment::settle`] makes consistent.
+/// The states of several machines, which [`ConsistentCut::settle`] makes consistent.
 #[derive(Debug, Default)]
-pub struct Moment {
+pub struct ConsistentCut {
     /// The machines.
     pub parties: Vec<Party>,
 }
 
 /// Finds the position of a party: by its origin, by a stream that it sends, or by its name.
-struct Places<'m> {
+struct PartyIndex<'m> {
     by_origin: BTreeMap<u64, usize>,
     by_stream: BTreeMap<u64, usize>,
     by_name: BTreeMap<&'m str, usize>,
 }
 
-impl Moment {
+impl ConsistentCut {
     /// Takes the parties back until they agree, as far as their timelines allow. Returns the disagreements that remain.
     pub fn settle(&mut self) -> Vec<Disagreement> {
         // The corrections that a timeline has refused. They are not tried again.
@@ -103,7 +103,7 @@ impl Moment {
             let mut has_changed = false;
             // A mere suspicion takes no machine back.
             for disagreement in
-                disagreements.iter().filter(|disagreement| disagreement.discord != Discord::MaybeNotGiven)
+                disagreements.iter().filter(|disagreement| disagreement.kind != DisagreementKind::MaybeNotGiven)
             {
                 let (ahead, behind) = disagreement.ahead_and_behind();
                 let (fact, allowed) = disagreement.excess;
@@ -128,12 +128,14 @@ impl Moment {
     /// All disagreements of the parties as they stand.
     #[must_use]
     pub fn disagreements(&self) -> Vec<Disagreement> {
-        let places = self.places();
+        let places = self.index_parties();
         let of_party = |(at, party): (usize, &Party)| {
             let of_fact = |(fact, value)| match fact {
-                Fact::Received(stream) => self.of_received(&places, at, stream, value),
-                Fact::Answered(stream, origin) => self.of_answered(at, *places.by_origin.get(&origin)?, fact, stream),
-                Fact::Route(stream) => self.of_route(&places, at, stream, value - 1),
+                Fact::Received(stream) => self.check_received(&places, at, stream, value),
+                Fact::Answered(stream, origin) => {
+                    self.check_answered(at, *places.by_origin.get(&origin)?, fact, stream)
+                }
+                Fact::Route(stream) => self.check_route(&places, at, stream, value - 1),
                 _ => None,
             };
             party.timeline.ledger.facts().filter_map(of_fact).collect::<Vec<_>>()
@@ -141,9 +143,9 @@ impl Moment {
         self.parties.iter().enumerate().flat_map(of_party).collect()
     }
 
-    fn places(&self) -> Places<'_> {
+    fn index_parties(&self) -> PartyIndex<'_> {
         let (by_origin, by_stream, by_name) = Default::default();
-        let mut places = Places { by_origin, by_stream, by_name };
+        let mut places = PartyIndex { by_origin, by_stream, by_name };
         // The parties are visited backward, so that an earlier one overwrites a later one with the same origin or name.
         for (at, party) in self.parties.iter().enumerate().rev() {
             places.by_origin.extend(party.origins.iter().filter(|origin| **origin != 0).map(|origin| (*origin, at)));
@@ -167,12 +169,12 @@ impl Moment {
 
     /// Compares a stream that the party `receiver` has applied up to the call `last` with its sender. `None` if they
     /// agree, or the sender is not among the parties.
-    fn of_received(&self, places: &Places<'_>, receiver: usize, stream: u64, last: u64) -> Option<Disagreement> {
+    fn check_received(&self, places: &PartyIndex<'_>, receiver: usize, stream: u64, last: u64) -> Option<Disagreement> {
         let timeline = &self.parties[receiver].timeline;
         let (sender, is_guessed) = match timeline.ledger.get(Fact::Sender(stream)) {
             // Before feature level 11, deliveries did not name their sender, so it must be guessed.
             0 => {
-                let by_name = || places.by_name.get(timeline.callers.get(&stream)?.as_str());
+                let by_name = || places.by_name.get(timeline.caller_names.get(&stream)?.as_str());
                 (*places.by_stream.get(&stream).or_else(by_name)?, true)
             }
             origin => places.by_origin.get(&origin).map(|at| (*at, self.parties[*at].is_missing))?,
@@ -185,26 +187,26 @@ impl Moment {
         let settled = timeline.ledger.get(Fact::Settled(stream));
         let (discord, calls, excess) = if last > made {
             let first = if sender_ledger.get(Fact::Made) < last { sender_ledger.get(Fact::Made) + 1 } else { 1 };
-            (Discord::NotMade, first..=last, (Fact::Received(stream), made))
+            (DisagreementKind::NotMade, first..=last, (Fact::Received(stream), made))
         } else if (1..settled).contains(&pending) {
-            (Discord::NotKept, pending..=settled - 1, (Fact::Settled(stream), pending))
+            (DisagreementKind::NotKept, pending..=settled - 1, (Fact::Settled(stream), pending))
         } else {
             return None;
         };
-        Some(Disagreement { sender, receiver, discord, calls, excess, is_guessed })
+        Some(Disagreement { sender, receiver, kind: discord, calls, excess, is_guessed })
     }
 
     /// Compares the results that a sender has of a stream with the machine that gave them.
-    fn of_answered(&self, sender: usize, receiver: usize, fact: Fact, stream: u64) -> Option<Disagreement> {
+    fn check_answered(&self, sender: usize, receiver: usize, fact: Fact, stream: u64) -> Option<Disagreement> {
         let answered = self.ledger(sender).get(fact);
         let given = self.ledger(receiver).get(Fact::Received(stream));
-        let discord = Discord::NotGiven;
+        let discord = DisagreementKind::NotGiven;
         let is_guessed = self.parties[receiver].is_missing;
         let calls = given.saturating_add(1)..=answered;
         (answered > given).then_some(Disagreement {
             sender,
             receiver,
-            discord,
+            kind: discord,
             calls,
             excess: (fact, given),
             is_guessed,
@@ -215,10 +217,10 @@ impl Moment {
     /// with the `group` to which it is routed. The sender may have results that the receiver has not given if it has
     /// ended later calls than the receiver has applied, and its state is newer than the time up to which the receiver
     /// lacks nothing.
-    fn of_route(&self, places: &Places<'_>, sender: usize, stream: u64, group: u64) -> Option<Disagreement> {
+    fn check_route(&self, places: &PartyIndex<'_>, sender: usize, stream: u64, group: u64) -> Option<Disagreement> {
         let party = &self.parties[sender];
         let ledger = self.ledger(sender);
-        let receiver = *places.by_origin.get(&origin_beside(*party.origins.first()?, group))?;
+        let receiver = *places.by_origin.get(&origin_in_same_cluster(*party.origins.first()?, group))?;
         let given = self.ledger(receiver).get(Fact::Received(stream));
         // The newest call that may have ended: the one before the oldest pending call, or else the newest call.
         let ended = ledger.get(Fact::Pending(stream)).checked_sub(1).unwrap_or(ledger.get(Fact::Made));
@@ -227,7 +229,7 @@ impl Moment {
             Disagreement {
                 sender,
                 receiver,
-                discord: Discord::MaybeNotGiven,
+                kind: DisagreementKind::MaybeNotGiven,
                 calls: given.saturating_add(1)..=ended,
                 excess: (Fact::Made, given),
                 is_guessed: true,
@@ -250,8 +252,8 @@ impl Moment {
     /// Records that the party at `receiver` takes the place of a running machine with the ledger `replaced`. That
     /// ledger says exactly which calls the old machine has answered, so it completes the ledgers of running senders
     /// that do not record this themselves.
-    pub fn replaces(&mut self, receiver: usize, replaced: &Ledger) {
-        let by_stream = self.places().by_stream;
+    pub fn record_replacement(&mut self, receiver: usize, replaced: &Ledger) {
+        let by_stream = self.index_parties().by_stream;
         let Some(&origin) = self.parties[receiver].origins.iter().find(|origin| **origin != 0) else { return };
         for (fact, last) in replaced.facts() {
             let Fact::Received(stream) = fact else { continue };
@@ -270,13 +272,13 @@ impl Moment {
     /// For each party, the other names by which it has applied calls that are still pending.
     #[must_use]
     pub fn former_names(&self) -> Vec<Vec<String>> {
-        let by_stream = self.places().by_stream;
+        let by_stream = self.index_parties().by_stream;
         let of_party = |party: &Party| {
             let name = |(fact, last)| {
                 let Fact::Received(stream) = fact else { return None };
                 let sender = &self.parties[*by_stream.get(&stream)?].timeline;
                 let is_pending = (1..=last).contains(&sender.ledger.get(Fact::Pending(stream)));
-                sender.called.get(&stream).filter(|name| is_pending && **name != party.name).cloned()
+                sender.called_names.get(&stream).filter(|name| is_pending && **name != party.name).cloned()
             };
             party.timeline.ledger.facts().filter_map(name).collect::<BTreeSet<_>>().into_iter().collect()
         };

@@ -35,6 +35,6 @@ impl Contents {
 }
 
 /// The failure of a file that is no usable backup.
-pub fn refused(file: &Path, bad: &BadBackup) -> Error {
+pub fn unusable_backup(file: &Path, bad: &BadBackup) -> Error {
     Error::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
 }

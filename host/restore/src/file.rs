@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     compression::Compression,
-    contents::{Contents, refused},
+    contents::{Contents, unusable_backup},
     error::{Error, Warn, not_read, unusable},
     stream,
 };
@@ -31,9 +31,9 @@ pub const POSSIBLY_OLD: &str =
 /// If it cannot be read, or is no usable backup.
 pub async fn verify_file(file: &Path) -> Result<Contents, Error> {
     let name = file.to_owned();
-    match Found::at(file, true).await? {
-        Found::Plain(backup) => Ok(backup.contents),
-        Found::Stream(from) => in_background(move || stream::verify(&name, from, None)).await,
+    match BackupSource::open(file, true).await? {
+        BackupSource::Plain(backup) => Ok(backup.contents),
+        BackupSource::Stream(from) => in_background(move || stream::verify(&name, from, None)).await,
     }
 }
 
@@ -54,18 +54,18 @@ impl Backup {
     ///
     /// If the file cannot be read, or is no usable backup.
     pub async fn open(file: &Path, verify: bool) -> Result<Self, Error> {
-        let from = match Found::at(file, verify).await? {
-            Found::Plain(backup) => return Ok(*backup),
-            Found::Stream(from) => from,
+        let from = match BackupSource::open(file, verify).await? {
+            BackupSource::Plain(backup) => return Ok(*backup),
+            BackupSource::Stream(from) => from,
         };
-        let copy = NamedTempFile::new().map_err(|error| stream::not_copied(&error))?;
+        let copy = NamedTempFile::new().map_err(|error| stream::copy_error(&error))?;
         let mut content = open(copy.path()).await?;
         // Without a name, the system removes it when this process ends.
         let copy = copy.into_file();
         let name = file.to_owned();
         let unpack = move || {
             let contents = stream::verify(&name, from, Some(&copy))?;
-            Ok((contents, copy.metadata().map_err(|error| stream::not_copied(&error))?.len()))
+            Ok((contents, copy.metadata().map_err(|error| stream::copy_error(&error))?.len()))
         };
         let (contents, bytes) = in_background(unpack).await?;
         content.bytes = bytes;
@@ -92,7 +92,8 @@ impl Backup {
         let Contents::Cluster(ClusterInfo { records_at: Some((start, bytes)), .. }) = self.contents else {
             return Ok(None);
         };
-        let file = self.content.section(start, bytes).whole(RECORDS_BYTES_MAX).await.map_err(|why| unusable(&why))?;
+        let file =
+            self.content.section(start, bytes).read_to_end(RECORDS_BYTES_MAX).await.map_err(|why| unusable(&why))?;
         let refused = |bad| Error::usage(format!("{} is no usable backup: {bad}", input::name(&self.file)));
         records::decode(&file).map(Some).map_err(refused)
     }
@@ -106,16 +107,16 @@ impl Backup {
 }
 
 /// What is at the name of a backup.
-enum Found {
+enum BackupSource {
     /// A file whose parts can be read where they are.
     Plain(Box<Backup>),
     /// Bytes that can be read only in order, on a thread that may block.
     Stream(Box<dyn Read + Send>),
 }
 
-impl Found {
+impl BackupSource {
     /// Opens a backup. Reads the description of a plain file, and with `verify` checks all of it.
-    async fn at(file: &Path, verify: bool) -> Result<Self, Error> {
+    async fn open(file: &Path, verify: bool) -> Result<Self, Error> {
         if input::is_dash(file) || file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir()) {
             // Opening a named pipe waits for its writer.
             let name = file.to_owned();
@@ -128,8 +129,8 @@ impl Found {
         let content = open(file).await?;
         let file = file.to_owned();
         let describe = move |mut reader: Reader| {
-            let head = reader.peek().map_err(|error| refused(&file, &error.into()))?;
-            if Compression::of_content(head).map_err(|error| not_read(&file, error))? != Compression::None {
+            let head = reader.peek().map_err(|error| unusable_backup(&file, &error.into()))?;
+            if Compression::from_content(head).map_err(|error| not_read(&file, error))? != Compression::None {
                 return Ok(Self::Stream(Box::new(reader)));
             }
             let of_cluster = is_cluster_backup(head);
@@ -140,10 +141,10 @@ impl Found {
             } else {
                 inspect_backup(&mut reader).map(|info| Contents::Machine(Box::new(info)))
             };
-            let contents = contents.map_err(|bad| refused(&file, &bad))?;
+            let contents = contents.map_err(|bad| unusable_backup(&file, &bad))?;
             Ok(Self::Plain(Box::new(Backup { file, contents, content: reader.into_content() })))
         };
-        content.read(describe).await.map_err(|why| unusable(&why))?
+        content.read_blocking(describe).await.map_err(|why| unusable(&why))?
     }
 }
 
@@ -157,12 +158,12 @@ async fn in_background<T: Send + 'static>(
 async fn open(file: &Path) -> Result<Content, Error> {
     // A scheduled backup needs the files beside it, not those beside a link to it.
     let real = if file.is_symlink() { file.canonicalize().ok() } else { None };
-    let (location, name) = place(real.as_deref().unwrap_or(file))?;
+    let (location, name) = locate(real.as_deref().unwrap_or(file))?;
     open_backup(&location, &name).await.map_err(|why| unusable(&why))
 }
 
 /// The location of a file, and its name there.
-pub fn place(file: &Path) -> Result<(Location, String), Error> {
+pub fn locate(file: &Path) -> Result<(Location, String), Error> {
     // A wrong URL may contain a password, so this does not repeat it.
-    Location::of_file(file).map_err(|why| Error::usage(format!("the backup's place {why:#}")))
+    Location::open_for_file(file).map_err(|why| Error::usage(format!("the backup's place {why:#}")))
 }

@@ -8,18 +8,18 @@
 //! | [`plan`], [`records`] | the machines and the records that a restore begins with |
 //! | [`arrival`] | the machines that the receiving cluster keeps, and whether they fit the restored ones |
 //! | [`projects`] | whether a project's page and routes belong to the active modules |
-//! | [`timeline`], [`consistent_cut`], [`moment`] | the states at which machines agree about the calls between them |
+//! | [`timeline`], [`consistent_cut`], [`alignment`] | the states at which machines agree about the calls between them |
 //! | [`roll_forward`], [`replay`], [`scratch`] | the state at a point, and its temporary files |
 
 #![forbid(unsafe_code)]
 
+pub mod alignment;
 pub mod arrival;
 pub mod compression;
 pub mod consistent_cut;
 pub mod contents;
 pub mod error;
 pub mod file;
-pub mod moment;
 pub mod plan;
 pub mod points;
 pub mod projects;

@@ -14,9 +14,9 @@ use crate::{
     contents::Contents,
     error::{Error, Warn, unusable},
     file::Backup,
-    points::{ARCHIVE_LAG_US, Past, Point, time},
+    points::{ARCHIVE_LAG_US, MachineArchive, Point, format_time},
     replay::Replay,
-    scheduled::{Folder, LISTED_AT_ONCE},
+    scheduled::{BackupFolder, LISTED_AT_ONCE},
     timeline::Timeline,
 };
 
@@ -52,7 +52,7 @@ pub enum Source {
 }
 
 /// A machine that can be restored.
-pub struct Planned {
+pub struct PlannedMachine {
     /// Its name.
     pub name: String,
     /// Its group in the cluster that is restored.
@@ -71,7 +71,7 @@ pub struct Planned {
     pub former_names: Vec<String>,
 }
 
-impl Planned {
+impl PlannedMachine {
     fn new(name: String, group: u64, origin: String, replicas: u32, index: u64, source: Source) -> Self {
         let replicas = replicas_for(&name, replicas);
         let timeline = Timeline::default();
@@ -98,13 +98,13 @@ pub struct Plan {
     /// Where the backups are.
     pub place: PathBuf,
     /// The choice with which a later command selects the same backups again.
-    pub again: Choice,
+    pub repeat_choice: Choice,
     /// Whether it continues a restore that replaces machines from scheduled backups.
     pub is_continued: bool,
     /// The backup, unless the machines come from scheduled ones.
     pub file: Option<Backup>,
     /// The machines.
-    pub machines: Vec<Planned>,
+    pub machines: Vec<PlannedMachine>,
     /// The machines that existed, and cannot be restored.
     pub lost: Vec<(String, Error)>,
     /// The names of the machines outside the prefix.
@@ -118,7 +118,7 @@ pub struct Plan {
 }
 
 /// What is at a place from which a cluster is to be restored.
-pub enum Found {
+pub enum RestoreInput {
     /// The backup of a single machine.
     Machine(Box<Backup>),
     /// Several machines.
@@ -145,35 +145,37 @@ impl Plan {
     /// # Errors
     ///
     /// If the place has no usable backup, or the choice cannot be restored.
-    pub async fn find(place: &Path, choice: &Choice, prefix: &str, warn: Warn) -> Result<Found, Error> {
+    pub async fn find(place: &Path, choice: &Choice, prefix: &str, warn: Warn) -> Result<RestoreInput, Error> {
         if let Some(Point::Index(_)) = choice.at {
             return Err(Error::usage("each machine has its own indexes: give --at a time in UTC, or `latest`"));
         }
         // A name in a bucket does not tell whether it is that of a file. Credentials for a file may allow no listing.
         let is_url = place.to_string_lossy().contains("://");
         let is_folder = place.is_dir() || (is_url && choice.is_given());
-        let folder = if is_folder || is_url { Folder::open(place).await } else { Ok(None) };
+        let folder = if is_folder || is_url { BackupFolder::open(place).await } else { Ok(None) };
         match folder {
-            Ok(Some(folder)) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix, warn).await?))),
+            Ok(Some(folder)) => {
+                Ok(RestoreInput::Cluster(Box::new(Self::from_scheduled_backups(&folder, choice, prefix, warn).await?)))
+            }
             Err(why) if is_folder => Err(unusable(&why)),
             Ok(None) if is_folder => Err(Error::NoCluster(place.to_owned())),
             _ if choice.is_given() => Err(Error::usage(format!(
                 "{} is no folder: --at, --origin and --partial choose among scheduled backups",
                 input::name(place)
             ))),
-            _ => Self::of_file(Backup::open(place, true).await?, prefix, warn).await,
+            _ => Self::from_file(Backup::open(place, true).await?, prefix, warn).await,
         }
     }
 
-    async fn of_file(backup: Backup, prefix: &str, warn: Warn) -> Result<Found, Error> {
+    async fn from_file(backup: Backup, prefix: &str, warn: Warn) -> Result<RestoreInput, Error> {
         backup.warn_if_old(warn);
-        let Contents::Cluster(info) = &backup.contents else { return Ok(Found::Machine(Box::new(backup))) };
+        let Contents::Cluster(info) = &backup.contents else { return Ok(RestoreInput::Machine(Box::new(backup))) };
         let place = backup.file.clone();
         let records = backup.records().await?;
         let planned = |saved: &SavedMachine| {
             let origin = origin_in(saved, records.as_ref());
             let source = Source::File(saved.clone());
-            Planned::new(saved.name.clone(), saved.group, origin, saved.replicas, saved.index, source)
+            PlannedMachine::new(saved.name.clone(), saved.group, origin, saved.replicas, saved.index, source)
         };
         let groups =
             info.machines.iter().map(|saved| saved.group).chain(records.as_ref().map(|records| records.last_group));
@@ -186,7 +188,7 @@ impl Plan {
         let others = others.into_iter().map(|saved| saved.name.clone()).collect();
         let plan = Self {
             place,
-            again: Choice::default(),
+            repeat_choice: Choice::default(),
             is_continued: false,
             file: Some(backup),
             machines,
@@ -196,12 +198,17 @@ impl Plan {
             horizon,
             disagreements: Vec::new(),
         };
-        Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
+        Ok(RestoreInput::Cluster(Box::new(plan.require_machines(prefix)?)))
     }
 
     /// Plans the machines that existed at the chosen point, and whose names begin with `prefix`, from a cluster's
     /// scheduled backups.
-    async fn of_folder(folder: &Folder, choice: &Choice, prefix: &str, warn: Warn) -> Result<Self, Error> {
+    async fn from_scheduled_backups(
+        folder: &BackupFolder,
+        choice: &Choice,
+        prefix: &str,
+        warn: Warn,
+    ) -> Result<Self, Error> {
         let backups = folder.of_cluster(choice.origin.as_deref()).await?;
         let point = choice.at.unwrap_or(Point::Latest);
         let time_us = if let Point::Time(time_us) = point { Some(time_us) } else { None };
@@ -217,25 +224,26 @@ impl Plan {
         {
             // The restore is continued in the cluster that writes these backups, so they include the machines that the
             // restore has made so far. Each name is traced back to the machine that had it before.
-            existing = existing.into_iter().filter_map(|tenure| backups.holder_through(tenure, *last_group)).collect();
+            existing =
+                existing.into_iter().filter_map(|tenure| backups.holder_up_to_group(tenure, *last_group)).collect();
         }
         let (tenures, others): (Vec<_>, Vec<_>) =
             existing.into_iter().partition(|tenure| tenure.name.starts_with(prefix));
         let others = others.into_iter().map(|tenure| tenure.name).collect();
-        let listed =
-            stream::iter(tenures).map(async |tenure| backups.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));
+        let listed = stream::iter(tenures)
+            .map(async |tenure| backups.archives_of(tenure.group).await.map(|pasts| (tenure, pasts)));
         let listed: Vec<_> = listed.buffered(LISTED_AT_ONCE).try_collect().await.map_err(|why| unusable(&why))?;
         let newest_us = backups.newest_us(listed.iter().flat_map(|(_, pasts)| pasts).map(|(_, past)| past));
         if time_us.is_some_and(|time_us| time_us > newest_us) {
             return Err(Error::refused(format!(
                 "the backups end at {}, and may lack writes before {point}. If the cluster runs, wait for `backups.log_interval`, \
                  and repeat this command. If it is lost, or had no later writes, use `--at latest`",
-                time(newest_us)
+                format_time(newest_us)
             )));
         }
         let (unsaved, saved): (Vec<_>, Vec<_>) = listed.into_iter().partition(|(_, pasts)| pasts.is_empty());
         let planned = stream::iter(saved)
-            .map(async |(tenure, pasts)| (tenure.name.clone(), plan_one(tenure, pasts, point).await));
+            .map(async |(tenure, pasts)| (tenure.name.clone(), plan_machine(tenure, pasts, point).await));
         let mut machines = Vec::new();
         let mut lost = Vec::new();
         for (name, planned) in planned.buffered(LISTED_AT_ONCE).collect::<Vec<_>>().await {
@@ -261,11 +269,22 @@ impl Plan {
         let place = folder.name.clone();
         let disagreements = Vec::new();
         let is_continued = choice.continued.is_some();
-        Self { place, again, is_continued, file: None, machines, lost, others, records, horizon, disagreements }
-            .unless_empty(prefix)
+        Self {
+            place,
+            repeat_choice: again,
+            is_continued,
+            file: None,
+            machines,
+            lost,
+            others,
+            records,
+            horizon,
+            disagreements,
+        }
+        .require_machines(prefix)
     }
 
-    fn unless_empty(self, prefix: &str) -> Result<Self, Error> {
+    fn require_machines(self, prefix: &str) -> Result<Self, Error> {
         if self.machines.is_empty() {
             let which = if prefix.is_empty() { String::new() } else { format!(" of {prefix}*") };
             let place = input::name(&self.place);
@@ -290,14 +309,18 @@ impl Plan {
 
 /// Plans the restore of one machine to `point`. `pasts` has its files under each name that it has had, those that lead
 /// furthest first.
-async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Result<Planned, Error> {
+async fn plan_machine(
+    tenure: Tenure,
+    pasts: Vec<(&str, MachineArchive)>,
+    point: Point,
+) -> Result<PlannedMachine, Error> {
     let index = pasts.iter().map(|(_, past)| past.newest_index()).max().unwrap_or(0);
     let mut found = Err(Error::refused("it has no backup"));
     for (name, past) in pasts {
         // Files that end before the point are not incomplete for that reason: most machines have had no write since
         // some time before it.
         let point = if past.ends_before(point).await { Point::Latest } else { point };
-        found = Replay::of(past, point).await;
+        found = Replay::from_archive(past, point).await;
         // After the files under the machine's name at the point, no others are tried. They end earlier, and would hide
         // a gap in these.
         if found.is_ok() || name == tenure.name {
@@ -306,5 +329,5 @@ async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Res
     }
     let Tenure { name, group, replicas, .. } = tenure;
     let replay = found?;
-    Ok(Planned::new(name, group, replay.origin().to_owned(), replicas, index, Source::Archive(replay)))
+    Ok(PlannedMachine::new(name, group, replay.origin().to_owned(), replicas, index, Source::Archive(replay)))
 }

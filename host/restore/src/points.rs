@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use telegraft_backup::{
     Location,
-    names::{Archived, Kept, archive_in, end_of, machine_of, segments_after},
+    names::{SegmentFile, StoredBackup, archive_location, last_reachable_index, machine_of_location, segments_after},
     shared::open_backup,
 };
 use telegraft_machine::{BadBackup, inspect_backup};
@@ -55,44 +55,44 @@ impl fmt::Display for Point {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Index(index) => write!(f, "index {index}"),
-            Self::Time(time_us) => f.write_str(&time(*time_us)),
+            Self::Time(time_us) => f.write_str(&format_time(*time_us)),
             Self::Latest => f.write_str("the newest archived entry"),
         }
     }
 }
 
 /// A time in microseconds since the Unix epoch.
-pub fn micros(at: SystemTime) -> u64 {
+pub fn unix_micros(at: SystemTime) -> u64 {
     at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// A time as `--at` accepts it.
-pub fn time(time_us: u64) -> String {
+pub fn format_time(time_us: u64) -> String {
     let time = SystemTime::UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX));
     humantime::format_rfc3339_micros(time).to_string()
 }
 
 /// An index, and the machine's time there.
 #[derive(Clone, Copy, Debug)]
-pub struct Moment {
+pub struct LogPosition {
     /// The index.
     pub index: Index,
     /// Microseconds since the Unix epoch; 0 before the machine's first command.
     pub time_us: u64,
 }
 
-impl Moment {
+impl LogPosition {
     /// The moment for programs.
     pub fn json(self) -> Value {
-        json!({ "index": self.index, "time": time(self.time_us) })
+        json!({ "index": self.index, "time": format_time(self.time_us) })
     }
 }
 
-impl fmt::Display for Moment {
+impl fmt::Display for LogPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.time_us {
             0 => write!(f, "index {} (empty)", self.index),
-            time_us => write!(f, "index {} ({})", self.index, time(time_us)),
+            time_us => write!(f, "index {} ({})", self.index, format_time(time_us)),
         }
     }
 }
@@ -101,26 +101,29 @@ impl fmt::Display for Moment {
 pub async fn folder_of(place: &Path, machine: &str) -> PathBuf {
     let inner = match Location::open(place) {
         // Whoever lists the place next reports the error.
-        Ok(location) if !machine.is_empty() => location.inner().await.unwrap_or_default(),
+        Ok(location) if !machine.is_empty() => location.list_children().await.unwrap_or_default(),
         _ => Vec::new(),
     };
-    inner.iter().find(|name| machine_of(name) == machine).map_or_else(|| place.to_owned(), |name| place.join(name))
+    inner
+        .iter()
+        .find(|name| machine_of_location(name) == machine)
+        .map_or_else(|| place.to_owned(), |name| place.join(name))
 }
 
 /// The backups and segments of one origin.
 #[derive(Clone)]
-pub struct Past {
+pub struct MachineArchive {
     /// The location of the backups.
     pub location: Location,
     /// The machine that they come from.
     pub origin: String,
     /// The segments, sorted.
-    pub segments: Vec<Archived>,
+    pub segments: Vec<SegmentFile>,
     /// The backups, by index.
-    pub backups: Vec<Kept>,
+    pub backups: Vec<StoredBackup>,
 }
 
-impl Past {
+impl MachineArchive {
     /// Lists the files in the folder of a machine's backups, by origin.
     ///
     /// # Errors
@@ -131,15 +134,15 @@ impl Past {
                               the whole folder with --all, or with --machine and a name that `telegraft backup list` shows";
         let location = Location::open(folder).context("the place of the backups")?;
         ensure!(!folder.is_file(), "{} is a file: {ADVICE}", folder.display());
-        let mut origins = BTreeMap::<String, Vec<Kept>>::new();
-        for kept in location.list().await?.iter().filter_map(|file| Kept::named(&file.name)) {
+        let mut origins = BTreeMap::<String, Vec<StoredBackup>>::new();
+        for kept in location.list().await?.iter().filter_map(|file| StoredBackup::from_name(&file.name)) {
             origins.entry(kept.origin.clone()).or_default().push(kept);
         }
         ensure!(!origins.is_empty(), "{} has no backups that a host has written: {ADVICE}", folder.display());
         let mut all = Vec::new();
         for (origin, mut backups) in origins {
             backups.sort_by_key(|kept| kept.index);
-            let segments = segments_after(&archive_in(&location, &origin), 0).await?;
+            let segments = segments_after(&archive_location(&location, &origin), 0).await?;
             all.push(Self { location: location.clone(), origin, segments, backups });
         }
         Ok(all)
@@ -158,7 +161,7 @@ impl Past {
     /// # Errors
     ///
     /// If the files do not lead to the point.
-    pub async fn way_to(&self, point: Point) -> anyhow::Result<(Kept, Index)> {
+    pub async fn path_to(&self, point: Point) -> anyhow::Result<(StoredBackup, Index)> {
         // The bounds of the point. The one that it does not give is the largest value.
         let (index, time_us) = match point {
             Point::Index(index) => (index, u64::MAX),
@@ -195,17 +198,18 @@ impl Past {
     }
 
     /// The first and the last state that can be restored from a backup.
-    async fn range_from(&self, kept: &Kept) -> anyhow::Result<(Moment, Moment)> {
-        let info = open_backup(&self.location, &kept.name()).await?.read(inspect_backup).await?;
-        let from = Moment { index: kept.index, time_us: info.map_err(|bad| self.unusable(kept, bad))?.time_us };
-        let index = end_of(&self.segments, from.index);
+    async fn range_from(&self, kept: &StoredBackup) -> anyhow::Result<(LogPosition, LogPosition)> {
+        let info = open_backup(&self.location, &kept.name()).await?.read_blocking(inspect_backup).await?;
+        let from =
+            LogPosition { index: kept.index, time_us: info.map_err(|bad| self.unusable_backup(kept, bad))?.time_us };
+        let index = last_reachable_index(&self.segments, from.index);
         let times = self.segments.iter().filter(|segment| segment.last <= index).map(|segment| segment.time_us);
-        Ok((from, Moment { index, time_us: times.fold(from.time_us, u64::max) }))
+        Ok((from, LogPosition { index, time_us: times.fold(from.time_us, u64::max) }))
     }
 
     /// The ranges of states that can be restored, the oldest first, and the errors of the backups that were left out.
-    pub async fn ranges(&self) -> (Vec<(Moment, Moment)>, Vec<String>) {
-        let mut ranges = Vec::<(Moment, Moment)>::new();
+    pub async fn ranges(&self) -> (Vec<(LogPosition, LogPosition)>, Vec<String>) {
+        let mut ranges = Vec::<(LogPosition, LogPosition)>::new();
         let mut errors = Vec::new();
         for kept in &self.backups {
             if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
@@ -228,8 +232,10 @@ impl Past {
 
     /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its
     /// state.
-    pub fn unusable(&self, kept: &Kept, bad: BadBackup) -> anyhow::Error {
-        let replaces = |other: &Kept| other.index < kept.index && end_of(&self.segments, other.index) >= kept.index;
+    pub fn unusable_backup(&self, kept: &StoredBackup, bad: BadBackup) -> anyhow::Error {
+        let replaces = |other: &StoredBackup| {
+            other.index < kept.index && last_reachable_index(&self.segments, other.index) >= kept.index
+        };
         let is_replaceable = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo | BadBackup::Malformed(..))
             && self.backups.iter().any(replaces);
         let advice = if is_replaceable { " (move it aside to replay from an older one)" } else { "" };
@@ -246,7 +252,7 @@ mod tests {
         assert_eq!("4,711".parse(), Ok(Point::Index(4711)));
         assert_eq!("latest".parse(), Ok(Point::Latest));
         assert_eq!("1970-01-01T00:00:02.5Z".parse(), Ok(Point::Time(2_500_000)));
-        assert_eq!(time(u64::MAX).parse(), Ok(Point::Time(TIME_US_MAX)));
+        assert_eq!(format_time(u64::MAX).parse(), Ok(Point::Time(TIME_US_MAX)));
         for wrong in ["", "-1", "2026-01-31", "2026-01-31T14:05:00", "2026-01-31T14:05:00+02:00"] {
             assert!(wrong.parse::<Point>().is_err(), "{wrong}");
         }

@@ -9,7 +9,7 @@ use telegraft_proto::{
 };
 
 /// The digests of the active modules, by machine; empty for a machine that has none.
-pub type Active = BTreeMap<String, String>;
+pub type ActiveModules = BTreeMap<String, String>;
 
 /// A machine whose module is not that of a deployment.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub fn module_of<'d>(deployment: &'d Deployment, machine: &str) -> Option<&'d st
 }
 
 /// Those of the machines that have another module than a deployment says.
-pub fn mismatches<'a>(deployment: &'a Deployment, active: &'a Active) -> Vec<Mismatch<'a>> {
+pub fn mismatches<'a>(deployment: &'a Deployment, active: &'a ActiveModules) -> Vec<Mismatch<'a>> {
     let all = active
         .iter()
         .filter_map(|(machine, active)| Some(Mismatch { machine, active, wanted: module_of(deployment, machine)? }));
@@ -44,7 +44,7 @@ pub fn may_be_newer(project: &Project) -> bool {
 
 /// The project as it was before its last deployment, if the restored modules belong to that deployment and not to the
 /// last one. Otherwise `None`. The second value is the note of [`narrowed_project`] on what stays closed.
-pub fn one_earlier(project: &Project, active: &Active) -> Option<(Project, Option<String>)> {
+pub fn previous_if_matching(project: &Project, active: &ActiveModules) -> Option<(Project, Option<String>)> {
     let (current, previous) = project.current.as_ref().zip(project.previous.as_ref())?;
     let earlier = Project { current: Some(previous.clone()), previous: None, ..project.clone() };
     (!mismatches(current, active).is_empty() && mismatches(previous, active).is_empty())
@@ -67,7 +67,7 @@ mod tests {
         let project = Project { current: deployment("B"), previous: deployment("A"), ..Project::default() };
         let earlier = |version: &str| {
             let active = [("a", "own"), ("a/1", version), ("b", "")].map(|(name, digest)| (name.into(), digest.into()));
-            one_earlier(&project, &Active::from(active))?.0.current
+            previous_if_matching(&project, &ActiveModules::from(active))?.0.current
         };
         assert_eq!(["A", "B", "hotfix"].map(earlier), [deployment("A"), None, None]);
     }

@@ -12,15 +12,15 @@ use telegraft_proto::{
 use crate::plan::Plan;
 
 /// The records that are restored before the machines of a plan, and those after them. `None` if it has no records.
-pub fn steps(plan: &Plan) -> Option<[ClusterRecords; 2]> {
+pub fn restore_steps(plan: &Plan) -> Option<[ClusterRecords; 2]> {
     let mut saved = plan.records.clone()?;
     fit_webhooks(&mut saved, &plan.machines.iter().map(|one| (one.group, (&*one.name, one.index))).collect());
-    Some(in_two_steps(saved))
+    Some(split_around_machines(saved))
 }
 
 /// Splits records into those that machines need from their start, and those that need the machines. Templates are among
 /// the latter: a client's write would create an empty machine in the place of one that is still to be restored.
-fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
+fn split_around_machines(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
     let last = ClusterRecords {
         endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
@@ -58,6 +58,6 @@ pub fn is_of_prefix(webhook: &SavedWebhook) -> bool {
 }
 
 /// Whether the templates among these records let a write create a machine with this name.
-pub fn creates(saved: &ClusterRecords, name: &str) -> bool {
+pub fn template_creates(saved: &ClusterRecords, name: &str) -> bool {
     saved.templates.iter().any(|one| one.quota > 0 && name.starts_with(Selector(&one.machines).stem()))
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, ensure};
 use telegraft_backup::{
     Content,
-    names::{Archived, Kept, archive_in, end_of},
+    names::{SegmentFile, StoredBackup, archive_location, last_reachable_index},
     shared::{open_backup, read_module},
 };
 use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
@@ -17,8 +17,8 @@ use tokio::task::spawn_blocking;
 use crate::{
     error::Error,
     file::Backup,
-    points::{ARCHIVE_LAG_US, Past, Point, micros},
-    roll_forward::{RollForward, Unconfirmed},
+    points::{ARCHIVE_LAG_US, MachineArchive, Point, unix_micros},
+    roll_forward::{RollForward, UnconfirmedEntries},
 };
 
 /// What a replay tells its caller.
@@ -34,9 +34,9 @@ pub enum Progress {
 /// The files from which a point is restored.
 #[derive(Clone)]
 pub struct Replay {
-    past: Past,
+    past: MachineArchive,
     point: Point,
-    backup: Kept,
+    backup: StoredBackup,
     /// No later entry is needed.
     through: Index,
     /// The id of the machine's origin, if the replay is to follow its calls.
@@ -44,7 +44,7 @@ pub struct Replay {
 }
 
 /// Whether `--origin` names this origin of a machine, or its cluster.
-fn names(given: &str, origin: &str) -> bool {
+fn matches_origin(given: &str, origin: &str) -> bool {
     origin == given || origin.split_once('.').is_some_and(|(cluster, _)| cluster == given)
 }
 
@@ -55,10 +55,10 @@ impl Replay {
     ///
     /// If there are none, or the machine is not clear. Says what can be restored.
     pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Error> {
-        let mut all = Past::all_in(folder).await.map_err(|why| Error::usage(format!("{why:#}")))?;
+        let mut all = MachineArchive::all_in(folder).await.map_err(|why| Error::usage(format!("{why:#}")))?;
         // Each origin has indexes of its own, and the newest one may be the empty machine of a new cluster.
         let matching: Vec<_> =
-            (0..all.len()).filter(|one| origin.is_none_or(|given| names(given, &all[*one].origin))).collect();
+            (0..all.len()).filter(|one| origin.is_none_or(|given| matches_origin(given, &all[*one].origin))).collect();
         let [only] = matching[..] else {
             let mut message = format!("choose among the machines with backups in {}, by --origin:", folder.display());
             for past in &all {
@@ -66,7 +66,7 @@ impl Replay {
             }
             return Err(Error::usage(message));
         };
-        Self::of(all.swap_remove(only), point).await
+        Self::from_archive(all.swap_remove(only), point).await
     }
 
     /// Finds the files that lead to a point, among those of one origin.
@@ -74,10 +74,10 @@ impl Replay {
     /// # Errors
     ///
     /// If there are none. Says what can be restored.
-    pub async fn of(past: Past, point: Point) -> Result<Self, Error> {
-        match past.way_to(point).await {
+    pub async fn from_archive(past: MachineArchive, point: Point) -> Result<Self, Error> {
+        match past.path_to(point).await {
             Ok((backup, through)) => Ok(Self { past, point, backup, through, followed: None }),
-            Err(why) => Err(refused(&past, point, &why).await),
+            Err(why) => Err(restore_refused(&past, point, &why).await),
         }
     }
 
@@ -97,7 +97,7 @@ impl Replay {
     }
 
     /// A copy of this replay that also [follows the calls](RollForward::follow_calls) between machines.
-    pub fn following(&self) -> Self {
+    pub fn with_call_tracking(&self) -> Self {
         Self { followed: Some(origin_id(self.origin())), ..self.clone() }
     }
 
@@ -116,8 +116,9 @@ impl Replay {
     /// Lets the replay begin up to `steps` backups earlier, among those from which the archived log leads to its end.
     /// Returns false if there is no such backup.
     pub fn begin_earlier(&mut self, steps: usize) -> bool {
-        let leads_here =
-            |kept: &&Kept| kept.index < self.backup.index && end_of(&self.past.segments, kept.index) >= self.through;
+        let leads_here = |kept: &&StoredBackup| {
+            kept.index < self.backup.index && last_reachable_index(&self.past.segments, kept.index) >= self.through
+        };
         let Some(earlier) = self.past.backups.iter().rev().filter(leads_here).take(steps).last() else { return false };
         self.backup = earlier.clone();
         true
@@ -130,10 +131,11 @@ impl Replay {
         let Some(earlier) = self.past.backups.iter().rev().find(|kept| kept.index < self.backup.index).cloned() else {
             return false;
         };
-        let end = end_of(&self.past.segments, earlier.index);
+        let end = last_reachable_index(&self.past.segments, earlier.index);
         let times = self.past.segments.iter().filter(|segment| segment.last == end).map(|segment| segment.time_us);
-        let end_us = times.fold(micros(earlier.taken), u64::max);
-        let is_near = end < self.backup.index && end_us.saturating_add(ARCHIVE_LAG_US) >= micros(self.backup.taken);
+        let end_us = times.fold(unix_micros(earlier.taken_at), u64::max);
+        let is_near =
+            end < self.backup.index && end_us.saturating_add(ARCHIVE_LAG_US) >= unix_micros(self.backup.taken_at);
         if is_near {
             self.backup = earlier;
             self.end_at(end);
@@ -153,7 +155,7 @@ impl Replay {
     /// # Errors
     ///
     /// If it cannot be opened.
-    pub async fn beginning(&self) -> anyhow::Result<Content> {
+    pub async fn open_first_backup(&self) -> anyhow::Result<Content> {
         open_backup(&self.past.location, &self.backup.name()).await
     }
 
@@ -185,7 +187,7 @@ impl Replay {
         if self.backup.index < newest {
             return Ok(None);
         }
-        self.beginning().await.map(Some).map_err(|why| Error::refused(chain(&*why)))
+        self.open_first_backup().await.map(Some).map_err(|why| Error::refused(chain(&*why)))
     }
 
     /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms,
@@ -203,7 +205,7 @@ impl Replay {
         let state = Box::pin(self.apply_all(compiler, folder, report)).await;
         match state {
             Ok(state) => Ok(state),
-            Err(why) => Err(refused(&self.past, self.point, &why).await),
+            Err(why) => Err(restore_refused(&self.past, self.point, &why).await),
         }
     }
 
@@ -219,13 +221,13 @@ impl Replay {
         let to = folder.to_owned();
         let unpacked = folder.to_owned();
         let from = self.backup.index;
-        let content = self.beginning().await?;
-        let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
-        let info = info.map_err(|bad| self.past.unusable(&self.backup, bad))?;
+        let content = self.open_first_backup().await?;
+        let info = content.read_blocking(move |backup| read_backup(backup, Some((&to, 0)))).await?;
+        let info = info.map_err(|bad| self.past.unusable_backup(&self.backup, bad))?;
         let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
         if state.index() != from {
             let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
-            return Err(self.past.unusable(&self.backup, bad));
+            return Err(self.past.unusable_backup(&self.backup, bad));
         }
         if let Some(origin) = self.followed {
             state.follow_calls(origin)?;
@@ -247,7 +249,7 @@ impl Replay {
         if self.followed.is_some() {
             return Ok(state);
         }
-        let Some(Unconfirmed { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
+        let Some(UnconfirmedEntries { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
         report(Progress::Stage("comparing with the recorded results"));
         let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
         let to = ahead.path().to_owned();
@@ -282,7 +284,7 @@ impl Replay {
         }
         let Some(next) = next else { return Ok(false) };
         let Ok(next) = open_backup(&self.past.location, &next.name()).await else { return Ok(false) };
-        let Ok(info) = next.read(inspect_backup).await? else {
+        let Ok(info) = next.read_blocking(inspect_backup).await? else {
             return Ok(false);
         };
         Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
@@ -304,12 +306,12 @@ impl Replay {
     }
 
     /// Reads a segment, checks it against its name, and adds the modules that it only names.
-    async fn read(&self, archived: Archived) -> anyhow::Result<Segment> {
+    async fn read(&self, archived: SegmentFile) -> anyhow::Result<Segment> {
         let origin = self.past.origin.clone();
-        let content = archive_in(&self.past.location, &origin).read(&archived.name()).await?;
-        let mut segment = content.read(move |file| Segment::read(file, &origin)).await??;
+        let content = archive_location(&self.past.location, &origin).read(&archived.name()).await?;
+        let mut segment = content.read_blocking(move |file| Segment::read(file, &origin)).await??;
         ensure!(
-            Archived::of(segment.indexes(), segment.time_us()) == archived,
+            SegmentFile::new(segment.indexes(), segment.time_us()) == archived,
             "it has other entries than its name says"
         );
         for digest in segment.take_shared() {
@@ -320,7 +322,7 @@ impl Replay {
 }
 
 /// The error of a point that cannot be restored. It lists the ranges that can be.
-async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Error {
+async fn restore_refused(past: &MachineArchive, point: Point, why: &anyhow::Error) -> Error {
     let ranges = past.describe().await;
     Error::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
 }
@@ -331,7 +333,7 @@ async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Error {
 /// # Errors
 ///
 /// If the file cannot be used, or an entry cannot be applied.
-pub async fn of_file(
+pub async fn replay_from_file(
     file: &Backup,
     saved: &SavedMachine,
     through: Index,
@@ -341,7 +343,7 @@ pub async fn of_file(
 ) -> anyhow::Result<RollForward> {
     let to = folder.to_owned();
     let unpacked = folder.to_owned();
-    let info = file.content_of(Some(saved)).read(move |backup| read_backup(backup, Some((&to, 0)))).await??;
+    let info = file.content_of(Some(saved)).read_blocking(move |backup| read_backup(backup, Some((&to, 0)))).await??;
     let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
     if follows {
         state.follow_calls(origin_id(&saved.origin))?;
@@ -349,7 +351,7 @@ pub async fn of_file(
     for content in file.logs_of(saved) {
         if state.index() < through {
             let origin = saved.origin.clone();
-            let segment = content.read(move |file| Segment::read(file, &origin)).await??;
+            let segment = content.read_blocking(move |file| Segment::read(file, &origin)).await??;
             ensure!(segment.indexes().contains(&(state.index() + 1)), "the log in the backup has a gap");
             state = spawn_blocking(move || state.apply(&segment, through, &|_| {}))
                 .await?

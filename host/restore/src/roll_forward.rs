@@ -13,10 +13,10 @@ use std::{
 };
 
 use telegraft_machine::{
-    BackupInfo, Label, MachineOptions, Segment, back_up_marked, engine_name, module_entry,
+    BackupInfo, BackupLabel, MachineOptions, Segment, back_up, engine_name, module_entry,
     trial::{ENTRIES_PER_TRANSACTION, OfflineMachine},
 };
-use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitsFor};
+use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitReason};
 use telegraft_raft::{Entry, Index};
 use telegraft_sqlite::files::file_fault;
 use telegraft_wasm::Compiler;
@@ -28,28 +28,28 @@ pub struct RollForward {
     machine: OfflineMachine,
     /// The folder of the machine's database.
     folder: PathBuf,
-    progress: Progress,
+    progress: ReplayContext,
     /// Set if it [follows the calls](Self::follow_calls).
     timeline: Option<Timeline>,
 }
 
 /// What outlasts the machine when that is opened again, or copied.
 #[derive(Clone)]
-struct Progress {
+struct ReplayContext {
     compiler: Compiler,
     backup: BackupInfo,
     /// The folder of the backup, to which segments add their modules.
     unpacked: PathBuf,
     /// The digest of the newest applied command; `None` before the first segment.
-    newest: Option<Digest>,
+    last_command_digest: Option<Digest>,
     /// The newest index at which the effects are known to be those of the hosts.
     confirmed: Index,
-    unconfirmed: Option<Unconfirmed>,
+    unconfirmed: Option<UnconfirmedEntries>,
 }
 
 /// Entries that another engine applied on the hosts, and whose replay no recorded digest has confirmed.
 #[derive(Clone, Debug)]
-pub struct Unconfirmed {
+pub struct UnconfirmedEntries {
     /// The engine of the newest one.
     pub engine: String,
     /// The index of the newest one that has effects.
@@ -58,7 +58,7 @@ pub struct Unconfirmed {
 
 /// Why a replay has ended early.
 #[derive(Debug)]
-pub struct Stopped {
+pub struct ReplayError {
     /// The reason, with what can be restored.
     pub why: MachineFault,
     /// Whether a recorded digest contradicts the replayed state.
@@ -69,9 +69,9 @@ pub struct Stopped {
 
 /// The modules in the folder of an unpacked backup.
 #[derive(Debug)]
-struct Unpacked(PathBuf);
+struct BackupModules(PathBuf);
 
-impl ModuleStore for Unpacked {
+impl ModuleStore for BackupModules {
     /// No module arrives later, so the machine must not wait. An upload that it refuses needs no bytes.
     fn has(&self, _: &Digest) -> bool {
         true
@@ -93,13 +93,14 @@ impl RollForward {
         let compiler = compiler.clone();
         let unpacked = folder.to_owned();
         let confirmed = backup.index;
-        let progress = Progress { compiler, backup, unpacked, newest: None, confirmed, unconfirmed: None };
+        let progress =
+            ReplayContext { compiler, backup, unpacked, last_command_digest: None, confirmed, unconfirmed: None };
         Self::open_as(engine_name().to_owned(), folder.to_owned(), progress)
     }
 
     /// Opens the machine in `folder` under the name of this `engine`.
-    fn open_as(engine: String, folder: PathBuf, progress: Progress) -> Result<Self, MachineFault> {
-        let modules = Arc::new(Unpacked(progress.unpacked.clone()));
+    fn open_as(engine: String, folder: PathBuf, progress: ReplayContext) -> Result<Self, MachineFault> {
+        let modules = Arc::new(BackupModules(progress.unpacked.clone()));
         let options = MachineOptions { engine, modules: Some(modules), ..MachineOptions::default() };
         let machine = OfflineMachine::open(&progress.compiler, &folder, options)?;
         Ok(Self { machine, folder, progress, timeline: None })
@@ -153,7 +154,7 @@ impl RollForward {
     /// The applied entries of other engines after [`confirmed`](Self::confirmed); `None` if there are none with
     /// effects.
     #[must_use]
-    pub fn unconfirmed(&self) -> Option<&Unconfirmed> {
+    pub fn unconfirmed(&self) -> Option<&UnconfirmedEntries> {
         self.progress.unconfirmed.as_ref()
     }
 
@@ -163,31 +164,41 @@ impl RollForward {
     ///
     /// If the segment leaves a gap or continues another log, a checkpoint has other effects, or the machine halts or
     /// fails.
-    pub fn apply(mut self, segment: &Segment, through: Index, on_progress: &dyn Fn(Index)) -> Result<Self, Stopped> {
-        self.prepare_for(segment).map_err(|why| self.progress.failed(why))?;
+    pub fn apply(
+        mut self,
+        segment: &Segment,
+        through: Index,
+        on_progress: &dyn Fn(Index),
+    ) -> Result<Self, ReplayError> {
+        self.prepare_for(segment).map_err(|why| self.progress.failure(why))?;
         let entries: Vec<Entry> = segment.entries().take_while(|entry| entry.index <= through).collect();
         for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
-            while !self.apply_some(segment, entries).map_err(|why| self.progress.failed(why))? {
+            while !self.apply_until_halt(segment, entries).map_err(|why| self.progress.failure(why))? {
                 // The machine has halted. If it only needs another engine, it is opened again under that engine's name,
                 // and skips the entries that it has applied.
-                let engine = self.needed_engine().ok_or_else(|| self.halted())?;
+                let engine = self.needed_engine().ok_or_else(|| self.halt_error())?;
                 let Self { machine, folder, progress, timeline } = self;
                 drop(machine);
                 self = Self {
                     timeline,
-                    ..Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?
+                    ..Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failure(why))?
                 };
             }
             on_progress(self.index());
         }
-        self.progress.newest = segment.digest_at(self.index());
+        self.progress.last_command_digest = segment.digest_at(self.index());
         Ok(self)
     }
 
     /// Checks that a segment continues the applied entries, and stores its modules.
     fn prepare_for(&self, segment: &Segment) -> Result<(), MachineFault> {
         let index = self.index();
-        if self.progress.newest.zip(segment.digest_at(index)).is_some_and(|(applied, expected)| applied != expected) {
+        if self
+            .progress
+            .last_command_digest
+            .zip(segment.digest_at(index))
+            .is_some_and(|(applied, expected)| applied != expected)
+        {
             return Err(MachineFault::new(format!(
                 "the archive mixes two logs, which differ at entry {index}: the cluster was cloned, or reset to an earlier \
                  state. Restore an index up to {index}, or a backup without --at"
@@ -201,7 +212,7 @@ impl RollForward {
     }
 
     /// Applies entries of the segment until the machine halts. Returns whether it has applied all, and still runs.
-    fn apply_some(&mut self, segment: &Segment, entries: &[Entry]) -> Result<bool, MachineFault> {
+    fn apply_until_halt(&mut self, segment: &Segment, entries: &[Entry]) -> Result<bool, MachineFault> {
         let first = self.index() + 1;
         let (sender, receiver) = mpsc::channel();
         if self.timeline.is_some() {
@@ -216,7 +227,7 @@ impl RollForward {
         if self.machine.engine() != engine_name()
             && let Some(last) = segment.last_with_effects(first..=self.index())
         {
-            self.progress.unconfirmed = Some(Unconfirmed { engine: self.machine.engine().to_owned(), last });
+            self.progress.unconfirmed = Some(UnconfirmedEntries { engine: self.machine.engine().to_owned(), last });
         }
         let confirmed = self.progress.confirmed.max(self.machine.reader.verified_index());
         self.progress.confirmed = confirmed;
@@ -227,24 +238,24 @@ impl RollForward {
     /// The engine for which the machine has halted; `None` if it has halted for another reason.
     fn needed_engine(&self) -> Option<String> {
         let engine = match self.machine.writer.waits_for()? {
-            WaitsFor::Named(engine) => engine,
+            WaitReason::Named(engine) => engine,
             _ => self.machine.reader.active()?.record.engine.clone(),
         };
         (engine != self.machine.engine()).then_some(engine)
     }
 
     /// The error for a machine that has halted for another reason than its engine.
-    fn halted(&self) -> Stopped {
+    fn halt_error(&self) -> ReplayError {
         // The machine's own reason is not used here, because it tells the operator to remove the data of hosts.
         if self.machine.is_halted_by_checkpoint() {
             let index = self.index();
-            return self.progress.differs(&format!(
+            return self.progress.mismatch(&format!(
                 "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its effects"
             ));
         }
         let next = self.index() + 1;
         let why = self.machine.halt_reason();
-        self.progress.failed(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
+        self.progress.failure(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
     }
 
     /// Compares the effects so far with those that a later backup has recorded. Returns whether that confirms them,
@@ -253,7 +264,7 @@ impl RollForward {
     /// # Errors
     ///
     /// If they differ.
-    pub fn compare_with(&self, backup: &BackupInfo) -> Result<bool, Stopped> {
+    pub fn compare_with(&self, backup: &BackupInfo) -> Result<bool, ReplayError> {
         let Some(recorded) = &backup.state else { return Ok(false) };
         if backup.index != self.index() {
             return Ok(false);
@@ -262,7 +273,7 @@ impl RollForward {
             return Ok(true);
         }
         let index = backup.index;
-        Err(self.progress.differs(&format!("the backup of index {index} has other effects than the replayed state")))
+        Err(self.progress.mismatch(&format!("the backup of index {index} has other effects than the replayed state")))
     }
 
     /// Writes a backup of the state. Its index is at least `index`, as if entries without effects had followed.
@@ -275,30 +286,30 @@ impl RollForward {
         let copy = self.folder.join("copy");
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
         let BackupInfo { cluster, machine, origin, held, .. } = &self.progress.backup;
-        let label = Label { cluster, machine, origin, possibly_old: false, held: *held };
-        back_up_marked(&self.machine.reader, &copy, 0, label, to, &|| false)
+        let label = BackupLabel { cluster, machine, origin, possibly_old: false, held: *held };
+        back_up(&self.machine.reader, &copy, 0, label, to, &|| false)
     }
 }
 
-impl Progress {
-    fn failed(&self, why: MachineFault) -> Stopped {
-        Stopped { why, differs: false, confirmed: self.confirmed }
+impl ReplayContext {
+    fn failure(&self, why: MachineFault) -> ReplayError {
+        ReplayError { why, differs: false, confirmed: self.confirmed }
     }
 
     /// The error for a recorded digest that contradicts the replay, with advice on what can still be restored.
-    fn differs(&self, finding: &str) -> Stopped {
+    fn mismatch(&self, finding: &str) -> ReplayError {
         let confirmed = self.confirmed;
         let mut why = format!(
             "{finding}. Change nothing on the hosts. The replay is confirmed up to index {confirmed}: restore that or an earlier \
              point, or one from the next backup on"
         );
-        if let Some(Unconfirmed { engine, .. }) = &self.unconfirmed {
+        if let Some(UnconfirmedEntries { engine, .. }) = &self.unconfirmed {
             why += &format!(
                 ". For the points between, try the program with the engine [{engine}], which applied these entries; this one \
                  has [{}]",
                 engine_name()
             );
         }
-        Stopped { why: MachineFault::new(why), differs: true, confirmed }
+        ReplayError { why: MachineFault::new(why), differs: true, confirmed }
     }
 }

@@ -10,11 +10,14 @@ use std::{
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use telegraft_backup::{
-    Listed, Location,
-    names::{Kept, RECORDS, Recorded, archive_in, machine_in, machine_of, module_file, records_in, segments_after},
+    ListedFile, Location,
+    names::{
+        RECORDS_FOLDER, RecordsFile, StoredBackup, archive_location, machine_location, machine_of_location,
+        module_file, records_location, segments_after,
+    },
 };
 use telegraft_directory::{
-    bad_name, project_of,
+    machine_name_mistake, project_of,
     records::{self, RECORDS_BYTES_MAX},
     tenures,
 };
@@ -22,7 +25,7 @@ use telegraft_proto::internal::{ClusterRecords, Tenure};
 
 use crate::{
     error::{Candidate, Error, Warn, unusable},
-    points::{Past, Point, micros, time},
+    points::{MachineArchive, Point, format_time, unix_micros},
     projects::may_be_newer,
 };
 
@@ -34,32 +37,32 @@ pub const LISTED_AT_ONCE: usize = 16;
 
 /// The backups of each machine of one cluster, by its group and by the names that it has had. Each list is sorted by
 /// index.
-type Backups = BTreeMap<u64, BTreeMap<String, Vec<Kept>>>;
+type Backups = BTreeMap<u64, BTreeMap<String, Vec<StoredBackup>>>;
 
 /// What hosts have written to one place.
-pub struct Folder {
+pub struct BackupFolder {
     /// Its name, for messages.
     pub name: PathBuf,
     location: Location,
     /// The files of records, of all clusters.
-    recorded: Vec<Listed>,
+    recorded: Vec<ListedFile>,
     /// By the beginning of the cluster's id.
     clusters: BTreeMap<String, Backups>,
 }
 
 /// What one cluster has written there.
-pub struct Written<'f> {
-    folder: &'f Folder,
+pub struct ClusterBackups<'f> {
+    folder: &'f BackupFolder,
     /// The beginning of its id.
     pub cluster: &'f str,
     backups: &'f Backups,
     /// Its files of records, the oldest first.
-    pub files: Vec<Recorded>,
+    pub files: Vec<RecordsFile>,
     /// The content of the newest one. Hosts of earlier releases write none.
     pub records: Option<ClusterRecords>,
 }
 
-impl Folder {
+impl BackupFolder {
     /// Lists the place that `backups.folder` has named. `None` if it has no backups of machines within it.
     ///
     /// # Errors
@@ -67,21 +70,25 @@ impl Folder {
     /// If it cannot be listed.
     pub async fn open(name: &Path) -> anyhow::Result<Option<Self>> {
         let location = Location::open(name).context("the place of the backups")?;
-        let inner = location.inner().await?;
-        let has_records = inner.iter().any(|name| name == RECORDS);
-        let recorded = if has_records { records_in(&location).list().await? } else { Vec::new() };
-        let files = recorded.iter().filter_map(|file| Recorded::named(&file.name));
+        let inner = location.list_children().await?;
+        let has_records = inner.iter().any(|name| name == RECORDS_FOLDER);
+        let recorded = if has_records { records_location(&location).list().await? } else { Vec::new() };
+        let files = recorded.iter().filter_map(|file| RecordsFile::from_name(&file.name));
         let mut clusters: BTreeMap<_, _> = files.map(|file| (file.cluster, Backups::new())).collect();
         // If the place is the folder of one machine, its inner folders are archives of logs, which may be large, and
         // are not listed.
         let is_machine_folder =
-            location.list().await?.iter().any(|file| Kept::named(&file.name).is_some()) && !has_records;
-        let machines =
-            inner.iter().map(|name| machine_of(name)).filter(|name| bad_name(name).is_none() && !is_machine_folder);
-        let list = async |machine: String| machine_in(&location, &machine).list().await.map(|files| (machine, files));
+            location.list().await?.iter().any(|file| StoredBackup::from_name(&file.name).is_some()) && !has_records;
+        let machines = inner
+            .iter()
+            .map(|name| machine_of_location(name))
+            .filter(|name| machine_name_mistake(name).is_none() && !is_machine_folder);
+        let list =
+            async |machine: String| machine_location(&location, &machine).list().await.map(|files| (machine, files));
         let mut listed = stream::iter(machines).map(list).buffer_unordered(LISTED_AT_ONCE).boxed_local();
         while let Some((machine, files)) = listed.try_next().await? {
-            let mut all: Vec<Kept> = files.iter().filter_map(|file| Kept::named(&file.name)).collect();
+            let mut all: Vec<StoredBackup> =
+                files.iter().filter_map(|file| StoredBackup::from_name(&file.name)).collect();
             all.sort_by_key(|kept| kept.index);
             for kept in all {
                 let Some((cluster, Ok(group))) = kept.origin.split_once('.').map(|(id, group)| (id, group.parse()))
@@ -106,25 +113,25 @@ impl Folder {
     /// # Errors
     ///
     /// If the cluster is not clear, or its newest records cannot be used.
-    pub async fn of_cluster(&self, origin: Option<&str>) -> Result<Written<'_>, Error> {
+    pub async fn of_cluster(&self, origin: Option<&str>) -> Result<ClusterBackups<'_>, Error> {
         let is_meant = |id: &str| origin.map_or(self.clusters.len() == 1, |origin| origin.starts_with(id));
         let Some((cluster, backups)) = self.clusters.iter().find(|(id, _)| is_meant(id)) else {
             let all = self.clusters.iter().map(|(id, backups)| describe(id, backups)).collect();
             return Err(Error::WhichCluster(self.name.clone(), all));
         };
-        let files = Recorded::all_of(&self.recorded, cluster);
+        let files = RecordsFile::all_of_cluster(&self.recorded, cluster);
         let records = match files.last() {
             Some(newest) => Some(self.read(newest).await.map_err(|why| unusable(&why))?),
             None => None,
         };
-        Ok(Written { folder: self, cluster, backups, files, records })
+        Ok(ClusterBackups { folder: self, cluster, backups, files, records })
     }
 
-    async fn read(&self, file: &Recorded) -> anyhow::Result<ClusterRecords> {
-        let bytes = records_in(&self.location).read(&file.name()).await?.whole(RECORDS_BYTES_MAX).await?;
+    async fn read(&self, file: &RecordsFile) -> anyhow::Result<ClusterRecords> {
+        let bytes = records_location(&self.location).read(&file.name()).await?.read_to_end(RECORDS_BYTES_MAX).await?;
         records::decode(&bytes).with_context(|| {
             format!(
-                "{RECORDS}/{} cannot be used. Move it aside to continue with older records, which may have tokens that were \
+                "{RECORDS_FOLDER}/{} cannot be used. Move it aside to continue with older records, which may have tokens that were \
                  revoked since",
                 file.name()
             )
@@ -134,11 +141,11 @@ impl Folder {
 
 /// What people can recognize a cluster by.
 fn describe(cluster: &str, backups: &Backups) -> Candidate {
-    let taken = || backups.values().flat_map(BTreeMap::values).flatten().map(|kept| micros(kept.taken));
+    let taken = || backups.values().flat_map(BTreeMap::values).flatten().map(|kept| unix_micros(kept.taken_at));
     Candidate { cluster: cluster.to_owned(), machines: backups.len() as u64, span_us: taken().min().zip(taken().max()) }
 }
 
-impl Written<'_> {
+impl ClusterBackups<'_> {
     /// Whether the records tell which machines existed at a time; without a time, at the end.
     pub fn knows_names(&self, time_us: Option<u64>) -> bool {
         self.records.as_ref().is_some_and(|records| time_us.is_none_or(|time_us| time_us >= records.known_since_us))
@@ -157,7 +164,7 @@ impl Written<'_> {
         let mut machines: BTreeMap<_, _> = known.map(|tenure| (tenure.name.clone(), tenure.clone())).collect();
         // Ranks a backup as evidence for a name: the newest one up to the time is best, and then the first one after
         // it. The first value says whether it was taken up to the time.
-        let rank = |kept: &Kept| match (micros(kept.taken), time_us) {
+        let rank = |kept: &StoredBackup| match (unix_micros(kept.taken_at), time_us) {
             (taken_us, Some(time_us)) if taken_us > time_us => (false, u64::MAX - taken_us, 0),
             (taken_us, _) => (true, taken_us, kept.index),
         };
@@ -189,7 +196,7 @@ impl Written<'_> {
     /// Returns `tenure` itself if it is of such a machine. Otherwise returns the tenure of the last such machine that
     /// had the name. `None` if there is none, if that machine has got another name since, or if the name is only an
     /// interim one.
-    pub fn holder_through(&self, tenure: Tenure, last_group: u64) -> Option<Tenure> {
+    pub fn holder_up_to_group(&self, tenure: Tenure, last_group: u64) -> Option<Tenure> {
         if tenure.group <= last_group {
             return Some(tenure);
         }
@@ -216,25 +223,28 @@ impl Written<'_> {
     /// # Errors
     ///
     /// If they cannot be listed.
-    pub async fn pasts(&self, group: u64) -> anyhow::Result<Vec<(&str, Past)>> {
+    pub async fn archives_of(&self, group: u64) -> anyhow::Result<Vec<(&str, MachineArchive)>> {
         let origin = format!("{}.{group}", self.cluster);
         let mut pasts = Vec::new();
         for (name, backups) in self.backups.get(&group).into_iter().flatten() {
-            let location = machine_in(&self.folder.location, name);
-            let segments = segments_after(&archive_in(&location, &origin), 0).await?;
-            pasts.push((name.as_str(), Past { location, origin: origin.clone(), segments, backups: backups.clone() }));
+            let location = machine_location(&self.folder.location, name);
+            let segments = segments_after(&archive_location(&location, &origin), 0).await?;
+            pasts.push((
+                name.as_str(),
+                MachineArchive { location, origin: origin.clone(), segments, backups: backups.clone() },
+            ));
         }
         pasts.sort_by_key(|(_, past)| Reverse(past.newest_index()));
         Ok(pasts)
     }
 
     /// The newest time at which the cluster is known to have run, by its records and the files of these machines.
-    pub fn newest_us<'p>(&self, pasts: impl Iterator<Item = &'p Past>) -> u64 {
+    pub fn newest_us<'p>(&self, pasts: impl Iterator<Item = &'p MachineArchive>) -> u64 {
         let times = pasts.flat_map(|past| {
             past.segments
                 .iter()
                 .map(|segment| segment.time_us)
-                .chain(past.backups.iter().map(|kept| micros(kept.taken)))
+                .chain(past.backups.iter().map(|kept| unix_micros(kept.taken_at)))
         });
         times.chain(self.files.iter().map(|file| file.time_us)).max().unwrap_or(0)
     }
@@ -251,7 +261,7 @@ impl Written<'_> {
                 warn(&format!(
                     "the records of that time are no longer kept. Templates, settings of prefixes, default limits, \
                      webhooks and projects are those of {}",
-                    time(oldest.since_us)
+                    format_time(oldest.since_us)
                 ));
                 oldest
             });
@@ -260,8 +270,9 @@ impl Written<'_> {
         for digest in records::modules(&saved) {
             let name = module_file(self.cluster, &digest.to_string());
             let read = async {
-                let bytes = records_in(&self.folder.location).read(&name).await?.whole(RECORDS_BYTES_MAX).await?;
-                ensure!(telegraft_ports::Digest::of(&bytes) == digest, "{RECORDS}/{name} is damaged");
+                let bytes =
+                    records_location(&self.folder.location).read(&name).await?.read_to_end(RECORDS_BYTES_MAX).await?;
+                ensure!(telegraft_ports::Digest::of(&bytes) == digest, "{RECORDS_FOLDER}/{name} is damaged");
                 Ok(bytes)
             };
             match read.await {
@@ -277,7 +288,7 @@ impl Written<'_> {
     ///
     /// Hosts without revisions begin no new version for a deployment, so `then` may have projects that are newer than
     /// the time. In that case the projects are taken from the version's file that is nearest to the time.
-    async fn read_version(&self, then: &Recorded, time_us: u64, warn: Warn) -> anyhow::Result<ClusterRecords> {
+    async fn read_version(&self, then: &RecordsFile, time_us: u64, warn: Warn) -> anyhow::Result<ClusterRecords> {
         let is_unsure = |of: &ClusterRecords| of.rules.iter().filter_map(project_of).any(|one| may_be_newer(&one));
         let mut saved = self.folder.read(then).await?;
         if then.time_us <= time_us || !is_unsure(&saved) {
@@ -290,7 +301,7 @@ impl Written<'_> {
             warn(&format!(
                 "these backups do not tell when projects were deployed. Each gets its page and routes of {}, or the ones \
                  before if only those belong to the restored modules",
-                time(nearest.time_us)
+                format_time(nearest.time_us)
             ));
         }
         Ok(saved)
@@ -315,12 +326,12 @@ mod tests {
         {
             let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
             let folder = root.path().join(folder);
-            let kept = Kept { taken, origin: format!("0a1b2c3d.{group}"), index: second };
+            let kept = StoredBackup { taken_at: taken, origin: format!("0a1b2c3d.{group}"), index: second };
             fs::create_dir_all(&folder).unwrap();
             fs::write(folder.join(kept.name()), "").unwrap();
         }
-        assert!(Folder::open(&root.path().join("main")).await.unwrap().is_none());
-        let folder = Folder::open(root.path()).await.unwrap().unwrap();
+        assert!(BackupFolder::open(&root.path().join("main")).await.unwrap().is_none());
+        let folder = BackupFolder::open(root.path()).await.unwrap().unwrap();
         let unknown = folder.of_cluster(Some("ffffffff")).await;
         assert!(matches!(unknown, Err(Error::WhichCluster(_, all)) if all[0].cluster == "0a1b2c3d"));
         let written = folder.of_cluster(None).await.unwrap();

@@ -18,20 +18,20 @@ use crate::{error::Error, file::Backup, roll_forward::RollForward};
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The failure of a replay for lack of space or permissions.
-fn not_written(why: &(dyn std::error::Error + 'static)) -> Error {
+fn write_error(why: &(dyn std::error::Error + 'static)) -> Error {
     Error::refused(format!("cannot write the state in {}: {}", env::temp_dir().display(), chain(why)))
 }
 
 /// A private folder for a machine's data, which is removed on drop.
-pub fn scratch() -> Result<TempDir, Error> {
-    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|e| not_written(&e))
+pub fn scratch_folder() -> Result<TempDir, Error> {
+    tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|e| write_error(&e))
 }
 
 /// Makes a backup of a replayed state in its folder, with an index of at least `newest`. Also returns that index.
-pub async fn written(state: RollForward, folder: &TempDir, newest: u64) -> Result<(Content, u64), Error> {
+pub async fn write_backup(state: RollForward, folder: &TempDir, newest: u64) -> Result<(Content, u64), Error> {
     let file = folder.path().join("point.tar");
-    let to = BufWriter::with_capacity(BUFFER_BYTES, File::create(&file).map_err(|e| not_written(&e))?);
-    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| not_written(&e))?;
-    let index = written.map_err(|e| not_written(&e))?.index;
+    let to = BufWriter::with_capacity(BUFFER_BYTES, File::create(&file).map_err(|e| write_error(&e))?);
+    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| write_error(&e))?;
+    let index = written.map_err(|e| write_error(&e))?.index;
     Ok((Backup::open(&file, false).await?.content_of(None), index))
 }

@@ -11,8 +11,8 @@ use std::{
 use telegraft_machine::is_cluster_backup;
 
 use crate::{
-    compression::Unpacked,
-    contents::{Contents, refused},
+    compression::DecompressedStream,
+    contents::{Contents, unusable_backup},
     error::{Error, not_read},
 };
 
@@ -27,20 +27,20 @@ const REST_BYTES_MAX: u64 = 1 << 20;
 ///
 /// If it cannot be read or copied, or is no usable backup.
 pub fn verify(file: &Path, from: impl Read + 'static, copy: Option<&File>) -> Result<Contents, Error> {
-    let from = Unpacked::of(from).map_err(|error| not_read(file, error))?;
+    let from = DecompressedStream::open(from).map_err(|error| not_read(file, error))?;
     let of_cluster = is_cluster_backup(&from.head);
-    let mut reader = BufReader::with_capacity(BUFFER_BYTES, Copying { file, from, copy, failure: None });
+    let mut reader = BufReader::with_capacity(BUFFER_BYTES, CopyingReader { file, from, copy, failure: None });
     let contents = Contents::verify(&mut reader, of_cluster);
     // An error here is kept as the reader's failure.
     let _ = io::copy(&mut reader.by_ref().take(if contents.is_ok() { REST_BYTES_MAX } else { 0 }), &mut io::sink());
     match reader.into_inner().failure {
         Some(failure) => Err(failure),
-        None => contents.map_err(|bad| refused(file, &bad)),
+        None => contents.map_err(|bad| unusable_backup(file, &bad)),
     }
 }
 
 /// The failure of writing the temporary file.
-pub fn not_copied(error: &io::Error) -> Error {
+pub fn copy_error(error: &io::Error) -> Error {
     Error::refused(format!(
         "cannot unpack the backup in {}: {error}\n  what to do: name a folder with room for it in the variable TMPDIR",
         env::temp_dir().display()
@@ -49,19 +49,19 @@ pub fn not_copied(error: &io::Error) -> Error {
 
 /// Writes what is read to `copy`. It keeps its own failure, because the reader of the archive would take any error for
 /// a damaged backup.
-struct Copying<'a> {
+struct CopyingReader<'a> {
     file: &'a Path,
-    from: Unpacked,
+    from: DecompressedStream,
     copy: Option<&'a File>,
     failure: Option<Error>,
 }
 
-impl Read for Copying<'_> {
+impl Read for CopyingReader<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let failure = match self.from.content.read(to) {
             Ok(read) => match self.copy.map_or(Ok(()), |mut copy| copy.write_all(&to[..read])) {
                 Ok(()) => return Ok(read),
-                Err(error) => not_copied(&error),
+                Err(error) => copy_error(&error),
             },
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Err(error),
             Err(error) => not_read(self.file, self.from.compression.explain(error)),

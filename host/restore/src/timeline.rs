@@ -6,7 +6,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_machine::{CallChange, Fact, Ledger, LedgerSnapshot, is_drop, origin_beside, stream_of};
+use telegraft_machine::{CallChange, Fact, Ledger, LedgerSnapshot, is_drop, origin_in_same_cluster, stream_of};
 use telegraft_ports::{Cause, MachineFault, Outcome};
 use telegraft_proto::{
     internal::{Command, Delivery, EndedCall, command::Body},
@@ -47,15 +47,15 @@ pub struct Timeline {
     /// The numbers of those calls that drop a machine. No receiver answers a drop.
     drops: BTreeSet<u64>,
     /// For each stream that has had pending calls, the name of the machine that it calls.
-    pub(crate) called: BTreeMap<u64, String>,
+    pub(crate) called_names: BTreeMap<u64, String>,
     /// For each received stream whose deliveries name no origin, the name of the machine that sends it.
-    pub(crate) callers: BTreeMap<u64, String>,
+    pub(crate) caller_names: BTreeMap<u64, String>,
 }
 
 impl Timeline {
     /// The timeline of a running machine, which cannot go back. `now_us` is the present time.
     #[must_use]
-    pub fn of_ledger(ledger: Ledger, now_us: u64) -> Self {
+    pub fn from_ledger(ledger: Ledger, now_us: u64) -> Self {
         Self { ledger, time_us: now_us, began_us: now_us, ..Self::default() }
     }
 
@@ -64,16 +64,16 @@ impl Timeline {
     /// # Errors
     ///
     /// If the state cannot be read.
-    pub fn of_folder(folder: &Path) -> Result<Self, MachineFault> {
+    pub fn from_folder(folder: &Path) -> Result<Self, MachineFault> {
         Ok(Self::from_snapshot(LedgerSnapshot::read_folder(folder)?, 0))
     }
 
     /// A timeline that begins at `snapshot`. `origin` is the machine's own.
     pub(crate) fn from_snapshot(snapshot: LedgerSnapshot, origin: u64) -> Self {
         let LedgerSnapshot { index, time_us, ledger, pending_calls } = snapshot;
-        let mut timeline = Self { index, first: index, origin, ..Self::of_ledger(ledger, time_us) };
+        let mut timeline = Self { index, first: index, origin, ..Self::from_ledger(ledger, time_us) };
         for call in &pending_calls {
-            timeline.add(call);
+            timeline.add_pending(call);
         }
         timeline
     }
@@ -81,7 +81,7 @@ impl Timeline {
     /// A copy that stands where this one does, and cannot go back.
     #[must_use]
     pub fn without_past(&self) -> Self {
-        Self { index: self.index, began_us: self.began_us, ..Self::of_ledger(self.ledger.clone(), self.time_us) }
+        Self { index: self.index, began_us: self.began_us, ..Self::from_ledger(self.ledger.clone(), self.time_us) }
     }
 
     /// The entry at which it stands; 0 for a running machine.
@@ -115,33 +115,33 @@ impl Timeline {
             self.index = entry.index;
             self.time_us = self.time_us.max(command.time_us);
             match &command.body {
-                Some(Body::Delivery(delivery)) => self.see_delivery(&command, delivery, outcome),
-                Some(Body::EndCalls(end)) => end.calls.iter().for_each(|ended| self.see_result(ended)),
+                Some(Body::Delivery(delivery)) => self.observe_delivery(&command, delivery, outcome),
+                Some(Body::EndCalls(end)) => end.calls.iter().for_each(|ended| self.observe_result(ended)),
                 _ => {}
             }
             while let Some((_, change)) = changes.next_if(|(index, _)| *index <= entry.index) {
-                self.see(&change);
+                self.observe_change(&change);
             }
         }
     }
 
-    fn see(&mut self, change: &CallChange) {
+    fn observe_change(&mut self, change: &CallChange) {
         match change {
             CallChange::Made(call) => {
                 self.set(Fact::Made, call.id);
-                self.add(call);
+                self.add_pending(call);
             }
-            CallChange::Ended(id) => self.remove(*id),
+            CallChange::Ended(id) => self.remove_pending(*id),
             CallChange::Routed(stream, route) => self.set(Fact::Route(*stream), route.receiver.saturating_add(1)),
             // After a rollback, the calls that are pending again are not followed. They were pending again in the
             // cluster too, whatever their receivers have settled, so they are no disagreement.
-            CallChange::Replaced => self.streams.clone().into_keys().for_each(|id| self.remove(id)),
-            CallChange::Hurried(..) | CallChange::Released => {}
+            CallChange::Replaced => self.streams.clone().into_keys().for_each(|id| self.remove_pending(id)),
+            CallChange::RetryRequested(..) | CallChange::Released => {}
         }
     }
 
     /// Updates the received stream of a delivery that has had this `outcome`.
-    fn see_delivery(&mut self, command: &Command, delivery: &Delivery, outcome: &Outcome) {
+    fn observe_delivery(&mut self, command: &Command, delivery: &Delivery, outcome: &Outcome) {
         let stream = delivery.stream;
         self.raise(Fact::Settled(stream), delivery.settled_below);
         let is_early = |cause: &Cause| matches!(cause, Cause::RouteClosed | Cause::OutOfTurn | Cause::Sealed);
@@ -156,12 +156,12 @@ impl Timeline {
             self.set(Fact::Sender(stream), delivery.sender);
         } else if let Some(name) = command.caller.as_ref().and_then(|caller| caller.principal.strip_prefix("machine:"))
         {
-            self.callers.entry(stream).or_insert_with(|| name.to_owned());
+            self.caller_names.entry(stream).or_insert_with(|| name.to_owned());
         }
     }
 
     /// Records which receiver has answered a call that an entry ends.
-    fn see_result(&mut self, ended: &EndedCall) {
+    fn observe_result(&mut self, ended: &EndedCall) {
         let id = CallResult::decode(ended.result.clone()).map_or(0, |result| result.id);
         let Some(&stream) = self.streams.get(&id) else { return };
         // No receiver has given these results.
@@ -169,14 +169,14 @@ impl Timeline {
             return;
         }
         // Before feature level 11, a result does not name its receiver, so the stream's route stands for it.
-        let by_route = origin_beside(self.origin, self.ledger.get(Fact::Route(stream)).saturating_sub(1));
+        let by_route = origin_in_same_cluster(self.origin, self.ledger.get(Fact::Route(stream)).saturating_sub(1));
         self.raise(Fact::Answered(stream, if ended.receiver == 0 { by_route } else { ended.receiver }), id);
     }
 
     /// Adds a pending call, unless it is an HTTP call.
-    fn add(&mut self, call: &OutgoingCall) {
+    fn add_pending(&mut self, call: &OutgoingCall) {
         let Some(stream) = stream_of(call) else { return };
-        self.called.entry(stream).or_insert_with(|| call.destination());
+        self.called_names.entry(stream).or_insert_with(|| call.destination());
         self.streams.insert(call.id, stream);
         self.drops.extend(is_drop(call).then_some(call.id));
         self.pending.insert((stream, call.id));
@@ -186,7 +186,7 @@ impl Timeline {
     }
 
     /// Removes a pending call, and updates the oldest pending call of its stream.
-    fn remove(&mut self, id: u64) {
+    fn remove_pending(&mut self, id: u64) {
         let Some(stream) = self.streams.remove(&id) else { return };
         self.pending.remove(&(stream, id));
         self.drops.remove(&id);

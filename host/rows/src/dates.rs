@@ -37,7 +37,7 @@ const FIRST_OLD_YEAR: u32 = 30;
 
 /// What a text means as a date, in ISO 8601. At least one order gives a date.
 #[derive(Debug)]
-pub(crate) struct Readings {
+pub(crate) struct DateReadings {
     pub day_first: Option<String>,
     pub month_first: Option<String>,
     /// Whether the year has only two digits.
@@ -46,16 +46,16 @@ pub(crate) struct Readings {
 
 /// Whether a text is a date in ISO 8601, with or without a time, that SQLite's functions read.
 pub(crate) fn is_iso(text: &str) -> bool {
-    readable(text).is_some_and(|readable| readable == text)
+    normalize_iso(text).is_some_and(|readable| readable == text)
 }
 
 /// Converts a date in ISO 8601 to a form that SQLite's functions read: they know an offset only as `Z` or like
 /// `+01:00`. Returns `None` if the text is not such a date.
-pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
+pub(crate) fn normalize_iso(text: &str) -> Option<Cow<'_, str>> {
     let (date, time) = text.split_at_checked(10)?;
     let mut parts = date.split('-');
-    let mut next = |digits| parts.next().filter(|part| part.len() == digits).and_then(number);
-    if !exists(next(4)?, next(2)?, next(2)?) {
+    let mut next = |digits| parts.next().filter(|part| part.len() == digits).and_then(parse_digits);
+    if !date_exists(next(4)?, next(2)?, next(2)?) {
         return None;
     }
     if time.is_empty() {
@@ -64,7 +64,7 @@ pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
     let time = time.strip_prefix(['T', ' '])?;
     let (clock, zone) =
         time.split_at(time.find(|letter| !matches!(letter, '0'..='9' | ':' | '.')).unwrap_or(time.len()));
-    let is_below = |part: &str, end| part.len() == 2 && number(part).is_some_and(|number| number < end);
+    let is_below = |part: &str, end| part.len() == 2 && parse_digits(part).is_some_and(|number| number < end);
     let is_clock = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
         [hour, minute] => is_below(hour, 24) && is_below(minute, 60) && !clock.contains('.'),
         [hour, minute, second, ref fraction @ ..] => {
@@ -95,15 +95,15 @@ pub(crate) fn readable(text: &str) -> Option<Cow<'_, str>> {
     Some(if rest.starts_with(':') { text.into() } else { format!("{without_zone}{sign}{hours}:{minutes}").into() })
 }
 
-fn number(text: &str) -> Option<u32> {
+fn parse_digits(text: &str) -> Option<u32> {
     if is_digits(text) { text.parse().ok() } else { None }
 }
 
-fn exists(year: u32, month: u32, day: u32) -> bool {
-    (1..=12).contains(&month) && (1..=days_in(year, month)).contains(&day)
+fn date_exists(year: u32, month: u32, day: u32) -> bool {
+    (1..=12).contains(&month) && (1..=days_in_month(year, month)).contains(&day)
 }
 
-fn days_in(year: u32, month: u32) -> u32 {
+fn days_in_month(year: u32, month: u32) -> u32 {
     let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
     match month {
         2 => 28 + u32::from(is_leap),
@@ -114,16 +114,16 @@ fn days_in(year: u32, month: u32) -> u32 {
 
 /// The date that a spreadsheet means by a number of four or five digits: the days since 1899-12-30, and a fraction for
 /// the time.
-pub(crate) fn of_serial(text: &str) -> Option<String> {
+pub(crate) fn from_serial(text: &str) -> Option<String> {
     const DAY_SECONDS: u32 = 86_400;
     let (days, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
-    let days = number(days).filter(|days| (1_000..100_000).contains(days) && is_digits(fraction))?;
+    let days = parse_digits(days).filter(|days| (1_000..100_000).contains(days) && is_digits(fraction))?;
     let seconds = (format!("0.{fraction}").parse::<f64>().ok()? * f64::from(DAY_SECONDS)).round() as u32;
     let mut year = 1899;
     let mut month = 12;
     let mut day = 30 + days + seconds / DAY_SECONDS;
-    while day > days_in(year, month) {
-        day -= days_in(year, month);
+    while day > days_in_month(year, month) {
+        day -= days_in_month(year, month);
         year += month / 12;
         month = month % 12 + 1;
     }
@@ -138,7 +138,7 @@ fn month_named(name: &str) -> Option<u32> {
 }
 
 /// Reads a date in a local form: 1/2/2024, 01.02.24, 2024/02/01, 1-Feb-2024 or Feb 1, 2024, each also with a time.
-pub(crate) fn read(text: &str) -> Option<Readings> {
+pub(crate) fn parse_local(text: &str) -> Option<DateReadings> {
     let (date, time) = match text.find(':') {
         Some(colon) => {
             let (date, time) = text.split_at(text.get(..colon)?.rfind(' ')?);
@@ -151,7 +151,7 @@ pub(crate) fn read(text: &str) -> Option<Readings> {
     else {
         return None;
     };
-    let short = |part: &str| if part.len() <= 2 { number(part) } else { None };
+    let short = |part: &str| if part.len() <= 2 { parse_digits(part) } else { None };
     // Each reading is a pair of month and day. There is a second reading only if the order of the two is ambiguous.
     let (year, day_first, month_first) = match (month_named(first), month_named(second)) {
         (Some(month), _) => (third, (month, short(second)?), None),
@@ -165,15 +165,15 @@ pub(crate) fn read(text: &str) -> Option<Readings> {
     if !lacks_century && year.len() != 4 {
         return None;
     }
-    let year = match number(year)? {
+    let year = match parse_digits(year)? {
         year if !lacks_century => year,
         year if year < FIRST_OLD_YEAR => 2000 + year,
         year => 1900 + year,
     };
-    let iso = |(month, day)| exists(year, month, day).then(|| format!("{year:04}-{month:02}-{day:02}{time}"));
+    let iso = |(month, day)| date_exists(year, month, day).then(|| format!("{year:04}-{month:02}-{day:02}{time}"));
     let month_first = iso(month_first.unwrap_or(day_first));
     let day_first = iso(day_first);
-    (day_first.is_some() || month_first.is_some()).then_some(Readings { day_first, month_first, lacks_century })
+    (day_first.is_some() || month_first.is_some()).then_some(DateReadings { day_first, month_first, lacks_century })
 }
 
 /// Converts 3:04 PM or 15:04:05.6 to what follows a date in ISO 8601.
@@ -181,9 +181,9 @@ fn time_of_day(text: &str) -> Option<String> {
     let (clock, half) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let (clock, fraction) = clock.trim_end().split_once(['.', ',']).unwrap_or((clock.trim_end(), ""));
     let mut parts = clock.split(':');
-    let hour = number(parts.next()?)?;
-    let minute = number(parts.next()?)?;
-    let second = parts.next().map_or(Some(0), number)?;
+    let hour = parse_digits(parts.next()?)?;
+    let minute = parse_digits(parts.next()?)?;
+    let second = parts.next().map_or(Some(0), parse_digits)?;
     let hour = match &*half.to_ascii_lowercase() {
         "" => hour,
         "am" if (1..=12).contains(&hour) => hour % 12,

@@ -27,6 +27,6 @@ pub(crate) fn is_needed(kind: Kind, text: &str) -> bool {
 }
 
 /// The text without its guard. `None` if it has no guard, as when a leading `'` belongs to the text.
-pub(crate) fn behind(kind: Kind, text: &str) -> Option<&str> {
+pub(crate) fn strip(kind: Kind, text: &str) -> Option<&str> {
     text.strip_prefix('\'').filter(|rest| !kind.takes_texts() || is_needed(kind, rest))
 }

@@ -30,11 +30,11 @@ pub use self::{
     numbers::Decimal,
     read::{
         Reader,
-        bad::{BadInput, ReadError},
+        errors::{BadInput, ReadError},
         lines::Encoding,
-        options::{Options, Quoting},
-        row::{Filled, Row},
+        options::{Options, QuotingRules},
+        row::{FilledColumn, Row},
     },
     value::{Column, Format, Kind, Value, ValueRef},
-    write::{Style, Writer, distinct},
+    write::{Style, Writer, distinct_names},
 };

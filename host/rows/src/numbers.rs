@@ -19,7 +19,7 @@ impl Decimal {
 }
 
 /// Signs between groups of digits, besides the point or the comma.
-const BETWEEN_GROUPS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
+const GROUP_SEPARATORS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
 
 /// The lowest exponent with which spreadsheets show a whole number in its rounded form.
 const ROUNDED_EXPONENT_MIN: usize = 11;
@@ -30,7 +30,7 @@ pub(crate) fn is_digits(text: &str) -> bool {
 
 /// Rewrites a number as programs write it: without groups, and with a point. For example, `1.234,5` with a decimal
 /// comma becomes `1234.5`. Returns `None` if the text is not a number with this decimal sign.
-pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
+pub(crate) fn normalize(text: &str, decimal: Decimal) -> Option<String> {
     let (decimal_sign, other_sign) = if decimal == Decimal::Point { ('.', ',') } else { (',', '.') };
     let (mut plain, rest) = match text.strip_prefix(['-', '−']) {
         Some(rest) => ("-".to_owned(), rest),
@@ -44,7 +44,9 @@ pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
     match whole.chars().find(|letter| !letter.is_ascii_digit()) {
         None if whole.is_empty() => plain.push(fraction.map(|_| '0')?),
         None => plain.push_str(whole),
-        Some(separator) if (separator == other_sign || BETWEEN_GROUPS.contains(&separator)) && exponent.is_empty() => {
+        Some(separator)
+            if (separator == other_sign || GROUP_SEPARATORS.contains(&separator)) && exponent.is_empty() =>
+        {
             plain.push_str(&without_groups(whole, separator)?);
         }
         Some(_) => return None,
@@ -74,7 +76,7 @@ pub(crate) fn is_rounded(text: &str) -> bool {
 }
 
 /// How a text reads again after SQLite has stored it as a number; `None` if SQLite does not take it for one.
-pub(crate) fn as_stored(text: &str) -> Option<String> {
+pub(crate) fn as_stored_by_sqlite(text: &str) -> Option<String> {
     let text = text.trim_ascii();
     if !text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte)) {
         return None;
@@ -85,7 +87,7 @@ pub(crate) fn as_stored(text: &str) -> Option<String> {
 
 /// Whether a real keeps the digits of the text from which it was parsed. That is assumed for up to 17 significant
 /// digits, the most that programs write for a real, unless the real has become zero or infinite.
-pub(crate) fn has_digits_of(real: f64, text: &str) -> bool {
+pub(crate) fn keeps_digits(real: f64, text: &str) -> bool {
     let digits: String =
         text.chars().take_while(|letter| !matches!(letter, 'e' | 'E')).filter(char::is_ascii_digit).collect();
     let count = digits.trim_matches('0').len();

@@ -74,7 +74,7 @@ impl Kind {
     /// (<https://www.sqlite.org/datatype3.html#determination_of_column_affinity>), but an unknown type such as `UUID`
     /// is not taken for a number.
     #[must_use]
-    pub fn of(declared: &str) -> Self {
+    pub fn from_declared_type(declared: &str) -> Self {
         const BY_PART: [(&[&str], Kind); 6] = [
             (&["INT"], Kind::Integer),
             (&["CHAR", "CLOB", "TEXT"], Kind::Text),

@@ -41,7 +41,7 @@ pub struct Writer<W> {
     style: Style,
     /// For each column: what comes before its value, and its kind.
     columns: Vec<(Vec<u8>, Kind)>,
-    guarded: u64,
+    guarded_count: u64,
 }
 
 impl<W: Write> Writer<W> {
@@ -52,17 +52,17 @@ impl<W: Write> Writer<W> {
     /// Those of the stream.
     pub fn new(to: W, style: Style, columns: &[(String, Kind)]) -> io::Result<Self> {
         let names: Vec<String> = columns.iter().map(|(name, _)| name.clone()).collect();
-        let mut writer = Self { to, style, columns: Vec::new(), guarded: 0 };
+        let mut writer = Self { to, style, columns: Vec::new(), guarded_count: 0 };
         if style.has_bom && style.format == Format::Csv {
             writer.to.write_all("\u{feff}".as_bytes())?;
         }
-        for (key, (name, kind)) in distinct(&names).iter().zip(columns) {
+        for (key, (name, kind)) in distinct_names(&names).iter().zip(columns) {
             let mut before = if writer.columns.is_empty() { Vec::new() } else { b",".to_vec() };
             if style.format == Format::Csv {
                 writer.to.write_all(&before)?;
-                writer.csv_text(Kind::Text, name)?;
+                writer.write_csv_text(Kind::Text, name)?;
             } else {
-                json_string(&mut before, key)?;
+                write_json_string(&mut before, key)?;
                 before.push(b':');
             }
             writer.columns.push((before, *kind));
@@ -93,16 +93,16 @@ impl<W: Write> Writer<W> {
                 ValueRef::Integer(integer) => write!(self.to, "{integer}"),
                 ValueRef::Real(real) if real.is_finite() && *kind == Kind::Integer => write!(self.to, "{real:e}"),
                 ValueRef::Real(real) if real.is_finite() => write!(self.to, "{real:?}"),
-                other if is_csv => self.csv_value(*kind, other),
-                other => self.json_value(*kind, other),
+                other if is_csv => self.write_csv_value(*kind, other),
+                other => self.write_json_value(*kind, other),
             }?;
         }
         self.to.write_all(if is_csv { b"\n" } else { b"}\n" })
     }
 
     /// The number of texts that have got a `'` in front.
-    pub fn guarded(&self) -> u64 {
-        self.guarded
+    pub fn guarded_count(&self) -> u64 {
+        self.guarded_count
     }
 
     /// The stream, which is not flushed.
@@ -111,19 +111,19 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes a value that is not a finite number.
-    fn csv_value(&mut self, kind: Kind, value: ValueRef<'_>) -> io::Result<()> {
+    fn write_csv_value(&mut self, kind: Kind, value: ValueRef<'_>) -> io::Result<()> {
         match value {
             // A spreadsheet would take -inf for a formula.
             ValueRef::Real(real) => self.to.write_all(if real < 0.0 { b"-9e999" } else { b"9e999" }),
-            ValueRef::Text(text) => self.csv_text(kind, text),
-            ValueRef::Blob(blob) => hex(&mut self.to, "x'", "'", blob),
+            ValueRef::Text(text) => self.write_csv_text(kind, text),
+            ValueRef::Blob(blob) => write_hex(&mut self.to, "x'", "'", blob),
             ValueRef::Null | ValueRef::Integer(_) => Ok(()),
         }
     }
 
-    fn csv_text(&mut self, kind: Kind, text: &str) -> io::Result<()> {
+    fn write_csv_text(&mut self, kind: Kind, text: &str) -> io::Result<()> {
         let is_guarded = !self.style.is_exact && guard::is_needed(kind, text);
-        self.guarded += u64::from(is_guarded);
+        self.guarded_count += u64::from(is_guarded);
         self.to.write_all(if is_guarded { b"\"'" } else { b"\"" })?;
         for part in text.split_inclusive('"') {
             self.to.write_all(part.as_bytes())?;
@@ -135,32 +135,32 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes a value that is not a finite number.
-    fn json_value(&mut self, kind: Kind, value: ValueRef<'_>) -> io::Result<()> {
+    fn write_json_value(&mut self, kind: Kind, value: ValueRef<'_>) -> io::Result<()> {
         match value {
             ValueRef::Real(real) => write!(self.to, "{{\"real\":\"{real}\"}}"),
             ValueRef::Text(text) if !self.style.is_exact && guard::is_unusual(kind, text) => {
                 self.to.write_all(b"{\"text\":")?;
-                json_string(&mut self.to, text)?;
+                write_json_string(&mut self.to, text)?;
                 self.to.write_all(b"}")
             }
-            ValueRef::Text(text) => json_string(&mut self.to, text),
+            ValueRef::Text(text) => write_json_string(&mut self.to, text),
             ValueRef::Blob(blob) if kind == Kind::Text => {
-                hex(&mut self.to, &format!("{{\"{BLOB_IN_TEXTS}\":\""), "\"}", blob)
+                write_hex(&mut self.to, &format!("{{\"{BLOB_IN_TEXTS}\":\""), "\"}", blob)
             }
-            ValueRef::Blob(blob) => hex(&mut self.to, "{\"blob\":\"", "\"}", blob),
+            ValueRef::Blob(blob) => write_hex(&mut self.to, "{\"blob\":\"", "\"}", blob),
             ValueRef::Null | ValueRef::Integer(_) => self.to.write_all(b"null"),
         }
     }
 }
 
-fn hex(to: &mut impl Write, before: &str, after: &str, bytes: &[u8]) -> io::Result<()> {
+fn write_hex(to: &mut impl Write, before: &str, after: &str, bytes: &[u8]) -> io::Result<()> {
     let digit = |half: u8| if half < 10 { b'0' + half } else { b'a' + half - 10 };
     to.write_all(before.as_bytes())?;
     bytes.iter().try_for_each(|byte| to.write_all(&[digit(byte >> 4), digit(byte & 15)]))?;
     to.write_all(after.as_bytes())
 }
 
-fn json_string(to: &mut impl Write, text: &str) -> io::Result<()> {
+fn write_json_string(to: &mut impl Write, text: &str) -> io::Result<()> {
     let is_escaped = |byte: &u8| matches!(byte, b'"' | b'\\' | ..b' ');
     to.write_all(b"\"")?;
     for part in text.as_bytes().split_inclusive(is_escaped) {
@@ -182,7 +182,7 @@ fn json_string(to: &mut impl Write, text: &str) -> io::Result<()> {
 
 /// The names of columns as keys of an object. Equal ones get numbers, as in SQLite's subqueries: `id`, `id:1`.
 #[must_use]
-pub fn distinct(columns: &[String]) -> Vec<String> {
+pub fn distinct_names(columns: &[String]) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let unique = |name: &String| {
         let numbered = (1..).map(|number| format!("{name}:{number}"));

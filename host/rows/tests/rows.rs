@@ -3,8 +3,8 @@
 use std::io::{self, Read};
 
 use telegraft_rows::{
-    Column, DateOrder, Decimal, Encoding, Format, Kind, Options, Quoting, ReadError, Reader, Style, Value, ValueRef,
-    Writer,
+    Column, DateOrder, Decimal, Encoding, Format, Kind, Options, QuotingRules, ReadError, Reader, Style, Value,
+    ValueRef, Writer,
 };
 
 /// Columns from `name TYPE, …`. A `!` after the type means NOT NULL, a `=` a default, and a `*` a generated column.
@@ -12,7 +12,7 @@ fn table(definition: &str) -> Vec<Column> {
     let column = |text: &str| {
         let (name, declared) = text.split_once(' ').unwrap_or((text, ""));
         let name = name.to_owned();
-        let kind = Kind::of(declared);
+        let kind = Kind::from_declared_type(declared);
         let has = |sign| declared.contains(sign);
         Column {
             name,
@@ -334,8 +334,10 @@ fn notes(file: &str, definition: &str, options: &Options) -> String {
 fn what_postgresql_and_mysql_write_is_read() {
     let plain = Options::default();
     let columns = "n INTEGER, t TEXT";
-    let quoting =
-        |has_quotes, has_escapes| Options { quoting: Some(Quoting { has_quotes, has_escapes }), ..Options::default() };
+    let quoting = |has_quotes, has_escapes| Options {
+        quoting: Some(QuotingRules { has_quotes, has_escapes }),
+        ..Options::default()
+    };
     let escaped = "n\tt\n\\N\ta\\tb\\\\N\n2\t\\\\N\n3\t\n";
     let inches = "t\tn\n\"a\t1\nb\t2\n12\"\t3\n";
     check(

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, bail};
 use telegraft_config::settings::{LogKind, Settings};
-use telegraft_log::KEEP_DATA;
+use telegraft_log::KEEP_DATA_ADVICE;
 use telegraft_ports::LogWriter;
-use telegraft_server_cluster::{machines::Logs, membership::joining::keep};
+use telegraft_server_cluster::{machines::Logs, membership::joining::save_identity};
 use telegraft_server_member::{
     folder::{
         identity::Identity,
@@ -15,7 +15,7 @@ use telegraft_server_member::{
     host::state::HostState,
 };
 use telegraft_server_replica::{
-    group::damage::Damage,
+    group::damage::DamageTracker,
     start::{DIRECTORY_FOLDER, LOG_FOLDER, MACHINES_FOLDER},
 };
 
@@ -30,7 +30,11 @@ pub fn open_subfolders(host: &HostState) -> anyhow::Result<()> {
 
 /// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the
 /// lost log had votes and acknowledged writes.
-pub fn open_log(host: &HostState, damage: Arc<Damage>, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
+pub fn open_log(
+    host: &HostState,
+    damage: Arc<DamageTracker>,
+    has_log: bool,
+) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
     let settings = &host.settings;
     if settings.log == LogKind::Memory {
         let (store, writer) = telegraft_log::memory();
@@ -39,7 +43,7 @@ pub fn open_log(host: &HostState, damage: Arc<Damage>, has_log: bool) -> anyhow:
     if has_log && subfolders::is_absent(&settings.data_dir, LOG_FOLDER) {
         bail!(
             "{} is missing: this host has lost writes that it acknowledged, and must not vote any more. If the log is on a disk of \
-             its own, mount that. {KEEP_DATA}",
+             its own, mount that. {KEEP_DATA_ADVICE}",
             settings.data_dir.join(LOG_FOLDER).display()
         );
     }
@@ -58,7 +62,7 @@ pub fn open_log(host: &HostState, damage: Arc<Damage>, has_log: bool) -> anyhow:
 pub fn change_identity(settings: &Settings, change: impl FnOnce(&mut Identity)) -> anyhow::Result<()> {
     let mut identity = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
     change(&mut identity);
-    keep(settings, &identity)
+    save_identity(settings, &identity)
 }
 
 fn owner(host: &HostState) -> Owner {

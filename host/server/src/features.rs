@@ -8,7 +8,7 @@ use telegraft_server_api::Features;
 use telegraft_server_backups::Backups;
 use telegraft_server_calls::Calls;
 use telegraft_server_certificates::Certificates;
-use telegraft_server_cluster::{healing::Healing, machines::Feature};
+use telegraft_server_cluster::{healing::HealingFeature, machines::Feature};
 use telegraft_server_deployments::Deployments;
 use telegraft_server_events::{alarms::Alarms, subscriptions::Subscriptions, webhooks::Webhooks};
 use telegraft_server_files::Files;
@@ -33,7 +33,7 @@ pub fn create(
     let files = Files::new(keys.clone());
     let backups = Backups::new(settings, keys)?;
     let all: Vec<Arc<dyn Feature>> = vec![
-        Arc::new(Healing::default()),
+        Arc::new(HealingFeature::default()),
         backups.clone(),
         Arc::new(Access(issuers)),
         certificates,

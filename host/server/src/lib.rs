@@ -13,7 +13,7 @@ mod lifecycle;
 mod log_filter;
 mod shutdown;
 
-pub use telegraft_server_access::jwt::{Claimed as ClaimedByJwt, Keys as JwtKeys};
+pub use telegraft_server_access::jwt::{Keys as JwtKeys, UnverifiedJwt as ClaimedByJwt};
 pub use telegraft_server_base::telemetry::{recent::RecentLines, stderr::stderr_for_log};
 pub use telegraft_server_cluster::{
     membership::{joining::Restart, recovery},

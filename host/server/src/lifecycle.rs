@@ -13,7 +13,7 @@ use telegraft_config::settings::{LogKind, Settings};
 use telegraft_ports::{chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
-use telegraft_server_api::{ForOthers, Services, waiting::Waiting, web::Web};
+use telegraft_server_api::{RelayedCalls, Services, waiting::WaitingServers, web::Web};
 use telegraft_server_backups::archive::rest::Archiver;
 use telegraft_server_base::{
     admission::pressure,
@@ -21,7 +21,7 @@ use telegraft_server_base::{
     process::{
         faults::{Fault, Faults, spawn_task},
         priority,
-        signals::{Stop, exit_at_once},
+        signals::{StopSignal, exit_at_once},
         systemd,
     },
     telemetry::{slow, stderr, traces},
@@ -33,13 +33,13 @@ use telegraft_server_cluster::{
     membership::{
         displaced, duplicates,
         hosts::Hosts,
-        joining::{JoinContext, Restart, become_member, check_folder, own_address, record, until_folder_replaced},
+        joining::{JoinContext, Restart, become_member, check_folder, own_address, own_record, until_folder_replaced},
         migration,
         newcomer::Newcomer,
         successor,
     },
     modules::instances,
-    snapshots::{check, take},
+    snapshots::{scrubber, take},
     stop_check::startup,
 };
 use telegraft_server_member::{
@@ -53,8 +53,8 @@ use telegraft_server_member::{
 use telegraft_server_monitoring::{http, samples};
 use telegraft_server_outside::keys::KeyFile;
 use telegraft_server_replica::{
-    Shared,
-    group::{damage::Damage, groups::Groups, moves::Moves},
+    ReplicaServices,
+    group::{damage::DamageTracker, groups::Groups, moves::MoveLimiter},
     members,
     messages::roster::Roster,
     process::{
@@ -63,14 +63,14 @@ use telegraft_server_replica::{
         large,
     },
     records::guests,
-    routing::forward::Forward,
-    snapshots::fetch::Fetches,
+    routing::forward::Forwarder,
+    snapshots::fetch::SnapshotFetcher,
     start,
     tasks::{Pools, log::LogThread},
 };
 use telegraft_server_transport::{
     connections::{self, Ports},
-    listen::{self, Incoming, bind},
+    listen::{self, ConnectionAcceptor, bind},
 };
 use tokio::{
     net::TcpListener,
@@ -106,13 +106,13 @@ pub fn serve(settings: Settings) -> anyhow::Result<()> {
     telegraft_machine::keep_less_memory();
     telegraft_machine::follow_anchors();
     if settings.overload.urgent_threads {
-        priority::allow();
+        priority::enable();
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(io_threads())
         .thread_name("tg-io")
         // The threads for blocking work start like the I/O threads, but never park.
-        .on_thread_start(priority::become_usual)
+        .on_thread_start(priority::reset_to_process_priority)
         .on_thread_park(priority::become_urgent)
         .enable_all()
         .build()
@@ -155,17 +155,17 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListe
 /// replicas, and serves from when the machine `main` runs until it stops.
 async fn run(mut settings: Settings) -> anyhow::Result<()> {
     raise_open_files();
-    let mut stop = Stop::listen().context("cannot listen for signals")?;
+    let mut stop = StopSignal::listen().context("cannot listen for signals")?;
     let (authenticator, keys) = read_credentials(&settings).await?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (Listeners { client, peer, http }, listeners) = bind_ports(&settings).await?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
-    let mut lock = FolderLock::of(&settings.data_dir)?;
+    let mut lock = FolderLock::acquire(&settings.data_dir)?;
     // From here on, no disk that is mounted at the configured path can take the locked folder's place.
     settings.data_dir = lock.path().to_owned();
     if settings.log == LogKind::Memory {
-        start::forget(&settings.data_dir)?;
+        start::remove_volatile_data(&settings.data_dir)?;
     }
     migration::migrate(&settings)?;
     let stored_identity = Identity::read(&settings.data_dir)?;
@@ -176,7 +176,8 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     let address = own_address(&settings, settings.host_id)?.client;
     let (newcomer, mut newcomer_requests) =
         Newcomer::new(&settings, stored_identity.as_ref().and_then(|stored_identity| stored_identity.member.as_ref()));
-    let mut waiting = Waiting::start(newcomer.clone(), listeners, &ports, address, &settings, authenticator.clone());
+    let mut waiting =
+        WaitingServers::start(newcomer.clone(), listeners, &ports, address, &settings, authenticator.clone());
     let identity = match stored_identity {
         Some(identity) if identity.member.is_some() => Some(identity),
         stored_identity => {
@@ -203,7 +204,7 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
     }
-    newcomer.is_member(&member, newcomer_requests);
+    newcomer.mark_as_member(&member, newcomer_requests);
 
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
@@ -217,16 +218,16 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         () = until_folder_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
-    let host = Host::start(host.clone(), authenticator, keys, &identity, faults)
+    let host = RunningHost::start(host.clone(), authenticator, keys, &identity, faults)
         .map_err(|error| successor::after_failed_start(&host, &identity, error))?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
     }
-    let peers = Incoming::new(peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
+    let peers = ConnectionAcceptor::new(peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE_LIMIT);
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
         () = host.until_main(&newcomer) => {}
-        () = successor::until_due(&host.services.machines) => return host.stop(true).await.and(Err(Restart.into())),
+        () = successor::until_replacement_due(&host.services.machines) => return host.stop(true).await.and(Err(Restart.into())),
         () = newcomer.report_waiting(systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
@@ -248,7 +249,7 @@ async fn stay_out_if_unfit(host: &HostState, identity: &Identity, newcomer: &New
     } else if let Some(damage) = identity.damage.clone() {
         tokio::select! {
             () = newcomer.report_waiting(Duration::ZERO) => {}
-            ended = successor::give_way(host, damage, newcomer) => ended?,
+            ended = successor::await_removal_and_set_aside(host, damage, newcomer) => ended?,
         }
     } else {
         return Ok(());
@@ -268,7 +269,7 @@ fn log_start(host: &HostState) {
 }
 
 fn raise_open_files() {
-    match connections::raise_open_files() {
+    match connections::raise_open_files_limit() {
         Ok(limit) => tracing::debug!(limit, "files that this process may open"),
         Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
     }
@@ -276,19 +277,19 @@ fn raise_open_files() {
 
 /// Reads the files with tokens and keys. A host that cannot use them must end before it joins or founds a cluster.
 async fn read_credentials(settings: &Settings) -> anyhow::Result<(Arc<Authenticator>, Arc<KeyFile>)> {
-    let keys = KeyFile::of(settings);
+    let keys = KeyFile::from_settings(settings);
     keys.reload().await?;
     Ok((Authenticator::start(settings, keys.clone())?, keys))
 }
 
 /// A host whose threads and tasks run.
-struct Host {
+struct RunningHost {
     services: Services,
     log_thread: JoinHandle<()>,
     faults: Faults,
 }
 
-impl Host {
+impl RunningHost {
     /// Starts everything but the servers. Must be called within the runtime.
     fn start(
         host: Arc<HostState>,
@@ -304,24 +305,33 @@ impl Host {
         authenticator.issuers.store_keys();
         let compiler = instances::start(settings, &faults)?;
         start_telemetry(&host, &faults)?;
-        let damage = Arc::<Damage>::default();
+        let damage = Arc::<DamageTracker>::default();
         let (logs, writer) = open_log(&host, damage.clone(), identity.has_log)?;
         let timed = host.clone();
-        let (log, log_thread) = LogThread::start(writer, faults.clone(), move |time| timed.delays.synced(time))?;
+        let (log, log_thread) = LogThread::start(writer, faults.clone(), move |time| timed.delays.record_sync(time))?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
-        spawn_task("memory", faults.clone(), pressure::watch());
-        spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
+        spawn_task("memory", faults.clone(), pressure::run_memory_monitor());
+        spawn_task("idle machines", faults.clone(), pools.open_machines.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
-        spawn_task("condition", faults.clone(), condition::watch(host.clone()));
+        spawn_task("condition", faults.clone(), condition::run_condition_monitor(host.clone()));
         spawn_task("data folder", faults.clone(), displaced::stop_when_displaced(host.clone(), faults.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
-        let forward = Forward::new(host.clone(), faults.clone());
-        let moves = Arc::new(Moves::new(settings.machine.move_rate_max));
-        let shared =
-            Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes, damage, moves };
+        let forward = Forwarder::new(host.clone(), faults.clone());
+        let moves = Arc::new(MoveLimiter::new(settings.machine.move_rate_max));
+        let shared = ReplicaServices {
+            host: host.clone(),
+            groups,
+            log,
+            pools,
+            forward,
+            faults: faults.clone(),
+            crashes,
+            damage,
+            moves,
+        };
         let (all_features, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
         let machines = Machines::start(shared, logs, compiler.clone(), all_features)?;
         let directory = machines.directory();
@@ -333,33 +343,43 @@ impl Host {
         spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
         spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
         spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
-        spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
-        spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
-        spawn_task("stored states", faults.clone(), check::keep_sound(machines.clone()));
+        spawn_task("leaders", faults.clone(), balance::run_leader_balancer(machines.clone()));
+        spawn_task("snapshots", faults.clone(), take::run_snapshot_task(machines.clone()));
+        spawn_task("stored states", faults.clone(), scrubber::run_scrubber(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-        spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
-        spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
-        spawn_task("compiled modules", faults.clone(), unneeded::remove_compiled(machines.clone()));
+        spawn_task("directory's log", faults.clone(), directory_log::run_directory_compaction(machines.clone()));
+        spawn_task("unneeded modules", faults.clone(), unneeded::run_module_cleanup(machines.clone()));
+        spawn_task("compiled modules", faults.clone(), unneeded::run_compiled_code_cleanup(machines.clone()));
         let accepting = machines.clone();
-        let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
-        let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
+        let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept_snapshot(group, info, files);
+        let fetches = SnapshotFetcher::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
         spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
-        spawn_task("engines", faults.clone(), engines::follow_versions(machines.clone(), fetches.clone()));
-        let own = record(settings, &host.address, host.folder_id);
+        spawn_task("engines", faults.clone(), engines::run_engine_changes(machines.clone(), fetches.clone()));
+        let own = own_record(settings, &host.address, host.folder_id);
         let creation = (host.id() == host.member.founder && identity.recovery.is_none())
             .then(|| create_cluster(&host, own.clone()));
         let started = machines.clone();
-        let own_record_task = hosts.clone().keep_known(own, creation);
+        let own_record_task = hosts.clone().maintain_own_record(own, creation);
         spawn_task("known", faults.clone(), async move {
             // The founder would take a withheld directory for one that it has yet to create.
             started.until_directory_is_published().await;
             drop(started);
             own_record_task.await;
         });
-        let for_others = ForOthers::default();
+        let for_others = RelayedCalls::default();
         let guard = Guard::new(authenticator, &host);
-        let services =
-            Services { host, guard, roster, machines, hosts, directory, features, compiler, for_others, fetches };
+        let services = Services {
+            host,
+            guard,
+            roster,
+            machines,
+            hosts,
+            directory,
+            features,
+            compiler,
+            relayed_calls: for_others,
+            fetches,
+        };
         Ok(Self { services, log_thread, faults })
     }
 
@@ -381,13 +401,13 @@ impl Host {
     /// the host's other machines do not wait for it.
     async fn until_main(&self, newcomer: &Newcomer) {
         while self.services.machines.main().is_none() {
-            if let Some(failed) = self.services.machines.main_failed() {
+            if let Some(failed) = self.services.machines.main_start_failure() {
                 if self.services.machines.has_others_than_main() {
                     return;
                 }
-                newcomer.waits_because(format!("this host cannot start yet, and tries again: {failed}"));
-            } else if let Some(rebuilds) = self.services.machines.rebuilds_directory() {
-                newcomer.waits_because(rebuilds);
+                newcomer.set_wait_reason(format!("this host cannot start yet, and tries again: {failed}"));
+            } else if let Some(rebuilds) = self.services.machines.directory_rebuild_message() {
+                newcomer.set_wait_reason(rebuilds);
             }
             tokio::time::sleep(INTERVAL).await;
         }
@@ -400,7 +420,7 @@ impl Host {
         client: TcpListener,
         http: TcpListener,
         mut faults: mpsc::UnboundedReceiver<Fault>,
-        mut stop_signal: Stop,
+        mut stop_signal: StopSignal,
         peer_server: tokio::task::JoinHandle<anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
         let (stop_servers, stopped) = watch::channel(());
@@ -408,8 +428,8 @@ impl Host {
         let front = self.services.for_clients(&self.faults, stopped.clone());
         let routes = Web::new(front, &host.settings, Some(&self.services));
         let router = http::router(machines.clone());
-        let clients = Incoming::new(client, host.ports.client.clone(), listen::FIRST_BYTE);
-        let monitoring = Incoming::new(http, host.ports.http.clone(), listen::BETWEEN_REQUESTS);
+        let clients = ConnectionAcceptor::new(client, host.ports.client.clone(), listen::FIRST_BYTE_LIMIT);
+        let monitoring = ConnectionAcceptor::new(http, host.ports.http.clone(), listen::MONITORING_IDLE_LIMIT);
         let servers = [
             tokio::spawn(listen::serve_clients(clients, routes, stopped.clone())),
             tokio::spawn(listen::serve_http(monitoring, router, stopped)),
@@ -420,8 +440,8 @@ impl Host {
         let (mut fault, must_restart) = tokio::select! {
             () = stop_signal.wait() => (None, false),
             fault = faults.recv() => (fault, false),
-            () = successor::until_due(machines) => (None, true),
-            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => (None, false),
+            () = successor::until_replacement_due(machines) => (None, true),
+            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready_reason()) => (None, false),
         };
         if fault.is_none() {
             let report = async {
@@ -442,7 +462,7 @@ impl Host {
             machines.replicas().iter().for_each(|replica| replica.end_turns());
         }
         let fault = match fault {
-            Some(fault) => Some(explained(fault, &host.settings.data_dir).await),
+            Some(fault) => Some(diagnose_fault(fault, &host.settings.data_dir).await),
             None => None,
         };
         match &fault {
@@ -452,7 +472,7 @@ impl Host {
                 "a fault stops this host; see docs/operating/repair/host-stops.md"
             ),
         }
-        host.leading.stop();
+        host.leading.begin_closing();
         if fault.is_some() {
             systemd::report_stopping().await;
         }
@@ -496,7 +516,7 @@ impl Host {
             );
             // The disk may have stalled.
             let _ = tokio::time::timeout(STOP_GRACE, tokio::task::spawn_blocking(large::forget)).await;
-            stderr::until_written();
+            stderr::wait_until_written();
             exit_at_once(i32::from(has_failed));
         };
         Ok(stopped?)
@@ -517,9 +537,9 @@ fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
 /// Starts what the host records about its own work.
 fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()> {
     slow::set_threshold(host.settings.telemetry.slow_time);
-    guests::name_by(host.directory.subscribe());
-    spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
-    spawn_task("samples", faults.clone(), samples::take(host.clone()));
+    guests::set_directory(host.directory.subscribe());
+    spawn_task("round trips", faults.clone(), round_trips::run_round_trip_probes(host.clone()));
+    spawn_task("samples", faults.clone(), samples::run_sampler(host.clone()));
     if let Some(export) = traces::start(&host.settings.telemetry, &host.member.cluster, host.id())? {
         spawn_task("traces", faults.clone(), export);
     }
@@ -531,7 +551,7 @@ fn create_cluster(host: &HostState, own: HostRecord) -> Body {
     let member = &host.member;
     let settings = &host.settings;
     let own =
-        HostRecord { certificate_name: certificate_names::own(host).as_deref().unwrap_or_default().into(), ..own };
+        HostRecord { certificate_name: certificate_names::own_name(host).as_deref().unwrap_or_default().into(), ..own };
     let others = settings.hosts.iter().filter(|host| host.id != member.host_id).map(|host| HostRecord {
         id: host.id,
         client_address: host.client.clone(),
@@ -547,7 +567,7 @@ fn create_cluster(host: &HostState, own: HostRecord) -> Body {
 }
 
 /// Converts a fault to an error, with a diagnosis of the disk if the disk may be the cause.
-async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
+async fn diagnose_fault(fault: Fault, data_dir: &Path) -> anyhow::Error {
     let may_be_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
     let diagnosis_text = if may_be_disk { diagnosis::diagnose(data_dir).await } else { None };
     let fault = anyhow::Error::from(fault);

@@ -3,12 +3,12 @@
 //! server's crates.
 
 /// What the log targets of that release begin with.
-const RELEASED: &str = "telegraft_server::";
+const RELEASED_PREFIX: &str = "telegraft_server::";
 /// What the log targets of the crates begin with into which that server was split.
-const PRESENT: &str = "telegraft_server_";
+const PRESENT_PREFIX: &str = "telegraft_server_";
 
 /// The modules of that release that log, and their present paths.
-const MOVED: &[(&str, &str)] = &[
+const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "access"),
     ("access::requester", "cluster::requester"),
     ("admission", "base::admission"),
@@ -61,12 +61,12 @@ pub fn with_present_targets(filter: &str) -> String {
         .collect();
     // The filter's parser takes a space for a part of a target.
     let mut extended: String = filter.split_whitespace().collect();
-    if !directives.iter().any(|(target, _)| target.starts_with(RELEASED)) {
+    if !directives.iter().any(|(target, _)| target.starts_with(RELEASED_PREFIX)) {
         return extended;
     }
-    for (released, present) in MOVED {
-        let released = format!("{RELEASED}{released}");
-        let present = format!("{PRESENT}{present}");
+    for (released, present) in MOVED_MODULES {
+        let released = format!("{RELEASED_PREFIX}{released}");
+        let present = format!("{PRESENT_PREFIX}{present}");
         let covering =
             directives.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
         // The most specific directive that covers the module gives its level. Without one, the module is turned off
@@ -93,7 +93,7 @@ mod tests {
 
     fn has_debug(filter: &str, present: &str) -> bool {
         let targets: Targets = with_present_targets(filter).parse().unwrap();
-        targets.would_enable(&format!("{PRESENT}{present}"), &Level::DEBUG)
+        targets.would_enable(&format!("{PRESENT_PREFIX}{present}"), &Level::DEBUG)
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn every_present_path_exists() {
         let server = Path::new(env!("CARGO_MANIFEST_DIR"));
-        for (_, present) in MOVED {
+        for (_, present) in MOVED_MODULES {
             let (package, module) = present.split_once("::").unwrap_or((present, "lib"));
             let exists = |layer: &str| {
                 let path = server.join(layer).join(package).join("src").join(module.replace("::", "/"));

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use telegraft_config::settings::format_duration;
 use telegraft_server_api::Services;
-use telegraft_server_base::process::signals::Stop;
+use telegraft_server_base::process::signals::StopSignal;
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::state::HostState;
 
 /// Interval at which a host looks whether its calls have ended.
 const INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time for which a host waits until the others stop forwarding writes to it.
-const FORWARDING_PATIENCE: Duration = Duration::from_secs(1);
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps serving while load balancers and the other hosts learn that this host stops. A further signal ends the delay.
-pub async fn delay(host: &HostState, stop: &Stop) {
+pub async fn delay(host: &HostState, stop: &StopSignal) {
     let delay = host.settings.shutdown.delay;
     // Without another host, a load balancer has nowhere else to send requests.
     if delay.is_zero() || host.peer_ids().into_iter().all(|id| host.is_down(id)) {
@@ -37,7 +37,7 @@ pub async fn delay(host: &HostState, stop: &Stop) {
 /// Transfers the leadership of all groups that this host leads. Returns whether there were any.
 pub async fn hand_over(machines: &Machines) -> bool {
     let replicas = machines.replicas();
-    let handed = replicas.iter().map(|replica| replica.transfers.before_stop());
+    let handed = replicas.iter().map(|replica| replica.transfers.transfer_before_stop());
     futures::future::join_all(handed).await.into_iter().any(|led| led)
 }
 
@@ -46,9 +46,9 @@ pub async fn hand_over(machines: &Machines) -> bool {
 pub async fn answer_forwarded(services: &Services, has_led: bool) {
     let machines = &services.machines;
     if has_led {
-        let _ = tokio::time::timeout(FORWARDING_PATIENCE, until_no_writes_arrive(machines)).await;
+        let _ = tokio::time::timeout(FORWARDING_TIMEOUT, until_no_writes_arrive(machines)).await;
     }
-    while has_unanswered_writes(machines) || !services.for_others.is_idle() {
+    while has_unanswered_writes(machines) || !services.relayed_calls.is_idle() {
         tokio::time::sleep(INTERVAL).await;
     }
 }

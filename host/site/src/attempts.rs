@@ -31,10 +31,10 @@ pub(crate) struct StableContent {
 
 impl StableContent {
     /// Reads a request. A body that is not JSON counts as a whole.
-    pub fn of(raw_query: &str, body: &[u8]) -> Self {
+    pub fn from_request(raw_query: &str, body: &[u8]) -> Self {
         let mut hasher = ContentHasher { context: Context::new(&SHA256), counts_attempts: false };
         for (name, value) in form_urlencoded::parse(raw_query.as_bytes()) {
-            if !hasher.skips(&name, is_zero(&value)) {
+            if !hasher.skips_field(&name, is_zero(&value)) {
                 hasher.add(b'?', name.as_bytes());
                 hasher.add(b'=', value.as_bytes());
             }
@@ -102,7 +102,7 @@ impl ContentHasher {
     ///
     /// Also sets `counts_attempts` for a counter, unless it `is_zero`. If two requests both say that they are not a
     /// retry, and their times differ, they are different requests.
-    fn skips(&mut self, name: &str, is_zero: bool) -> bool {
+    fn skips_field(&mut self, name: &str, is_zero: bool) -> bool {
         let words = words_of(name);
         if has_counter_words(&words) {
             self.counts_attempts |= !is_zero;
@@ -129,7 +129,7 @@ impl JsonValue<'_> {
             _ => bytes.iter().all(|byte| *byte == 0),
         };
         if let Some(key) = self.key
-            && self.hasher.skips(key, is_zero)
+            && self.hasher.skips_field(key, is_zero)
         {
             return;
         }
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     fn digest_of(body: &str) -> Vec<u8> {
-        StableContent::of("", body.as_bytes()).digest
+        StableContent::from_request("", body.as_bytes()).digest
     }
 
     #[test]
@@ -231,20 +231,20 @@ mod tests {
             r#"{"attempt": 2, "id": 1, "meta": {}, "items": [1, 2]}"#,
             r#"{"id":1,"meta":{"isRetry":true,"sent_at":"noon"},"items":[1,2]}"#,
         ] {
-            let content = StableContent::of("", retry.as_bytes());
+            let content = StableContent::from_request("", retry.as_bytes());
             assert_eq!(content.digest, first, "{retry}");
             assert!(content.counts_attempts, "{retry}");
         }
-        assert!(!StableContent::of("", br#"{"timestamp": 5}"#).counts_attempts);
+        assert!(!StableContent::from_request("", br#"{"timestamp": 5}"#).counts_attempts);
     }
 
     #[test]
     fn a_request_that_says_that_it_is_no_retry_counts_no_attempts() {
         for (value, expected) in [("false", false), ("0", false), ("null", false), ("\"0\"", false), ("1", true)] {
             let body = format!(r#"{{"retry": {value}, "timestamp": 5}}"#);
-            assert_eq!(StableContent::of("", body.as_bytes()).counts_attempts, expected, "{body}");
+            assert_eq!(StableContent::from_request("", body.as_bytes()).counts_attempts, expected, "{body}");
         }
-        assert!(!StableContent::of("retry=false", b"").counts_attempts);
+        assert!(!StableContent::from_request("retry=false", b"").counts_attempts);
     }
 
     #[test]
@@ -267,11 +267,11 @@ mod tests {
 
     #[test]
     fn a_query_may_count_the_attempts_of_any_body() {
-        let first = StableContent::of("shop=red", b"plain text");
-        let retry = StableContent::of("shop=red&attempt=2", b"plain text");
+        let first = StableContent::from_request("shop=red", b"plain text");
+        let retry = StableContent::from_request("shop=red&attempt=2", b"plain text");
         assert!(retry.counts_attempts);
         assert_eq!(retry.digest, first.digest);
-        assert_ne!(StableContent::of("shop=blue&attempt=2", b"plain text").digest, first.digest);
+        assert_ne!(StableContent::from_request("shop=blue&attempt=2", b"plain text").digest, first.digest);
     }
 
     #[test]
@@ -282,7 +282,8 @@ mod tests {
 
     #[test]
     fn the_digest_is_the_one_that_receipts_have() {
-        let content = StableContent::of("a=b", br#"{"id": "c", "attempt": 1, "list": [7, -7, 0.5, true, null]}"#);
+        let content =
+            StableContent::from_request("a=b", br#"{"id": "c", "attempt": 1, "list": [7, -7, 0.5, true, null]}"#);
         assert_eq!(crate::hex(&content.digest), "e65d6f9ac3d725031201e8304e50013b");
     }
 }

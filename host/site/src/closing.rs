@@ -5,11 +5,11 @@
 
 use telegraft_proto::v1::{self, Project};
 
-use crate::route::{Route, checked, owner};
+use crate::route::{Route, covering_selector, parse_routes};
 
 /// Removes from the project `then`, which is being restored, whatever the project no longer allows `now`. Returns the
 /// names of the domains, routes and features that this has changed.
-pub fn narrow(then: &mut Project, now: &Project) -> Vec<String> {
+pub fn apply_current_restrictions(then: &mut Project, now: &Project) -> Vec<String> {
     let Some(earlier) = &mut then.current else { return Vec::new() };
     let newest = now.current.clone().unwrap_or_default();
     let mut closed: Vec<String> = earlier.domains.extract_if(.., |domain| !newest.domains.contains(domain)).collect();
@@ -29,7 +29,7 @@ pub fn narrow(then: &mut Project, now: &Project) -> Vec<String> {
             closed.push("files".to_owned());
         }
     }
-    let parse = |routes: &[v1::Route]| checked(routes, &["*".to_owned()]).unwrap_or_default();
+    let parse = |routes: &[v1::Route]| parse_routes(routes, &["*".to_owned()]).unwrap_or_default();
     let old = parse(&earlier.routes);
     let new = parse(&newest.routes);
     let mut guards = Vec::new();
@@ -59,16 +59,17 @@ fn restricted_route(
     machines: &[String],
     guards: &mut Vec<v1::Route>,
 ) -> Option<v1::Route> {
-    let earlier = old.iter().find(|one| one.of == *route)?;
-    let present = new.iter().find(|one| one.is_like(earlier))?;
-    let added = new.iter().filter(|one| one.hides(earlier) && !old.iter().any(|known| known.is_like(one)));
-    for guard in added.filter(|one| stricter(earlier, one) != earlier.of) {
-        owner(&guard.of.machine, machines)?;
-        if !guards.contains(&guard.of) {
-            guards.push(guard.of.clone());
+    let earlier = old.iter().find(|one| one.definition == *route)?;
+    let present = new.iter().find(|one| one.matches_same_requests(earlier))?;
+    let added =
+        new.iter().filter(|one| one.shadows(earlier) && !old.iter().any(|known| known.matches_same_requests(one)));
+    for guard in added.filter(|one| with_restrictions_of(earlier, one) != earlier.definition) {
+        covering_selector(&guard.definition.machine, machines)?;
+        if !guards.contains(&guard.definition) {
+            guards.push(guard.definition.clone());
         }
     }
-    Some(stricter(earlier, present))
+    Some(with_restrictions_of(earlier, present))
 }
 
 fn name(route: &v1::Route) -> String {
@@ -76,26 +77,27 @@ fn name(route: &v1::Route) -> String {
 }
 
 /// The route of `then`, with each restriction of `now`.
-fn stricter(then: &Route, now: &Route) -> v1::Route {
-    let mut route = then.of.clone();
-    route.public &= now.of.public;
-    route.creates &= now.of.creates;
+fn with_restrictions_of(then: &Route, now: &Route) -> v1::Route {
+    let mut route = then.definition.clone();
+    route.public &= now.definition.public;
+    route.creates &= now.definition.creates;
     if !route.public {
         route.signature = None;
     } else if let Some(signature) = &now.signature
-        && now.of.signature != then.of.signature
+        && now.definition.signature != then.definition.signature
     {
-        route.signature.clone_from(&now.of.signature);
+        route.signature.clone_from(&now.definition.signature);
         route.headers.retain(|header| header != signature.header());
         // The signature's scheme belongs to a sender, which also determines where a request's id is.
-        route.id_header.clone_from(&now.of.id_header);
-        route.id_field.clone_from(&now.of.id_field);
-        route.retry_match.clone_from(&now.of.retry_match);
+        route.id_header.clone_from(&now.definition.id_header);
+        route.id_field.clone_from(&now.definition.id_field);
+        route.retry_match.clone_from(&now.definition.retry_match);
     }
     if now.body_bytes() < then.body_bytes() {
-        route.body_bytes = now.of.body_bytes;
+        route.body_bytes = now.definition.body_bytes;
     }
-    let is_lower = |rate: &u32| now.of.rate != then.of.rate && then.rate().is_none_or(|earlier| *rate < earlier);
+    let is_lower =
+        |rate: &u32| now.definition.rate != then.definition.rate && then.rate().is_none_or(|earlier| *rate < earlier);
     route.rate = now.rate().filter(is_lower).unwrap_or(route.rate);
     route
 }
@@ -115,7 +117,7 @@ mod tests {
             current: Some(v1::Deployment { routes: routes.iter().copied().cloned().collect(), ..Default::default() }),
             ..Project::default()
         });
-        narrow(&mut then, &now);
+        apply_current_restrictions(&mut then, &now);
         then.current.unwrap().routes
     }
 
@@ -126,7 +128,7 @@ mod tests {
             Project { current: Some(v1::Deployment { files, ..Default::default() }), ..Project::default() }
         };
         let mut then = project("s3://old");
-        assert_eq!(narrow(&mut then, &project("s3://new")), ["files"]);
+        assert_eq!(apply_current_restrictions(&mut then, &project("s3://new")), ["files"]);
         assert_eq!(then, project("s3://new"));
     }
 
@@ -138,7 +140,7 @@ mod tests {
         };
         for (then, now, restored) in [(Some(9), Some(1), Some(1)), (Some(9), None, None), (None, Some(1), None)] {
             let mut then = project(then);
-            narrow(&mut then, &project(now));
+            apply_current_restrictions(&mut then, &project(now));
             assert_eq!(then, project(restored));
         }
     }

@@ -17,14 +17,14 @@ pub(crate) fn digest(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u
 }
 
 /// A digest of 4 bytes, for a value that is compared with only a few others.
-pub(crate) fn mark(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u32 {
+pub(crate) fn fingerprint(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u32 {
     digest(parts).first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
 /// Reads the id under this key of an object. Without a key, it reads an id: an integer, or a text that is not empty.
-pub(crate) struct FieldOf<'k>(pub Option<&'k str>);
+pub(crate) struct IdReader<'k>(pub Option<&'k str>);
 
-impl<'de> DeserializeSeed<'de> for FieldOf<'_> {
+impl<'de> DeserializeSeed<'de> for IdReader<'_> {
     type Value = Option<String>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
@@ -32,7 +32,7 @@ impl<'de> DeserializeSeed<'de> for FieldOf<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for FieldOf<'_> {
+impl<'de> Visitor<'de> for IdReader<'_> {
     type Value = Option<String>;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,7 +43,7 @@ impl<'de> Visitor<'de> for FieldOf<'_> {
         let mut id = None;
         while let Some(key) = object.next_key::<String>()? {
             if self.0 == Some(&key) {
-                id = object.next_value_seed(FieldOf(None))?
+                id = object.next_value_seed(IdReader(None))?
             } else {
                 _ = object.next_value::<IgnoredAny>()?
             }
@@ -71,7 +71,7 @@ mod tests {
     #[test]
     fn only_a_text_or_an_integer_at_the_top_is_an_id() {
         let id =
-            |body: &str| FieldOf(Some("id")).deserialize(&mut serde_json::Deserializer::from_str(body)).ok().flatten();
+            |body: &str| IdReader(Some("id")).deserialize(&mut serde_json::Deserializer::from_str(body)).ok().flatten();
         assert_eq!(id(r#"{"data": [{"id": "inner"}], "\u0069d": "outer"}"#).as_deref(), Some("outer"));
         assert_eq!(id(r#"{"id": -7}"#).as_deref(), Some("-7"));
         for body in

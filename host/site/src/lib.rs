@@ -41,7 +41,7 @@ pub const RESERVED_PATH: &str = "/_telegraft/";
 
 /// The headers that a project cannot set. Most belong to the connection. A cookie would never be sent back to the
 /// project, whose modules see none, and could reach the other projects of a domain.
-const NOT_SET: [&str; 9] = [
+const FORBIDDEN_HEADERS: [&str; 9] = [
     "connection",
     "content-length",
     "keep-alive",
@@ -84,7 +84,7 @@ fn from_hex(digits: &[u8]) -> Option<Vec<u8>> {
     pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect()
 }
 
-fn is_header(name: &str) -> bool {
+fn is_lowercase_header_name(name: &str) -> bool {
     http::HeaderName::try_from(name).is_ok_and(|parsed| parsed.as_str() == name)
 }
 

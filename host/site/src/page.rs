@@ -9,7 +9,7 @@ use telegraft_proto::v1;
 
 use crate::{
     files::Link,
-    page_file::{File, accepts, content_type, listed},
+    page_file::{File, accepts, content_type, list_items},
     page_headers::Headers,
 };
 
@@ -65,7 +65,7 @@ impl Page {
     /// deployment's `files`, it keeps the assets that neither this page nor one of the `newer` such pages has.
     /// Together, all such pages stay within the limits of one page.
     #[must_use]
-    pub fn earlier(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
+    pub fn retained_assets(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
         let sizes = newer.iter().flat_map(|page| &page.0).map(|(path, file)| path.len() + file.content.len());
         let count = sizes.clone().count();
         let mut bytes = sizes.sum::<usize>();
@@ -89,7 +89,7 @@ impl Page {
     #[must_use]
     pub fn get(&self, request: &Parts, fallback: &str, page_headers: &Headers) -> Option<Response<Bytes>> {
         let Parts { uri, headers, .. } = request;
-        let path = crate::path::decoded(uri.path().strip_prefix('/')?)?;
+        let path = crate::path::percent_decode(uri.path().strip_prefix('/')?)?;
         let file = |path: &str| Some(self.0.get(path)?.response(path, request, page_headers));
         // A redirect is needed because a document's relative links depend on whether its URL ends with a slash.
         let redirect_if_exists = |document: String, location: &str| {
@@ -134,7 +134,7 @@ fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
     let has_ending = path.rsplit('/').next().is_some_and(|last| last.contains('.'));
     !has_ending
         && !headers.contains_key(FETCH_MODE)
-        && listed(headers, &header::ACCEPT).all(|one| one.starts_with("*/*"))
+        && list_items(headers, &header::ACCEPT).all(|one| one.starts_with("*/*"))
 }
 
 /// Whether the [assets of an earlier page](Page::earlier) may answer a request. They never answer that for a service

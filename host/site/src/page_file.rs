@@ -56,7 +56,7 @@ impl File {
     pub fn response(&self, path: &str, request: &Parts, page_headers: &Headers) -> Response<Bytes> {
         let tag = |ending: &str| format!("\"{}{}{ending}\"", self.tag, page_headers.tag);
         let length = self.content.len() as u64;
-        let range = range(request, &tag(""), length);
+        let range = requested_range(request, &tag(""), length);
         // A range counts the bytes of the uncompressed file, so only the whole file is sent compressed.
         let may_compress = range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip");
         let gzip = if may_compress { self.gzip.as_ref() } else { None };
@@ -64,7 +64,7 @@ impl File {
         let tag = tag(if gzip.is_some() { "-gzip" } else { "" });
         let mut headers = HeaderMap::new();
         // A client whose `If-Match` names the uncompressed file may get the same file compressed.
-        let is_expected = is_expected(&request.headers, &tag) || is_expected(&request.headers, &plain_tag);
+        let is_expected = passes_if_match(&request.headers, &tag) || passes_if_match(&request.headers, &plain_tag);
         let mut set =
             |name: HeaderName, value: &str| headers.extend(HeaderValue::try_from(value).map(|value| (name, value)));
         // A cache asks again each time, so a deployment shows at once.
@@ -73,7 +73,7 @@ impl File {
         set(header::ETAG, &tag);
         let (status, body) = match range {
             _ if !is_expected => (StatusCode::PRECONDITION_FAILED, Bytes::new()),
-            _ if is_known(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, Bytes::new()),
+            _ if is_cached_by_client(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, Bytes::new()),
             Ok(None) => (StatusCode::OK, gzip.unwrap_or(&self.content).clone()),
             Ok(Some(range)) => {
                 set(header::CONTENT_RANGE, &format!("bytes {}-{}/{length}", range.start, range.end - 1));
@@ -106,7 +106,7 @@ impl File {
 ///
 /// Returns `None` for the whole file. That is also the answer to several ranges, to a malformed one, to an outdated
 /// `If-Range`, and to a range of an empty file, for which some CDNs ask.
-pub fn range(request: &Parts, tag: &str, size: u64) -> Result<Option<Range<u64>>, RangeUnsatisfiableError> {
+pub fn requested_range(request: &Parts, tag: &str, size: u64) -> Result<Option<Range<u64>>, RangeUnsatisfiableError> {
     let is_same_file = request.headers.get(header::IF_RANGE).is_none_or(|known| known == tag);
     if !is_same_file || request.method != Method::GET || size == 0 {
         return Ok(None);
@@ -118,17 +118,18 @@ pub fn range(request: &Parts, tag: &str, size: u64) -> Result<Option<Range<u64>>
 
 /// Whether a client accepts the file with this tag: it has sent no `If-Match`, or one that names the file. A weak tag
 /// names none (RFC 9110, section 13.1.1).
-pub fn is_expected(headers: &HeaderMap, tag: &str) -> bool {
-    !headers.contains_key(header::IF_MATCH) || listed(headers, &header::IF_MATCH).any(|one| one == "*" || one == tag)
+pub fn passes_if_match(headers: &HeaderMap, tag: &str) -> bool {
+    !headers.contains_key(header::IF_MATCH)
+        || list_items(headers, &header::IF_MATCH).any(|one| one == "*" || one == tag)
 }
 
 /// Whether a client has the file with this tag already.
-pub fn is_known(headers: &HeaderMap, tag: &str) -> bool {
-    listed(headers, &header::IF_NONE_MATCH).any(|one| one == "*" || one.trim_start_matches("W/") == tag)
+pub fn is_cached_by_client(headers: &HeaderMap, tag: &str) -> bool {
+    list_items(headers, &header::IF_NONE_MATCH).any(|one| one == "*" || one.trim_start_matches("W/") == tag)
 }
 
 /// The items of a header that is a list.
-pub fn listed<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> + use<'h> {
+pub fn list_items<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'h str> + use<'h> {
     headers
         .get_all(name)
         .into_iter()
@@ -139,7 +140,7 @@ pub fn listed<'h>(headers: &'h HeaderMap, name: &HeaderName) -> impl Iterator<It
 
 /// Whether such a list names an item, with a weight above 0.
 pub fn accepts(headers: &HeaderMap, name: &HeaderName, item: &str) -> bool {
-    listed(headers, name).any(|one| {
+    list_items(headers, name).any(|one| {
         let (name, weight) = one.split_once(';').unwrap_or((one, ""));
         name.trim().eq_ignore_ascii_case(item)
             && weight.trim().strip_prefix("q=").is_none_or(|weight| weight.parse() != Ok(0.0_f32))

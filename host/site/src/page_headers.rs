@@ -7,14 +7,14 @@ use prost::Message as _;
 use ring::digest::{SHA256, digest};
 use telegraft_proto::{Selector, v1::PageHeader};
 
-use crate::NOT_SET;
+use crate::FORBIDDEN_HEADERS;
 
 /// Maximum number of a page's headers.
 const HEADERS_MAX: usize = 100;
 /// Maximum size of one with its name and its files, in bytes.
 const HEADER_BYTES_MAX: usize = 8 << 10;
 /// The headers that only the host sets, because ranges, compression and revalidation rely on them.
-const OF_HOSTS: [&str; 5] = ["accept-ranges", "content-encoding", "content-range", "etag", "vary"];
+const HOST_HEADERS: [&str; 5] = ["accept-ranges", "content-encoding", "content-range", "etag", "vary"];
 
 /// The checked headers of a page.
 #[derive(Default)]
@@ -52,7 +52,7 @@ impl Headers {
                     [&header.name, &header.files].map(|text| text.chars().take(100).collect::<String>());
                 (index, format!("the page's header {name:?} for {files:?}: {why}"))
             };
-            let new = rule(header).map_err(|why| wrong(&why))?;
+            let new = parse_rule(header).map_err(|why| wrong(&why))?;
             if rules.iter().any(|rule| rule.files == new.files && rule.name == new.name) {
                 return Err(wrong("it is there twice"));
             }
@@ -76,7 +76,7 @@ impl Headers {
     }
 }
 
-fn rule(header: &PageHeader) -> Result<HeaderRule, String> {
+fn parse_rule(header: &PageHeader) -> Result<HeaderRule, String> {
     if header.encoded_len() > HEADER_BYTES_MAX {
         return Err(format!("it can have at most {} KiB", HEADER_BYTES_MAX >> 10));
     }
@@ -84,7 +84,7 @@ fn rule(header: &PageHeader) -> Result<HeaderRule, String> {
     let files = header.files.strip_prefix('/').filter(|files| is_plain(Selector(files).prefix().unwrap_or(files)));
     let files = files.ok_or("name a file or a prefix, such as \"/index.html\", \"/assets/*\" or \"/*\"")?;
     let name = HeaderName::try_from(&header.name).map_err(|_| "that cannot be the name of a header")?;
-    if NOT_SET.contains(&name.as_str()) || OF_HOSTS.contains(&name.as_str()) {
+    if FORBIDDEN_HEADERS.contains(&name.as_str()) || HOST_HEADERS.contains(&name.as_str()) {
         return Err("a page cannot set it".to_owned());
     }
     let value = HeaderValue::try_from(header.value.trim()).ok().filter(|value| value.to_str().is_ok());

@@ -192,10 +192,11 @@ fn earlier_pages_keep_only_the_missing_assets_that_fit() {
     let kept = "a.js a.css a.woff a.png a.wasm";
     let gone = "same.js a.html a.csv a.json a.js.map a.pdf robots.txt";
     let current = Page::new(files("same.js"));
-    let newer = [Arc::new(current.earlier([files(kept), files(gone)].concat(), &[]))];
+    let newer = [Arc::new(current.retained_assets([files(kept), files(gone)].concat(), &[]))];
     let has = |page: &Page, path: &str| get(page, &format!("/{path}")).is_some();
     assert!(kept.split(' ').all(|path| has(&newer[0], path)) && !gone.split(' ').any(|path| has(&newer[0], path)));
-    let older = current.earlier([vec![sized("large.png", BYTES_MAX - 20)], files("a.js b.js")].concat(), &newer);
+    let older =
+        current.retained_assets([vec![sized("large.png", BYTES_MAX - 20)], files("a.js b.js")].concat(), &newer);
     assert_eq!(["large.png", "a.js", "b.js"].map(|path| has(&older, path)), [false, false, true]);
     let asked = ["/a.js", "/a.js|service-worker: script", "/a.png|sec-fetch-mode: navigate", "/a.php"];
     assert_eq!(asked.map(|one| asks_for_asset(&request(one))), [true, false, false, false]);

@@ -58,12 +58,12 @@ impl Pattern {
 
     /// Whether both match the same paths.
     #[must_use]
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn matches_same_paths(&self, other: &Self) -> bool {
         self.segments == other.segments
     }
 
     /// Whether this pattern has precedence over `other`, and matches some of the same paths. `/a/b` shadows `/a/{x}`.
-    pub(crate) fn hides(&self, other: &Self) -> bool {
+    pub(crate) fn shadows(&self, other: &Self) -> bool {
         let has_precedence = self.segments < other.segments;
         for pair in self.segments.iter().zip(&other.segments) {
             match pair {
@@ -105,7 +105,7 @@ impl Pattern {
                 Some((first, after)) if *segment != Segment::Rest => (first, Some(after)),
                 _ => (rest?, None),
             };
-            let first = decoded(first)?;
+            let first = percent_decode(first)?;
             match segment {
                 Segment::Literal(text) if *text == first => {}
                 Segment::One if !first.is_empty() => values.push(first),
@@ -120,7 +120,7 @@ impl Pattern {
 
 /// A part of a path without its percent-encoding; `None` if that is malformed, or no UTF-8.
 #[must_use]
-pub fn decoded(text: &str) -> Option<String> {
+pub fn percent_decode(text: &str) -> Option<String> {
     let mut parts = text.as_bytes().split(|byte| *byte == b'%');
     let mut bytes = parts.next()?.to_vec();
     for part in parts {

@@ -12,9 +12,9 @@ use telegraft_proto::{
 };
 
 use crate::{
-    CONFIG_PATH, NOT_SET,
-    id::mark,
-    is_header,
+    CONFIG_PATH, FORBIDDEN_HEADERS,
+    id::fingerprint,
+    is_lowercase_header_name,
     path::{Params, Pattern},
     signature::Signature,
 };
@@ -38,17 +38,17 @@ const CREDENTIALS: [&str; 3] = ["authorization", "proxy-authorization", "cookie"
 #[derive(Clone, Debug)]
 pub struct Route {
     /// Its definition.
-    pub of: v1::Route,
+    pub definition: v1::Route,
     /// How its requests are signed.
     pub signature: Option<Signature>,
     pub(crate) pattern: Pattern,
     /// Fingerprints of the shape of its path, and of its module's method. A receipt recognizes the route by either,
     /// since a deployment that changes a route usually keeps one of them.
-    pub(crate) marks: [u32; 2],
+    pub(crate) fingerprints: [u32; 2],
     /// The fingerprints of the project's other routes that could get the same requests under another path.
-    pub(crate) other_marks: Vec<u32>,
+    pub(crate) other_fingerprints: Vec<u32>,
     /// The fingerprints of the paths of those other routes that also call the same method.
-    pub(crate) sibling_marks: Vec<u32>,
+    pub(crate) sibling_fingerprints: Vec<u32>,
     /// What a retry must have in common with the first attempt.
     pub(crate) retry_match: RetryMatch,
 }
@@ -58,12 +58,15 @@ pub struct Route {
 /// # Errors
 ///
 /// Returns the index of the first invalid one, and what is wrong with it.
-pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, (usize, String)> {
+pub fn parse_routes(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, (usize, String)> {
     let mut parsed: Vec<Route> = Vec::new();
     for (index, route) in routes.iter().enumerate() {
         let route = Route::new(route.clone(), machines).map_err(|why| (index, why))?;
-        if let Some(same) = parsed.iter().find(|one| one.is_like(&route)) {
-            return Err((index, format!("it has the same requests as {} {}", same.of.http_method, same.of.path)));
+        if let Some(same) = parsed.iter().find(|one| one.matches_same_requests(&route)) {
+            return Err((
+                index,
+                format!("it has the same requests as {} {}", same.definition.http_method, same.definition.path),
+            ));
         }
         if index == ROUTES_MAX {
             return Err((index, format!("a project has at most {ROUTES_MAX} routes")));
@@ -72,8 +75,8 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
     }
     parsed.sort_by(|one, other| one.pattern.cmp(&other.pattern));
     let with_marks = |route: &Route| Route {
-        other_marks: route.marks_of_others(&parsed),
-        sibling_marks: route.marks_of_siblings(&parsed),
+        other_fingerprints: route.fingerprints_of_others(&parsed),
+        sibling_fingerprints: route.fingerprints_of_siblings(&parsed),
         ..route.clone()
     };
     Ok(parsed.iter().map(with_marks).collect())
@@ -82,7 +85,7 @@ pub fn checked(routes: &[v1::Route], machines: &[String]) -> Result<Vec<Route>, 
 /// Finds the entry of a project's `machines`, each a name or a prefix, that covers all machines which a route's
 /// `machine` may name. For example, `team/*` covers `team/{id}`. An exact name wins over a prefix.
 #[must_use]
-pub fn owner<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
+pub fn covering_selector<'m>(machine: &str, machines: &'m [String]) -> Option<&'m String> {
     let fixed_part = machine.split('{').next().unwrap_or_default();
     let by_prefix =
         || machines.iter().find(|one| Selector(one).prefix().is_some_and(|prefix| fixed_part.starts_with(prefix)));
@@ -113,18 +116,18 @@ impl Route {
         }
         let pattern = Pattern::parse(&definition.path)?;
         let signature = definition.signature.as_ref().map(Signature::new).transpose()?;
-        let marks = [mark(pattern.shape()), mark([&definition.method])];
+        let marks = [fingerprint(pattern.shape()), fingerprint([&definition.method])];
         let retry_match = retry_match_of(&definition)?;
         let route = Self {
-            of: definition,
+            definition,
             signature,
             pattern,
-            marks,
-            other_marks: Vec::new(),
-            sibling_marks: Vec::new(),
+            fingerprints: marks,
+            other_fingerprints: Vec::new(),
+            sibling_fingerprints: Vec::new(),
             retry_match,
         };
-        let definition = &route.of;
+        let definition = &route.definition;
         // The machine's name is checked by filling it in with a harmless value for each name in the path.
         let sample = route.pattern.single_names().map(|name| (name.to_owned(), "a".to_owned())).collect();
         if route.machine(&sample).is_none() {
@@ -133,7 +136,7 @@ impl Route {
                 definition.machine
             ));
         }
-        if owner(&definition.machine, machines).is_none() {
+        if covering_selector(&definition.machine, machines).is_none() {
             return Err(format!("{} is not among the project's machines", definition.machine));
         }
         let is_name = |name: &str| {
@@ -158,7 +161,7 @@ impl Route {
 
     /// Checks the headers that the module is to see, and the one with a request's id. No credentials may be among them.
     fn check_headers(&self) -> Result<(), String> {
-        let definition = &self.of;
+        let definition = &self.definition;
         if !definition.id_header.is_empty() && !definition.id_field.is_empty() {
             return Err("a request's id is in a header or in the body, not in both".to_owned());
         }
@@ -166,7 +169,7 @@ impl Route {
             .headers
             .iter()
             .chain(Some(&definition.id_header).filter(|name| !name.is_empty()))
-            .find(|name| !is_header(name))
+            .find(|name| !is_lowercase_header_name(name))
         {
             return Err(format!("{name:?} is not the name of a header, in lowercase"));
         }
@@ -181,31 +184,32 @@ impl Route {
 
     /// Whether a request for the `other` route would be valid for this one, and have the same id.
     fn has_ids_like(&self, other: &Self) -> bool {
-        self.of.http_method == other.of.http_method
-            && self.of.id_header == other.of.id_header
-            && self.of.id_field == other.of.id_field
+        self.definition.http_method == other.definition.http_method
+            && self.definition.id_header == other.definition.id_header
+            && self.definition.id_field == other.definition.id_field
     }
 
-    fn marks_of_siblings(&self, all: &[Self]) -> Vec<u32> {
-        let siblings = all.iter().filter(|one| self.has_ids_like(one) && one.of.method == self.of.method);
-        let path_marks = siblings.map(|one| one.marks[0]);
-        path_marks.filter(|path_mark| !self.marks.contains(path_mark)).collect()
+    fn fingerprints_of_siblings(&self, all: &[Self]) -> Vec<u32> {
+        let siblings =
+            all.iter().filter(|one| self.has_ids_like(one) && one.definition.method == self.definition.method);
+        let path_marks = siblings.map(|one| one.fingerprints[0]);
+        path_marks.filter(|path_mark| !self.fingerprints.contains(path_mark)).collect()
     }
 
-    fn marks_of_others(&self, all: &[Self]) -> Vec<u32> {
+    fn fingerprints_of_others(&self, all: &[Self]) -> Vec<u32> {
         let similar = all.iter().filter(|one| self.has_ids_like(one));
-        let marks: BTreeSet<u32> = similar.flat_map(|one| one.marks).collect();
-        marks.into_iter().filter(|one| !self.marks.contains(one)).collect()
+        let marks: BTreeSet<u32> = similar.flat_map(|one| one.fingerprints).collect();
+        marks.into_iter().filter(|one| !self.fingerprints.contains(one)).collect()
     }
 
     /// Whether both routes match the same requests.
-    pub(crate) fn is_like(&self, other: &Self) -> bool {
-        self.of.http_method == other.of.http_method && self.pattern.is_like(&other.pattern)
+    pub(crate) fn matches_same_requests(&self, other: &Self) -> bool {
+        self.definition.http_method == other.definition.http_method && self.pattern.matches_same_paths(&other.pattern)
     }
 
     /// Whether this route has precedence over `other` for some of its requests.
-    pub(crate) fn hides(&self, other: &Self) -> bool {
-        self.of.http_method == other.of.http_method && self.pattern.hides(&other.pattern)
+    pub(crate) fn shadows(&self, other: &Self) -> bool {
+        self.definition.http_method == other.definition.http_method && self.pattern.shadows(&other.pattern)
     }
 
     /// The values in a request's path, if that is this route's.
@@ -218,7 +222,7 @@ impl Route {
     #[must_use]
     pub fn machine(&self, params: &Params) -> Option<String> {
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.');
-        let mut parts = self.of.machine.split('{');
+        let mut parts = self.definition.machine.split('{');
         let mut name = parts.next()?.to_owned();
         for part in parts {
             let (key, rest) = part.split_once('}')?;
@@ -231,14 +235,14 @@ impl Route {
     /// Maximum size of a request's body, in bytes.
     #[must_use]
     pub fn body_bytes(&self) -> usize {
-        (if self.of.body_bytes == 0 { BODY_BYTES_DEFAULT } else { self.of.body_bytes }) as usize
+        (if self.definition.body_bytes == 0 { BODY_BYTES_DEFAULT } else { self.definition.body_bytes }) as usize
     }
 
     /// Maximum number of requests per second, if there is one.
     #[must_use]
     pub fn rate(&self) -> Option<u32> {
-        match self.of.rate {
-            0 if self.of.public => Some(PUBLIC_RATE),
+        match self.definition.rate {
+            0 if self.definition.public => Some(PUBLIC_RATE),
             0 => None,
             rate => Some(rate),
         }
@@ -257,7 +261,7 @@ impl Route {
                 head.headers.get_all(name).iter().map(|value| String::from_utf8_lossy(value.as_bytes())).collect();
             (!values.is_empty()).then(|| (name.clone(), values.join(", ")))
         };
-        let method = self.of.http_method.clone();
+        let method = self.definition.http_method.clone();
         let path = head.uri.path().to_owned();
         RouteRequest {
             method,
@@ -265,7 +269,7 @@ impl Route {
             params,
             query,
             raw_query,
-            headers: self.of.headers.iter().filter_map(joined).collect(),
+            headers: self.definition.headers.iter().filter_map(joined).collect(),
             body,
         }
     }
@@ -294,8 +298,10 @@ pub fn response(
     // Later headers replace earlier ones.
     for (name, value) in defaults.into_iter().chain(own).chain(content_type) {
         let invalid = || format!("the header {name:.100?} is invalid, or not one that a module may set");
-        let name =
-            HeaderName::try_from(name).ok().filter(|name| !NOT_SET.contains(&name.as_str())).ok_or_else(invalid)?;
+        let name = HeaderName::try_from(name)
+            .ok()
+            .filter(|name| !FORBIDDEN_HEADERS.contains(&name.as_str()))
+            .ok_or_else(invalid)?;
         response
             .headers_mut()
             .try_insert(name, HeaderValue::try_from(value).map_err(|_| invalid())?)
@@ -318,13 +324,13 @@ mod tests {
     }
 
     fn check(routes: &[v1::Route]) -> Result<Vec<Route>, (usize, String)> {
-        checked(routes, &["main".to_owned(), "team/*".to_owned()])
+        parse_routes(routes, &["main".to_owned(), "team/*".to_owned()])
     }
 
     #[test]
     fn literal_paths_come_first() {
         let all = check(&["/{*all}", "/a/{b}", "/a/b"].map(|path| route(path, "main"))).unwrap();
-        assert_eq!(all.iter().map(|one| &*one.of.path).collect::<Vec<_>>(), ["/a/b", "/a/{b}", "/{*all}"]);
+        assert_eq!(all.iter().map(|one| &*one.definition.path).collect::<Vec<_>>(), ["/a/b", "/a/{b}", "/{*all}"]);
         assert_eq!(check(&[route("/{a}", "main"), route("/{b}", "main")]).unwrap_err().0, 1);
     }
 

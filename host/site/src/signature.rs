@@ -2,10 +2,10 @@
 //!
 //! | scheme | header | signed |
 //! |---|---|---|
-//! | `standard` | `webhook-signature: v1,BASE64 …` | `ID.TIME.BODY`, with `webhook-id` and `webhook-timestamp` |
+//! | `standard_signature` | `webhook-signature: v1,BASE64 …` | `ID.TIME.BODY`, with `webhook-id` and `webhook-timestamp` |
 //! | `svix` | `svix-signature: v1,BASE64 …` | the same, with `svix-id` and `svix-timestamp` |
 //! | `slack` | `x-slack-signature: v0=HEX` | `v0:TIME:BODY`, with `x-slack-request-timestamp` |
-//! | `twilio` | `x-twilio-signature: BASE64` | the URL, and the sorted names and values of the form |
+//! | `twilio_signatures` | `x-twilio-signature: BASE64` | the URL, and the sorted names and values of the form |
 //! | `stripe` | `stripe-signature: t=TIME,v1=HEX,…` | `TIME.BODY` |
 //! | `github` | `x-hub-signature-256: sha256=HEX` | the body |
 //! | `hmac` | any: hexadecimal or base64, perhaps after `sha256=` | the body |
@@ -18,7 +18,7 @@ use http::{header::HOST, request::Parts, uri::Authority};
 use ring::{digest, hmac};
 use telegraft_proto::v1::RouteSignature;
 
-use crate::{from_hex, is_header};
+use crate::{from_hex, is_lowercase_header_name};
 
 /// How far a signed time may be from the host's, in seconds. The providers' own libraries have the same default.
 const TOLERANCE_SECONDS: u64 = 300;
@@ -62,7 +62,7 @@ impl Signature {
             ("standard" | "svix" | "slack" | "twilio" | "stripe" | "github", _) => {
                 Err("only the scheme hmac takes a header")
             }
-            ("hmac", name) if is_header(name) => Ok(Self::Hmac(name.to_owned())),
+            ("hmac", name) if is_lowercase_header_name(name) => Ok(Self::Hmac(name.to_owned())),
             ("hmac", _) => Err("the scheme hmac needs the name of its header, in lowercase"),
             _ => Err("a signature's scheme is standard, svix, stripe, github, slack, twilio or hmac"),
         }
@@ -85,7 +85,7 @@ impl Signature {
 
     /// Where such senders put a request's id: the header, and the key in the body. Either may be empty.
     #[must_use]
-    pub fn usual_id(&self) -> (&'static str, &'static str) {
+    pub fn default_id_source(&self) -> (&'static str, &'static str) {
         match self {
             Self::Standard => ("webhook-id", ""),
             Self::Svix => ("svix-id", ""),
@@ -113,7 +113,7 @@ impl Signature {
         let hash = |tag: &[u8]| digest::digest(&digest::SHA256, tag).as_ref().to_vec();
         let expected: Vec<_> = expected.iter().map(|tag| hash(tag.as_ref())).collect();
         if !received.iter().any(|tag| expected.contains(&hash(tag))) {
-            return Err(WRONG.to_owned());
+            return Err(MISMATCH_MESSAGE.to_owned());
         }
         if let Some(time) = signed_time
             && !time.parse().is_ok_and(|time: u64| time.abs_diff(now) <= TOLERANCE_SECONDS)
@@ -145,10 +145,10 @@ impl Signature {
         Ok(match self {
             Self::Standard | Self::Svix => {
                 let time = header_text(if *self == Self::Svix { "svix-timestamp" } else { "webhook-timestamp" })?;
-                let id = header_text(self.usual_id().0)?;
+                let id = header_text(self.default_id_source().0)?;
                 let received = given.split(' ').filter_map(|one| STANDARD.decode(one.strip_prefix("v1,")?).ok());
                 SignatureCheck {
-                    expected: keys().map(|key| standard(key, id, time, body)).collect(),
+                    expected: keys().map(|key| standard_signature(key, id, time, body)).collect(),
                     received: received.collect(),
                     signed_time: Some(time),
                 }
@@ -173,7 +173,7 @@ impl Signature {
             Self::Twilio => {
                 let tag = STANDARD.decode(given).unwrap_or_default();
                 SignatureCheck {
-                    expected: twilio(secrets, head, body, tag.len()).unwrap_or_default(),
+                    expected: twilio_signatures(secrets, head, body, tag.len()).unwrap_or_default(),
                     received: vec![tag],
                     signed_time: None,
                 }
@@ -206,7 +206,7 @@ struct SignatureCheck<'h> {
 }
 
 /// The refusal of a signature that does not fit.
-const WRONG: &str = "the signature does not fit the body and the route's secret";
+const MISMATCH_MESSAGE: &str = "the signature does not fit the body and the route's secret";
 
 fn sign(key: &[u8], prefix: &str, body: &[u8]) -> hmac::Tag {
     let mut signing = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key));
@@ -218,7 +218,7 @@ fn sign(key: &[u8], prefix: &str, body: &[u8]) -> hmac::Tag {
 /// The signatures that Twilio may have given a request; `None` if no signature can be valid. There are several, because
 /// a proxy hides the URL's scheme, and Twilio signs the URL with or without its port. `tag_bytes`, the length of the
 /// received signature, tells SHA-256 from SHA-1.
-fn twilio(secrets: &[String], head: &Parts, body: &[u8], tag_bytes: usize) -> Option<Vec<hmac::Tag>> {
+fn twilio_signatures(secrets: &[String], head: &Parts, body: &[u8], tag_bytes: usize) -> Option<Vec<hmac::Tag>> {
     let address: Authority =
         head.uri.authority().cloned().or_else(|| head.headers.get(HOST)?.to_str().ok()?.parse().ok())?;
     let name = address.host();
@@ -257,7 +257,7 @@ fn twilio(secrets: &[String], head: &Parts, body: &[u8], tag_bytes: usize) -> Op
 
 /// The signature of Standard Webhooks, for requests in both directions.
 #[must_use]
-pub fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> hmac::Tag {
+pub fn standard_signature(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> hmac::Tag {
     sign(serialized_key(secret).as_deref().unwrap_or(secret), &format!("{id}.{timestamp}."), body)
 }
 
@@ -287,7 +287,7 @@ mod tests {
         let secrets = ["another-secret", SECRET].map(str::to_owned);
         assert_eq!(scheme.verify(&secrets, &head, body.as_bytes(), NOW), Ok(()), "{headers:?}");
         for (known, body) in [(0, body), (1, body), (2, &*format!("{body} "))] {
-            assert_eq!(scheme.verify(&secrets[..known], &head, body.as_bytes(), NOW), Err(WRONG.to_owned()));
+            assert_eq!(scheme.verify(&secrets[..known], &head, body.as_bytes(), NOW), Err(MISMATCH_MESSAGE.to_owned()));
         }
         assert_eq!(scheme.verify(&secrets, &head, body.as_bytes(), NOW + 301).is_ok(), *scheme == Signature::Twilio);
     }

@@ -23,14 +23,14 @@ use telegraft_ports::anchor;
 type FullPathname = unsafe extern "C" fn(*mut sqlite3_vfs, *const c_char, c_int, *mut c_char) -> c_int;
 
 /// The system's own function for resolving paths.
-static SYSTEM: OnceLock<Option<FullPathname>> = OnceLock::new();
+static SYSTEM_FULL_PATHNAME: OnceLock<Option<FullPathname>> = OnceLock::new();
 
 /// Installs the layer below all others. Must be called before the first connection is opened; later calls do nothing.
 pub fn follow_anchors() {
     // SAFETY: SQLite initializes itself when it is asked for a layer. The system's layer is never changed or freed, and
     // is copied whole. The copy keeps the private data that the system's functions look for, and lives forever, as
     // registration requires.
-    SYSTEM.get_or_init(|| unsafe {
+    SYSTEM_FULL_PATHNAME.get_or_init(|| unsafe {
         let system = ffi::sqlite3_vfs_find(ptr::null()).as_ref()?;
         let ours = sqlite3_vfs {
             zName: c"telegraft-anchors".as_ptr(),
@@ -55,7 +55,7 @@ unsafe extern "C" fn full_pathname(
     buffer_bytes: c_int,
     buffer: *mut c_char,
 ) -> c_int {
-    let Some(Some(system)) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
+    let Some(Some(system)) = SYSTEM_FULL_PATHNAME.get() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: SQLite passes a C string.
     let name_bytes = unsafe { CStr::from_ptr(name) }.to_bytes();
     let Some(path) = full_path(Path::new(OsStr::from_bytes(name_bytes))) else {

@@ -7,7 +7,7 @@ use rusqlite::{
 
 /// The answer of a replacement function. Text may be any bytes that SQLite accepts as text.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum FunctionResult {
     Null,
     Integer(i64),
     Real(f64),
@@ -17,27 +17,27 @@ pub(crate) enum Answer {
     Argument(usize),
 }
 
-impl ToSql for Answer {
+impl ToSql for FunctionResult {
     fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
         Ok(match self {
-            Answer::Null => ToSqlOutput::Borrowed(ValueRef::Null),
-            Answer::Integer(i) => ToSqlOutput::Borrowed(ValueRef::Integer(*i)),
-            Answer::Real(r) => ToSqlOutput::Borrowed(ValueRef::Real(*r)),
-            Answer::Text(t) => ToSqlOutput::Borrowed(ValueRef::Text(t)),
-            Answer::Blob(b) => ToSqlOutput::Borrowed(ValueRef::Blob(b)),
-            Answer::Argument(i) => ToSqlOutput::Arg(*i),
+            FunctionResult::Null => ToSqlOutput::Borrowed(ValueRef::Null),
+            FunctionResult::Integer(i) => ToSqlOutput::Borrowed(ValueRef::Integer(*i)),
+            FunctionResult::Real(r) => ToSqlOutput::Borrowed(ValueRef::Real(*r)),
+            FunctionResult::Text(t) => ToSqlOutput::Borrowed(ValueRef::Text(t)),
+            FunctionResult::Blob(b) => ToSqlOutput::Borrowed(ValueRef::Blob(b)),
+            FunctionResult::Argument(i) => ToSqlOutput::Arg(*i),
         })
     }
 }
 
-impl From<ValueRef<'_>> for Answer {
+impl From<ValueRef<'_>> for FunctionResult {
     fn from(value: ValueRef<'_>) -> Self {
         match value {
-            ValueRef::Null => Answer::Null,
-            ValueRef::Integer(i) => Answer::Integer(i),
-            ValueRef::Real(r) => Answer::Real(r),
-            ValueRef::Text(t) => Answer::Text(t.to_vec()),
-            ValueRef::Blob(b) => Answer::Blob(b.to_vec()),
+            ValueRef::Null => FunctionResult::Null,
+            ValueRef::Integer(i) => FunctionResult::Integer(i),
+            ValueRef::Real(r) => FunctionResult::Real(r),
+            ValueRef::Text(t) => FunctionResult::Text(t.to_vec()),
+            ValueRef::Blob(b) => FunctionResult::Blob(b.to_vec()),
         }
     }
 }

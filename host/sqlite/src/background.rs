@@ -36,31 +36,31 @@ pub fn sync_in_steps(path: &Path) -> io::Result<()> {
 }
 
 /// As long as this exists, its thread has idle I/O priority.
-pub struct Background {
+pub struct BackgroundWork {
     /// The thread's priority before; `None` if it could not be changed.
-    usual: Option<i64>,
-    step_began: Instant,
+    previous_priority: Option<i64>,
+    step_started_at: Instant,
     /// [`FOREGROUND_US`] at that time.
     foreground_us: u64,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
 
-impl Background {
+impl BackgroundWork {
     /// Begins the first step.
     #[must_use]
     pub fn begin() -> Self {
         let current_priority = system::priority();
         let is_lowered = current_priority.is_some() && system::set_priority(system::IDLE);
         Self {
-            usual: if is_lowered { current_priority } else { None },
-            step_began: Instant::now(),
+            previous_priority: if is_lowered { current_priority } else { None },
+            step_started_at: Instant::now(),
             foreground_us: FOREGROUND_US.load(Relaxed),
             _stays_on_its_thread: PhantomData,
         }
     }
 
     /// Counts work for which clients have waited. Background work pauses only in proportion to this.
-    pub fn competes_with(time: Duration) {
+    pub fn record_foreground_work(time: Duration) {
         FOREGROUND_US.fetch_add(time.as_micros() as u64, Relaxed);
     }
 
@@ -68,14 +68,14 @@ impl Background {
     /// of the time. On an idle host, does not wait.
     pub fn pause(&mut self) {
         let foreground_time = Duration::from_micros(FOREGROUND_US.load(Relaxed).wrapping_sub(self.foreground_us));
-        thread::sleep(self.step_began.elapsed().min(foreground_time * 2).min(PAUSE_MAX));
-        self.step_began = Instant::now();
+        thread::sleep(self.step_started_at.elapsed().min(foreground_time * 2).min(PAUSE_MAX));
+        self.step_started_at = Instant::now();
         self.foreground_us = FOREGROUND_US.load(Relaxed);
     }
 
     /// How long the current step has taken.
     pub(crate) fn step_time(&self) -> Duration {
-        self.step_began.elapsed()
+        self.step_started_at.elapsed()
     }
 
     /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal,
@@ -85,9 +85,9 @@ impl Background {
     }
 }
 
-impl Drop for Background {
+impl Drop for BackgroundWork {
     fn drop(&mut self) {
-        if let Some(priority) = self.usual {
+        if let Some(priority) = self.previous_priority {
             system::set_priority(priority);
         }
     }

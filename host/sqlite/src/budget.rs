@@ -17,7 +17,7 @@ use std::{
 };
 
 use rusqlite::ffi::{self, sqlite3_mem_methods};
-use telegraft_ports::memory::{self, HOST, Task};
+use telegraft_ports::memory::{self, HOST, TaskKind};
 
 use crate::{answer::sqlite_error, footprint::SHORT_BYTES_MAX, temporary};
 
@@ -25,20 +25,20 @@ use crate::{answer::sqlite_error, footprint::SHORT_BYTES_MAX, temporary};
 pub const STATEMENT_BYTES_MAX: u32 = 256 << 20;
 /// Bytes that are reserved in the host's budget at once, so that few allocations touch that budget. A statement's first
 /// so many bytes need no reservation.
-const DRAWN_BYTES: i64 = 1 << 20;
+const RESERVATION_BYTES: i64 = 1 << 20;
 
 /// The bound of a statement.
 #[derive(Clone, Copy)]
-pub(crate) struct Bound {
+pub(crate) struct MemoryBound {
     /// `None` if it has only the host's budget.
     pub bytes: Option<u32>,
-    pub task: Task,
-    pub programs: Programs,
+    pub task: TaskKind,
+    pub programs: ProgramAccounting,
 }
 
 /// How the short blocks of a statement's programs count.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Programs {
+pub(crate) enum ProgramAccounting {
     /// Not by their programs: in a read, where all blocks count as they are allocated, and for the engine of the
     /// release e3f8f8e4.
     Ignored,
@@ -48,10 +48,10 @@ pub(crate) enum Programs {
     Measured,
 }
 
-impl Bound {
+impl MemoryBound {
     /// Whether it counts what programs hold.
     pub(crate) fn counts_programs(self) -> bool {
-        self.programs != Programs::Ignored
+        self.programs != ProgramAccounting::Ignored
     }
 
     /// Whether so many bytes are within it.
@@ -61,14 +61,14 @@ impl Bound {
 
     /// What a block of this size counts toward the bound when it is allocated. In a write, a short block counts nothing
     /// here.
-    fn of(self, block: i64) -> i64 {
-        if self.task == Task::Read || block > SHORT_BYTES_MAX { block } else { 0 }
+    fn counted_bytes(self, block: i64) -> i64 {
+        if self.task == TaskKind::Read || block > SHORT_BYTES_MAX { block } else { 0 }
     }
 }
 
 /// What a statement has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exceeded {
+pub(crate) enum ExceededLimit {
     /// Its own bound.
     Bound,
     /// What this host has for it.
@@ -78,37 +78,37 @@ pub(crate) enum Exceeded {
 /// What a thread's statement has allocated.
 #[derive(Clone, Copy)]
 struct Budget {
-    bound: Bound,
+    bound: MemoryBound,
     /// Bytes that count toward the bound.
     counted: i64,
     /// Bytes of all blocks, which count toward the host's budget.
     all: i64,
     /// Bytes that are drawn on the host's budget.
-    drawn: i64,
+    reserved_bytes: i64,
     /// Whether an allocation that does not fit fails.
     refuses: bool,
-    exceeded: Option<Exceeded>,
+    exceeded: Option<ExceededLimit>,
 }
 
 impl Budget {
     /// Whether a block of `old` bytes may be replaced by one of `new` bytes. Reserves more of the host's budget if that
     /// is needed. If the block may not be replaced, records which limit it exceeds.
     fn admits(&mut self, old: i64, new: i64) -> bool {
-        let additional_bytes = self.bound.of(new) - self.bound.of(old);
-        let missing_bytes = self.all + new - old - self.drawn - DRAWN_BYTES;
+        let additional_bytes = self.bound.counted_bytes(new) - self.bound.counted_bytes(old);
+        let missing_bytes = self.all + new - old - self.reserved_bytes - RESERVATION_BYTES;
         let exceeded = if additional_bytes > 0 && !self.bound.admits(self.counted + additional_bytes) {
-            Exceeded::Bound
+            ExceededLimit::Bound
         } else if missing_bytes <= 0 || new <= old {
             return true;
-        } else if memory::grow((missing_bytes + DRAWN_BYTES).unsigned_abs()) {
-            self.drawn += missing_bytes + DRAWN_BYTES;
+        } else if memory::grow((missing_bytes + RESERVATION_BYTES).unsigned_abs()) {
+            self.reserved_bytes += missing_bytes + RESERVATION_BYTES;
             return true;
         } else {
-            Exceeded::Host
+            ExceededLimit::Host
         };
         // A host that has refused memory must halt, whatever else happens to the statement, so that cause is never
         // replaced.
-        if self.exceeded != Some(Exceeded::Host) {
+        if self.exceeded != Some(ExceededLimit::Host) {
             self.exceeded = Some(exceeded);
         }
         false
@@ -121,14 +121,14 @@ thread_local! {
 }
 
 /// SQLite's own allocator.
-struct System {
+struct SystemAllocator {
     malloc: unsafe extern "C" fn(c_int) -> *mut c_void,
     realloc: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
     free: unsafe extern "C" fn(*mut c_void),
     size: unsafe extern "C" fn(*mut c_void) -> c_int,
 }
 
-static SYSTEM: OnceLock<System> = OnceLock::new();
+static SYSTEM: OnceLock<SystemAllocator> = OnceLock::new();
 
 /// Installs the layer, without which statements have no bound on their memory.
 /// Must be called before anything else of this process uses SQLite.
@@ -151,7 +151,7 @@ pub fn enable_memory_budgets() {
             let realloc = original.xRealloc?;
             let free = original.xFree?;
             let size = original.xSize?;
-            SYSTEM.set(System { malloc, realloc, free, size }).ok()
+            SYSTEM.set(SystemAllocator { malloc, realloc, free, size }).ok()
         };
         if system().is_some() {
             let counting =
@@ -163,19 +163,19 @@ pub fn enable_memory_budgets() {
 
 /// Calls `run`, which steps through a statement, with `reserved` bytes counted from the start. Also returns what it has
 /// exceeded; then its result does not count.
-pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) -> (T, Option<Exceeded>) {
+pub(crate) fn run_within<T>(bound: MemoryBound, reserved: i64, run: impl FnOnce() -> T) -> (T, Option<ExceededLimit>) {
     /// Ends the budget, also in a panic.
     struct End;
     impl Drop for End {
         fn drop(&mut self) {
             temporary::set_counting(None);
-            BUDGET.take().inspect(|budget| memory::shrink(budget.drawn.unsigned_abs()));
+            BUDGET.take().inspect(|budget| memory::shrink(budget.reserved_bytes.unsigned_abs()));
         }
     }
-    let _running = HOST.run(bound.task);
-    BUDGET.set(Some(Budget { bound, counted: reserved, all: 0, drawn: 0, refuses: true, exceeded: None }));
+    let _running = HOST.begin_call(bound.task);
+    BUDGET.set(Some(Budget { bound, counted: reserved, all: 0, reserved_bytes: 0, refuses: true, exceeded: None }));
     let opening_bytes = if bound.counts_programs() { temporary::OPENING_BYTES } else { 0 };
-    temporary::set_counting((bound.task == Task::Entry).then_some(opening_bytes));
+    temporary::set_counting((bound.task == TaskKind::Entry).then_some(opening_bytes));
     let _end = End;
     let result = run();
     (result, BUDGET.get().and_then(|budget| budget.exceeded))
@@ -183,7 +183,7 @@ pub(crate) fn within<T>(bound: Bound, reserved: i64, run: impl FnOnce() -> T) ->
 
 /// Calls `run`, which reads a few of SQLite's values, and lets all its allocations succeed. Fails afterward if they
 /// have exceeded the budget. Reading a value may allocate, and rusqlite panics if that allocation is refused.
-pub(crate) fn unrefused<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
+pub(crate) fn without_refusing<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
     let Some(before) = BUDGET.get() else { return run() };
     BUDGET.set(Some(Budget { refuses: false, ..before }));
     let result = run();
@@ -194,32 +194,32 @@ pub(crate) fn unrefused<T>(run: impl FnOnce() -> rusqlite::Result<T>) -> rusqlit
 
 /// Memory that a function keeps between its calls. It counts until this is dropped.
 #[derive(Default)]
-pub(crate) struct Held(i64);
+pub(crate) struct FunctionMemory(i64);
 
-impl Held {
+impl FunctionMemory {
     /// Changes the amount. The memory exists already, so it counts even if it exceeds the budget, which then ends the
     /// statement.
     pub(crate) fn set(&mut self, bytes: usize) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let old = std::mem::replace(&mut self.0, bytes);
         admits(old, bytes);
-        count(old, bytes);
+        record_resize(old, bytes);
     }
 }
 
-impl Drop for Held {
+impl Drop for FunctionMemory {
     fn drop(&mut self) {
-        count(self.0, 0);
+        record_resize(self.0, 0);
     }
 }
 
 /// Short blocks that a function keeps, and that its program does not show. They count until this is dropped.
-pub(crate) struct HeldShort(i64);
+pub(crate) struct ShortFunctionMemory(i64);
 
-impl HeldShort {
+impl ShortFunctionMemory {
     pub(crate) fn new(bytes: usize) -> Self {
         let counts =
-            BUDGET.get().is_some_and(|budget| budget.bound.counts_programs() || budget.bound.task == Task::Read);
+            BUDGET.get().is_some_and(|budget| budget.bound.counts_programs() || budget.bound.task == TaskKind::Read);
         match i64::try_from(bytes) {
             Ok(bytes) if counts && count_short(bytes) => Self(bytes),
             _ => Self(0),
@@ -227,7 +227,7 @@ impl HeldShort {
     }
 }
 
-impl Drop for HeldShort {
+impl Drop for ShortFunctionMemory {
     fn drop(&mut self) {
         count_short(-self.0);
     }
@@ -249,16 +249,16 @@ pub(crate) fn count_short(more: i64) -> bool {
     if fits {
         budget.counted += more
     } else {
-        budget.exceeded = budget.exceeded.or(Some(Exceeded::Bound))
+        budget.exceeded = budget.exceeded.or(Some(ExceededLimit::Bound))
     }
     BUDGET.set(Some(budget));
     fits
 }
 
 /// Records that a block of `old` bytes was replaced by one of `new` bytes. A size of 0 stands for no block.
-fn count(old: i64, new: i64) {
+fn record_resize(old: i64, new: i64) {
     if let Some(mut budget) = BUDGET.get() {
-        budget.counted += budget.bound.of(new) - budget.bound.of(old);
+        budget.counted += budget.bound.counted_bytes(new) - budget.bound.counted_bytes(old);
         budget.all += new - old;
         BUDGET.set(Some(budget));
     }
@@ -270,7 +270,11 @@ fn count(old: i64, new: i64) {
 ///
 /// `old` is null or a block of the system's allocator, and so is the result of `allocate`.
 #[allow(unsafe_code, reason = "see `enable_memory_budgets`")]
-unsafe fn replace(old: *mut c_void, bytes: c_int, allocate: impl FnOnce(&System) -> *mut c_void) -> *mut c_void {
+unsafe fn replace(
+    old: *mut c_void,
+    bytes: c_int,
+    allocate: impl FnOnce(&SystemAllocator) -> *mut c_void,
+) -> *mut c_void {
     let Some(system) = SYSTEM.get() else { return ptr::null_mut() };
     if BUDGET.get().is_none() {
         return allocate(system);
@@ -283,7 +287,7 @@ unsafe fn replace(old: *mut c_void, bytes: c_int, allocate: impl FnOnce(&System)
     }
     let new = allocate(system);
     if !new.is_null() {
-        count(old_bytes, size(new));
+        record_resize(old_bytes, size(new));
     }
     new
 }
@@ -306,7 +310,7 @@ unsafe extern "C" fn free(block: *mut c_void) {
     // SAFETY: SQLite passes a block of the system's allocator, and never null.
     unsafe {
         if BUDGET.get().is_some() {
-            count((system.size)(block).into(), 0);
+            record_resize((system.size)(block).into(), 0);
         }
         (system.free)(block);
     }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rusqlite::Error as SqlError;
 use telegraft_guest_text::Rules;
 
-use crate::{cost::meter::Meter, postponed::Postponed, stamp::EntrySource};
+use crate::{cost::meter::Meter, postponed::PostponedWords, stamp::EntrySource};
 
 /// The shared state of the current call. One per connection. Fields are atomic only because functions and hooks must be
 /// `Send`; one thread uses them at a time.
@@ -18,7 +18,7 @@ pub(crate) struct GuestCall {
     /// The source of the functions' answers.
     pub(crate) entry: EntrySource,
     /// The rows whose words the running statement has left out of text indexes.
-    pub(crate) postponed: Postponed,
+    pub(crate) postponed: PostponedWords,
     /// Whether the call is replayed for an engine with the first rules for texts.
     pub(crate) has_first_text_rules: AtomicBool,
     /// Why a statement was refused, for a message that says more than "not authorized".
@@ -28,8 +28,8 @@ pub(crate) struct GuestCall {
 
 impl GuestCall {
     /// The state for a read-only connection, whose statements may be canceled.
-    pub(crate) fn of_queries() -> GuestCall {
-        GuestCall { meter: Meter::of_queries(), ..GuestCall::default() }
+    pub(crate) fn for_queries() -> GuestCall {
+        GuestCall { meter: Meter::for_queries(), ..GuestCall::default() }
     }
 
     pub(crate) fn text_rules(&self) -> Rules {
@@ -37,7 +37,7 @@ impl GuestCall {
     }
 
     /// Whether the words of text indexes are postponed, because they would cost more in the running statement.
-    pub(crate) fn postpones(&self) -> bool {
+    pub(crate) fn postpones_words(&self) -> bool {
         self.meter.is_counting() && self.meter.weight() > 1 && self.text_rules() == Rules::Latest
     }
 

@@ -10,16 +10,16 @@
 //!
 //! | from | to | when |
 //! |---|---|---|
-//! | idle, blocked, finishing | copying | the WAL has grown by [`Sizes::begin`] |
-//! | copying | copying | the first thread has ended, and the commit has left more than [`Sizes::step`] |
-//! | copying | finishing | otherwise, the thread has ended, or the WAL has grown by [`Sizes::max`] and the writer has waited for it |
+//! | idle, blocked, finishing | copying | the WAL has grown by [`CheckpointSizes::begin`] |
+//! | copying | copying | the first thread has ended, and the commit has left more than [`CheckpointSizes::step`] |
+//! | copying | finishing | otherwise, the thread has ended, or the WAL has grown by [`CheckpointSizes::max`] and the writer has waited for it |
 //! | copying | blocked | the same, but a read has kept the thread from getting further than the last attempt |
 //! | finishing | blocked | reads have kept the WAL from beginning at its start for [`FINISHING_COMMITS`] |
 //! | finishing, blocked | idle | the WAL has begun from its start |
 //!
 //! Without commits, [`Checkpointer::shrink`] has a thread copy the pages, and then empties the WAL's file.
 //!
-//! If no thread can be had, the writer goes on to finishing at [`Sizes::max`], and so copies all pages itself.
+//! If no thread can be had, the writer goes on to finishing at [`CheckpointSizes::max`], and so copies all pages itself.
 //!
 //! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite
 //! syncs the database file before that. The writer runs a checkpoint only after it has joined the thread, so it never
@@ -40,7 +40,7 @@ use telegraft_ports::MachineFault;
 
 use crate::{
     stack::THREAD_STACK_BYTES,
-    wal::{CheckpointStatus, Job, Length, Sizes, checkpoint},
+    wal::{CheckpointJob, CheckpointSizes, CheckpointStatus, WalLength, checkpoint},
 };
 
 /// Number of further commits after which the writer copies its pages if the WAL has not begun from its start.
@@ -54,10 +54,10 @@ const THREADS_MAX: usize = 4;
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// How many of the WAL's pages a thread has left in the database file; `None` if it could not open that file.
-type Copied = Result<Option<i64>, MachineFault>;
+type CopyResult = Result<Option<i64>, MachineFault>;
 
 /// Opens another connection to a database file, and runs the job on it.
-pub(crate) type RunJob = fn(&Path, &Job) -> Copied;
+pub(crate) type RunJob = fn(&Path, &CheckpointJob) -> CopyResult;
 
 enum State {
     /// The WAL is short.
@@ -103,8 +103,8 @@ impl State {
 /// Runs the WAL checkpoints of a writing connection.
 pub(crate) struct Checkpointer {
     state: State,
-    sizes: Sizes,
-    length: Length,
+    sizes: CheckpointSizes,
+    length: WalLength,
     run_job: RunJob,
     /// Whether the last thread was too slow for the writer. Then the next one does not pause at all.
     was_outrun: bool,
@@ -113,8 +113,8 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     /// Replaces SQLite's own checkpoints on this connection. The result must live until the connection is closed.
     pub(crate) fn new(conn: &Connection, checkpoint_bytes: u64, run_job: RunJob) -> Checkpointer {
-        let sizes = Sizes::of(checkpoint_bytes);
-        let length = Length::watch(conn);
+        let sizes = CheckpointSizes::from_bytes(checkpoint_bytes);
+        let length = WalLength::watch(conn);
         Checkpointer { state: State::Idle, sizes, length, run_job, was_outrun: false }
     }
 
@@ -200,7 +200,7 @@ impl Checkpointer {
 
     /// Waits until no pages are being copied, because SQLite runs only one WAL checkpoint at a time. Returns the
     /// thread's result, or `Ok(None)` if there was no thread.
-    pub(crate) fn wait(&mut self) -> Copied {
+    pub(crate) fn wait(&mut self) -> CopyResult {
         let (state, copier) = mem::replace(&mut self.state, State::Idle).without_copier();
         self.state = state;
         copier.map_or(Ok(None), Copier::join)
@@ -210,11 +210,11 @@ impl Checkpointer {
     /// WAL has grown by `new_pages` since the last attempt.
     fn start_copier(&self, conn: &Connection, new_pages: i64) -> Option<Copier> {
         let path = PathBuf::from(conn.path()?);
-        let slot = Slot::take()?;
+        let slot = ThreadSlot::take()?;
         let hurries = self.was_outrun || new_pages >= self.sizes.hurry() || !slot.may_pause;
         let hurry = Arc::new(AtomicBool::new(hurries));
         let run_job = self.run_job;
-        let job = Job { sizes: self.sizes, length: self.length.clone(), hurry: hurry.clone() };
+        let job = CheckpointJob { sizes: self.sizes, length: self.length.clone(), hurry: hurry.clone() };
         // The connection reads the guest's schema, which needs a large stack.
         let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);
         let thread = thread.spawn(move || {
@@ -272,9 +272,9 @@ impl Drop for Checkpointer {
     }
 }
 
-/// A thread that runs a [`Job`].
+/// A thread that runs a [`CheckpointJob`].
 struct Copier {
-    thread: JoinHandle<Copied>,
+    thread: JoinHandle<CopyResult>,
     hurry: Arc<AtomicBool>,
     /// Whether a second thread may follow it.
     is_first: bool,
@@ -290,7 +290,7 @@ impl Copier {
         self.hurry.store(true, Relaxed);
     }
 
-    fn join(self) -> Copied {
+    fn join(self) -> CopyResult {
         self.hurry();
         let panicked = |_| Err(MachineFault::new("the thread that shortens the write-ahead log panicked"));
         self.thread.join().unwrap_or_else(panicked)
@@ -298,18 +298,18 @@ impl Copier {
 }
 
 /// Counts a thread among the [`THREADS`] until it is dropped.
-struct Slot {
+struct ThreadSlot {
     may_pause: bool,
 }
 
-impl Slot {
-    fn take() -> Option<Slot> {
+impl ThreadSlot {
+    fn take() -> Option<ThreadSlot> {
         let others = THREADS.fetch_update(Relaxed, Relaxed, |now| (now < THREADS_MAX).then_some(now + 1)).ok()?;
-        Some(Slot { may_pause: others < THREADS_MAX / 2 })
+        Some(ThreadSlot { may_pause: others < THREADS_MAX / 2 })
     }
 }
 
-impl Drop for Slot {
+impl Drop for ThreadSlot {
     fn drop(&mut self) {
         THREADS.fetch_sub(1, Relaxed);
     }

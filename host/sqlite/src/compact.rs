@@ -28,16 +28,16 @@ use rusqlite::{Connection, config::DbConfig, ffi, limits::Limit, params};
 use telegraft_ports::MachineFault;
 
 use crate::{
-    background::Background,
+    background::BackgroundWork,
     checksums,
     connection::Database,
-    errors::{fault, is_guests},
+    errors::{fault, is_guest_error},
     files::{file_fault, remove_database},
     stack::on_large_stack,
 };
 
 /// Number of SQLite's steps between two looks at the clock. A row takes about four.
-const STEPS_PER_LOOK: c_int = 100;
+const STEPS_PER_CLOCK_CHECK: c_int = 100;
 /// How long the copy works between two pauses.
 const STEP_TIME: Duration = Duration::from_millis(2);
 /// Maximum number of attempts. One fails only if the schema changes in the moment at which it begins.
@@ -45,7 +45,7 @@ const ATTEMPTS_MAX: usize = 10;
 
 /// How a compact copy has ended. Unless it is done, there is no file.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Compacted {
+pub enum CompactionOutcome {
     /// The file is complete, but not synced.
     Done,
     /// It was told to stop.
@@ -63,44 +63,44 @@ struct Definition {
     sql: Option<String>,
 }
 
-/// Copies the newest commit of the database at `from` to the file `to`, as [`Background`] work, while others may write.
+/// Copies the newest commit of the database at `from` to the file `to`, as [`BackgroundWork`] work, while others may write.
 ///
 /// # Errors
 ///
 /// If a page cannot be read or written.
-pub fn compact(from: &Path, to: &Path, stop: &dyn Fn() -> bool) -> Result<Compacted, MachineFault> {
+pub fn compact(from: &Path, to: &Path, stop: &dyn Fn() -> bool) -> Result<CompactionOutcome, MachineFault> {
     let mut outcome = Ok(None);
     for _ in 0..ATTEMPTS_MAX {
         remove_database(to)?;
-        outcome = on_large_stack(|| attempt(from, to, stop));
+        outcome = on_large_stack(|| try_compact(from, to, stop));
         let has_schema_changed = matches!(outcome, Ok(None));
         if !has_schema_changed {
             break;
         }
     }
-    if !matches!(outcome, Ok(Some(Compacted::Done))) {
+    if !matches!(outcome, Ok(Some(CompactionOutcome::Done))) {
         remove_database(to)?;
     }
-    Ok(outcome?.unwrap_or_else(|| Compacted::Impossible("its schema changes all the time".to_owned())))
+    Ok(outcome?.unwrap_or_else(|| CompactionOutcome::Impossible("its schema changes all the time".to_owned())))
 }
 
 /// Makes the copy. Returns `None` if the schema has changed before it began.
-fn attempt(from: &Path, to: &Path, stop: &dyn Fn() -> bool) -> Result<Option<Compacted>, MachineFault> {
+fn try_compact(from: &Path, to: &Path, stop: &dyn Fn() -> bool) -> Result<Option<CompactionOutcome>, MachineFault> {
     // With a module's SQL functions, which the definitions may use.
     let mut source = Database::open_reader(from)?;
     let file = File::create(to).map_err(|error| file_fault("create", to, error))?;
-    let mut pace = Pace { file, background: Background::begin(), stop, ended: None };
-    let copied = definitions(source.host()).and_then(|(version, definitions)| {
+    let mut pace = CopyPacer { file, background: BackgroundWork::begin(), stop, interruption: None };
+    let copied = read_definitions(source.host()).and_then(|(version, definitions)| {
         if !vacuum(&mut source.conn, to, &mut pace)? {
-            return Ok(Some(Compacted::Impossible("SQLite would give its rows other ids".to_owned())));
+            return Ok(Some(CompactionOutcome::Impossible("SQLite would give its rows other ids".to_owned())));
         }
-        Ok(define(to, version, &definitions)?.then_some(Compacted::Done))
+        Ok(restore_definitions(to, version, &definitions)?.then_some(CompactionOutcome::Done))
     });
-    match (copied, pace.ended) {
-        (_, Some(Ok(()))) => Ok(Some(Compacted::Stopped)),
+    match (copied, pace.interruption) {
+        (_, Some(Ok(()))) => Ok(Some(CompactionOutcome::Stopped)),
         (_, Some(Err(error))) => Err(file_fault("write", to, error)),
-        (Err(error), None) if error.sqlite_error_code().is_some_and(is_guests) => {
-            Ok(Some(Compacted::Impossible(error.to_string())))
+        (Err(error), None) if error.sqlite_error_code().is_some_and(is_guest_error) => {
+            Ok(Some(CompactionOutcome::Impossible(error.to_string())))
         }
         (copied, None) => copied.map_err(|error| fault("cannot copy the database without its free space", error)),
     }
@@ -111,7 +111,7 @@ fn schema_version(conn: &Connection) -> rusqlite::Result<i32> {
 }
 
 /// The schema's version, and its definitions.
-fn definitions(conn: &Connection) -> rusqlite::Result<(i32, Vec<Definition>)> {
+fn read_definitions(conn: &Connection) -> rusqlite::Result<(i32, Vec<Definition>)> {
     // A definition may have grown beyond the length that a guest may write in one statement.
     conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, i32::MAX)?;
     // The version is read first, so that a change of the schema between the two reads is noticed like a later one.
@@ -130,7 +130,7 @@ fn definitions(conn: &Connection) -> rusqlite::Result<(i32, Vec<Definition>)> {
 }
 
 /// Runs VACUUM INTO. Returns whether all rows have kept their ids.
-fn vacuum(conn: &mut Connection, to: &Path, pace: &mut Pace<'_>) -> rusqlite::Result<bool> {
+fn vacuum(conn: &mut Connection, to: &Path, pace: &mut CopyPacer<'_>) -> rusqlite::Result<bool> {
     // The target inherits these. Without the last one, a page that is freed at once would never be written, and have no
     // checksum.
     conn.execute_batch("PRAGMA query_only = OFF; PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")?;
@@ -143,14 +143,14 @@ fn vacuum(conn: &mut Connection, to: &Path, pace: &mut Pace<'_>) -> rusqlite::Re
         seen.fetch_or(table != "sqlite_master", Relaxed);
     }))?;
     let escaped: String = to.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
-    let query = if checksums::are_in(conn) { checksums::query_of_new_file() } else { String::new() };
+    let query = if checksums::are_enabled(conn) { checksums::query_of_new_file() } else { String::new() };
     pace.during(conn, || conn.execute("VACUUM INTO ?1", [format!("file:{escaped}{query}")]))?;
     Ok(!inserted.load(Relaxed))
 }
 
 /// Gives the copy the `definitions` of the original. Returns false if it was made from another `version` of the schema.
-fn define(copy: &Path, version: i32, definitions: &[Definition]) -> rusqlite::Result<bool> {
-    let database = Database::open_aside(copy)?;
+fn restore_definitions(copy: &Path, version: i32, definitions: &[Definition]) -> rusqlite::Result<bool> {
+    let database = Database::open_replacement(copy)?;
     let conn = database.host();
     conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, i32::MAX)?;
     // VACUUM gives the copy the original's schema version plus one.
@@ -187,26 +187,26 @@ fn define(copy: &Path, version: i32, definitions: &[Definition]) -> rusqlite::Re
 }
 
 /// Divides a statement into steps. After each, its pages are written to the disk, and it pauses.
-struct Pace<'a> {
+struct CopyPacer<'a> {
     /// The file that the statement writes.
     file: File,
-    background: Background,
+    background: BackgroundWork,
     stop: &'a dyn Fn() -> bool,
     /// Why the statement was interrupted: it was told to stop, or the file cannot be written.
-    ended: Option<io::Result<()>>,
+    interruption: Option<io::Result<()>>,
 }
 
 #[allow(unsafe_code, reason = "rusqlite's progress handler cannot borrow, and must be `Send`")]
-impl Pace<'_> {
+impl CopyPacer<'_> {
     /// Paces the statements that `run` runs on `conn`, which has no progress handler afterwards.
     fn during<T>(&mut self, conn: &Connection, run: impl FnOnce() -> T) -> T {
-        unsafe extern "C" fn look(pace: *mut c_void) -> c_int {
+        unsafe extern "C" fn on_progress(pace: *mut c_void) -> c_int {
             // SAFETY: this is the pointer from below, and SQLite calls its handler on the thread of the statement.
-            unsafe { &mut *pace.cast::<Pace<'_>>() }.must_end().into()
+            unsafe { &mut *pace.cast::<CopyPacer<'_>>() }.must_end().into()
         }
         let pace = std::ptr::from_mut(self).cast();
         // SAFETY: the handle is that of an open connection. Nothing else uses `self` until the handler is removed.
-        unsafe { ffi::sqlite3_progress_handler(conn.handle(), STEPS_PER_LOOK, Some(look), pace) };
+        unsafe { ffi::sqlite3_progress_handler(conn.handle(), STEPS_PER_CLOCK_CHECK, Some(on_progress), pace) };
         let result = run();
         // SAFETY: the handle is that of an open connection.
         unsafe { ffi::sqlite3_progress_handler(conn.handle(), 0, None, std::ptr::null_mut()) };
@@ -216,13 +216,13 @@ impl Pace<'_> {
     /// Pauses if a step is over. Returns whether the statement must be interrupted, and then records why.
     fn must_end(&mut self) -> bool {
         if (self.stop)() {
-            self.ended = Some(Ok(()));
+            self.interruption = Some(Ok(()));
         } else if self.background.step_time() >= STEP_TIME {
-            match Background::write_back(&self.file) {
+            match BackgroundWork::write_back(&self.file) {
                 Ok(()) => self.background.pause(),
-                failed => self.ended = Some(failed),
+                failed => self.interruption = Some(failed),
             }
         }
-        self.ended.is_some()
+        self.interruption.is_some()
     }
 }

@@ -15,7 +15,7 @@ use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbCo
 use telegraft_ports::{
     Cancellation, MachineFault,
     cause::BadOutput,
-    memory::{HOST, Held, Holder},
+    memory::{HOST, Holder, MemoryReservation},
 };
 
 use crate::{
@@ -33,18 +33,18 @@ use crate::{
     effects::Effects,
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
-    footprint::Reserve,
+    footprint::MemoryEstimate,
     heap::turn_off_lookaside,
     limits::SqlLimits,
     lookups::Key,
-    marks::Used,
+    marks::ReadMarks,
     outputs::Output,
     policy::{self, Mode, Policy},
-    shared::Shared,
+    shared::SharedResults,
     stamp::Stamp,
     stored_files::Linker,
     trace::Trace,
-    wal::{CheckpointStatus, Job, checkpoint, checkpoint_or_fail, cut_unused_end},
+    wal::{CheckpointJob, CheckpointStatus, checkpoint, checkpoint_or_fail, cut_unused_end},
 };
 
 /// Maximum number of compiled statements that are cached per connection.
@@ -65,7 +65,7 @@ const CONNECTION_BYTES: u64 = 128 << 10;
 const CACHE_KIB_READER: i32 = 8 << 10;
 
 /// How long a connection waits for a lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A SQLite connection with the hooks that limit and record a guest's statements.
 pub struct Database {
@@ -75,23 +75,23 @@ pub struct Database {
     /// SQLite's version number of the last schema that was seen. Used only on reading connections.
     schema_version: i64,
     /// Cached information about the current schema.
-    pub(crate) schema: Schema,
+    pub(crate) schema: SchemaCache,
     /// The transaction that was begun last.
     pub(crate) transaction: Transaction,
     /// The call that the connection is lent to.
-    pub(crate) call: Option<Call>,
+    pub(crate) call: Option<CallState>,
     /// The trace of the newest call; `None` unless one was asked for.
     pub(crate) trace: Option<RefCell<Trace>>,
     /// The rows that the call has used; `None` unless that was asked for.
-    pub(crate) used: Option<Used>,
+    pub(crate) read_marks: Option<ReadMarks>,
     /// The results that calls share; `None` unless that was asked for.
-    pub(crate) shared: Option<Shared>,
+    pub(crate) shared_results: Option<SharedResults>,
     /// What makes the links of reads to stored files.
     pub(crate) linker: Option<Arc<dyn Linker>>,
     /// The bound on the memory of a guest's statement, in bytes.
     pub(crate) statement_bytes_max: Option<u32>,
     /// The memory that the connection keeps between calls, as a part of the host's budget.
-    caches: Held,
+    caches: MemoryReservation,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
     checkpointer: Option<Checkpointer>,
 }
@@ -110,7 +110,7 @@ pub(crate) struct Transaction {
 }
 
 /// State that lives as long as a guest's call.
-pub(crate) struct Call {
+pub(crate) struct CallState {
     pub(crate) limits: SqlLimits,
     /// The time of its entry, in microseconds since the Unix epoch.
     pub(crate) time_us: u64,
@@ -129,10 +129,10 @@ pub(crate) struct Call {
     pub(crate) keys_unchecked: bool,
 }
 
-impl Call {
-    fn new(limits: &SqlLimits, time_us: u64, restart_reach: Option<i32>) -> Call {
+impl CallState {
+    fn new(limits: &SqlLimits, time_us: u64, restart_reach: Option<i32>) -> CallState {
         let steps = i64::try_from(limits.sql_steps).unwrap_or(i64::MAX);
-        Call {
+        CallState {
             limits: *limits,
             time_us,
             steps_left: steps,
@@ -155,11 +155,11 @@ pub struct CallEnd {
 }
 
 /// The tables that a statement reads, each with the key of its rows if there is one.
-pub(crate) type Uses = Arc<[(String, Option<Key>)]>;
+pub(crate) type TableUses = Arc<[(String, Option<Key>)]>;
 
 /// Cached information about a schema. Each part is computed when it is first needed.
 #[derive(Default)]
-pub(crate) struct Schema {
+pub(crate) struct SchemaCache {
     pub(crate) size: Option<SchemaSize>,
     /// The columns of the keys of its indexes.
     pub(crate) keys: Option<Arc<Keys>>,
@@ -172,14 +172,14 @@ pub(crate) struct Schema {
     /// Whether it has the tables of stored files.
     pub(crate) has_files: Option<bool>,
     /// What statements use, by their texts.
-    pub(crate) uses: HashMap<String, Uses>,
+    pub(crate) uses: HashMap<String, TableUses>,
     /// What the programs of cached statements can hold, by their texts.
-    pub(crate) reserves: HashMap<String, Reserve>,
+    pub(crate) reserves: HashMap<String, MemoryEstimate>,
     /// Bytes of the compiled statements that were added to the cache.
     pub(crate) compiled_bytes: u64,
 }
 
-impl Schema {
+impl SchemaCache {
     /// Drops the offsets if they may have changed without a change of the schema.
     pub(crate) fn forget_offsets(&mut self) {
         self.offsets.take_if(|offsets| offsets.may_change());
@@ -190,7 +190,7 @@ impl Schema {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SchemaSize {
     /// Bytes of the longest definition.
-    pub(crate) longest: usize,
+    pub(crate) longest_bytes: usize,
     /// Bytes of all definitions, plus [`DEFINITION_BYTES`](crate::bounds::DEFINITION_BYTES) for each.
     pub(crate) bytes: i64,
 }
@@ -222,7 +222,7 @@ impl Database {
     }
 
     /// Opens a connection to a file that will replace the machine's database. It has no WAL, and each commit is synced.
-    pub fn open_aside(path: &Path) -> rusqlite::Result<Database> {
+    pub fn open_replacement(path: &Path) -> rusqlite::Result<Database> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
         turn_off_lookaside(&conn)?;
@@ -250,7 +250,7 @@ impl Database {
 
     fn set_up(mut conn: Connection, writable: bool) -> rusqlite::Result<Database> {
         // A WAL checkpoint of the writer may block a reader for a moment.
-        conn.busy_timeout(LOCK_PATIENCE)?;
+        conn.busy_timeout(LOCK_TIMEOUT)?;
         conn.pragma_update(None, "cache_size", -(if writable { CACHE_KIB_WRITER } else { CACHE_KIB_READER }))?;
         if writable {
             // This opens the unused database `temp`. Otherwise some statement would, on some replicas, and each later
@@ -278,15 +278,15 @@ impl Database {
             policy,
             writable,
             schema_version: -1,
-            schema: Schema::default(),
+            schema: SchemaCache::default(),
             transaction: Transaction::default(),
             call: None,
             trace: None,
-            used: None,
-            shared: None,
+            read_marks: None,
+            shared_results: None,
             linker: None,
             statement_bytes_max: Some(STATEMENT_BYTES_MAX),
-            caches: HOST.part(if writable { Holder::Writers } else { Holder::Readers }),
+            caches: HOST.empty_reservation(if writable { Holder::Writers } else { Holder::Readers }),
             checkpointer: None,
         })
     }
@@ -371,7 +371,7 @@ impl Database {
         let start = || Checkpointer::new(&self.conn, checkpoint_bytes, Database::run_checkpoint_job);
         set_lock_timeout(Duration::ZERO)?;
         let is_empty = self.checkpointer.get_or_insert_with(start).shrink(&self.conn)?;
-        set_lock_timeout(LOCK_PATIENCE)?;
+        set_lock_timeout(LOCK_TIMEOUT)?;
         Ok(is_empty)
     }
 
@@ -382,7 +382,7 @@ impl Database {
 
     /// Runs a checkpoint on a second connection. Returns `None` if the file cannot be opened again, for example for
     /// lack of descriptors; the writer then copies all pages.
-    fn run_checkpoint_job(path: &Path, job: &Job) -> Result<Option<i64>, MachineFault> {
+    fn run_checkpoint_job(path: &Path, job: &CheckpointJob) -> Result<Option<i64>, MachineFault> {
         Database::open_wal(path, OpenFlags::empty()).ok().map(|other| job.run(&other.conn)).transpose()
     }
 
@@ -423,7 +423,7 @@ impl Database {
 
     /// Commits the open transaction.
     pub fn commit(&mut self) -> Result<(), MachineFault> {
-        let gathering = checksums::Gathering::begin();
+        let gathering = checksums::GatherGuard::begin();
         self.transact("COMMIT -- _telegraft_")?;
         drop(gathering);
         if self.status(ffi::SQLITE_DBSTATUS_CACHE_USED).is_some_and(|bytes| bytes > CACHE_BYTES_KEPT) {
@@ -514,9 +514,9 @@ impl Database {
     pub fn enter_guest(&mut self, limits: &SqlLimits, stamp: &Stamp, restart_reach: Option<i32>) {
         self.policy.set_mode(if self.writable { Mode::Write } else { Mode::Read });
         self.policy.call.entry.begin(stamp);
-        self.call = Some(Call::new(limits, stamp.time_us, restart_reach));
+        self.call = Some(CallState::new(limits, stamp.time_us, restart_reach));
         if let Some(trace) = &self.trace {
-            trace.replace_with(|last| Trace { more: last.more, ..Trace::default() });
+            trace.replace_with(|last| Trace { extra_statements: last.extra_statements, ..Trace::default() });
         }
     }
 
@@ -528,7 +528,7 @@ impl Database {
 
     /// Like [`Self::begin_trace`], and keeps the first `statements` of a call too.
     pub fn begin_long_trace(&mut self, statements: usize) {
-        self.trace = Some(RefCell::new(Trace { more: statements, ..Trace::default() }));
+        self.trace = Some(RefCell::new(Trace { extra_statements: statements, ..Trace::default() }));
     }
 
     /// Stops tracing, and returns the trace of the newest call.
@@ -539,7 +539,7 @@ impl Database {
     /// Lends the connection to a guest for a read. Its statements end when it is canceled.
     pub fn enter_query(&mut self, limits: &SqlLimits, stamp: &Stamp, cancellation: &Cancellation) {
         self.enter_guest(limits, stamp, None);
-        self.policy.call.meter.end_when(cancellation);
+        self.policy.call.meter.set_cancellation(cancellation);
     }
 
     /// Lends the writing connection to a guest for a read between two entries. The read cannot be canceled, so its
@@ -563,7 +563,7 @@ impl Database {
     /// Takes the connection back when the guest's call has ended.
     pub fn leave_guest(&mut self) -> CallEnd {
         self.policy.set_mode(Mode::Host);
-        let end = |call: Call| {
+        let end = |call: CallState| {
             let left = u64::try_from(call.steps_left).unwrap_or(0);
             CallEnd { sql_steps: call.limits.sql_steps.saturating_sub(left), restart_reach: call.wants_restart }
         };
@@ -573,12 +573,12 @@ impl Database {
     /// Drops all compiled statements of the guest, and the cached information about the schema.
     pub(crate) fn forget_schema(&mut self) {
         self.conn.flush_prepared_statement_cache();
-        self.schema = Schema::default();
+        self.schema = SchemaCache::default();
     }
 
     /// Must be called at the beginning of a read. If the schema has changed, drops the compiled statements, so that
     /// none is recompiled while it runs.
-    pub fn see_schema(&mut self) -> Result<(), MachineFault> {
+    pub fn refresh_schema(&mut self) -> Result<(), MachineFault> {
         let version =
             || self.conn.prepare_cached("PRAGMA schema_version -- _telegraft_")?.query_row([], |row| row.get(0));
         let version = version().map_err(|e| fault("cannot read the schema's version", e))?;
@@ -633,7 +633,7 @@ impl Database {
     /// # Errors
     ///
     /// If the call is a read, or the output is not valid or exceeds a bound. The call must end then.
-    pub fn add(&self, output: Output) -> Result<(), BadOutput> {
+    pub fn add_output(&self, output: Output) -> Result<(), BadOutput> {
         if !self.writable || self.is_in_short_read() {
             return Err(BadOutput::OutsideWrite);
         }
@@ -659,7 +659,7 @@ impl Database {
     /// information about the schema.
     pub fn schema_replaced(&mut self) {
         self.host_schema_changed();
-        self.policy.effects().saw_ddl(0);
+        self.policy.effects().record_ddl(0);
     }
 
     /// Must be called when the host has created tables of its own.
@@ -678,7 +678,7 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkpointer::tests::TURN;
+    use crate::checkpointer::tests::TEST_LOCK;
 
     /// Commits rows of 400 kB, one at a time, with a WAL checkpoint for about every ten.
     fn write(database: &mut Database, rows: u32) {
@@ -698,7 +698,7 @@ mod tests {
 
     #[test]
     fn the_wal_and_the_page_cache_stay_small_while_the_writer_writes() {
-        let _turn = TURN.lock();
+        let _turn = TEST_LOCK.lock();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.db");
         let mut database = Database::open_writer(&path).unwrap();
@@ -712,7 +712,7 @@ mod tests {
 
     #[test]
     fn commits_are_made_durable_while_a_thread_copies_pages() {
-        let _turn = TURN.lock();
+        let _turn = TEST_LOCK.lock();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("machine.db");
         let copy = folder.path().join("copy.db");

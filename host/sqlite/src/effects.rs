@@ -34,8 +34,8 @@ use telegraft_ports::cause::{BadOutput, LongKey};
 
 use crate::{
     cost::{keys::Keys, offsets},
-    errors::is_guests,
-    marks::{Changed, Mark},
+    errors::is_guest_error,
+    marks::{ChangeMarks, Mark},
     names::quote,
     outputs::{Output, Outputs},
 };
@@ -63,15 +63,15 @@ pub struct TableChanges {
 pub struct Effects {
     recorder: Mutex<Recorder>,
     /// Set if the data exceeds its limit: the running statement must be interrupted.
-    outgrown: AtomicBool,
+    exceeds_data_limit: AtomicBool,
 }
 
 /// An entry's effects at one moment.
-pub(crate) struct SoFar {
+pub(crate) struct EffectsSavepoint {
     /// Number of row changes so far, including undone ones. Equal numbers mean that nothing changed in between.
     pub rows_seen: u64,
     /// Logical bytes that the entry has added to the data.
-    grown: i64,
+    growth_bytes: i64,
     tables: Option<BTreeMap<String, TableChanges>>,
     /// Number of changes of watched tables that are listed.
     listed: usize,
@@ -92,13 +92,13 @@ struct Recorder {
     /// Whether a guest's statement is running.
     recording: bool,
     /// Whether recording is turned off permanently.
-    blind: bool,
+    is_disabled: bool,
     /// Number of row changes that the hook has ever seen.
     rows_seen: u64,
     /// Counts by table; `None` unless they were requested.
     tables: Option<BTreeMap<String, TableChanges>>,
     /// The marks of all changed rows, also of the host's; `None` unless they were requested.
-    changed: Option<Changed>,
+    changed: Option<ChangeMarks>,
     entry: EntryEffects,
 }
 
@@ -110,13 +110,13 @@ struct EntryEffects {
     /// Hash of the row changes that did not fit into the buffer.
     overflow: Option<Box<blake3::Hasher>>,
     /// Logical bytes by which the entry has made the data larger.
-    grown: i64,
+    growth_bytes: i64,
     /// Maximum of `grown`.
-    grown_max: i64,
+    growth_bytes_max: i64,
     /// Whether the entry has changed the schema.
-    ddl: bool,
+    has_ddl: bool,
     /// Tables whose rows are not counted by the hook, but measured before and after DDL.
-    measured: Vec<String>,
+    measured_tables: Vec<String>,
     /// While a writing statement runs, the keys of the schema, and whether a row's keys may be too long.
     keys: Option<(Arc<Keys>, bool)>,
     /// The key because of which a row of the statement could not be written.
@@ -136,7 +136,7 @@ struct Row {
     /// Its logical bytes.
     bytes: i64,
     /// The logical bytes of its last column.
-    last: i64,
+    last_column_bytes: i64,
 }
 
 impl Effects {
@@ -144,15 +144,15 @@ impl Effects {
         self.recorder.lock()
     }
 
-    /// Begins an entry that may add at most `grown_max` logical bytes to the data.
+    /// Begins an entry that may add at most `growth_bytes_max` logical bytes to the data.
     pub fn begin(&self, grown_max: i64) {
-        self.replace_entry(|_| EntryEffects { grown_max, ..EntryEffects::default() });
+        self.replace_entry(|_| EntryEffects { growth_bytes_max: grown_max, ..EntryEffects::default() });
     }
 
     /// Discards the effects of an entry that was undone. The entry may begin again.
     pub fn forget(&self) {
         self.replace_entry(|old| EntryEffects {
-            grown_max: old.grown_max,
+            growth_bytes_max: old.growth_bytes_max,
             watched: old.watched.take(),
             sample: old.sample,
             ..EntryEffects::default()
@@ -162,7 +162,7 @@ impl Effects {
     /// Replaces all that lives as long as an entry. `outgrown` is kept outside the recorder, so that it can be read
     /// without the lock.
     fn replace_entry(&self, new: impl FnOnce(&mut EntryEffects) -> EntryEffects) {
-        self.outgrown.store(false, Relaxed);
+        self.exceeds_data_limit.store(false, Relaxed);
         let entry = &mut self.recorder().entry;
         let mut buffer = std::mem::take(&mut entry.buffer);
         buffer.clear();
@@ -185,7 +185,7 @@ impl Effects {
     pub(crate) fn add(&self, output: Output) -> Result<(), BadOutput> {
         let entry = &mut self.recorder().entry;
         entry.outputs.push(output)?.encode(&mut entry.buffer);
-        entry.shorten_buffer();
+        entry.hash_full_buffer();
         Ok(())
     }
 
@@ -198,79 +198,80 @@ impl Effects {
     /// Takes the entry's outputs; `None` if it has none. They stay a part of its digest.
     pub fn take_outputs(&self) -> Option<Outputs> {
         let entry = &mut self.recorder().entry;
-        if entry.ddl
+        if entry.has_ddl
             && let Some(watched) = &entry.watched
         {
             // The hook does not see what DDL does to rows.
             entry.outputs.unlisted.extend(watched.iter().cloned());
         }
-        let Outputs { of_guest, rows, unlisted, .. } = &entry.outputs;
+        let Outputs { guest_outputs: of_guest, rows, unlisted, .. } = &entry.outputs;
         (!of_guest.is_empty() || !rows.is_empty() || !unlisted.is_empty()).then(|| std::mem::take(&mut entry.outputs))
     }
 
     /// Removes the changes of a failed statement from the list of watched rows. Unless the statement `is_undone` for
     /// certain, some of those changes may have stayed, so their tables count as changed in a way that is not listed.
-    pub(crate) fn unlist(&self, before: &SoFar, is_undone: bool) {
+    pub(crate) fn unlist(&self, before: &EffectsSavepoint, is_undone: bool) {
         let outputs = &mut self.recorder().entry.outputs;
-        if is_undone { outputs.rows.truncate(before.listed) } else { outputs.doubt_rows(before.listed) }
+        if is_undone { outputs.rows.truncate(before.listed) } else { outputs.unlist_rows_after(before.listed) }
     }
 
     /// Turns recording on when a guest's statement begins, and off when it ends.
     pub(crate) fn record(&self, on: bool) {
         let mut recorder = self.recorder();
-        recorder.recording = on && !recorder.blind;
+        recorder.recording = on && !recorder.is_disabled;
     }
 
     /// Turns recording off permanently.
-    pub fn see_nothing(&self) {
-        self.recorder().blind = true;
+    pub fn disable(&self) {
+        self.recorder().is_disabled = true;
     }
 
     /// Begins DDL that creates, drops or alters these tables. Row changes in them are not counted, because the tables
     /// are measured before and after.
     pub(crate) fn begin_ddl(&self, tables: impl IntoIterator<Item = String>) {
-        self.recorder().entry.measured.extend(tables);
+        self.recorder().entry.measured_tables.extend(tables);
     }
 
     /// Ends DDL, successful or not.
     pub(crate) fn end_ddl(&self) {
-        self.recorder().entry.measured.clear();
+        self.recorder().entry.measured_tables.clear();
     }
 
     /// Records that DDL has changed the schema, and added `grown` logical bytes to the tables.
-    pub(crate) fn saw_ddl(&self, grown: i64) {
+    pub(crate) fn record_ddl(&self, grown: i64) {
         let entry = &mut self.recorder().entry;
-        entry.ddl = true;
-        entry.grow(grown, &self.outgrown);
+        entry.has_ddl = true;
+        entry.grow(grown, &self.exceeds_data_limit);
     }
 
     /// Whether the entry has exceeded the limit of the data.
-    pub fn outgrown(&self) -> bool {
-        self.outgrown.load(Relaxed)
+    pub fn exceeds_data_limit(&self) -> bool {
+        self.exceeds_data_limit.load(Relaxed)
     }
 
     /// Logical bytes that the entry has added to the data; negative if it has removed some.
-    pub fn grown(&self) -> i64 {
-        self.recorder().entry.grown
+    pub fn growth_bytes(&self) -> i64 {
+        self.recorder().entry.growth_bytes
     }
 
     /// Logical bytes that the entry may still add to the data.
-    pub fn room(&self) -> i64 {
+    pub fn remaining_bytes(&self) -> i64 {
         let entry = &self.recorder().entry;
-        entry.grown_max.saturating_sub(entry.grown)
+        entry.growth_bytes_max.saturating_sub(entry.growth_bytes)
     }
 
     /// Sets the growth back to `grown`, its value before a statement that was undone.
-    pub(crate) fn set_grown(&self, grown: i64) {
+    pub(crate) fn set_growth_bytes(&self, grown: i64) {
         let entry = &mut self.recorder().entry;
-        entry.grown = grown;
-        self.outgrown.store(grown > entry.grown_max.max(0), Relaxed);
+        entry.growth_bytes = grown;
+        self.exceeds_data_limit.store(grown > entry.growth_bytes_max.max(0), Relaxed);
     }
 
     /// Takes the marks of the rows that were changed since the last call. `collects` says whether marks are collected
     /// until the next call. Returns `None` if the last call had not asked for that.
     pub fn take_marks(&self, collects: bool) -> Option<Vec<Mark>> {
-        std::mem::replace(&mut self.recorder().changed, collects.then(Changed::default)).map(Changed::into_marks)
+        std::mem::replace(&mut self.recorder().changed, collects.then(ChangeMarks::default))
+            .map(ChangeMarks::into_marks)
     }
 
     /// Turns counting of rows by table on or off.
@@ -284,16 +285,16 @@ impl Effects {
     }
 
     /// The effects so far, to which the next statement may have to be undone.
-    pub(crate) fn so_far(&self) -> SoFar {
+    pub(crate) fn savepoint(&self) -> EffectsSavepoint {
         let recorder = self.recorder();
-        let grown = recorder.entry.grown;
+        let grown = recorder.entry.growth_bytes;
         let listed = recorder.entry.outputs.rows.len();
-        SoFar { rows_seen: recorder.rows_seen, grown, tables: recorder.tables.clone(), listed }
+        EffectsSavepoint { rows_seen: recorder.rows_seen, growth_bytes: grown, tables: recorder.tables.clone(), listed }
     }
 
     /// Restores the effects from before a statement that was undone. The statement must not have changed the schema.
-    pub(crate) fn back_to(&self, before: &SoFar) {
-        self.set_grown(before.grown);
+    pub(crate) fn roll_back_to(&self, before: &EffectsSavepoint) {
+        self.set_growth_bytes(before.growth_bytes);
         let mut recorder = self.recorder();
         recorder.tables.clone_from(&before.tables);
         recorder.entry.long_key = None;
@@ -302,7 +303,7 @@ impl Effects {
 
     /// Sets the keys of the rows that the next statement writes, and whether the hook must check their length because
     /// nothing else bounds it.
-    pub(crate) fn keep_to(&self, keys: Option<(Arc<Keys>, bool)>) {
+    pub(crate) fn set_keys(&self, keys: Option<(Arc<Keys>, bool)>) {
         self.recorder().entry.keys = keys;
     }
 
@@ -312,8 +313,8 @@ impl Effects {
     }
 
     /// Records that a row of the table has this offset.
-    pub(crate) fn saw_offset(&self, table: &str, offset: i64) {
-        self.recorder().entry.saw_offset(table, offset);
+    pub(crate) fn record_offset(&self, table: &str, offset: i64) {
+        self.recorder().entry.record_offset(table, offset);
     }
 
     /// Takes the offsets of written rows, by table.
@@ -323,18 +324,18 @@ impl Effects {
 
     /// Records a row change, and returns what it costs. Called by the pre-update hook, also for the host's own rows,
     /// which get marks but are not part of the digest.
-    pub(crate) fn see(&self, table: &str, case: &PreUpdateCase) -> RowCost {
+    pub(crate) fn record_change(&self, table: &str, case: &PreUpdateCase) -> RowCost {
         let mut recorder = self.recorder();
         recorder.rows_seen += 1;
         if let Some(changed) = &mut recorder.changed {
-            changed.see(table, case);
+            changed.record_change(table, case);
         }
         if let Some((keys, true)) = &recorder.entry.keys
             && recorder.entry.long_key.is_none()
         {
             recorder.entry.long_key = match case {
                 PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } => {
-                    keys.refuse(table, new.get_column_count(), |i| new.get_new_column_value(i))
+                    keys.find_long_key(table, new.get_column_count(), |i| new.get_new_column_value(i))
                 }
                 PreUpdateCase::Delete(_) | PreUpdateCase::Unknown => None,
             };
@@ -342,8 +343,8 @@ impl Effects {
         if !recorder.recording {
             return RowCost::default();
         }
-        let (bytes, offset) = recorder.see(table, case, &self.outgrown);
-        let columns = u64::try_from(columns(case)).unwrap_or_default();
+        let (bytes, offset) = recorder.record_change(table, case, &self.exceeds_data_limit);
+        let columns = u64::try_from(column_count(case)).unwrap_or_default();
         let mut steps = bytes as u64 / BYTES_PER_STEP.unsigned_abs() + columns / COLUMNS_PER_STEP;
         if let Some((keys, _)) = &recorder.entry.keys
             && keys.may_cost(bytes)
@@ -367,13 +368,13 @@ impl Effects {
             hasher.update(overflow.finalize().as_bytes());
         }
         hasher.update(&entry.buffer);
-        entry.ddl
+        entry.has_ddl
     }
 }
 
 impl Recorder {
     /// Records a row change. Returns its length in bytes, and the offset of the new row.
-    fn see(&mut self, table: &str, case: &PreUpdateCase, outgrown: &AtomicBool) -> (usize, i64) {
+    fn record_change(&mut self, table: &str, case: &PreUpdateCase, outgrown: &AtomicBool) -> (usize, i64) {
         if let Some(tables) = &mut self.tables {
             let changes = tables.entry(table.to_owned()).or_default();
             match case {
@@ -383,20 +384,20 @@ impl Recorder {
                 PreUpdateCase::Unknown => (),
             }
         }
-        self.entry.see(table, case, outgrown)
+        self.entry.record_change(table, case, outgrown)
     }
 }
 
 impl EntryEffects {
     fn grow(&mut self, by: i64, outgrown: &AtomicBool) {
-        self.grown = self.grown.saturating_add(by);
+        self.growth_bytes = self.growth_bytes.saturating_add(by);
         // An entry that makes oversized data smaller is allowed.
-        if self.grown > self.grown_max.max(0) {
+        if self.growth_bytes > self.growth_bytes_max.max(0) {
             outgrown.store(true, Relaxed);
         }
     }
 
-    fn saw_offset(&mut self, table: &str, offset: i64) {
+    fn record_offset(&mut self, table: &str, offset: i64) {
         if offset > 0 {
             let longest = self.offsets.entry(table.to_ascii_lowercase()).or_default();
             *longest = offset.max(*longest);
@@ -404,87 +405,91 @@ impl EntryEffects {
     }
 
     /// Encodes a row change. Returns its length in bytes, and the offset of the new row.
-    fn see(&mut self, table: &str, case: &PreUpdateCase, outgrown: &AtomicBool) -> (usize, i64) {
+    fn record_change(&mut self, table: &str, case: &PreUpdateCase, outgrown: &AtomicBool) -> (usize, i64) {
         let before = self.buffer.len();
         let (grown, new) = match case {
             PreUpdateCase::Insert(new) => {
-                self.head(1, table);
-                let new = self.row(new.get_new_row_id(), new.get_column_count(), |i| new.get_new_column_value(i));
+                self.encode_header(1, table);
+                let new =
+                    self.encode_row(new.get_new_row_id(), new.get_column_count(), |i| new.get_new_column_value(i));
                 (new.bytes, new)
             }
             PreUpdateCase::Delete(old) => {
-                self.head(2, table);
-                let old = self.row(old.get_old_row_id(), old.get_column_count(), |i| old.get_old_column_value(i));
+                self.encode_header(2, table);
+                let old =
+                    self.encode_row(old.get_old_row_id(), old.get_column_count(), |i| old.get_old_column_value(i));
                 (-old.bytes, Row::default())
             }
             PreUpdateCase::Update { old_value_accessor: old, new_value_accessor: new } => {
-                self.head(3, table);
-                let old = self.row(old.get_old_row_id(), old.get_column_count(), |i| old.get_old_column_value(i));
-                let new = self.row(new.get_new_row_id(), new.get_column_count(), |i| new.get_new_column_value(i));
+                self.encode_header(3, table);
+                let old =
+                    self.encode_row(old.get_old_row_id(), old.get_column_count(), |i| old.get_old_column_value(i));
+                let new =
+                    self.encode_row(new.get_new_row_id(), new.get_column_count(), |i| new.get_new_column_value(i));
                 (new.bytes - old.bytes, new)
             }
             PreUpdateCase::Unknown => (0, Row::default()),
         };
-        let offset = offsets::offset(new.bytes - new.last);
-        self.saw_offset(table, offset);
+        let offset = offsets::offset(new.bytes - new.last_column_bytes);
+        self.record_offset(table, offset);
         // `sqlite_sequence` does not count: the hook reports the rows that a guest deletes there, but not those that
         // SQLite inserts.
-        if table != "sqlite_sequence" && !self.measured.iter().any(|measured| measured == table) {
+        if table != "sqlite_sequence" && !self.measured_tables.iter().any(|measured| measured == table) {
             self.grow(grown, outgrown);
         }
         let bytes = self.buffer.len() - before;
-        self.shorten_buffer();
+        self.hash_full_buffer();
         if let Some(watched) = &self.watched {
-            self.outputs.see(watched, self.sample, table, case, bytes);
+            self.outputs.record_change(watched, self.sample, table, case, bytes);
         }
         (bytes, offset)
     }
 
     /// Moves a full buffer into the running hash, so that a large entry needs little memory.
-    fn shorten_buffer(&mut self) {
+    fn hash_full_buffer(&mut self) {
         if self.buffer.len() >= BUFFER_BYTES {
             self.overflow.get_or_insert_with(Box::default).update(&self.buffer);
             self.buffer.clear();
         }
     }
 
-    fn head(&mut self, tag: u8, table: &str) {
+    fn encode_header(&mut self, tag: u8, table: &str) {
         self.buffer.push(tag);
         self.buffer.extend_from_slice(&(table.len() as u32).to_le_bytes());
         self.buffer.extend_from_slice(table.as_bytes());
     }
 
     /// Encodes one side of a change.
-    fn row<'v>(&mut self, id: i64, columns: i32, value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>) -> Row {
+    fn encode_row<'v>(&mut self, id: i64, columns: i32, value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>) -> Row {
         self.buffer.extend_from_slice(&id.to_le_bytes());
-        let mut row = Row { bytes: 8, last: 0 };
+        let mut row = Row { bytes: 8, last_column_bytes: 0 };
         for column in 0..columns {
             // A value that cannot be read (out of memory) counts as a null, and the digests will
             // differ.
-            row.last = match value(column).unwrap_or(ValueRef::Null) {
+            row.last_column_bytes = match value(column).unwrap_or(ValueRef::Null) {
                 ValueRef::Null => {
                     self.buffer.push(0);
                     1
                 }
-                ValueRef::Integer(i) => self.number(1, i.to_le_bytes()),
-                ValueRef::Real(r) => self.number(2, r.to_bits().to_le_bytes()),
-                ValueRef::Text(t) => self.long(3, t),
-                ValueRef::Blob(b) => self.long(4, b),
+                ValueRef::Integer(i) => self.encode_number(1, i.to_le_bytes()),
+                ValueRef::Real(r) => self.encode_number(2, r.to_bits().to_le_bytes()),
+                ValueRef::Text(t) => self.encode_bytes(3, t),
+                ValueRef::Blob(b) => self.encode_bytes(4, b),
             };
-            row.bytes += row.last;
+            row.bytes += row.last_column_bytes;
         }
         row
     }
 
     /// Encodes a number, and returns its logical bytes.
-    fn number(&mut self, tag: u8, bytes: [u8; 8]) -> i64 {
+    fn encode_number(&mut self, tag: u8, bytes: [u8; 8]) -> i64 {
         self.buffer.push(tag);
         self.buffer.extend_from_slice(&bytes);
         8
     }
 
     /// Encodes a text or a blob, and returns its logical bytes.
-    fn long(&mut self, tag: u8, bytes: &[u8]) -> i64 {
+    fn encode_bytes(&mut self, tag: u8, bytes: &[u8]) -> i64 {
         self.buffer.push(tag);
         self.buffer.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
         self.buffer.extend_from_slice(bytes);
@@ -506,7 +511,7 @@ pub(crate) struct TableSize {
 const COLUMNS_PER_STEP: u64 = 16;
 
 /// The number of columns in the changed row.
-fn columns(case: &PreUpdateCase) -> i32 {
+fn column_count(case: &PreUpdateCase) -> i32 {
     match case {
         PreUpdateCase::Insert(new) => new.get_column_count(),
         PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } => old.get_column_count(),
@@ -548,7 +553,7 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
                 size.bytes = Some(bytes);
                 return Ok(size);
             }
-            Err(error) if error.sqlite_error_code().is_some_and(is_guests) => return Ok(size),
+            Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => return Ok(size),
             Err(error) => return Err(error),
         };
         count += 1;

@@ -5,13 +5,13 @@ use std::{borrow::Cow, fs::File};
 
 use nix::errno::Errno;
 use rusqlite::{Error as SqlError, ErrorCode, ffi};
-use telegraft_ports::{Advised, Cause, Ended, FaultKind, MachineFault, Root, cause::Limit};
+use telegraft_ports::{CallAbort, Cause, ErrorWithAdvice, FaultKind, MachineFault, RootCause, cause::Limit};
 
 use crate::{checksums, value::StoreError};
 
 /// Tells operators how to rebuild a host's data. Nothing is lost: the log stays as it is, and the old files are kept
 /// until the next snapshot.
-pub const REBUILD: &str = "rebuild this host's copy of the data with `telegraft machine rebuild MACHINE --host ADDRESS`: it comes \
+pub const REBUILD_ADVICE: &str = "rebuild this host's copy of the data with `telegraft machine rebuild MACHINE --host ADDRESS`: it comes \
                            from a snapshot and the log, or from another host";
 
 /// Why a guest's statement ended without a result.
@@ -20,14 +20,14 @@ pub enum SqlEnd {
     /// The guest gets this error, and may continue.
     Guest(StoreError),
     /// The guest's call ends.
-    Ended(Ended),
+    Ended(CallAbort),
 }
 
 /// Whether only the statement's text and the data cause this error, so that it is the same on every replica. All other
 /// errors are the host's. "Full" always refers to the disk, because `sqlite_sequence` and the largest row id are out of
 /// a guest's reach.
 #[must_use]
-pub fn is_guests(code: ErrorCode) -> bool {
+pub fn is_guest_error(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::ConstraintViolation
@@ -41,34 +41,34 @@ pub fn is_guests(code: ErrorCode) -> bool {
 }
 
 /// Ends the call with this cause.
-pub(crate) fn ends(cause: Cause) -> SqlEnd {
+pub(crate) fn end_call(cause: Cause) -> SqlEnd {
     SqlEnd::Ended(cause.into())
 }
 
 /// Ends the call because it has reached this limit.
-pub(crate) fn over(limit: Limit, max: u64) -> SqlEnd {
-    ends(Cause::LimitReached { limit, max, actual: None })
+pub(crate) fn limit_reached(limit: Limit, max: u64) -> SqlEnd {
+    end_call(Cause::LimitReached { limit, max, actual: None })
 }
 
 /// Converts an error of SQLite into a fault, with advice on what to do about it. `doing` says what failed.
 #[must_use]
 pub fn fault(doing: &str, error: SqlError) -> MachineFault {
-    let (kind, advice) = advice(&error);
-    let fault = MachineFault::new(doing).of_kind(kind);
+    let (kind, advice) = kind_and_advice(&error);
+    let fault = MachineFault::new(doing).with_kind(kind);
     match advice {
-        Some(advice) => fault.caused_by(Advised::new(Root(error), advice)),
-        None => fault.caused_by(Root(error)),
+        Some(advice) => fault.caused_by(ErrorWithAdvice::new(RootCause(error), advice)),
+        None => fault.caused_by(RootCause(error)),
     }
 }
 
 /// The kind of fault that an error of SQLite is, and what the operator should do about it, if that is known.
-fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
+fn kind_and_advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
     const NO_SPACE: &str = "The disk is full: free some space";
     const NO_MEMORY: &str = "This host is out of memory: give it more, or let it run fewer reads at a time";
     let (kind, advice) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-            let page = checksums::take_damaged().map(|page| format!(" ({page})"));
-            let advice = format!("The database is damaged{}: {REBUILD}", page.unwrap_or_default());
+            let page = checksums::take_damage().map(|page| format!(" ({page})"));
+            let advice = format!("The database is damaged{}: {REBUILD_ADVICE}", page.unwrap_or_default());
             return (FaultKind::Damaged, Some(advice.into()));
         }
         Some(ErrorCode::DiskFull) => (FaultKind::NoSpace, NO_SPACE),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use rusqlite::types::ValueRef;
-use telegraft_ports::{Cause, Ended, MachineFault, cause::BadFileUse};
+use telegraft_ports::{CallAbort, Cause, MachineFault, cause::BadFileUse};
 
 use crate::{
     connection::Database,
@@ -33,7 +33,7 @@ impl Database {
 
     /// Returns a file if it exists and its state allows this use, and otherwise `None`. Attaching or deleting it
     /// becomes an output of the entry. This costs no steps.
-    pub fn use_file(&mut self, id: &str, file_use: FileUse, is_read: bool) -> Result<Option<StoredFile>, Ended> {
+    pub fn use_file(&mut self, id: &str, file_use: FileUse, is_read: bool) -> Result<Option<StoredFile>, CallAbort> {
         let changes = matches!(file_use, FileUse::Attach | FileUse::Delete);
         match file_use {
             FileUse::Link if !is_read => return Err(Cause::BadFileUse(BadFileUse::LinkInWrite).into()),
@@ -43,7 +43,7 @@ impl Database {
             _ => {}
         }
         let time_us = self.call.as_ref().map_or(0, |call| call.time_us);
-        let usable_file = self.file(id)?.filter(|file| match file.state {
+        let usable_file = self.read_file_row(id)?.filter(|file| match file.state {
             // An upload can be attached only until it expires. A state from a backup may have an upload whose bytes are
             // gone by now.
             FileState::Uploaded if file_use == FileUse::Attach => time_us < file.time_us,
@@ -53,20 +53,20 @@ impl Database {
         });
         if changes && usable_file.is_some() {
             let output = Output::File { id: id.to_owned(), is_attached: file_use == FileUse::Attach };
-            self.add(output).map_err(|_| Cause::BadFileUse(BadFileUse::TooMany))?;
+            self.add_output(output).map_err(|_| Cause::BadFileUse(BadFileUse::TooMany))?;
         }
         Ok(usable_file)
     }
 
     /// Sets what makes the links of this connection, unless it has that already.
-    pub fn link_with(&mut self, linker: &Arc<dyn Linker>) {
+    pub fn set_linker(&mut self, linker: &Arc<dyn Linker>) {
         self.linker.get_or_insert_with(|| Arc::clone(linker));
     }
 
     /// The link to a file that [`Database::use_file`] has returned. Without a linker, as in tests and trials, it leads
     /// nowhere.
     pub fn link(&mut self, file: &StoredFile, is_download: bool) -> Option<String> {
-        self.used.iter_mut().for_each(|used| used.add(LINKS, None));
+        self.read_marks.iter_mut().for_each(|used| used.add(LINKS, None));
         match &self.linker {
             Some(linker) => linker.link(file, is_download),
             None => Some(format!("/files/{}{}", file.id, if is_download { "?download" } else { "" })),
@@ -74,11 +74,11 @@ impl Database {
     }
 
     /// Reads a file's row as the running call sees it, with the call's own attachments and deletions applied.
-    fn file(&mut self, id: &str) -> Result<Option<StoredFile>, MachineFault> {
+    fn read_file_row(&mut self, id: &str) -> Result<Option<StoredFile>, MachineFault> {
         if id.len() > NAME_BYTES_MAX {
             return Ok(None);
         }
-        let Self { conn, policy, schema, used, .. } = self;
+        let Self { conn, policy, schema, read_marks: used, .. } = self;
         used.iter_mut().for_each(|used| used.add(FILES_TABLE, Some(ValueRef::Text(id.as_bytes()))));
         let stored_row = policy.as_host(|| {
             let exists = schema.has_files.map_or_else(|| stored_files::has_tables(conn), Ok)?;

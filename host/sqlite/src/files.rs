@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use telegraft_ports::{Advised, FaultKind, MachineFault};
+use telegraft_ports::{ErrorWithAdvice, FaultKind, MachineFault};
 
 /// Suffixes of the files that SQLite may leave next to a database file.
 const SUFFIXES: [&str; 4] = ["", "-wal", "-shm", "-journal"];
@@ -42,5 +42,7 @@ pub fn file_fault(doing: &str, path: &Path, error: io::Error) -> MachineFault {
     let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     // A failed sync may have lost earlier writes, so waiting for space would not be enough.
     let kind = if is_full && doing != "sync" { FaultKind::NoSpace } else { FaultKind::Other };
-    MachineFault::new(format!("cannot {doing} {}", path.display())).of_kind(kind).caused_by(Advised::new(error, advice))
+    MachineFault::new(format!("cannot {doing} {}", path.display()))
+        .with_kind(kind)
+        .caused_by(ErrorWithAdvice::new(error, advice))
 }

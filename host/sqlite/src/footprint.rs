@@ -32,22 +32,22 @@ const FEW_VALUES: i64 = 256;
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
     /// Number of values.
-    values: i64,
+    value_count: i64,
     /// Number of those that a function builds, in a block that may be twice as long.
-    built: i64,
+    built_count: i64,
     /// Bytes that do not depend on the reach.
-    fixed: i64,
+    fixed_bytes: i64,
     /// Number of registers that its widest `Copy` fills in one step.
     widest_copy: i64,
 }
 
 /// A set of registers or cursors.
-struct Places {
+struct FilledSet {
     is_filled: Vec<bool>,
     count: i64,
 }
 
-impl Places {
+impl FilledSet {
     fn new(length: u32) -> Self {
         Self { is_filled: vec![false; length as usize + 1], count: 0 }
     }
@@ -62,8 +62,8 @@ impl Places {
 }
 
 /// The registers that a program fills, and those of them whose values a function builds.
-fn filled(program: Program<'_>) -> [Places; 2] {
-    let [mut values, mut built] = [program.registers; 2].map(Places::new);
+fn filled_sets(program: Program<'_>) -> [FilledSet; 2] {
+    let [mut values, mut built] = [program.registers; 2].map(FilledSet::new);
     for instruction in program.instructions {
         let (first, count) = instruction.filled();
         values.fill(first, count);
@@ -74,7 +74,7 @@ fn filled(program: Program<'_>) -> [Places; 2] {
 
 /// The number of each register that a program fills, and whether a function may build its value.
 pub(crate) fn filled_registers(program: Program<'_>) -> impl Iterator<Item = (usize, bool)> + use<> {
-    let [values, built] = filled(program);
+    let [values, built] = filled_sets(program);
     let kinds = values.is_filled.into_iter().zip(built.is_filled).enumerate();
     kinds.filter_map(|(number, (is_filled, is_built))| is_filled.then_some((number, is_built)))
 }
@@ -92,10 +92,10 @@ pub(crate) fn column_bytes(program: Program<'_>) -> i64 {
 
 impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
-    pub(crate) fn of(program: Program<'_>) -> Self {
+    pub(crate) fn of_program(program: Program<'_>) -> Self {
         let Program { instructions, registers, cursors } = program;
-        let [values, built] = filled(program);
-        let mut read = Places::new(cursors);
+        let [values, built] = filled_sets(program);
+        let mut read = FilledSet::new(cursors);
         let mut fixed =
             i64::from(registers) * REGISTER_BYTES + i64::from(cursors) * CURSOR_BYTES + column_bytes(program);
         let mut widest_copy = 0;
@@ -117,25 +117,30 @@ impl Footprint {
             fixed += 1;
         }
         documents += DOCUMENTS_CACHED.min(calls);
-        Self { values: values.count + read.count + 2 * documents, built: built.count + documents, fixed, widest_copy }
+        Self {
+            value_count: values.count + read.count + 2 * documents,
+            built_count: built.count + documents,
+            fixed_bytes: fixed,
+            widest_copy,
+        }
     }
 
     /// Its bytes within this reach.
     pub(crate) fn bytes(self, reach: i32) -> i64 {
-        let copied_bytes = (self.values - self.built) * block_bytes(reach.into(), false);
-        self.fixed + copied_bytes + self.built * block_bytes(reach.into(), true)
+        let copied_bytes = (self.value_count - self.built_count) * block_bytes(reach.into(), false);
+        self.fixed_bytes + copied_bytes + self.built_count * block_bytes(reach.into(), true)
     }
 
     /// Its bytes without any value.
     pub(crate) fn fixed_bytes(self) -> i64 {
-        self.fixed
+        self.fixed_bytes
     }
 
     fn max(self, other: Self) -> Self {
         Self {
-            values: self.values.max(other.values),
-            built: self.built.max(other.built),
-            fixed: self.fixed.max(other.fixed),
+            value_count: self.value_count.max(other.value_count),
+            built_count: self.built_count.max(other.built_count),
+            fixed_bytes: self.fixed_bytes.max(other.fixed_bytes),
             widest_copy: self.widest_copy.max(other.widest_copy),
         }
     }
@@ -143,36 +148,36 @@ impl Footprint {
 
 /// What counts before a statement runs.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Reserve {
+pub(crate) struct MemoryEstimate {
     own: Footprint,
     /// The largest of its subprograms, because the [frame](crate::frames) that exceeds the bound cannot be stopped at
     /// once.
-    called: Option<Footprint>,
+    largest_subprogram: Option<Footprint>,
     /// The values of `own` whose lengths are known in this run, and the bytes of their blocks.
     known: Footprint,
     known_bytes: i64,
 }
 
-impl Reserve {
+impl MemoryEstimate {
     /// Measures a statement's program.
-    pub(crate) fn of(program: Program<'_>) -> Self {
+    pub(crate) fn of_statement(program: Program<'_>) -> Self {
         let mut pending = vec![program];
         let mut seen = BTreeSet::new();
         let mut called = None::<Footprint>;
         while let Some(caller) = pending.pop() {
             for callee in caller.instructions.iter().filter_map(Instruction::called) {
                 if seen.insert(callee.instructions.as_ptr()) {
-                    called = Some(called.unwrap_or_default().max(Footprint::of(callee)));
+                    called = Some(called.unwrap_or_default().max(Footprint::of_program(callee)));
                     pending.push(callee);
                 }
             }
         }
-        Self { own: Footprint::of(program), called, ..Self::default() }
+        Self { own: Footprint::of_program(program), largest_subprogram: called, ..Self::default() }
     }
 
-    /// Whether it has enough values for [`Reserve::narrow`] to matter.
+    /// Whether it has enough values for [`MemoryEstimate::narrow`] to matter.
     pub(crate) fn is_large(self) -> bool {
-        self.own.values > FEW_VALUES
+        self.own.value_count > FEW_VALUES
     }
 
     /// Counts values by their lengths where those follow from the lengths of the parameters. Only once for a run.
@@ -181,8 +186,8 @@ impl Reserve {
         for (number, is_built) in filled_registers(program) {
             let block = block_bytes(lengths[number], is_built);
             if block < SHORT_BYTES_MAX {
-                self.known.values += 1;
-                self.known.built += i64::from(is_built);
+                self.known.value_count += 1;
+                self.known.built_count += i64::from(is_built);
                 self.known_bytes += block;
             }
         }
@@ -201,21 +206,21 @@ impl Reserve {
 
     /// The part of its largest subprogram.
     pub(crate) fn called_bytes(self, reach: i32) -> i64 {
-        self.called.unwrap_or_default().bytes(reach)
+        self.largest_subprogram.unwrap_or_default().bytes(reach)
     }
 
     /// The part of its largest subprogram, without any value.
     pub(crate) fn called_fixed_bytes(self) -> i64 {
-        self.called.unwrap_or_default().fixed
+        self.largest_subprogram.unwrap_or_default().fixed_bytes
     }
 
     /// The most bytes that a subprogram copies in one step.
     pub(crate) fn called_copy_bytes(self, reach: i32) -> i64 {
-        self.called.unwrap_or_default().widest_copy * block_bytes(reach.into(), false)
+        self.largest_subprogram.unwrap_or_default().widest_copy * block_bytes(reach.into(), false)
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.
     pub(crate) fn has_subprograms(self) -> bool {
-        self.called.is_some()
+        self.largest_subprogram.is_some()
     }
 }

@@ -33,7 +33,7 @@ use std::{
 
 use rusqlite::{Connection, ffi};
 
-pub(crate) use self::measurement::{Measurement, Method, STEPS_PER_MEASUREMENT};
+pub(crate) use self::measurement::{Measurement, MeasurementMethod, STEPS_PER_MEASUREMENT};
 use crate::{
     budget,
     footprint::Footprint,
@@ -46,12 +46,12 @@ const INNER_BYTES_FREE: i64 = 4 << 20;
 
 /// The frames of one run of a statement.
 pub(crate) struct Frames<'m> {
-    count: RefCell<Count>,
+    count: RefCell<FrameCount>,
     /// Is told the VM steps that each probe adds, so that the guest does not pay for them.
     add_host_steps: &'m dyn Fn(i64),
 }
 
-struct Count {
+struct FrameCount {
     reach: i32,
     /// The guest's statement, which is traced first.
     statement: *mut ffi::sqlite3_stmt,
@@ -74,7 +74,7 @@ impl<'m> Frames<'m> {
         measurement: Option<Measurement>,
         add_host_steps: &'m dyn Fn(i64),
     ) -> Self {
-        let mut count = Count {
+        let mut count = FrameCount {
             reach,
             statement: ptr::null_mut(),
             frames: BTreeSet::new(),
@@ -95,14 +95,14 @@ impl<'m> Frames<'m> {
     /// Calls `run`, which steps through the statement. Interrupts it if a frame or a load would exceed the bound.
     pub(crate) fn traced<T>(&self, conn: &Connection, run: impl FnOnce() -> T) -> T {
         /// Ends the trace, also in a panic.
-        struct End<'c>(&'c Connection);
-        impl Drop for End<'_> {
+        struct TraceGuard<'c>(&'c Connection);
+        impl Drop for TraceGuard<'_> {
             fn drop(&mut self) {
                 // SAFETY: the connection is open.
                 unsafe { ffi::sqlite3_trace_v2(self.0.handle(), 0, None, ptr::null_mut()) };
             }
         }
-        let _end = End(conn);
+        let _end = TraceGuard(conn);
         let frames = ptr::from_ref(self).cast_mut().cast();
         // SAFETY: the connection is open, and `self` outlives the trace.
         unsafe { ffi::sqlite3_trace_v2(conn.handle(), ffi::SQLITE_TRACE_STMT, Some(on_trace), frames) };
@@ -122,11 +122,11 @@ impl<'m> Frames<'m> {
             // SAFETY: the statement runs and waits for this call, and the measurement has seen only this run.
             unsafe { measurement.continue_in(&*count.statement.cast::<Vdbe>(), count.estimated_bytes) };
         }
-        count.tell_budget()
+        count.update_budget()
     }
 }
 
-impl Count {
+impl FrameCount {
     fn lower_bytes(&self) -> i64 {
         let measured_bytes = self.measurement.as_ref().and_then(Measurement::bytes);
         let frames_bytes = measured_bytes.map_or(self.estimated_bytes, |bytes| bytes.min(self.estimated_bytes));
@@ -134,7 +134,7 @@ impl Count {
     }
 
     /// Returns whether the statement is still within its bound.
-    fn tell_budget(&mut self) -> bool {
+    fn update_budget(&mut self) -> bool {
         let bytes = self.lower_bytes();
         let fits = budget::count_short(bytes - self.counted_bytes);
         if fits {
@@ -152,10 +152,10 @@ impl Count {
         // SAFETY: the caller ensures it.
         let vdbe = unsafe { &*statement.cast::<Vdbe>() };
         let reach = self.reach;
-        let estimate = || Footprint::of(vdbe.program()).bytes(reach);
+        let estimate = || Footprint::of_program(vdbe.program()).bytes(reach);
         if self.statement.is_null() {
             self.statement = statement;
-            self.measurement.take_if(|measurement| !measurement.fits(vdbe.program()));
+            self.measurement.take_if(|measurement| !measurement.matches_program(vdbe.program()));
         } else if self.statement != statement {
             // SQLite compiles and starts its own statement within one step, so no probes can be inserted into it.
             self.inner_bytes = self.inner_bytes.max(estimate());
@@ -196,7 +196,7 @@ unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *m
         } else {
             count.begin(statement.cast());
         }
-        if !count.tell_budget() {
+        if !count.update_budget() {
             // SQLite notices this at its next check, at the latest before another frame, and forgets it with the
             // statement.
             ffi::sqlite3_interrupt(ffi::sqlite3_db_handle(statement.cast()));

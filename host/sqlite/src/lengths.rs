@@ -10,7 +10,7 @@ use std::{
 use crate::vdbe::{Instruction, Program, op};
 
 /// The length of a value of which nothing is known, in bytes. SQLite has no longer one.
-const UNKNOWN: i64 = 1 << 31;
+const UNKNOWN_BYTES: i64 = 1 << 31;
 /// More bytes than the text of a number or a date has.
 const NUMBER_BYTES: i64 = 64;
 /// Number of stretches through which a value is followed.
@@ -18,7 +18,7 @@ const PASSES: usize = 4;
 
 /// How many times longer than all its arguments together the result of a function can be. 0 means that the result is a
 /// number or a date, and `None` that no bound is known.
-fn growth(function: &str) -> Option<i64> {
+fn growth_factor(function: &str) -> Option<i64> {
     match function {
         "abs" | "date" | "datetime" | "instr" | "julianday" | "length" | "octet_length" | "random" | "round"
         | "time" | "unixepoch" => Some(0),
@@ -32,8 +32,8 @@ fn growth(function: &str) -> Option<i64> {
     }
 }
 
-fn at(lengths: &[i64], place: c_int) -> i64 {
-    usize::try_from(place).ok().and_then(|place| lengths.get(place)).copied().unwrap_or(UNKNOWN)
+fn length_at(lengths: &[i64], place: c_int) -> i64 {
+    usize::try_from(place).ok().and_then(|place| lengths.get(place)).copied().unwrap_or(UNKNOWN_BYTES)
 }
 
 /// The first register that an instruction loads or fills, and the number of such registers. An instruction that has any
@@ -45,17 +45,22 @@ fn targets(instruction: &Instruction) -> (c_int, c_int) {
 
 /// The length of the longest value that an instruction puts into the `nth` of its registers; `None` if no bound is
 /// known. `register` returns the length of the value in another register.
-fn written(instruction: &Instruction, nth: c_int, register: impl Fn(c_int) -> i64, parameters: &[i64]) -> Option<i64> {
+fn written_length(
+    instruction: &Instruction,
+    nth: c_int,
+    register: impl Fn(c_int) -> i64,
+    parameters: &[i64],
+) -> Option<i64> {
     let [p1, p2, _] = instruction.operands;
     Some(match instruction.opcode {
         op::INTEGER => NUMBER_BYTES,
         op::BLOB => p1.into(),
-        op::VARIABLE => at(parameters, p1 - 1),
+        op::VARIABLE => length_at(parameters, p1 - 1),
         op::COPY | op::S_COPY => register(p1 + nth),
         op::CONCAT => register(p1) + register(p2),
         op::FUNCTION | op::PURE_FUNC => {
             let (name, count) = instruction.function()?;
-            growth(name.to_str().ok()?)? * (p2..p2 + count).map(register).sum::<i64>() + NUMBER_BYTES
+            growth_factor(name.to_str().ok()?)? * (p2..p2 + count).map(register).sum::<i64>() + NUMBER_BYTES
         }
         _ => (instruction.text()?.count_bytes() as u64).cast_signed(),
     })
@@ -63,7 +68,7 @@ fn written(instruction: &Instruction, nth: c_int, register: impl Fn(c_int) -> i6
 
 /// The addresses at which *stretches* begin. A stretch is like a basic block: its instructions can run only one after
 /// the other.
-fn stretches(program: Program<'_>) -> BTreeSet<c_int> {
+fn stretch_starts(program: Program<'_>) -> BTreeSet<c_int> {
     let mut starts = BTreeSet::<c_int>::new();
     for (address, instruction) in (0_i32..).zip(program.instructions).filter(|(_, one)| targets(one).1 == 0) {
         starts.insert(address + 1);
@@ -78,7 +83,7 @@ fn stretches(program: Program<'_>) -> BTreeSet<c_int> {
 /// previous pass has found for it, which is unknown in the first pass. So each pass gives a valid bound, in whatever
 /// order the stretches run, and later passes only tighten it.
 pub(crate) fn of_registers(program: Program<'_>, parameters: &[i64]) -> Vec<i64> {
-    let starts = stretches(program);
+    let starts = stretch_starts(program);
     (0..PASSES).fold(Vec::new(), |previous_pass: Vec<i64>, _| {
         let mut lengths = vec![NUMBER_BYTES; program.registers as usize + 1];
         let mut in_stretch = BTreeMap::<c_int, i64>::new();
@@ -89,9 +94,9 @@ pub(crate) fn of_registers(program: Program<'_>, parameters: &[i64]) -> Vec<i64>
             let (first, count) = targets(instruction);
             for nth in 0..count {
                 let register =
-                    |place: c_int| in_stretch.get(&place).copied().unwrap_or_else(|| at(&previous_pass, place));
-                let bytes = written(instruction, nth, register, parameters).unwrap_or(UNKNOWN);
-                let bytes = bytes.clamp(NUMBER_BYTES, UNKNOWN);
+                    |place: c_int| in_stretch.get(&place).copied().unwrap_or_else(|| length_at(&previous_pass, place));
+                let bytes = written_length(instruction, nth, register, parameters).unwrap_or(UNKNOWN_BYTES);
+                let bytes = bytes.clamp(NUMBER_BYTES, UNKNOWN_BYTES);
                 in_stretch.insert(first + nth, bytes);
                 if let Some(length) = lengths.get_mut((first + nth).unsigned_abs() as usize) {
                     *length = bytes.max(*length);

@@ -70,7 +70,7 @@ pub(crate) fn lookups(sql: &str, tables: &Tables) -> BTreeMap<String, Vec<Key>> 
     // A name after WITH may hide a table. `Part` drops `main.`, which may be an alias.
     let is_ambiguous = names.contains("with") || names.contains("main");
     if !is_ambiguous
-        && let Some(parts) = Part::all(sql)
+        && let Some(parts) = Part::parse(sql)
         && let Some(nodes) = finder.read(&parts)
     {
         finder.visit(&nodes, tables);
@@ -152,7 +152,7 @@ fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&
     }
     let items = from.split(|node| node.is_any(&["join"]) || matches!(node, Node::Sign(b',')));
     let sources: Vec<(&str, &str)> =
-        items.map_while(source).take_while(|(table, _)| tables.contains_key(*table)).collect();
+        items.map_while(table_and_alias).take_while(|(table, _)| tables.contains_key(*table)).collect();
 
     let mut keys = BTreeMap::new();
     let mut open_betweens = 0;
@@ -163,7 +163,7 @@ fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&
         open_betweens -= i64::from(is_and && !ends);
         ends
     };
-    for (qualifier, column, key) in condition.split(ends_term).filter_map(equality) {
+    for (qualifier, column, key) in condition.split(ends_term).filter_map(parse_equality) {
         // The column belongs to the first table that has it, and gives a key only if it is an ordinary column.
         let candidates =
             sources.iter().enumerate().filter(|(_, (_, alias))| qualifier.is_none_or(|name| name == *alias));
@@ -177,7 +177,7 @@ fn keys_of<'n>(select: &'n [Node], tables: &Tables) -> Option<BTreeMap<usize, (&
 }
 
 /// The table of an item of FROM, and the name that it has there.
-fn source(item: &[Node]) -> Option<(&str, &str)> {
+fn table_and_alias(item: &[Node]) -> Option<(&str, &str)> {
     let table = item.first()?.name()?;
     let alias = match &item[1..] {
         [] => table,
@@ -189,7 +189,7 @@ fn source(item: &[Node]) -> Option<(&str, &str)> {
 }
 
 /// The qualifier, the column and the key of a term that is only `column = key`, or the reverse.
-fn equality(term: &[Node]) -> Option<(Option<&str>, &str, &Key)> {
+fn parse_equality(term: &[Node]) -> Option<(Option<&str>, &str, &Key)> {
     let mut sides = term.split(|node| matches!(node, Node::Sign(b'='))).filter(|side| !side.is_empty());
     let ((column, [Node::Key(key)], None) | ([Node::Key(key)], column, None)) =
         (sides.next()?, sides.next()?, sides.next())

@@ -3,9 +3,9 @@
 //!
 //! | mark | an entry has it if it | a read has it if it |
 //! |---|---|---|
-//! | [`table`] | changes a row of the table | may use any row |
-//! | [`value`] | changes a row that has or had the value, in any column | uses only rows with that value |
-//! | [`many`] | changes too many rows to list their values | has a mark of a value |
+//! | [`table_mark`] | changes a row of the table | may use any row |
+//! | [`value_mark`] | changes a row that has or had the value, in any column | uses only rows with that value |
+//! | [`many_rows_mark`] | changes too many rows to list their values | has a mark of a value |
 //! | [`EVERYTHING`] | changes the schema, the module or the whole state | always |
 //!
 //! A mark is a hash. If two are equal by accident, a read only runs again without need.
@@ -29,9 +29,9 @@ pub(crate) const FILES_TABLE: &str = "_telegraft_files";
 /// Stands for a table that a read uses by making a link.
 pub(crate) const LINKS: &str = "_telegraft_links";
 /// Number of marks from which on the values of changed rows are not listed.
-const CHANGED_MAX: usize = 16_384;
+const CHANGED_MARKS_MAX: usize = 16_384;
 /// Number of marks above which a read has only those of its tables.
-const USED_MAX: usize = 64;
+const READ_MARKS_MAX: usize = 64;
 /// Bytes of a text or a blob that count.
 const VALUE_BYTES_MAX: usize = 128;
 /// Bytes of a table's name that count.
@@ -50,23 +50,23 @@ fn hash(kind: u8, table: &str, value: impl Iterator<Item = u8>) -> Mark {
     hasher.finish()
 }
 
-fn table(name: &str) -> Mark {
+fn table_mark(name: &str) -> Mark {
     hash(0, name, [].into_iter())
 }
 
 /// The mark of the reads that have made a link to a file. No entry has it.
 #[must_use]
 pub fn mark_of_links() -> Mark {
-    table(LINKS)
+    table_mark(LINKS)
 }
 
-fn many(table: &str) -> Mark {
+fn many_rows_mark(table: &str) -> Mark {
     hash(1, table, [].into_iter())
 }
 
 /// A text up to its first NUL, without white space at either end. Texts that are equal under any collation, or that
 /// convert to the same number, may differ outside of this part.
-fn core(text: &[u8]) -> &[u8] {
+fn significant_part(text: &[u8]) -> &[u8] {
     let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
     let is_visible = |byte: &u8| !matches!(byte, b' ' | b'\t'..=b'\r');
     text.iter()
@@ -81,14 +81,14 @@ fn integer(text: &[u8]) -> Option<i64> {
 
 /// The mark of a value. If it [is a key](is_key), all values that are equal to it under any affinity and collation have
 /// the same.
-fn value(table: &str, value: ValueRef<'_>) -> Mark {
+fn value_mark(table: &str, value: ValueRef<'_>) -> Mark {
     // Adding 0.0 turns -0.0 into 0.0, which SQL treats as equal.
     let number = |number: f64| hash(2, table, (number + 0.0).to_le_bytes().into_iter());
     match value {
-        ValueRef::Null => many(table) ^ 1,
+        ValueRef::Null => many_rows_mark(table) ^ 1,
         ValueRef::Integer(integer) => number(integer as f64),
         ValueRef::Real(real) => number(real),
-        ValueRef::Text(text) => match (core(text), integer(core(text))) {
+        ValueRef::Text(text) => match (significant_part(text), integer(significant_part(text))) {
             (_, Some(integer)) => number(integer as f64),
             (text, None) => hash(3, table, text.iter().map(u8::to_ascii_lowercase)),
         },
@@ -102,30 +102,32 @@ fn is_key(value: ValueRef<'_>) -> bool {
     let may_be_number = |text: &[u8]| !text.is_empty() && text.iter().all(|byte| b"0123456789+-.eE".contains(byte));
     match value {
         ValueRef::Real(_) => false,
-        ValueRef::Text(text) => integer(core(text)).is_some() || !may_be_number(core(text)),
+        ValueRef::Text(text) => integer(significant_part(text)).is_some() || !may_be_number(significant_part(text)),
         _ => true,
     }
 }
 
 /// The marks of changed rows. They include those of changes that were undone.
 #[derive(Debug, Default)]
-pub(crate) struct Changed(HashSet<Mark>);
+pub(crate) struct ChangeMarks(HashSet<Mark>);
 
-impl Changed {
+impl ChangeMarks {
     /// Adds a change of a row.
-    pub(crate) fn see(&mut self, name: &str, case: &PreUpdateCase) {
+    pub(crate) fn record_change(&mut self, name: &str, case: &PreUpdateCase) {
         if is_reserved(name) && name != SETTINGS_TABLE && name != FILES_TABLE {
             return;
         }
-        self.0.insert(table(name));
-        if self.0.len() >= CHANGED_MAX {
-            self.0.insert(many(name));
+        self.0.insert(table_mark(name));
+        if self.0.len() >= CHANGED_MARKS_MAX {
+            self.0.insert(many_rows_mark(name));
             return;
         }
         // A virtual column cannot be read, and no read has a mark for one.
         let mark = |column: rusqlite::Result<ValueRef<'_>>| match column {
-            Ok(column) => Some(value(name, column)),
-            Err(error) => (error.sqlite_error_code() == Some(rusqlite::ErrorCode::OutOfMemory)).then(|| many(name)),
+            Ok(column) => Some(value_mark(name, column)),
+            Err(error) => {
+                (error.sqlite_error_code() == Some(rusqlite::ErrorCode::OutOfMemory)).then(|| many_rows_mark(name))
+            }
         };
         if let PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } = case {
             self.0.extend((0..old.get_column_count()).filter_map(|at| mark(old.get_old_column_value(at))));
@@ -137,43 +139,43 @@ impl Changed {
 
     pub(crate) fn into_marks(self) -> Vec<Mark> {
         // SQLite does not report what it writes to this table.
-        self.0.into_iter().chain([table("sqlite_sequence")]).collect()
+        self.0.into_iter().chain([table_mark("sqlite_sequence")]).collect()
     }
 }
 
 /// The marks of a read.
 #[derive(Debug, Default)]
-pub(crate) struct Used {
+pub(crate) struct ReadMarks {
     marks: BTreeSet<Mark>,
     tables: BTreeSet<Mark>,
 }
 
-impl Used {
+impl ReadMarks {
     /// Adds the rows of a table that have a value, or all of them.
     pub(crate) fn add(&mut self, name: &str, key: Option<ValueRef<'_>>) {
-        self.tables.insert(table(name));
+        self.tables.insert(table_mark(name));
         // Beyond the maximum, `into_marks` uses only the marks of the tables.
-        if self.marks.len() > USED_MAX {
+        if self.marks.len() > READ_MARKS_MAX {
             return;
         }
         match key {
-            Some(key) if is_key(key) => self.marks.extend([value(name, key), many(name)]),
+            Some(key) if is_key(key) => self.marks.extend([value_mark(name, key), many_rows_mark(name)]),
             _ => {
-                self.marks.insert(table(name));
+                self.marks.insert(table_mark(name));
             }
         }
     }
 
     /// Adds all rows of another one.
-    pub(crate) fn add_all(&mut self, other: &Used) {
+    pub(crate) fn add_all(&mut self, other: &ReadMarks) {
         self.tables.extend(&other.tables);
-        if self.marks.len() <= USED_MAX {
+        if self.marks.len() <= READ_MARKS_MAX {
             self.marks.extend(&other.marks);
         }
     }
 
     pub(crate) fn into_marks(self) -> Vec<Mark> {
-        let marks = if self.marks.len() > USED_MAX { self.tables } else { self.marks };
+        let marks = if self.marks.len() > READ_MARKS_MAX { self.tables } else { self.marks };
         marks.into_iter().chain([EVERYTHING]).collect()
     }
 }

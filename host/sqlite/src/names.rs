@@ -1,7 +1,7 @@
 //! Names in SQL: quoting, and the names that a guest may not use.
 
 /// Prefix of the host's own tables and savepoints.
-pub(crate) const RESERVED: &str = "_telegraft_";
+pub(crate) const RESERVED_PREFIX: &str = "_telegraft_";
 
 /// A name in quotes, for use in SQL.
 pub fn quote(name: &str) -> String {
@@ -10,12 +10,14 @@ pub fn quote(name: &str) -> String {
 
 /// Whether the name is reserved for the host.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    name.as_bytes().get(..RESERVED.len()).is_some_and(|head| head.eq_ignore_ascii_case(RESERVED.as_bytes()))
+    name.as_bytes()
+        .get(..RESERVED_PREFIX.len())
+        .is_some_and(|head| head.eq_ignore_ascii_case(RESERVED_PREFIX.as_bytes()))
 }
 
 /// Why a reserved name is refused.
-pub(crate) fn reserved(name: &str) -> String {
-    format!("{name} is reserved: names that begin with {RESERVED} are the host's")
+pub(crate) fn reserved_name_refusal(name: &str) -> String {
+    format!("{name} is reserved: names that begin with {RESERVED_PREFIX} are the host's")
 }
 
 /// Why a statement is refused for its text alone; `None` if it is allowed. The text may not contain the host's prefix
@@ -31,7 +33,7 @@ pub(crate) fn refuse_text(sql: &str) -> Option<&'static str> {
         from = at + 1;
         let follows =
             |what: &[u8], at: usize| bytes.get(at..at + what.len()).is_some_and(|b| b.eq_ignore_ascii_case(what));
-        if follows(RESERVED.as_bytes(), at) {
+        if follows(RESERVED_PREFIX.as_bytes(), at) {
             return Some("names that begin with _telegraft_ are the host's");
         }
         if at >= 6 && follows(b"sqlite_", at - 6) && !AVAILABLE.iter().any(|name| follows(name, at + 1)) {

@@ -107,7 +107,7 @@ pub struct ChangedRow {
 #[derive(Debug, Default)]
 pub struct Outputs {
     /// The guest's outputs, in their order.
-    pub of_guest: Vec<Output>,
+    pub guest_outputs: Vec<Output>,
     /// The changes of watched tables, in their order.
     pub rows: Vec<ChangedRow>,
     /// The watched tables for which `rows` is incomplete or wrong.
@@ -124,19 +124,19 @@ impl Outputs {
         output.check()?;
         let (_, name, bytes, _) = output.parts();
         self.guest_bytes += name.len() + bytes.len();
-        if self.of_guest.len() >= COUNT_MAX || self.guest_bytes > BYTES_MAX {
+        if self.guest_outputs.len() >= COUNT_MAX || self.guest_bytes > BYTES_MAX {
             return Err(BadOutput::TooMany { count: COUNT_MAX as u64, bytes: BYTES_MAX as u64 });
         }
         if let Output::File { id, is_attached } = &output {
             self.files.insert(id.clone(), *is_attached);
         }
-        Ok(self.of_guest.push_mut(output))
+        Ok(self.guest_outputs.push_mut(output))
     }
 
     /// Lists a row change of `bytes` bytes, if its table is among `watched`. A change that exceeds a bound makes its
     /// table [unlisted](Outputs::unlisted). With `sample`, only so many changes of each table are listed, so that there
     /// is room for the tables that are changed later.
-    pub(crate) fn see(
+    pub(crate) fn record_change(
         &mut self,
         watched: &[String],
         sample: Option<usize>,
@@ -173,7 +173,7 @@ impl Outputs {
 
     /// Removes the changes after the first `kept` from the list, because it is not known whether they were undone.
     /// Their tables become [unlisted](Outputs::unlisted).
-    pub(crate) fn doubt_rows(&mut self, kept: usize) {
+    pub(crate) fn unlist_rows_after(&mut self, kept: usize) {
         let doubted = self.rows.drain(kept.min(self.rows.len())..);
         self.unlisted.extend(doubted.map(|row| row.table));
     }

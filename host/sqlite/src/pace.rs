@@ -1,9 +1,9 @@
 //! Spreads the disk writes of a WAL checkpoint over time. A sync of all its pages at once would fill the disk's queue,
-//! and the syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`Paced`] puts a
+//! and the syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`PacedConnection`] puts a
 //! layer over the database file of one connection (<https://www.sqlite.org/c3ref/io_methods.html>), which syncs in
 //! steps and pauses.
 //!
-//! Unlike [`Background`](crate::background::Background) work, this keeps its I/O priority, because a writer may come to
+//! Unlike [`BackgroundWork`](crate::background::BackgroundWork) work, this keeps its I/O priority, because a writer may come to
 //! wait for it.
 
 #![allow(
@@ -35,32 +35,32 @@ use crate::background::PAUSE_MAX;
 const STEP_MIN: Duration = Duration::from_micros(200);
 
 /// Divides the work of one thread into steps, with a pause after each.
-pub(crate) struct Pace {
+pub(crate) struct Pacer {
     /// Bytes that are written to the database file between two syncs.
     step_bytes: i64,
     /// Once this is set, the thread works at full speed.
     hurry: Arc<AtomicBool>,
-    step_began: Cell<Instant>,
+    step_started_at: Cell<Instant>,
     unsynced_bytes: Cell<i64>,
 }
 
-impl Pace {
+impl Pacer {
     /// Begins the first step.
-    pub(crate) fn new(step_bytes: i64, hurry: Arc<AtomicBool>) -> Pace {
-        Pace { step_bytes, hurry, step_began: Cell::new(Instant::now()), unsynced_bytes: Cell::new(0) }
+    pub(crate) fn new(step_bytes: i64, hurry: Arc<AtomicBool>) -> Pacer {
+        Pacer { step_bytes, hurry, step_started_at: Cell::new(Instant::now()), unsynced_bytes: Cell::new(0) }
     }
 
     /// Ends a step: waits as long as it took, so that the thread has the disk for at most half of the time.
     pub(crate) fn pause(&self) {
-        let took = self.step_began.get().elapsed();
+        let took = self.step_started_at.get().elapsed();
         if took >= STEP_MIN && !self.hurry.load(Relaxed) {
             thread::sleep(took.min(PAUSE_MAX));
-            self.step_began.set(Instant::now());
+            self.step_started_at.set(Instant::now());
         }
     }
 
     /// Counts bytes that were written. If they complete a step, calls `sync` and pauses. Returns SQLite's code.
-    fn wrote(&self, bytes: i64, sync: impl FnOnce() -> c_int) -> c_int {
+    fn count_written(&self, bytes: i64, sync: impl FnOnce() -> c_int) -> c_int {
         let unsynced = self.unsynced_bytes.get() + bytes;
         self.unsynced_bytes.set(unsynced % self.step_bytes);
         if unsynced < self.step_bytes || self.hurry.load(Relaxed) {
@@ -77,20 +77,20 @@ impl Pace {
 struct Layer {
     methods: sqlite3_io_methods,
     below: &'static sqlite3_io_methods,
-    pace: Pace,
+    pace: Pacer,
 }
 
-/// A connection whose writes to its database file have a [`Pace`], until this is dropped.
-pub(crate) struct Paced<'a> {
+/// A connection whose writes to its database file have a [`Pacer`], until this is dropped.
+pub(crate) struct PacedConnection<'a> {
     conn: &'a Connection,
     file: *mut sqlite3_file,
     /// The file points to it too, so it cannot be in a `Box`.
     layer: Rc<Layer>,
 }
 
-impl<'a> Paced<'a> {
+impl<'a> PacedConnection<'a> {
     /// Paces a connection. Returns `None` if it has no file.
-    pub(crate) fn new(conn: &'a Connection, pace: Pace) -> Option<Paced<'a>> {
+    pub(crate) fn new(conn: &'a Connection, pace: Pacer) -> Option<PacedConnection<'a>> {
         let mut file: *mut sqlite3_file = ptr::null_mut();
         // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to its
         // open file, which lives as long as the connection, and whose methods live forever. These do not look at the
@@ -106,7 +106,7 @@ impl<'a> Paced<'a> {
             let below = file.as_ref()?.pMethods.as_ref()?;
             let layer = Rc::new(Layer { methods: sqlite3_io_methods { xWrite: Some(write), ..*below }, below, pace });
             (*file).pMethods = Rc::as_ptr(&layer).cast();
-            Some(Paced { conn, file, layer })
+            Some(PacedConnection { conn, file, layer })
         }
     }
 
@@ -114,7 +114,7 @@ impl<'a> Paced<'a> {
         self.conn
     }
 
-    pub(crate) fn pace(&self) -> &Pace {
+    pub(crate) fn pace(&self) -> &Pacer {
         &self.layer.pace
     }
 
@@ -130,7 +130,7 @@ impl<'a> Paced<'a> {
     }
 }
 
-impl Drop for Paced<'_> {
+impl Drop for PacedConnection<'_> {
     fn drop(&mut self) {
         // SAFETY: the file is open while its connection is borrowed.
         unsafe { (*self.file).pMethods = self.layer.below };
@@ -150,7 +150,7 @@ unsafe extern "C" fn write(
         let Layer { below, pace, .. } = &*(*file).pMethods.cast::<Layer>();
         let Some((write_below, sync_below)) = below.xWrite.zip(below.xSync) else { return ffi::SQLITE_IOERR_WRITE };
         match write_below(file, from, amount, offset) {
-            ffi::SQLITE_OK => pace.wrote(amount.into(), || sync_below(file, ffi::SQLITE_SYNC_NORMAL)),
+            ffi::SQLITE_OK => pace.count_written(amount.into(), || sync_below(file, ffi::SQLITE_SYNC_NORMAL)),
             failed => failed,
         }
     }
@@ -166,8 +166,8 @@ mod tests {
     #[test]
     fn each_step_ends_with_a_sync_whose_failure_fails_the_write_until_the_thread_must_hurry() {
         let hurry = Arc::new(AtomicBool::new(false));
-        let pace = Pace::new(10, hurry.clone());
-        let fails = |bytes| pace.wrote(bytes, || ffi::SQLITE_IOERR_FSYNC) == ffi::SQLITE_IOERR_FSYNC;
+        let pace = Pacer::new(10, hurry.clone());
+        let fails = |bytes| pace.count_written(bytes, || ffi::SQLITE_IOERR_FSYNC) == ffi::SQLITE_IOERR_FSYNC;
         assert_eq!([4; 5].map(fails), [false, false, true, false, true]);
         hurry.store(true, Relaxed);
         assert!(!fails(10));
@@ -181,12 +181,12 @@ mod tests {
         let conn = Connection::open(&path).unwrap();
         checksums::reserve(&conn);
         conn.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT randomblob(100000)").unwrap();
-        let paced = Paced::new(&conn, Pace::new(i64::MAX, Arc::default())).unwrap();
+        let paced = PacedConnection::new(&conn, Pacer::new(i64::MAX, Arc::default())).unwrap();
         conn.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())).unwrap();
         paced.sync().unwrap();
         assert!(paced.pace().unsynced_bytes.get() > 100_000);
         drop(paced);
-        assert!(checksums::are_in(&conn));
-        assert_eq!(checksums::first_damaged(File::open(&path).unwrap(), || ()).unwrap(), None);
+        assert!(checksums::are_enabled(&conn));
+        assert_eq!(checksums::first_damaged_page(File::open(&path).unwrap(), || ()).unwrap(), None);
     }
 }

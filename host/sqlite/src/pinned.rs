@@ -1,4 +1,4 @@
-//! [`Pinned`]: one commit of a database in WAL mode as an [`Image`], while others write. Nothing is copied. A read
+//! [`PinnedCommit`]: one commit of a database in WAL mode as an [`Image`], while others write. Nothing is copied. A read
 //! transaction keeps its pages from being overwritten, so the WAL grows meanwhile.
 //!
 //! SQLite has no call that reads a page. So this finds pages as SQLite does, by the WAL's index in shared memory
@@ -32,7 +32,7 @@ use crate::{
     errors::fault,
     image::{CHUNK_BYTES, Image},
     stack::on_large_stack,
-    watched::{Watched, chunks_of, tick},
+    watched::{WatchedFile, chunks_of, tick},
 };
 
 /// Size of a region of the index. It begins with the page numbers of 4,096 frames, except that the first one has a
@@ -50,7 +50,7 @@ const COPIED_WORD: usize = 24;
 /// The lock that keeps WAL checkpoints from writing to the database file.
 const FILE_READERS_LOCK: c_int = 3;
 /// Bytes of the WAL before its first frame, and before the page in each frame.
-const WAL_HEAD_BYTES: u64 = 32;
+const WAL_HEADER_BYTES: u64 = 32;
 const FRAME_HEAD_BYTES: u64 = 24;
 /// SQLite never writes the page at this offset (<https://www.sqlite.org/fileformat2.html#the_lock_byte_page>).
 const LOCK_OFFSET: u64 = 1 << 30;
@@ -59,7 +59,7 @@ const ATTEMPTS_MAX: usize = 10_000;
 
 /// Where a commit is in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Position {
+pub struct WalPosition {
     /// They change when the WAL begins from its start.
     salts: [u32; 2],
     /// The commit's last frame.
@@ -69,7 +69,7 @@ pub struct Position {
     pages: u32,
 }
 
-impl Position {
+impl WalPosition {
     /// Its form in a file.
     #[must_use]
     pub fn encode(self) -> Vec<u8> {
@@ -78,25 +78,25 @@ impl Position {
 
     /// Reads that form.
     #[must_use]
-    pub fn decode(bytes: &[u8]) -> Option<Position> {
+    pub fn decode(bytes: &[u8]) -> Option<WalPosition> {
         let words = <[[u8; 4]; 5]>::try_from(bytes.as_chunks::<4>().0).ok()?;
         let [first, second, frames, copied, pages] = words.map(u32::from_le_bytes);
-        Some(Position { salts: [first, second], frames, is_copied: copied != 0, pages })
+        Some(WalPosition { salts: [first, second], frames, is_copied: copied != 0, pages })
     }
 }
 
 /// When a commit was pinned, by this process' [clock of writes](crate::watched::tick), and where the commit is in the
 /// WAL. A later commit can be compared with it after the pin itself is gone.
 #[derive(Clone, Copy, Debug)]
-pub struct Taken {
+pub struct PinMarker {
     time: u64,
-    position: Position,
+    position: WalPosition,
 }
 
-impl Taken {
+impl PinMarker {
     /// About how many bytes of its file have changed since, without those in the WAL; `None` if that is unknown.
     #[must_use]
-    pub fn changed_bytes(&self, file: &Watched) -> Option<u64> {
+    pub fn changed_bytes(&self, file: &WatchedFile) -> Option<u64> {
         Some(
             file.written_since(self.time)?.into_iter().filter(|is_written| *is_written).count() as u64
                 * CHUNK_BYTES as u64,
@@ -105,25 +105,25 @@ impl Taken {
 }
 
 /// A commit that can be read until this is dropped or [ended](Pinned::end).
-pub struct Pinned {
-    file: Arc<Watched>,
-    reader: Mutex<Option<Reader>>,
-    taken: Taken,
+pub struct PinnedCommit {
+    file: Arc<WatchedFile>,
+    reader: Mutex<Option<PinReader>>,
+    marker: PinMarker,
     page_bytes: usize,
     has_checksums: bool,
     /// The newest frame of each page that is read from the WAL.
     frames: BTreeMap<u32, u32>,
 }
 
-impl Pinned {
+impl PinnedCommit {
     /// Pins the newest commit.
     ///
     /// # Errors
     ///
     /// If the database cannot be read.
-    pub fn newest(file: &Arc<Watched>) -> Result<Pinned, MachineFault> {
-        let (reader, taken) = Reader::begin(file)?;
-        Pinned::new(file, reader, taken).map_err(not_pinned)
+    pub fn newest(file: &Arc<WatchedFile>) -> Result<PinnedCommit, MachineFault> {
+        let (reader, taken) = PinReader::begin(file)?;
+        PinnedCommit::new(file, reader, taken).map_err(pin_fault)
     }
 
     /// Pins a commit again that was pinned when its process ended. No connection that can write may have been opened
@@ -132,8 +132,8 @@ impl Pinned {
     /// # Errors
     ///
     /// If the database cannot be read.
-    pub fn again(file: &Arc<Watched>, position: Position) -> Result<Option<Pinned>, MachineFault> {
-        let (mut reader, Taken { time, position: now }) = Reader::begin(file)?;
+    pub fn again(file: &Arc<WatchedFile>, position: WalPosition) -> Result<Option<PinnedCommit>, MachineFault> {
+        let (mut reader, PinMarker { time, position: now }) = PinReader::begin(file)?;
         // The earlier commit can still be read if the database file has none of the later frames, and if the commit's
         // own frames are either in that file or still in the same WAL.
         let is_in_same_wal = position.salts == now.salts && position.frames <= now.frames;
@@ -142,12 +142,12 @@ impl Pinned {
         }
         // The read transaction is on the newest commit, so it alone would let checkpoints copy commits after
         // `position`.
-        reader.lock_file(ffi::SQLITE_SHM_LOCK).map_err(not_pinned)?;
+        reader.lock_file(ffi::SQLITE_SHM_LOCK).map_err(pin_fault)?;
         reader.locks_file = true;
-        Pinned::new(file, reader, Taken { time, position }).map(Some).map_err(not_pinned)
+        PinnedCommit::new(file, reader, PinMarker { time, position }).map(Some).map_err(pin_fault)
     }
 
-    fn new(file: &Arc<Watched>, reader: Reader, taken: Taken) -> rusqlite::Result<Pinned> {
+    fn new(file: &Arc<WatchedFile>, reader: PinReader, taken: PinMarker) -> rusqlite::Result<PinnedCommit> {
         let mut frames = BTreeMap::new();
         let mut region = reader.region(0)?;
         // If the database file has all frames, they may be overwritten, and none is needed.
@@ -160,55 +160,55 @@ impl Pinned {
             frames.insert(region[word % REGION_FRAMES].load(SeqCst), frame);
         }
         let page_bytes = reader.pragma("page_size")? as usize;
-        let has_checksums = checksums::are_in(reader.database.host());
-        Ok(Pinned {
+        let has_checksums = checksums::are_enabled(reader.database.host());
+        Ok(PinnedCommit {
             file: Arc::clone(file),
             reader: Mutex::new(Some(reader)),
-            taken,
+            marker: taken,
             page_bytes,
             has_checksums,
             frames,
         })
     }
 
-    /// What [`Pinned::again`] needs.
+    /// What [`PinnedCommit::again`] needs.
     #[must_use]
-    pub fn position(&self) -> Position {
-        self.taken.position
+    pub fn position(&self) -> WalPosition {
+        self.marker.position
     }
 
-    /// What [`Pinned::changed_since`] of a later commit needs.
+    /// What [`PinnedCommit::changed_since`] of a later commit needs.
     #[must_use]
-    pub fn taken(&self) -> Taken {
-        self.taken
+    pub fn marker(&self) -> PinMarker {
+        self.marker
     }
 
     /// The database file.
     #[must_use]
-    pub fn file(&self) -> &Watched {
+    pub fn file(&self) -> &WatchedFile {
         &self.file
     }
 
     /// For each chunk, whether it may differ from that of an earlier commit; `None` if that is unknown. A page that has
     /// changed since then is in a later frame, or has been written to the database file.
     #[must_use]
-    pub fn changed_since(&self, earlier: Taken) -> Option<Vec<bool>> {
+    pub fn changed_since(&self, earlier: PinMarker) -> Option<Vec<bool>> {
         let written = self.file.written_since(earlier.time)?;
-        if earlier.time > self.taken.time {
+        if earlier.time > self.marker.time {
             return None;
         }
-        let is_same_wal = earlier.position.salts == self.taken.position.salts;
-        Some(self.with_frames(written, if is_same_wal { earlier.position.frames } else { 0 }))
+        let is_same_wal = earlier.position.salts == self.marker.position.salts;
+        Some(self.add_wal_changes(written, if is_same_wal { earlier.position.frames } else { 0 }))
     }
 
     /// For each chunk, whether it may differ from that of the image below the file. Without one, all do.
     #[must_use]
     pub fn changed_from_base(&self) -> Vec<bool> {
-        self.with_frames((0..self.chunks()).map(|chunk| self.file.below(chunk).is_none()).collect(), 0)
+        self.add_wal_changes((0..self.chunks()).map(|chunk| self.file.image_for_chunk(chunk).is_none()).collect(), 0)
     }
 
     /// Adds to `changed` the chunks of all pages that have a frame after the frame `after`.
-    fn with_frames(&self, mut changed: Vec<bool>, after: u32) -> Vec<bool> {
+    fn add_wal_changes(&self, mut changed: Vec<bool>, after: u32) -> Vec<bool> {
         changed.resize(self.chunks(), false);
         for (page, _) in self.frames.iter().filter(|(_, frame)| **frame > after) {
             let chunks = chunks_of(u64::from(page.saturating_sub(1)) * self.page_bytes as u64, self.page_bytes);
@@ -223,7 +223,7 @@ impl Pinned {
     ///
     /// Those of `run`, and if this has ended.
     pub fn query<T>(&self, run: impl FnOnce(&Database) -> Result<T, MachineFault>) -> Result<T, MachineFault> {
-        on_large_stack(|| run(&self.reader.lock().as_ref().ok_or_else(ended)?.database))
+        on_large_stack(|| run(&self.reader.lock().as_ref().ok_or_else(ended_fault)?.database))
     }
 
     /// Closes the connection. All further reads fail.
@@ -237,12 +237,12 @@ impl Pinned {
         self.reader.lock().is_none()
     }
 
-    fn read_page(&self, reader: &Reader, offset: u64, page: &mut [u8]) -> rusqlite::Result<()> {
+    fn read_page(&self, reader: &PinReader, offset: u64, page: &mut [u8]) -> rusqlite::Result<()> {
         let number = offset / page.len() as u64 + 1;
         match self.frames.get(&(number as u32)) {
             Some(frame) => {
                 let before = u64::from(frame - 1) * (FRAME_HEAD_BYTES + page.len() as u64);
-                reader.read(ffi::SQLITE_FCNTL_JOURNAL_POINTER, WAL_HEAD_BYTES + before + FRAME_HEAD_BYTES, page)?;
+                reader.read(ffi::SQLITE_FCNTL_JOURNAL_POINTER, WAL_HEADER_BYTES + before + FRAME_HEAD_BYTES, page)?;
                 // A page gets its checksum only when it is written to the database file, so one from the WAL has none
                 // yet.
                 if self.has_checksums {
@@ -256,18 +256,18 @@ impl Pinned {
     }
 }
 
-impl Image for Pinned {
+impl Image for PinnedCommit {
     fn bytes(&self) -> u64 {
-        u64::from(self.taken.position.pages) * self.page_bytes as u64
+        u64::from(self.marker.position.pages) * self.page_bytes as u64
     }
 
     fn read(&self, mut offset: u64, mut to: &mut [u8]) -> Result<(), MachineFault> {
         if !to.is_empty() && offset.saturating_add(to.len() as u64) > self.bytes() {
-            return Err(MachineFault::new("a page lies beyond the end of its database").of_kind(FaultKind::Damaged));
+            return Err(MachineFault::new("a page lies beyond the end of its database").with_kind(FaultKind::Damaged));
         }
         let reader = self.reader.lock();
         let mut page = vec![0; self.page_bytes];
-        let reader = reader.as_ref().ok_or_else(ended)?;
+        let reader = reader.as_ref().ok_or_else(ended_fault)?;
         while !to.is_empty() {
             let within = (offset % self.page_bytes as u64) as usize;
             self.read_page(reader, offset - within as u64, &mut page)
@@ -281,11 +281,11 @@ impl Image for Pinned {
     }
 }
 
-fn ended() -> MachineFault {
+fn ended_fault() -> MachineFault {
     MachineFault::new("the machine's state was replaced meanwhile: try again")
 }
 
-fn not_pinned(error: SqlError) -> MachineFault {
+fn pin_fault(error: SqlError) -> MachineFault {
     fault("cannot hold the state of the database", error)
 }
 
@@ -301,40 +301,40 @@ fn check(code: Option<c_int>) -> rusqlite::Result<()> {
 }
 
 /// A connection that cannot write, so closing it leaves the WAL as it is.
-struct Reader {
+struct PinReader {
     database: Database,
     /// Whether this holds [`FILE_READERS_LOCK`] in addition to the locks of its transaction.
     locks_file: bool,
 }
 
-impl Reader {
+impl PinReader {
     /// Opens a connection, and begins its read transaction.
-    fn begin(file: &Arc<Watched>) -> Result<(Reader, Taken), MachineFault> {
+    fn begin(file: &Arc<WatchedFile>) -> Result<(PinReader, PinMarker), MachineFault> {
         on_large_stack(|| {
-            let reader = Reader { database: Database::open_reader(file.path())?, locks_file: false };
+            let reader = PinReader { database: Database::open_reader(file.path())?, locks_file: false };
             // The first read opens the WAL, and builds its index.
-            reader.pragma("page_count").map_err(not_pinned)?;
+            reader.pragma("page_count").map_err(pin_fault)?;
             if !checksums::is_watched_by(reader.database.host(), file) {
-                file.forget();
+                file.forget_writes();
             }
             let _in_order = file.pinning.lock();
             for _ in 0..ATTEMPTS_MAX {
                 let time = tick();
                 reader.database.begin_read()?;
-                if let Some(position) = reader.position().map_err(not_pinned)? {
-                    return Ok((reader, Taken { time, position }));
+                if let Some(position) = reader.position().map_err(pin_fault)? {
+                    return Ok((reader, PinMarker { time, position }));
                 }
                 reader.database.end_read()?;
                 std::thread::yield_now();
             }
-            Err(not_pinned(failure(ffi::SQLITE_BUSY)))
+            Err(pin_fault(failure(ffi::SQLITE_BUSY)))
         })
     }
 
     /// Makes the transaction's first read, and returns the position of the commit that it sees. SQLite does not tell
     /// that position, so the index' header is read before and after. Returns `None` if a commit has changed the header
     /// meanwhile.
-    fn position(&self) -> rusqlite::Result<Option<Position>> {
+    fn position(&self) -> rusqlite::Result<Option<WalPosition>> {
         // Only a database in WAL mode has this file open.
         self.file(ffi::SQLITE_FCNTL_JOURNAL_POINTER)?;
         let region = self.region(0)?;
@@ -345,7 +345,7 @@ impl Reader {
         let salts = [before[SALTS_WORD], before[SALTS_WORD + 1]];
         let frames = before[FRAMES_WORD];
         let is_steady = before == header() && before[..COMMIT_WORDS] == before[COMMIT_WORDS..];
-        Ok(is_steady.then_some(Position { salts, frames, is_copied: copied >= frames, pages }))
+        Ok(is_steady.then_some(WalPosition { salts, frames, is_copied: copied >= frames, pages }))
     }
 
     fn pragma(&self, name: &str) -> rusqlite::Result<u32> {
@@ -396,7 +396,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for PinReader {
     fn drop(&mut self) {
         if self.locks_file {
             // SQLite releases only the locks that it has taken.

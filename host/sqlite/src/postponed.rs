@@ -24,10 +24,10 @@ type Row = (String, i64);
 
 /// The noted rows of one statement. The mutex is needed only because hooks and functions must be `Send`.
 #[derive(Debug, Default)]
-pub(crate) struct Postponed(Mutex<Noted>);
+pub(crate) struct PostponedWords(Mutex<PostponedRows>);
 
 #[derive(Debug, Default)]
-struct Noted {
+struct PostponedRows {
     /// The row whose trigger runs next, and whether it is new.
     last: Option<(Row, bool)>,
     /// The words that the index has of each row.
@@ -35,9 +35,9 @@ struct Noted {
     bytes: usize,
 }
 
-impl Postponed {
+impl PostponedWords {
     /// Sees a row change; called by the hook.
-    pub(crate) fn see(&self, table: &str, case: &PreUpdateCase) {
+    pub(crate) fn record_change(&self, table: &str, case: &PreUpdateCase) {
         let Some(index) = table.strip_suffix(ROWS_ENDING) else { return };
         self.0.lock().last = match case {
             PreUpdateCase::Insert(new) => Some(((index.to_owned(), new.get_new_row_id()), true)),
@@ -68,6 +68,6 @@ impl Postponed {
     }
 
     pub(crate) fn clear(&self) {
-        *self.0.lock() = Noted::default();
+        *self.0.lock() = PostponedRows::default();
     }
 }

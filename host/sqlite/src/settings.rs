@@ -20,7 +20,7 @@ impl Database {
     /// The value of a setting, from the source with the highest rank. It costs no steps.
     pub fn setting(&mut self, name: &str) -> Result<Option<String>, MachineFault> {
         const SQL: &str = "SELECT value FROM _telegraft_settings WHERE name = ?1 ORDER BY source DESC LIMIT 1";
-        let Self { conn, policy, schema, used, .. } = self;
+        let Self { conn, policy, schema, read_marks: used, .. } = self;
         used.iter_mut().for_each(|used| used.add(SETTINGS_TABLE, None));
         let value = policy.as_host(|| {
             let exists = schema.has_settings.map_or_else(|| has_settings(conn), Ok)?;

@@ -6,10 +6,10 @@
 
 use std::collections::HashMap;
 
-use telegraft_ports::memory::{HOST, Held, Holder};
+use telegraft_ports::memory::{HOST, Holder, MemoryReservation};
 
 use crate::{
-    marks::Used,
+    marks::ReadMarks,
     value::{Rows, Value},
 };
 
@@ -21,18 +21,18 @@ const KEY_BYTES_MAX: usize = 64 << 10;
 const RESULT_BYTES: usize = 1 << 10;
 
 /// What a statement has cost and used.
-pub(crate) struct Spent {
+pub(crate) struct StatementUsage {
     pub(crate) steps: i64,
     /// The steps that its call had left before it.
     pub(crate) steps_before: i64,
-    pub(crate) used: Used,
+    pub(crate) used: ReadMarks,
 }
 
 /// The results of the statements that have succeeded in one state.
-pub(crate) struct Shared {
-    results: HashMap<Vec<u8>, (Rows, Spent)>,
+pub(crate) struct SharedResults {
+    results: HashMap<Vec<u8>, (Rows, StatementUsage)>,
     bytes: usize,
-    held: Held,
+    held: MemoryReservation,
     /// Number of statements that did not have to run.
     pub(crate) hits: u64,
     /// Their steps.
@@ -40,7 +40,7 @@ pub(crate) struct Shared {
 }
 
 /// A statement with its parameters, in a form that no other one has; `None` if it is too long to be shared.
-pub(crate) fn key_of(sql: &str, params: &[Value]) -> Option<Vec<u8>> {
+pub(crate) fn statement_key(sql: &str, params: &[Value]) -> Option<Vec<u8>> {
     let bytes = sql.len() + size_of::<Value>() + params.iter().map(bytes_of).sum::<usize>();
     let mut key = (bytes <= KEY_BYTES_MAX).then(|| Vec::<u8>::with_capacity(bytes))?;
     let mut add = |kind: u8, content: &[u8]| {
@@ -70,15 +70,16 @@ fn bytes_of(value: &Value) -> usize {
     size_of::<Value>() + own
 }
 
-impl Shared {
+impl SharedResults {
     pub(crate) fn new() -> Self {
-        Self { results: HashMap::new(), bytes: 0, held: HOST.part(Holder::Subscribers), hits: 0, steps: 0 }
+        Self { results: HashMap::new(), bytes: 0, held: HOST.empty_reservation(Holder::Subscribers), hits: 0, steps: 0 }
     }
 
     /// The result of a statement, for a call with so many steps left. Returns `None` if there is none, or if the call
     /// is so near its limit that only a run can tell whether the statement succeeds.
-    pub(crate) fn get(&mut self, key: &[u8], steps_left: i64) -> Option<&(Rows, Spent)> {
-        let is_affordable = |usage: &Spent| steps_left >= usage.steps_before.min(usage.steps.saturating_mul(2));
+    pub(crate) fn get(&mut self, key: &[u8], steps_left: i64) -> Option<&(Rows, StatementUsage)> {
+        let is_affordable =
+            |usage: &StatementUsage| steps_left >= usage.steps_before.min(usage.steps.saturating_mul(2));
         let result = self.results.get(key).filter(|(_, usage)| is_affordable(usage))?;
         self.hits += 1;
         self.steps += result.1.steps.unsigned_abs();
@@ -86,7 +87,7 @@ impl Shared {
     }
 
     /// Keeps a result, if there is room.
-    pub(crate) fn keep(&mut self, key: Vec<u8>, rows: &Rows, usage: Spent) {
+    pub(crate) fn keep(&mut self, key: Vec<u8>, rows: &Rows, usage: StatementUsage) {
         let names: usize = rows.columns.iter().map(|name| size_of::<String>() + name.len()).sum();
         let bytes =
             self.bytes + RESULT_BYTES + key.capacity() + names + rows.values.iter().map(bytes_of).sum::<usize>();

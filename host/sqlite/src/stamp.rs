@@ -17,7 +17,7 @@ use rusqlite::{
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    answer::{Answer, as_function_error},
+    answer::{FunctionResult, as_function_error},
     heap::turn_off_lookaside,
 };
 
@@ -36,11 +36,11 @@ const TIME_MS_MAX: u64 = 253_402_300_799_999;
 /// Computes SQL functions from the entry's time and entropy. One per connection.
 #[derive(Debug, Default)]
 pub(crate) struct EntrySource {
-    inner: Mutex<Inner>,
+    inner: Mutex<EntryState>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Inner {
+pub(crate) struct EntryState {
     time_us: u64,
     entropy: (u64, u64),
     /// The entry's time in SQLite's format, after a function has needed it.
@@ -49,7 +49,7 @@ pub(crate) struct Inner {
     block: u64,
     rest: Vec<u8>,
     /// A private connection that computes dates and calls SQLite's own functions. Opened when it is first needed.
-    calendar: Option<Connection>,
+    private_connection: Option<Connection>,
 }
 
 impl EntrySource {
@@ -72,18 +72,18 @@ impl EntrySource {
     }
 
     /// The position in the random stream, which changes with each byte that is drawn.
-    pub(crate) fn drawn(&self) -> (u64, usize) {
+    pub(crate) fn random_position(&self) -> (u64, usize) {
         let inner = self.lock();
         (inner.block, inner.rest.len())
     }
 
     /// Locks the source, for functions that need it several times.
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, EntryState> {
         self.inner.lock()
     }
 
     /// Runs a SQL statement that returns one value, on the private connection.
-    pub(crate) fn compute(&self, sql: &str, arguments: &[ValueRef<'_>]) -> rusqlite::Result<Answer> {
+    pub(crate) fn compute(&self, sql: &str, arguments: &[ValueRef<'_>]) -> rusqlite::Result<FunctionResult> {
         let mut inner = self.lock();
         inner.compute(sql, arguments).map_err(as_function_error)
     }
@@ -95,7 +95,7 @@ impl EntrySource {
         sql: &str,
         arguments: &[ValueRef<'_>],
         bytes_max: u64,
-    ) -> rusqlite::Result<Answer> {
+    ) -> rusqlite::Result<FunctionResult> {
         let mut inner = self.lock();
         inner.limit_values(i32::try_from(bytes_max).unwrap_or(i32::MAX))?;
         let answer = inner.compute(sql, arguments);
@@ -104,7 +104,7 @@ impl EntrySource {
     }
 }
 
-impl Inner {
+impl EntryState {
     fn fill(&mut self, mut out: &mut [u8]) {
         while !out.is_empty() {
             if self.rest.is_empty() {
@@ -126,7 +126,7 @@ impl Inner {
     }
 
     fn connection(&mut self) -> rusqlite::Result<&Connection> {
-        Ok(match &mut self.calendar {
+        Ok(match &mut self.private_connection {
             Some(conn) => conn,
             none => none.insert(private_connection()?),
         })
@@ -137,14 +137,14 @@ impl Inner {
         self.connection()?.set_limit(Limit::SQLITE_LIMIT_LENGTH, bytes).map(drop)
     }
 
-    pub(crate) fn compute(&mut self, sql: &str, arguments: &[ValueRef<'_>]) -> rusqlite::Result<Answer> {
+    pub(crate) fn compute(&mut self, sql: &str, arguments: &[ValueRef<'_>]) -> rusqlite::Result<FunctionResult> {
         let mut statement = self.connection()?.prepare_cached(sql)?;
         for (i, argument) in arguments.iter().enumerate() {
             statement.raw_bind_parameter(i + 1, ToSqlOutput::Borrowed(*argument))?;
         }
         let mut rows = statement.raw_query();
         let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
-        row.get_ref(0).map(Answer::from)
+        row.get_ref(0).map(FunctionResult::from)
     }
 
     /// The entry's time, in a format that every date and time function reads with millisecond precision.
@@ -156,7 +156,7 @@ impl Inner {
         let seconds = ms as f64 / 1000.0;
         let sql = "SELECT strftime('%Y-%m-%d %H:%M:%f', ?1, 'unixepoch')";
         let now = match self.compute(sql, &[ValueRef::Real(seconds)])? {
-            Answer::Text(text) => String::from_utf8_lossy(&text).into_owned(),
+            FunctionResult::Text(text) => String::from_utf8_lossy(&text).into_owned(),
             _ => return Err(rusqlite::Error::QueryReturnedNoRows),
         };
         Ok(self.now.insert(now).clone())

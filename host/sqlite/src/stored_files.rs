@@ -85,7 +85,7 @@ pub struct StoredFile {
 impl StoredFile {
     /// The file with the state that it gets from the entry with this index. `time_us` becomes [`StoredFile::time_us`].
     #[must_use]
-    pub fn moved(self, state: FileState, index: u64, time_us: u64) -> Self {
+    pub fn with_state(self, state: FileState, index: u64, time_us: u64) -> Self {
         Self { state, time_us, index, ..self }
     }
 
@@ -104,13 +104,13 @@ pub fn has_tables(conn: &Connection) -> Result<bool> {
 
 /// The file with this id.
 pub fn get(conn: &Connection, id: &str) -> Result<Option<StoredFile>> {
-    conn.prepare_cached("SELECT * FROM _telegraft_files WHERE id = ?1")?.query_row([id], file_of).optional()
+    conn.prepare_cached("SELECT * FROM _telegraft_files WHERE id = ?1")?.query_row([id], file_from_row).optional()
 }
 
 /// At most `limit` files of all states, by their ids, after the given one.
 pub fn list_all(conn: &Connection, after: &str, limit: usize) -> Result<Vec<StoredFile>> {
     let mut select = conn.prepare_cached("SELECT * FROM _telegraft_files WHERE id > ?1 ORDER BY id")?;
-    select.query_map([after], file_of)?.take(limit).collect()
+    select.query_map([after], file_from_row)?.take(limit).collect()
 }
 
 /// At most `limit` files of a state, ordered by their times and ids, after the one with `after_time_us` and `after_id`.
@@ -123,7 +123,10 @@ pub fn list(
 ) -> Result<Vec<StoredFile>> {
     let sql = "SELECT * FROM _telegraft_files WHERE state = ?1 AND (time_us, id) > (?2, ?3) ORDER BY time_us, id";
     let mut select = conn.prepare_cached(sql)?;
-    select.query_map(params![state as i64, ordered(after_time_us), after_id], file_of)?.take(limit).collect()
+    select
+        .query_map(params![state as i64, sortable_time(after_time_us), after_id], file_from_row)?
+        .take(limit)
+        .collect()
 }
 
 /// The number and the bytes of the files of a state.
@@ -138,20 +141,20 @@ pub fn put(conn: &Connection, file: &StoredFile) -> Result<()> {
     remove(conn, &file.id)?;
     let StoredFile { id, name, content_type, sha256, uploader, location, .. } = file;
     let state = file.state as i64;
-    let time_us = ordered(file.time_us);
+    let time_us = sortable_time(file.time_us);
     let [at, reserved, attached, size] =
         [file.index, file.reserved_index, file.attached_index, file.size].map(u64::cast_signed);
     let values =
         params![id, state, time_us, at, reserved, attached, size, name, content_type, sha256, uploader, location];
     conn.prepare_cached("INSERT INTO _telegraft_files VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)")?.execute(values)?;
-    count(conn, file, u64::saturating_add)
+    update_totals(conn, file, u64::saturating_add)
 }
 
 /// Removes the row with this id, if there is one.
 pub fn remove(conn: &Connection, id: &str) -> Result<()> {
     let Some(file) = get(conn, id)? else { return Ok(()) };
     conn.prepare_cached("DELETE FROM _telegraft_files WHERE id = ?1")?.execute([id])?;
-    count(conn, &file, u64::saturating_sub)
+    update_totals(conn, &file, u64::saturating_sub)
 }
 
 /// Stores the changes of files among the outputs of the entry with this index and time. `kept` are the entries whose
@@ -160,7 +163,7 @@ pub fn store(conn: &Connection, outputs: &[Output], index: u64, time_us: u64, ke
     for output in outputs {
         let Output::File { id, is_attached } = output else { continue };
         let Some(file) = get(conn, id)? else { continue };
-        let mut file = file.moved(FileState::Kept, index, time_us);
+        let mut file = file.with_state(FileState::Kept, index, time_us);
         if *is_attached {
             file.state = FileState::Attached;
             file.attached_index = file.index;
@@ -172,14 +175,14 @@ pub fn store(conn: &Connection, outputs: &[Output], index: u64, time_us: u64, ke
     Ok(())
 }
 
-fn count(conn: &Connection, file: &StoredFile, change: fn(u64, u64) -> u64) -> Result<()> {
+fn update_totals(conn: &Connection, file: &StoredFile, change: fn(u64, u64) -> u64) -> Result<()> {
     let (files, bytes) = total(conn, file.state)?;
     let values = [file.state as u64, change(files, 1), change(bytes, file.size)].map(u64::cast_signed);
     conn.prepare_cached("REPLACE INTO _telegraft_file_totals VALUES (?1, ?2, ?3)")?.execute(values).map(drop)
 }
 
 /// A time as SQLite sorts it.
-fn ordered(time_us: u64) -> i64 {
+fn sortable_time(time_us: u64) -> i64 {
     i64::try_from(time_us).unwrap_or(i64::MAX)
 }
 
@@ -187,7 +190,7 @@ fn number(row: &Row<'_>, column: usize) -> Result<u64> {
     row.get(column).map(i64::cast_unsigned)
 }
 
-fn file_of(row: &Row<'_>) -> Result<StoredFile> {
+fn file_from_row(row: &Row<'_>) -> Result<StoredFile> {
     let state = number(row, 1)?;
     Ok(StoredFile {
         id: row.get(0)?,

@@ -27,14 +27,14 @@ const CACHE_BYTES_MAX: i64 = 2 << 20;
 pub(crate) const OPENING_BYTES: i64 = 160 << 10;
 
 /// SQLite's own page cache, and what takes the bytes of temporary tables or refuses them.
-struct Inner {
+struct PageCacheLayer {
     create: unsafe extern "C" fn(c_int, c_int, c_int) -> *mut Cache,
     fetch: unsafe extern "C" fn(*mut Cache, c_uint, c_int) -> *mut Page,
     destroy: unsafe extern "C" fn(*mut Cache),
     count: fn(i64) -> bool,
 }
 
-static INNER: OnceLock<Inner> = OnceLock::new();
+static LAYER: OnceLock<PageCacheLayer> = OnceLock::new();
 
 /// The temporary tables of a statement.
 struct Tables {
@@ -65,7 +65,14 @@ pub(crate) fn install(count: fn(i64) -> bool) {
         }
         let theirs = theirs.assume_init();
         let keep = || {
-            INNER.set(Inner { create: theirs.xCreate?, fetch: theirs.xFetch?, destroy: theirs.xDestroy?, count }).ok()
+            LAYER
+                .set(PageCacheLayer {
+                    create: theirs.xCreate?,
+                    fetch: theirs.xFetch?,
+                    destroy: theirs.xDestroy?,
+                    count,
+                })
+                .ok()
         };
         if keep().is_some() {
             let ours = Methods { xCreate: Some(create), xFetch: Some(fetch), xDestroy: Some(destroy), ..theirs };
@@ -87,7 +94,7 @@ fn with_tables<T>(work: impl FnOnce(&mut Tables) -> Option<T>) -> Option<T> {
 }
 
 unsafe extern "C" fn create(page_bytes: c_int, extra: c_int, purgeable: c_int) -> *mut Cache {
-    let Some(inner) = INNER.get() else { return ptr::null_mut() };
+    let Some(inner) = LAYER.get() else { return ptr::null_mut() };
     // SAFETY: the arguments are SQLite's, passed on unchanged.
     let cache = unsafe { (inner.create)(page_bytes, extra, purgeable) };
     let usage = CacheUsage { page_bytes: page_bytes.into(), counted_bytes: 0 };
@@ -96,7 +103,7 @@ unsafe extern "C" fn create(page_bytes: c_int, extra: c_int, purgeable: c_int) -
 }
 
 unsafe extern "C" fn fetch(cache: *mut Cache, number: c_uint, creates: c_int) -> *mut Page {
-    let Some(inner) = INNER.get() else { return ptr::null_mut() };
+    let Some(inner) = LAYER.get() else { return ptr::null_mut() };
     let fits = with_tables(|tables| {
         let usage = tables.caches.get_mut(&cache.addr())?;
         // The highest page number so far is the size of the table.
@@ -116,7 +123,7 @@ unsafe extern "C" fn fetch(cache: *mut Cache, number: c_uint, creates: c_int) ->
 }
 
 unsafe extern "C" fn destroy(cache: *mut Cache) {
-    let Some(inner) = INNER.get() else { return };
+    let Some(inner) = LAYER.get() else { return };
     with_tables(|tables| tables.caches.remove(&cache.addr()).map(|usage| (inner.count)(-usage.counted_bytes)));
     // SAFETY: as above.
     unsafe { (inner.destroy)(cache) }

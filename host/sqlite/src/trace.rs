@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use telegraft_ports::{Ended, cut};
+use telegraft_ports::{CallAbort, truncate_text};
 
 use crate::{
     errors::SqlEnd,
@@ -34,7 +34,7 @@ pub struct Trace {
     /// The events, the calls and the changes of alarms that were accepted. Their own bounds limit them.
     pub outputs: Vec<Output>,
     /// Number of statements that are kept of each end, beyond the usual ones.
-    pub(crate) more: usize,
+    pub(crate) extra_statements: usize,
 }
 
 /// A statement of a guest, and its result.
@@ -73,21 +73,21 @@ impl Trace {
         self.statement_count += 1;
         let mut traced = TracedStatement {
             number: self.statement_count,
-            sql: cut(sql, TEXT_BYTES_MAX).to_owned(),
+            sql: truncate_text(sql, TEXT_BYTES_MAX).to_owned(),
             steps,
             is_cut: sql.len() > TEXT_BYTES_MAX,
             ..TracedStatement::default()
         };
-        traced.params = traced.keep(params, VALUES_BYTES_MAX);
+        traced.params = traced.shortened_values(params, VALUES_BYTES_MAX);
         traced.is_cut |= traced.params.len() < params.len();
         match ended {
             Ok(changed) => {
                 traced.changed = *changed;
                 result.into_iter().for_each(|rows| traced.keep_rows(rows));
             }
-            Err(end) => traced.error = Some(cut(&why(end), TEXT_BYTES_MAX).to_owned()),
+            Err(end) => traced.error = Some(truncate_text(&error_text(end), TEXT_BYTES_MAX).to_owned()),
         }
-        let each_end = STATEMENTS_EACH_END + self.more;
+        let each_end = STATEMENTS_EACH_END + self.extra_statements;
         if self.statements.len() == 2 * each_end {
             self.statements.remove(each_end);
         }
@@ -102,7 +102,7 @@ impl TracedStatement {
         self.rows = (values.len() / width) as u64;
         let names: usize = columns.iter().map(|name| name.len() + VALUE_BYTES_EACH).sum();
         let first = values.get(..ROWS_MAX * width).unwrap_or(values);
-        let mut values = self.keep(first, VALUES_BYTES_MAX.saturating_sub(names));
+        let mut values = self.shortened_values(first, VALUES_BYTES_MAX.saturating_sub(names));
         values.truncate(values.len() / width * width);
         if !values.is_empty() {
             self.first_rows = Rows { columns: columns.clone(), values };
@@ -110,12 +110,12 @@ impl TracedStatement {
     }
 
     /// The beginnings of the first values that fit into `room` bytes.
-    fn keep(&mut self, values: &[Value], mut room: usize) -> Vec<Value> {
+    fn shortened_values(&mut self, values: &[Value], mut room: usize) -> Vec<Value> {
         let mut kept = Vec::new();
         for value in values {
             let (short, bytes) = match value {
                 Value::Text(text) if text.len() > VALUE_BYTES_MAX => {
-                    (Value::Text(format!("{}…", cut(text, VALUE_BYTES_MAX))), text.len())
+                    (Value::Text(format!("{}…", truncate_text(text, VALUE_BYTES_MAX))), text.len())
                 }
                 Value::Text(text) => (value.clone(), text.len()),
                 Value::Blob(blob) => (Value::Blob(blob.get(..VALUE_BYTES_MAX).unwrap_or(blob).to_vec()), blob.len()),
@@ -130,13 +130,13 @@ impl TracedStatement {
     }
 }
 
-fn why(end: &SqlEnd) -> String {
+fn error_text(end: &SqlEnd) -> String {
     use StoreError::{Constraint, Denied, Invalid, TooLarge};
     match end {
         SqlEnd::Guest(Constraint(why) | Invalid(why) | Denied(why) | TooLarge(why)) => why.clone(),
-        SqlEnd::Ended(Ended::Rejected(rejection)) => rejection.message(),
-        SqlEnd::Ended(Ended::Fault(fault)) => fault.to_string(),
-        SqlEnd::Ended(Ended::Again) => "the call must begin again".to_owned(),
+        SqlEnd::Ended(CallAbort::Rejected(rejection)) => rejection.message(),
+        SqlEnd::Ended(CallAbort::Fault(fault)) => fault.to_string(),
+        SqlEnd::Ended(CallAbort::Again) => "the call must begin again".to_owned(),
     }
 }
 

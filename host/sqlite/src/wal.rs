@@ -1,4 +1,4 @@
-//! Copies the pages of the write-ahead log (WAL) into the database file: at once, or in passes at a [`Pace`] while a
+//! Copies the pages of the write-ahead log (WAL) into the database file: at once, or in passes at a [`Pacer`] while a
 //! writer adds more. Owns the sizes that these checkpoints go by, and the order of their syncs. `checkpointer` decides
 //! when they run.
 
@@ -20,7 +20,7 @@ use crate::{
     background::write_range,
     errors::{database_lost, fault},
     files::{file_fault, with_suffix},
-    pace::{Pace, Paced},
+    pace::{PacedConnection, Pacer},
 };
 
 /// The usual growth of the WAL at which a checkpoint begins, in bytes. A page that several commits have changed is
@@ -38,15 +38,15 @@ const PASSES_MAX: u32 = 4;
 
 /// The sizes of checkpoints, as numbers of pages that the WAL has gained since the last one.
 #[derive(Clone, Copy)]
-pub(crate) struct Sizes {
+pub(crate) struct CheckpointSizes {
     /// At this size a thread begins to copy.
     pub begin: i64,
 }
 
-impl Sizes {
+impl CheckpointSizes {
     /// The sizes of checkpoints that begin at so many bytes.
-    pub(crate) fn of(checkpoint_bytes: u64) -> Sizes {
-        Sizes { begin: (i64::from(u32::try_from(checkpoint_bytes).unwrap_or(u32::MAX)) / FRAME_BYTES).max(1) }
+    pub(crate) fn from_bytes(checkpoint_bytes: u64) -> CheckpointSizes {
+        CheckpointSizes { begin: (i64::from(u32::try_from(checkpoint_bytes).unwrap_or(u32::MAX)) / FRAME_BYTES).max(1) }
     }
 
     /// At this size the writer waits until the pages are copied.
@@ -67,12 +67,12 @@ impl Sizes {
 
 /// The number of pages in the WAL after the last commit of one connection.
 #[derive(Clone, Default)]
-pub(crate) struct Length(Arc<AtomicI64>);
+pub(crate) struct WalLength(Arc<AtomicI64>);
 
-impl Length {
+impl WalLength {
     /// Replaces SQLite's own checkpoints on this connection. The result must live until the connection is closed.
-    pub(crate) fn watch(conn: &Connection) -> Length {
-        let length = Length::default();
+    pub(crate) fn watch(conn: &Connection) -> WalLength {
+        let length = WalLength::default();
         let context = Arc::as_ptr(&length.0).cast_mut().cast::<c_void>();
         // SAFETY: the handle is that of an open connection, and the context outlives it (see above).
         // (<https://www.sqlite.org/c3ref/wal_hook.html>)
@@ -97,20 +97,20 @@ unsafe extern "C" fn store_length(context: *mut c_void, _: *mut ffi::sqlite3, _:
 }
 
 /// A checkpoint that runs beside the writer.
-pub(crate) struct Job {
-    pub sizes: Sizes,
+pub(crate) struct CheckpointJob {
+    pub sizes: CheckpointSizes,
     /// The length of the WAL after the writer's last commit.
-    pub length: Length,
+    pub length: WalLength,
     /// Set by the writer to end the pauses.
     pub hurry: Arc<AtomicBool>,
 }
 
-impl Job {
+impl CheckpointJob {
     /// Copies pages until it has caught up with the writer. Returns how many of the WAL's pages are in the database
     /// file. All of these are synced.
     pub(crate) fn run(&self, conn: &Connection) -> Result<i64, MachineFault> {
-        let pace = Pace::new(self.sizes.step() * FRAME_BYTES, self.hurry.clone());
-        let paced = Paced::new(conn, pace).ok_or_else(database_lost)?;
+        let pace = Pacer::new(self.sizes.step() * FRAME_BYTES, self.hurry.clone());
+        let paced = PacedConnection::new(conn, pace).ok_or_else(database_lost)?;
         self.catch_up(|| self.pass(&paced))
     }
 
@@ -133,7 +133,7 @@ impl Job {
     /// Copies the pages that the WAL has now. SQLite syncs the WAL before it writes the first one, so the WAL repairs a
     /// database file that a power loss leaves half written. It does not sync the database file if there was a commit
     /// meanwhile, so that is done here. Returns how many of the WAL's pages are in the database file.
-    fn pass(&self, paced: &Paced<'_>) -> Result<i64, MachineFault> {
+    fn pass(&self, paced: &PacedConnection<'_>) -> Result<i64, MachineFault> {
         // Closing this descriptor releases no locks: SQLite has none on the WAL.
         if let Some(wal) = paced.conn().path().map(|path| with_suffix(Path::new(path), "-wal"))
             && let Ok(file) = File::open(&wal)
@@ -147,7 +147,7 @@ impl Job {
 
     /// Writes the WAL to the disk in quarter steps, also what is committed meanwhile, so that its sync has little left
     /// to write.
-    fn write_back(&self, wal: &File, pace: &Pace) -> io::Result<()> {
+    fn write_back(&self, wal: &File, pace: &Pacer) -> io::Result<()> {
         // Whole pages of the system's cache, so that none is written twice.
         let bytes = u32::try_from(self.sizes.step() * FRAME_BYTES / 4).map_or(1 << 30, u32::next_power_of_two);
         let mut offset = 0;
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn the_sizes_keep_their_order_however_small_or_large_checkpoints_are() {
         for bytes in [0, 1, 10_000, 100_000, CHECKPOINT_BYTES, u64::MAX] {
-            let sizes = Sizes::of(bytes);
+            let sizes = CheckpointSizes::from_bytes(bytes);
             assert!([1, sizes.step(), sizes.begin, sizes.hurry(), sizes.max()].is_sorted(), "{bytes}");
         }
     }
@@ -251,8 +251,12 @@ mod tests {
         let [conn, other] = [(); 2].map(|()| Connection::open(folder.path().join("machine.db")).unwrap());
         conn.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE t (data)").unwrap();
         other.execute_batch("SELECT count(*) FROM t").unwrap();
-        let job = Job { sizes: Sizes::of(100_000), length: Length::watch(&conn), hurry: Arc::default() };
-        let paced = Paced::new(&other, Pace::new(1 << 20, Arc::default())).unwrap();
+        let job = CheckpointJob {
+            sizes: CheckpointSizes::from_bytes(100_000),
+            length: WalLength::watch(&conn),
+            hurry: Arc::default(),
+        };
+        let paced = PacedConnection::new(&other, Pacer::new(1 << 20, Arc::default())).unwrap();
         let write = || conn.execute("INSERT INTO t VALUES (zeroblob(100000))", []).unwrap();
         write();
         let mut passes = 0;

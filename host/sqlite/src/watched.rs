@@ -1,4 +1,4 @@
-//! [`Watched`]: when this process has last written each chunk of a database file. The [layer](crate::checksums) under
+//! [`WatchedFile`]: when this process has last written each chunk of a database file. The [layer](crate::checksums) under
 //! SQLite reports the writes. These come from WAL checkpoints, so a commit costs nothing here. Nothing of it outlives
 //! the process.
 //!
@@ -23,11 +23,11 @@ use telegraft_ports::MachineFault;
 use crate::{
     files::{file_fault, remove_database},
     image::{CHUNK_BYTES, Image},
-    room::Room,
+    space::SpaceGuard,
 };
 
 /// The watched files, by the names that SQLite gives them.
-static ALL: Mutex<BTreeMap<PathBuf, Weak<Watched>>> = Mutex::new(BTreeMap::new());
+static WATCHED_FILES: Mutex<BTreeMap<PathBuf, Weak<WatchedFile>>> = Mutex::new(BTreeMap::new());
 /// A logical clock that orders writes and [ticks](tick). It is never 0, which stands for "never written".
 static CLOCK: AtomicU64 = AtomicU64::new(1);
 
@@ -42,11 +42,11 @@ pub(crate) fn chunks_of(offset: u64, bytes: usize) -> Range<usize> {
 }
 
 /// A database file whose writes are recorded, by all connections that are opened while this exists.
-pub struct Watched {
+pub struct WatchedFile {
     path: PathBuf,
     base: Option<Arc<dyn Image>>,
     writes: Mutex<Writes>,
-    room: Arc<Room>,
+    room: Arc<SpaceGuard>,
     /// Locked while a commit is pinned, so that a later pin has a later time.
     pub(crate) pinning: Mutex<()>,
 }
@@ -60,16 +60,16 @@ struct Writes {
     inode: Option<u64>,
 }
 
-impl Watched {
+impl WatchedFile {
     /// Watches a file in a folder that exists. What has changed before is unknown.
     ///
     /// # Errors
     ///
     /// If the folder cannot be found.
-    pub fn new(path: &Path) -> Result<Arc<Watched>, MachineFault> {
+    pub fn new(path: &Path) -> Result<Arc<WatchedFile>, MachineFault> {
         let path = resolved(path)?;
-        let watched = Watched::named(&path).unwrap_or_else(|| Watched::register(path, None));
-        watched.forget();
+        let watched = WatchedFile::find(&path).unwrap_or_else(|| WatchedFile::register(path, None));
+        watched.forget_writes();
         Ok(watched)
     }
 
@@ -78,26 +78,26 @@ impl Watched {
     /// # Errors
     ///
     /// If the file cannot be created.
-    pub fn over(path: &Path, base: Arc<dyn Image>) -> Result<Arc<Watched>, MachineFault> {
+    pub fn create_overlay(path: &Path, base: Arc<dyn Image>) -> Result<Arc<WatchedFile>, MachineFault> {
         remove_database(path)?;
         File::create(path).and_then(|file| file.set_len(base.bytes())).map_err(|e| file_fault("create", path, e))?;
-        Ok(Watched::register(resolved(path)?, Some(base)))
+        Ok(WatchedFile::register(resolved(path)?, Some(base)))
     }
 
-    fn register(path: PathBuf, base: Option<Arc<dyn Image>>) -> Arc<Watched> {
-        let watched = Arc::new(Watched {
+    fn register(path: PathBuf, base: Option<Arc<dyn Image>>) -> Arc<WatchedFile> {
+        let watched = Arc::new(WatchedFile {
             path: path.clone(),
             base,
             writes: Mutex::default(),
-            room: Room::new(path.clone()),
+            room: SpaceGuard::new(path.clone()),
             pinning: Mutex::default(),
         });
-        ALL.lock().insert(path, Arc::downgrade(&watched));
+        WATCHED_FILES.lock().insert(path, Arc::downgrade(&watched));
         watched
     }
 
-    pub(crate) fn named(path: &Path) -> Option<Arc<Watched>> {
-        ALL.lock().get(path).and_then(Weak::upgrade)
+    pub(crate) fn find(path: &Path) -> Option<Arc<WatchedFile>> {
+        WATCHED_FILES.lock().get(path).and_then(Weak::upgrade)
     }
 
     /// The file.
@@ -113,18 +113,18 @@ impl Watched {
     }
 
     /// Declares that the file may have changed unseen.
-    pub fn forget(&self) {
+    pub fn forget_writes(&self) {
         self.writes.lock().known_since = tick();
     }
 
     /// The disk space that the file, its WAL and its temporary files may take.
     #[must_use]
-    pub fn room(&self) -> &Arc<Room> {
+    pub fn room(&self) -> &Arc<SpaceGuard> {
         &self.room
     }
 
     /// Notices whether another file has got the name. Called for each new connection.
-    pub(crate) fn opened(&self) {
+    pub(crate) fn note_opened(&self) {
         let inode = fs::metadata(&self.path).map(|file| file.ino()).ok();
         let mut writes = self.writes.lock();
         if inode.is_none() || writes.inode != inode {
@@ -144,7 +144,7 @@ impl Watched {
 
     /// The image from which a chunk must be read, because this file is an overlay and the chunk was never written.
     /// Otherwise `None`.
-    pub(crate) fn below(&self, chunk: usize) -> Option<&dyn Image> {
+    pub(crate) fn image_for_chunk(&self, chunk: usize) -> Option<&dyn Image> {
         let is_unwritten = || self.writes.lock().times.get(chunk).is_none_or(|time| *time == 0);
         self.base.as_deref().filter(|base| chunk < base.chunks() && is_unwritten())
     }
@@ -156,9 +156,9 @@ impl Watched {
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchedFile {
     fn drop(&mut self) {
-        let mut all = ALL.lock();
+        let mut all = WATCHED_FILES.lock();
         if all.get(&self.path).is_some_and(|watched| watched.strong_count() == 0) {
             all.remove(&self.path);
         }

@@ -26,7 +26,7 @@ const MEMORY_PER_STEP: u64 = 4 << 10;
 const MEMORY_FREE: u64 = 256 << 10;
 
 /// Tests run one at a time, because SQLite counts memory for the whole process.
-static ALONE: Mutex<()> = Mutex::new(());
+static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 struct World {
     database: Database,
@@ -90,11 +90,11 @@ impl World {
 
 /// Writes SQL queries that depend on random bytes. Each reads from a source with the columns a, b and c, and returns
 /// the same columns.
-struct Author<'d> {
+struct QueryGenerator<'d> {
     decisions: std::slice::Iter<'d, u8>,
 }
 
-impl Author<'_> {
+impl QueryGenerator<'_> {
     fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         let decision = self.decisions.next().copied().unwrap_or(0);
         from[usize::from(decision) % from.len()]
@@ -222,10 +222,10 @@ proptest! {
 
     #[test]
     fn memory_for_compiling_is_paid_for(decisions in vec(any::<u8>(), 0..60), levels in 1..24_usize) {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         // SAFETY: the function has no requirements.
         unsafe { ffi::sqlite3_hard_heap_limit64(MEMORY_MAX) };
-        let (views, sql) = Author { decisions: decisions.iter() }.statement(levels);
+        let (views, sql) = QueryGenerator { decisions: decisions.iter() }.statement(levels);
         let mut world = World::new(TABLES);
         let refused = views.iter().any(|view| world.run(view).is_err());
         if !refused && let Ok((steps, memory)) = world.compile(&sql) {
@@ -366,7 +366,7 @@ fn wide() -> Vec<String> {
 
 #[test]
 fn ordinary_statements_are_charged_little_more_than_their_text() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut world = World::new(SHOP.iter().copied());
     let wide = wide();
     let mut expensive = String::new();
@@ -384,7 +384,7 @@ fn ordinary_statements_are_charged_little_more_than_their_text() {
 /// SQLite copies operands and conditions that a text contains only once.
 #[test]
 fn operands_and_conditions_that_are_copied_are_paid_for() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut world = World::new(TABLES);
     let list = vec!["1"; 2000].join(",");
     let or = vec!["a = 1 OR c = 2"; 100].join(" OR ");
@@ -420,7 +420,7 @@ fn operands_and_conditions_that_are_copied_are_paid_for() {
 /// SQLite finds the columns of a view when it is first used, and counts that like planning.
 #[test]
 fn planning_costs_the_same_whatever_is_known_of_a_view() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let columns: Vec<String> = (0..1500).map(|i| format!("a AS x{}", i / 5)).collect();
     let view = format!("CREATE VIEW w AS SELECT {} FROM t", columns.join(", "));
     let mut world = World::new(TABLES.into_iter().chain([&*view]));
@@ -438,7 +438,7 @@ fn planning_costs_the_same_whatever_is_known_of_a_view() {
 /// The cost is computed before SQLite sees the text, so computing it must also take time in proportion to the text.
 #[test]
 fn definitions_of_windows_in_each_other_are_gone_through_once() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut world = World::new(TABLES);
     let nested = |open: &str, close: &str, levels| format!("SELECT {}1{}", open.repeat(levels), close.repeat(levels));
     let valid = |levels| nested("(SELECT 1 FROM t WINDOW w AS (ORDER BY ", "))", levels);
@@ -451,7 +451,7 @@ fn definitions_of_windows_in_each_other_are_gone_through_once() {
 /// SQLite calls the authorizer once for each name in a statement, however often it compiles a view.
 #[test]
 fn a_statement_is_as_complex_whatever_is_known_of_a_view() {
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let columns: Vec<String> = (0..1500).map(|i| format!("a AS x{}", i / 5)).collect();
     let view = format!("CREATE VIEW w AS SELECT {} FROM t", columns.join(", "));
     let mut world = World::new(TABLES.into_iter().chain([&*view]));

@@ -12,7 +12,7 @@ use proptest::{
     test_runner::{Config, RngSeed, TestRunner},
 };
 use rusqlite::{Row, Statement, ffi};
-use telegraft_ports::{Cancellation, Cause, Ended, Rejection};
+use telegraft_ports::{CallAbort, Cancellation, Cause, Rejection};
 use telegraft_sqlite::{
     Database, STATEMENT_BYTES_MAX, Sink, SqlEnd, SqlLimits, Stamp, Value, column, enable_memory_budgets,
 };
@@ -26,9 +26,9 @@ const LIMITS: SqlLimits = SqlLimits {
 };
 
 /// Reads all values, and counts the rows.
-struct Counted(u32);
+struct RowCounter(u32);
 
-impl Sink for Counted {
+impl Sink for RowCounter {
     fn begin(&mut self, _statement: &Statement<'_>) {}
 
     fn row(&mut self, row: &Row<'_>) -> Result<(), SqlEnd> {
@@ -38,7 +38,7 @@ impl Sink for Counted {
 }
 
 /// A folder with the database `a.db`, and its writer.
-fn created(schema: &str) -> (tempfile::TempDir, Database) {
+fn create_database(schema: &str) -> (tempfile::TempDir, Database) {
     static ENABLED: Once = Once::new();
     ENABLED.call_once(enable_memory_budgets);
     let folder = tempfile::tempdir().expect("a folder");
@@ -48,13 +48,13 @@ fn created(schema: &str) -> (tempfile::TempDir, Database) {
 }
 
 /// SQLite measures its memory for the whole process, so the tests take turns.
-fn turn() -> MutexGuard<'static, ()> {
+fn lock_tests() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock()
 }
 
 fn is_over<T>(ended: &Result<T, SqlEnd>) -> bool {
-    matches!(ended, Err(SqlEnd::Ended(Ended::Rejected(Rejection { cause: Cause::StatementMemory { .. } }))))
+    matches!(ended, Err(SqlEnd::Ended(CallAbort::Rejected(Rejection { cause: Cause::StatementMemory { .. } }))))
 }
 
 /// The numbers from 1 to `count`, as the table `n(i)`.
@@ -64,14 +64,14 @@ fn numbers(count: u32) -> String {
 
 #[test]
 fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
-    let _turn = turn();
-    let (folder, _writer) = created("CREATE TABLE t(x); INSERT INTO t VALUES (hex(zeroblob(500000)))");
+    let _turn = lock_tests();
+    let (folder, _writer) = create_database("CREATE TABLE t(x); INSERT INTO t VALUES (hex(zeroblob(500000)))");
     let mut reader = Database::open_reader(&folder.path().join("a.db")).unwrap();
     reader.bound_statements(Some(32 << 20));
     let mut rows = |sql: &str| {
-        let mut counted = Counted(0);
+        let mut counted = RowCounter(0);
         reader.begin_read().unwrap();
-        reader.see_schema().unwrap();
+        reader.refresh_schema().unwrap();
         reader.enter_query(&LIMITS, &Stamp::default(), &Cancellation::default());
         let ended = reader.stream(sql, &mut counted);
         reader.leave_guest();
@@ -101,8 +101,8 @@ fn a_read_ends_at_its_budget_however_it_gets_there_and_a_long_one_does_not() {
 
 #[test]
 fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
-    let _turn = turn();
-    let (_folder, mut writer) = created("CREATE TABLE a(x); CREATE TABLE b(x)");
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database("CREATE TABLE a(x); CREATE TABLE b(x)");
     writer.begin().unwrap();
     writer.effects().begin(i64::MAX);
     writer.effects().sample(["a", "b"].map(str::to_owned).into(), 2);
@@ -115,20 +115,20 @@ fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
 }
 
 /// Runs a write in a transaction that is then rolled back.
-fn tried(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
-    tried_with(writer, bound, |writer| writer.execute(sql, &[]))
+fn try_write(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
+    try_in_transaction(writer, bound, |writer| writer.execute(sql, &[]))
 }
 
-/// Like [`tried`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call
+/// Like [`try_write`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call
 /// needs that reach from the start.
-fn tried_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
-    tried_with(writer, bound, |writer| {
+fn try_write_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
+    try_in_transaction(writer, bound, |writer| {
         writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
         writer.execute(sql, &[])
     })
 }
 
-fn tried_with<T>(writer: &mut Database, bound: u32, write: impl FnOnce(&mut Database) -> T) -> T {
+fn try_in_transaction<T>(writer: &mut Database, bound: u32, write: impl FnOnce(&mut Database) -> T) -> T {
     writer.bound_statements(Some(bound));
     writer.begin().expect("a transaction");
     writer.effects().begin(i64::MAX);
@@ -153,36 +153,36 @@ fn copies(value: &str, columns: usize, levels: usize) -> String {
 
 #[test]
 fn a_write_ends_at_its_bound_with_long_values_and_with_many_short_ones() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(TABLES);
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
     for sql in [copies("x || x || x || x || x", 20, 3), copies("substr(x, 1, 30000)", 200, 10)] {
-        let ended = tried(&mut writer, 32 << 20, &sql);
+        let ended = try_write(&mut writer, 32 << 20, &sql);
         assert!(is_over(&ended), "{sql:.80}: {ended:?}");
-        assert_eq!(tried(&mut writer, 512 << 20, &sql).unwrap(), 1);
+        assert_eq!(try_write(&mut writer, 512 << 20, &sql).unwrap(), 1);
     }
 }
 
 /// The lowest bound that admits a write.
-fn least(writer: &mut Database, sql: &str) -> u32 {
+fn lowest_bound(writer: &mut Database, sql: &str) -> u32 {
     let mut over = 0_u32;
     let mut fits = 64 << 20;
     while over + 1 < fits {
         let bound = over.midpoint(fits);
-        if is_over(&tried(writer, bound, sql)) { over = bound } else { fits = bound }
+        if is_over(&try_write(writer, bound, sql)) { over = bound } else { fits = bound }
     }
     fits
 }
 
 #[test]
 fn a_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_like() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let sql = format!("{} INSERT INTO u SELECT i * 7919 % 1000, quote(x) || i FROM n, t ORDER BY -i", numbers(40));
-    let (_folder, mut fresh) = created(TABLES);
+    let (_folder, mut fresh) = create_database(TABLES);
     let filled = format!("{} INSERT INTO u SELECT i % 1000, zeroblob(i % 3000) FROM n", numbers(20_000));
-    let (_other, mut used) = created(&format!("{TABLES}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
-    let needed = least(&mut fresh, &sql);
+    let (_other, mut used) = create_database(&format!("{TABLES}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
+    let needed = lowest_bound(&mut fresh, &sql);
     assert!((8 << 20..32 << 20).contains(&needed), "{needed}");
-    assert_eq!(least(&mut used, &sql), needed);
+    assert_eq!(lowest_bound(&mut used, &sql), needed);
 }
 
 /// Joins `count` copies of a text, each with its number for `#`.
@@ -285,7 +285,7 @@ fn holding(shape: u32, value: &str, width: u32, depth: u32) -> (String, String) 
 
 /// Also returns the most bytes that SQLite has had in addition meanwhile.
 #[allow(unsafe_code, reason = "rusqlite has no safe form of SQLite's statistics")]
-fn measured<T>(run: impl FnOnce() -> T) -> (T, u32) {
+fn with_peak<T>(run: impl FnOnce() -> T) -> (T, u32) {
     // SAFETY: these functions take only numbers.
     let peak = |resets| unsafe { ffi::sqlite3_memory_highwater(resets) };
     peak(1);
@@ -299,24 +299,28 @@ fn measured<T>(run: impl FnOnce() -> T) -> (T, u32) {
 fn the_peak_of_an_admitted_write_is_within_its_bound() {
     /// The database's pages and its journal, which are not a part of the bound.
     const PAGES_BYTES: u32 = 256 << 10;
-    let _turn = turn();
+    let _turn = lock_tests();
     let config = Config { cases: 220, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
     let lengths = proptest::sample::select(&[10, 2_000, 8_100, 32_700, 120_000][..]);
     let writes = (0..11_u32, proptest::sample::select(&VALUES[..]), lengths, 2..40_u32, 1..8_u32);
     let checked = TestRunner::new(config).run(&writes, |(shape, value, bytes, width, depth)| {
         let (schema, sql) = holding(shape, value, width, depth);
-        let (_folder, mut writer) = created(&format!(
+        let (_folder, mut writer) = create_database(&format!(
             "PRAGMA synchronous = OFF; {TABLES}; UPDATE t SET x = json_quote(substr(x, 1, {bytes})); {schema}"
         ));
         let mut run = |bound| {
-            if shape == 8 { tried_with_long_reach(&mut writer, bound, &sql) } else { tried(&mut writer, bound, &sql) }
+            if shape == 8 {
+                try_write_with_long_reach(&mut writer, bound, &sql)
+            } else {
+                try_write(&mut writer, bound, &sql)
+            }
         };
-        let (_, compiling) = measured(|| run(0));
-        let (ended, peak) = measured(|| run(u32::MAX));
+        let (_, compiling) = with_peak(|| run(0));
+        let (ended, peak) = with_peak(|| run(u32::MAX));
         prop_assert!(ended.is_ok() && peak > 0, "{ended:?}");
         let running = peak.saturating_sub(compiling + PAGES_BYTES);
         for bound in [running, running / 2] {
-            let (ended, peak) = measured(|| run(bound));
+            let (ended, peak) = with_peak(|| run(bound));
             prop_assert!(is_over(&ended), "{bound} admits a peak of {peak}: {ended:?}");
             prop_assert!(peak <= bound + compiling + PAGES_BYTES, "{bound} ends it only at {peak}");
         }
@@ -327,14 +331,14 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
 
 #[test]
 fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(&format!("{TABLES}; UPDATE t SET x = substr(x, 1, 120000)"));
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; UPDATE t SET x = substr(x, 1, 120000)"));
     let call = format!("max({})", repeated("x", 31, ",") + ",1");
     let check = format!("ALTER TABLE t ADD COLUMN y CHECK ({} IS NOT NULL)", repeated(&call, 100, "+"));
     // The rows are measured, and end at the bound. The check is estimated, and ends before it begins.
     for (sql, peak_max) in [(holding(2, "x", 500, 8).1, STATEMENT_BYTES_MAX), (check, 16 << 20)] {
-        let (ended, peak) = measured(|| {
-            tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| {
+        let (ended, peak) = with_peak(|| {
+            try_in_transaction(&mut writer, STATEMENT_BYTES_MAX, |writer| {
                 writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
                 writer.execute(&sql, &[])
             })
@@ -346,12 +350,12 @@ fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column() {
 /// rusqlite catches the panics of a hook, so only the process's panic hook sees them.
 #[test]
 fn a_bound_that_is_reached_while_a_changed_row_is_read_causes_no_panic() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(TABLES);
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
     let (sender, panics) = mpsc::channel();
     let usual = panic::take_hook();
     panic::set_hook(Box::new(move |panic| drop(sender.send(panic.to_string()))));
-    let needed = least(&mut writer, "INSERT INTO u SELECT 1, x FROM t");
+    let needed = lowest_bound(&mut writer, "INSERT INTO u SELECT 1, x FROM t");
     panic::set_hook(usual);
     assert_eq!(panics.try_recv().ok(), None);
     assert!(needed < 4 << 20, "{needed}");
@@ -359,11 +363,11 @@ fn a_bound_that_is_reached_while_a_changed_row_is_read_causes_no_panic() {
 
 #[test]
 fn a_parameter_counts_by_its_length_at_each_place_that_has_it() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(TABLES);
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
     let mut run = |column: &str, params: &[Value]| {
         let sql = format!("SELECT {}", repeated(column, 500, ","));
-        tried_with(&mut writer, 4 << 20, |writer| writer.execute(&sql, params))
+        try_in_transaction(&mut writer, 4 << 20, |writer| writer.execute(&sql, params))
     };
     let texts = |count, bytes| vec![Value::Text("a".repeat(bytes)); count];
     run("? AS c#", &[texts(499, 10), texts(1, 40_000)].concat()).unwrap();
@@ -376,10 +380,10 @@ fn a_parameter_counts_by_its_length_at_each_place_that_has_it() {
 
 #[test]
 fn compiled_patterns_count_while_they_are_kept() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(TABLES);
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
     let mut run = |sql: &str, bytes| {
-        tried_with(&mut writer, 4 << 20, |writer| writer.execute(sql, &[Value::Text("a".repeat(bytes))]))
+        try_in_transaction(&mut writer, 4 << 20, |writer| writer.execute(sql, &[Value::Text("a".repeat(bytes))]))
     };
     let many = format!("SELECT 1 FROM t WHERE {}", repeated("rowid LIKE ?1", 200, " OR "));
     assert!(run(&many, 10).is_ok() && is_over(&run(&many, 900)));
@@ -388,23 +392,25 @@ fn compiled_patterns_count_while_they_are_kept() {
 
 #[test]
 fn frames_count_the_same_whatever_the_connection_has_run_before() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let (schema, sql) = holding(4, "(SELECT 'many' || count(*) FROM u)", 5, 10);
-    let (folder, mut warm) = created(&format!("{TABLES}; {schema}"));
+    let (folder, mut warm) = create_database(&format!("{TABLES}; {schema}"));
     let [without_keys, needed] = [false, true].map(|on| {
         warm.host().pragma_update(None, "foreign_keys", on).unwrap();
         warm.host().flush_prepared_statement_cache();
-        least(&mut warm, &sql)
+        lowest_bound(&mut warm, &sql)
     });
     assert!(needed > 2 * without_keys, "{needed} and {without_keys}");
     for bound in [needed / 2, needed - 1, needed] {
         let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
         let [warm, fresh] = [&mut warm, &mut fresh].map(|writer| {
-            tried_with(writer, bound, |writer| (is_over(&writer.execute(&sql, &[])), writer.leave_guest().sql_steps))
+            try_in_transaction(writer, bound, |writer| {
+                (is_over(&writer.execute(&sql, &[])), writer.leave_guest().sql_steps)
+            })
         });
         assert!(warm == fresh && warm.0 == (bound < needed), "{bound}: {warm:?} and {fresh:?}");
     }
-    let replayed = tried_with(&mut warm, 1, |writer| {
+    let replayed = try_in_transaction(&mut warm, 1, |writer| {
         writer.ignore_programs(true);
         writer.execute(&sql, &[])
     });
@@ -413,7 +419,7 @@ fn frames_count_the_same_whatever_the_connection_has_run_before() {
 
 #[test]
 fn large_ordinary_writes_are_within_the_default_bound() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let logged =
         "CREATE TRIGGER r AFTER DELETE ON chain BEGIN INSERT INTO u VALUES (old.id, json_object('x', old.x)); END";
     let children =
@@ -444,8 +450,8 @@ fn large_ordinary_writes_are_within_the_default_bound() {
             texts(1_000, 36),
         ),
     ] {
-        let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
-        let ended = tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| writer.execute(&sql, &params));
+        let (_folder, mut writer) = create_database(&format!("{TABLES}; {schema}"));
+        let ended = try_in_transaction(&mut writer, STATEMENT_BYTES_MAX, |writer| writer.execute(&sql, &params));
         assert!(ended.is_ok(), "{sql:.80} with {schema:.400}: {ended:?}");
     }
 }
@@ -471,7 +477,7 @@ fn lookups(rows: u32) -> String {
 
 /// Runs a write with the default bound. Returns its steps, or `None` if it exceeds the bound.
 fn steps_within_bound(writer: &mut Database, is_only_estimated: bool, sql: &str) -> Option<u64> {
-    tried_with(writer, STATEMENT_BYTES_MAX, |writer| {
+    try_in_transaction(writer, STATEMENT_BYTES_MAX, |writer| {
         writer.only_estimate_programs(is_only_estimated);
         let ended = writer.execute(sql, &[]);
         assert!(ended.is_ok() || is_over(&ended), "{sql:.80}: {ended:?}");
@@ -481,7 +487,7 @@ fn steps_within_bound(writer: &mut Database, is_only_estimated: bool, sql: &str)
 
 #[test]
 fn one_long_value_does_not_make_the_short_ones_count_as_long() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let deletion = || "DELETE FROM chain WHERE id = 1".to_owned();
     let audit = |time| {
         format!(
@@ -504,7 +510,7 @@ fn one_long_value_does_not_make_the_short_ones_count_as_long() {
         (1_000, String::new(), lookups(1_000)),
         (1_000, "CREATE TRIGGER r AFTER INSERT ON u BEGIN SELECT new.v || 1; END".to_owned(), lookups(1_000)),
     ] {
-        let (_folder, mut writer) = created(&format!("{TABLES}; {}; {ONE_LONG_ROW}; {schema}", chain(rows, 6)));
+        let (_folder, mut writer) = create_database(&format!("{TABLES}; {}; {ONE_LONG_ROW}; {schema}", chain(rows, 6)));
         assert!(steps_within_bound(&mut writer, false, &sql).is_some(), "{sql:.80} with {schema:.200}");
         assert!(
             steps_within_bound(&mut writer, true, &sql).is_none(),
@@ -515,9 +521,9 @@ fn one_long_value_does_not_make_the_short_ones_count_as_long() {
 
 #[test]
 fn a_long_thread_with_a_text_index_is_deleted_whole() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(&format!("{TABLES}; {}; {ONE_LONG_ROW}", chain(990, 6)));
-    let left = tried_with(&mut writer, STATEMENT_BYTES_MAX, |writer| {
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; {}; {ONE_LONG_ROW}", chain(990, 6)));
+    let left = try_in_transaction(&mut writer, STATEMENT_BYTES_MAX, |writer| {
         writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
         writer.execute("CREATE TEXT INDEX words ON chain (x)", &[])?;
         writer.execute("DELETE FROM chain WHERE id = 1", &[])?;
@@ -528,22 +534,22 @@ fn a_long_thread_with_a_text_index_is_deleted_whole() {
 
 #[test]
 fn a_write_is_admitted_with_most_of_its_bound_in_use_and_rejected_beyond_it() {
-    let _turn = turn();
+    let _turn = lock_tests();
     // Each lookup and each level of the cascade holds 100,000 bytes until the statement ends.
     let trigger = "CREATE TRIGGER r AFTER DELETE ON chain BEGIN SELECT length(old.x); END";
-    let (_folder, mut writer) = created(&format!("{TABLES}; {}; {trigger}", chain(700, 100_000)));
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; {}; {trigger}", chain(700, 100_000)));
     let deletion = |rows: u32| format!("DELETE FROM chain WHERE id = 701 - {rows}");
     for (fitting, exceeding) in [(lookups(450), lookups(700)), (deletion(200), deletion(700))] {
-        assert!(tried(&mut writer, 64 << 20, &fitting).is_ok(), "{fitting:.80}");
-        assert!(is_over(&tried(&mut writer, 64 << 20, &exceeding)), "{exceeding:.80}");
+        assert!(try_write(&mut writer, 64 << 20, &fitting).is_ok(), "{fitting:.80}");
+        assert!(is_over(&try_write(&mut writer, 64 << 20, &exceeding)), "{exceeding:.80}");
     }
 }
 
 #[test]
 fn measuring_changes_no_steps() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let schema = format!("{TABLES}; {}; {ONE_LONG_ROW}; {}", chain(20, 6), repeated(&audited_table(), 1, ";"));
-    let (_folder, mut writer) = created(&schema);
+    let (_folder, mut writer) = create_database(&schema);
     for sql in ["DELETE FROM chain WHERE id = 1".to_owned(), lookups(400)] {
         let estimated = steps_within_bound(&mut writer, true, &sql);
         assert!(estimated.is_some());
@@ -553,24 +559,24 @@ fn measuring_changes_no_steps() {
 
 #[test]
 fn a_measured_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_like() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let lengths = "UPDATE chain SET x = hex(zeroblob(id * id * 37 % 9000))";
     let schema = format!("{TABLES}; {}; {lengths}; {ONE_LONG_ROW}; {}", chain(60, 6), watching("AFTER", "upper(x)"));
     let schema = format!("{schema}; UPDATE t SET x = substr(x, 1, 5000)");
-    let (folder, mut warm) = created(&schema);
+    let (folder, mut warm) = create_database(&schema);
     let filled = format!("{} INSERT INTO u SELECT i % 100, zeroblob(i % 3000) FROM n", numbers(3_000));
-    let (_other, mut scattered) = created(&format!("{schema}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
+    let (_other, mut scattered) = create_database(&format!("{schema}; {filled}; DELETE FROM u WHERE rowid % 3 = 0"));
     // These take the connection's small blocks.
     for number in 0..100 {
-        tried(&mut scattered, u32::MAX, &format!("SELECT {number}, x FROM chain WHERE id = 2")).unwrap();
+        try_write(&mut scattered, u32::MAX, &format!("SELECT {number}, x FROM chain WHERE id = 2")).unwrap();
     }
     for sql in ["DELETE FROM chain WHERE id = 1".to_owned(), lookups(300)] {
-        let needed = least(&mut warm, &sql);
+        let needed = lowest_bound(&mut warm, &sql);
         assert!(needed < 32 << 20, "{needed}");
         for bound in [needed / 2, needed - 1, needed] {
             let mut fresh = Database::open_writer(&folder.path().join("a.db")).unwrap();
             let ends = [&mut warm, &mut fresh, &mut scattered].map(|writer| {
-                tried_with(writer, bound, |writer| {
+                try_in_transaction(writer, bound, |writer| {
                     (is_over(&writer.execute(&sql, &[])), writer.leave_guest().sql_steps)
                 })
             });
@@ -581,13 +587,13 @@ fn a_measured_write_needs_the_same_bytes_whatever_the_pages_and_the_caches_are_l
 
 #[test]
 fn what_a_cached_statement_has_referred_to_does_not_count_in_its_next_run() {
-    let _turn = turn();
-    let (_folder, mut writer) = created(TABLES);
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
     // A much longer text would not be cached.
     let sql = format!("SELECT {} FROM t", repeated("iif(oid=?1,?2,0)", 200, ","));
     let mut run = |bound, rowid| {
         let params = [Value::Integer(rowid), Value::Text("a".repeat(100_000))];
-        tried_with(&mut writer, bound, |writer| writer.execute(&sql, &params))
+        try_in_transaction(&mut writer, bound, |writer| writer.execute(&sql, &params))
     };
     run(16 << 20, 0).expect("a newly compiled statement that loads no text");
     run(u32::MAX, 1).expect("a run that loads the text into each column");
@@ -596,11 +602,11 @@ fn what_a_cached_statement_has_referred_to_does_not_count_in_its_next_run() {
 
 #[test]
 fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_ended() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let sorts = repeated("INSERT INTO t SELECT k FROM u ORDER BY v + #;", 3, " ");
     let sorting = format!("{}; CREATE TRIGGER r AFTER DELETE ON chain BEGIN {sorts} END", chain(990, 6));
     for (schema, sql) in [(tree(4_000), "DELETE FROM tree WHERE id = 1"), (sorting, "DELETE FROM chain WHERE id = 1")] {
-        let (_folder, mut writer) = created(&format!("{TABLES}; {schema}"));
+        let (_folder, mut writer) = create_database(&format!("{TABLES}; {schema}"));
         assert!(steps_within_bound(&mut writer, false, sql).is_some(), "{sql}");
         assert!(steps_within_bound(&mut writer, true, sql).is_none(), "the estimate admits {sql}");
     }
@@ -609,9 +615,9 @@ fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_e
 /// Checks that the default bound admits a write, and that it counts at most four times its peak and a quarter of the
 /// bound.
 fn assert_counted_by_its_peak(schema: &str, sql: &str) {
-    let (_folder, mut writer) = created(&format!("PRAGMA synchronous = OFF; {TABLES}; {schema}"));
-    let mut run = |bound| tried_with_long_reach(&mut writer, bound, sql);
-    let (ended, peak) = measured(|| run(STATEMENT_BYTES_MAX));
+    let (_folder, mut writer) = create_database(&format!("PRAGMA synchronous = OFF; {TABLES}; {schema}"));
+    let mut run = |bound| try_write_with_long_reach(&mut writer, bound, sql);
+    let (ended, peak) = with_peak(|| run(STATEMENT_BYTES_MAX));
     assert!(ended.is_ok(), "{sql:.80}: {ended:?}");
     let ended = run(4 * peak + STATEMENT_BYTES_MAX / 4);
     assert!(ended.is_ok(), "{sql:.80} has a peak of {peak}: {ended:?}");
@@ -627,7 +633,7 @@ fn wide_table(columns: u32) -> String {
 
 #[test]
 fn a_wide_row_beside_one_long_value_counts_what_it_holds() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let row = |value| format!("SELECT x, {} FROM wide", repeated(value, 1_990, ","));
     for sql in [
         row("upper(c#)"),
@@ -644,7 +650,7 @@ fn a_wide_row_beside_one_long_value_counts_what_it_holds() {
 
 #[test]
 fn a_wide_trigger_beside_one_long_value_counts_what_it_holds() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let trigger = format!(
         "CREATE TRIGGER r AFTER DELETE ON wide BEGIN SELECT old.x, {}; END",
         repeated("upper(old.c#)", 1_200, ",")
@@ -654,14 +660,14 @@ fn a_wide_trigger_beside_one_long_value_counts_what_it_holds() {
 
 #[test]
 fn ddl_counts_what_it_holds() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let columns = repeated("upper(c#) AS c#", 1_990, ",");
     assert_counted_by_its_peak(&wide_table(1_990), &format!("CREATE TABLE copy AS SELECT x, {columns} FROM wide"));
 }
 
 #[test]
 fn a_wide_and_deep_cascade_counts_what_it_holds() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let columns = repeated("ALTER TABLE chain ADD COLUMN c# DEFAULT 'short'", 300, ";");
     let trigger =
         format!("CREATE TRIGGER r AFTER DELETE ON chain BEGIN SELECT old.x, {}; END", repeated("old.c#", 300, ","));
@@ -674,7 +680,7 @@ fn a_wide_and_deep_cascade_counts_what_it_holds() {
 
 #[test]
 fn a_tree_with_two_foreign_keys_to_itself_counts_what_it_holds() {
-    let _turn = turn();
+    let _turn = lock_tests();
     assert_counted_by_its_peak(&tree(10_000), "DELETE FROM tree WHERE id = 1");
 }
 
@@ -691,11 +697,11 @@ fn tree(rows: u32) -> String {
 
 #[test]
 fn probes_change_neither_the_rows_nor_the_steps_of_a_statement() {
-    let _turn = turn();
+    let _turn = lock_tests();
     let names =
         "CREATE TABLE names(n COLLATE NOCASE, d AS (date(n))); INSERT INTO names VALUES ('a'), ('B'), ('c'), (NULL)";
     let trigger = "CREATE TRIGGER r BEFORE INSERT ON u BEGIN SELECT RAISE(IGNORE) WHERE new.k = 'B'; END";
-    let (_folder, mut writer) = created(&format!("{TABLES}; {names}; {trigger}"));
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; {names}; {trigger}"));
     // These columns make the estimate large enough for probes with the lower bound, but not with the higher one.
     let padding = repeated("nullif(n, n || #)", 300, ",");
     for sql in [
@@ -707,7 +713,7 @@ fn probes_change_neither_the_rows_nor_the_steps_of_a_statement() {
         format!("UPDATE names SET n = 'now' RETURNING {padding}"),
     ] {
         let [with_probes, without_probes] = [8 << 20, u32::MAX].map(|bound| {
-            tried_with(&mut writer, bound, |writer| {
+            try_in_transaction(&mut writer, bound, |writer| {
                 let rows = writer.query(&sql, &[]).map(|rows| rows.values);
                 let steps = rows.is_ok().then(|| writer.leave_guest().sql_steps);
                 format!("{rows:?} in {steps:?} steps")

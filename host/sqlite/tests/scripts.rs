@@ -53,7 +53,7 @@ use std::{
 };
 
 use runner::{
-    Runner, Way,
+    Runner, Schedule,
     script::{Block, parse, render},
 };
 
@@ -77,7 +77,7 @@ fn scripts_of(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Runs the script in this way. Returns its output, and the runner with its final state.
-fn run(blocks: &[Block], way: Way) -> Result<(String, Runner), String> {
+fn run(blocks: &[Block], way: Schedule) -> Result<(String, Runner), String> {
     let mut runner = Runner::new(way)?;
     let outputs = catch_unwind(AssertUnwindSafe(|| runner.run(blocks))).map_err(|_| "it panicked".to_owned())??;
     Ok((render(blocks, &outputs), runner))
@@ -107,14 +107,14 @@ fn difference(expected: &str, found: &str) -> Option<String> {
 /// Runs a script in all ways. An error says why it fails. `update` writes the expected output again.
 fn check(script: &str, update: Option<&dyn Fn(&str)>) -> Result<(), String> {
     let blocks = parse(script)?;
-    let (written, first) = run(&blocks, Way::AsWritten)?;
+    let (written, first) = run(&blocks, Schedule::AsWritten)?;
     if let Some(difference) = difference(script, &written) {
         update.ok_or(difference)?(&written);
     }
     if first.once {
         return Ok(());
     }
-    for way in [Way::Fresh, Way::Together] {
+    for way in [Schedule::Fresh, Schedule::Together] {
         let (output, other) = run(&blocks, way)?;
         if let Some(difference) = difference(&written, &output) {
             return Err(format!("{way:?} it runs otherwise than as written: {difference}"));

@@ -1,7 +1,7 @@
 //! No statement that a guest may write overflows the stack. The longest chains that the limits allow, and longer ones,
 //! which are refused while they are compiled, run on half of the stack that this crate requires.
 
-use telegraft_ports::Ended;
+use telegraft_ports::CallAbort;
 use telegraft_sqlite::{Database, STACK_BYTES, SqlEnd, SqlLimits, Stamp};
 
 const LIMITS: SqlLimits = SqlLimits {
@@ -108,7 +108,7 @@ fn answers(database: &mut Database, statements: &[String]) -> usize {
     for sql in statements {
         match database.query(sql, &[]) {
             Ok(_) => answered += 1,
-            Err(SqlEnd::Guest(_) | SqlEnd::Ended(Ended::Rejected(_))) => (),
+            Err(SqlEnd::Guest(_) | SqlEnd::Ended(CallAbort::Rejected(_))) => (),
             Err(SqlEnd::Ended(ended)) => panic!("{ended:?}: {}", sql.get(..100).unwrap_or(sql)),
         }
     }

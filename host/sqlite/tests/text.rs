@@ -1,6 +1,6 @@
 //! What long texts cost in a text index, and that an index keeps its rules.
 
-use telegraft_ports::{Ended, Limits};
+use telegraft_ports::{CallAbort, Limits};
 use telegraft_sqlite::{Database, Rows, SqlEnd, Stamp, Value};
 use tempfile::TempDir;
 
@@ -9,22 +9,22 @@ const ADD: &str = "INSERT INTO t (title, body) VALUES ('Log', ?1)";
 const TICKETS: &str = "WITH n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 2000) \
     INSERT INTO t (title, body) SELECT 'Printer is stuck', 'It shows an error' FROM n";
 
-struct Desk {
+struct TicketDatabase {
     database: Database,
     folder: TempDir,
 }
 
-impl Desk {
-    fn new() -> Desk {
+impl TicketDatabase {
+    fn new() -> TicketDatabase {
         let folder = tempfile::tempdir().unwrap();
-        let mut desk = Desk { database: Database::open_writer(&folder.path().join("db")).unwrap(), folder };
+        let mut desk = TicketDatabase { database: Database::open_writer(&folder.path().join("db")).unwrap(), folder };
         desk.database.host().execute_batch("CREATE TABLE _telegraft_meta(applied)").unwrap();
         desk.steps("CREATE TABLE t (id INTEGER PRIMARY KEY, title, body)", &[]);
         desk
     }
 
-    fn indexed(has_first_rules: bool) -> Desk {
-        let mut desk = Desk::new();
+    fn indexed(has_first_rules: bool) -> TicketDatabase {
+        let mut desk = TicketDatabase::new();
         desk.database.use_first_text_rules(has_first_rules);
         desk.steps(INDEX, &[]);
         desk.database.use_first_text_rules(false);
@@ -43,7 +43,7 @@ impl Desk {
             let rows = database.query(sql, &params);
             let end = database.leave_guest();
             if matches!(rows, Err(SqlEnd::Ended(_))) { database.roll_back() } else { database.commit() }.unwrap();
-            if !matches!(rows, Err(SqlEnd::Ended(Ended::Again))) {
+            if !matches!(rows, Err(SqlEnd::Ended(CallAbort::Again))) {
                 return (rows, end.sql_steps);
             }
             reach = end.restart_reach;
@@ -56,7 +56,7 @@ impl Desk {
         steps
     }
 
-    fn found(&mut self, search: &str) -> usize {
+    fn match_count(&mut self, search: &str) -> usize {
         self.run("SELECT id FROM text_search(I, ?1)", &[search]).0.unwrap().values.len()
     }
 
@@ -80,12 +80,12 @@ fn text(bytes: usize, words: usize) -> String {
 #[test]
 fn a_text_costs_its_length_and_can_be_edited_and_deleted() {
     for has_first_rules in [true, false] {
-        let mut desk = Desk::indexed(has_first_rules);
+        let mut desk = TicketDatabase::indexed(has_first_rules);
         for (bytes, words) in [(40_000, 1_500), (140_000, 1_000), (600_000, 400), (1_040_000, usize::MAX)] {
             let added = desk.steps(ADD, &[&text(bytes, words)]);
             desk.steps(ADD, &["a later row"]);
             let edited = desk.steps("UPDATE t SET title = 'Printer' WHERE id = 1", &[]);
-            assert_eq!(desk.found("printer w399"), 1);
+            assert_eq!(desk.match_count("printer w399"), 1);
             desk.check();
             let deleted = desk.steps("DELETE FROM t", &[]);
             assert!(added.max(edited).max(deleted) < 3 * bytes as u64, "{bytes}: {added} {edited} {deleted}");
@@ -93,12 +93,12 @@ fn a_text_costs_its_length_and_can_be_edited_and_deleted() {
         }
     }
     // The words of this text are longer than a value may be.
-    Desk::indexed(false).steps(ADD, &[&"닭 ".repeat(90_000)]);
+    TicketDatabase::indexed(false).steps(ADD, &[&"닭 ".repeat(90_000)]);
 }
 
 #[test]
 fn the_index_has_what_a_long_statement_leaves_however_it_ends() {
-    let mut desk = Desk::indexed(false);
+    let mut desk = TicketDatabase::indexed(false);
     for (sql, succeeds, rows) in [
         ("INSERT INTO t VALUES (1, 'a', ?1), (1, 'b', '')", false, 0),
         ("INSERT OR FAIL INTO t VALUES (1, 'a', ?1), (1, 'b', '')", false, 1),
@@ -108,7 +108,7 @@ fn the_index_has_what_a_long_statement_leaves_however_it_ends() {
         ("DELETE FROM t WHERE body <> ?1 RETURNING CAST(x'ff' AS TEXT)", false, 2),
     ] {
         assert_eq!(desk.run(sql, &[&text(5_000, 900)]).0.is_ok(), succeeds, "{sql}");
-        assert_eq!(desk.found("w899"), rows, "{sql}");
+        assert_eq!(desk.match_count("w899"), rows, "{sql}");
         desk.check();
     }
 }
@@ -117,7 +117,7 @@ fn the_index_has_what_a_long_statement_leaves_however_it_ends() {
 fn a_long_row_does_not_make_the_others_more_expensive() {
     const SEARCH: &str = "SELECT t.id, title, text_snippet(body, ?1, 'prefix') \
         FROM text_search(i, ?1, 'prefix') AS found CROSS JOIN t USING (id) ORDER BY found.rank DESC LIMIT 20";
-    let mut desk = Desk::indexed(true);
+    let mut desk = TicketDatabase::indexed(true);
     desk.steps(TICKETS, &[]);
     let before = desk.steps(SEARCH, &["printer"]);
     desk.steps(ADD, &[&format!("printer {}", text(1_000_000, 100))]);
@@ -127,7 +127,7 @@ fn a_long_row_does_not_make_the_others_more_expensive() {
     desk.steps("DROP TEXT INDEX i", &[]);
     desk.steps(INDEX, &[]);
     desk.check();
-    assert_eq!(desk.found("printer"), 2_002);
+    assert_eq!(desk.match_count("printer"), 2_002);
     let (rows, steps) = desk.run(SEARCH, &["printer"]);
     let rows = rows.unwrap();
     assert!(steps < before + 6_000, "{steps} after {before}");
@@ -140,13 +140,13 @@ fn a_search_does_not_pay_for_a_long_text_before_the_last_column() {
         CROSS JOIN t USING (id) WHERE created_at > 0 ORDER BY found.rank DESC LIMIT 20";
     const UPDATE: &str = "UPDATE t SET created_at = created_at + 1 \
         WHERE id IN (SELECT id FROM text_search(i, 'printer') ORDER BY id LIMIT 20)";
-    let read = |desk: &Desk, sql: &str| {
+    let read = |desk: &TicketDatabase, sql: &str| {
         let mut reader = Database::open_reader(&desk.folder.path().join("db")).unwrap();
         reader.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
         reader.query(sql, &[]).unwrap();
         reader.leave_guest().sql_steps
     };
-    let mut desk = Desk::new();
+    let mut desk = TicketDatabase::new();
     for sql in ["ALTER TABLE t ADD COLUMN created_at DEFAULT 1", INDEX, TICKETS] {
         desk.steps(sql, &[]);
     }
@@ -154,7 +154,7 @@ fn a_search_does_not_pay_for_a_long_text_before_the_last_column() {
     desk.steps("CREATE TABLE asked (n)", &[]);
     desk.steps(&format!("CREATE TRIGGER g AFTER INSERT ON asked BEGIN {SEARCH}; END"), &[]);
     let writes = [SEARCH, "SELECT * FROM v", UPDATE, "INSERT INTO asked VALUES (1)"];
-    let costs = |desk: &mut Desk| {
+    let costs = |desk: &mut TicketDatabase| {
         let reads = [SEARCH, "SELECT * FROM v"].map(|sql| read(desk, sql));
         [&reads[..], &writes.map(|sql| desk.steps(sql, &[]))].concat()
     };
@@ -170,9 +170,9 @@ fn a_search_does_not_let_a_write_read_long_rows_without_end() {
     // The counter stands for other work on the table. It takes about a sixth of the default steps.
     const BUSY: &str = "WITH n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 30000) \
         SELECT max(k), (SELECT created_at FROM t), (SELECT id FROM text_search(i, 'absent')) FROM n";
-    let mut desk = Desk::indexed(false);
+    let mut desk = TicketDatabase::indexed(false);
     desk.steps("ALTER TABLE t ADD COLUMN created_at DEFAULT 1", &[]);
-    let runs = |desk: &mut Desk| {
+    let runs = |desk: &mut TicketDatabase| {
         desk.database.begin().unwrap();
         desk.database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
         let runs = (0..4).take_while(|_| desk.database.query(BUSY, &[]).is_ok()).count();
@@ -190,7 +190,7 @@ fn views_and_triggers_do_not_pay_for_a_long_row_and_can_be_created_from_their_st
     const SEARCH: &str = "SELECT t.id, text_snippet(body, 'printer') FROM text_search(i, 'printer') AS found \
         CROSS JOIN t USING (id) ORDER BY found.rank DESC LIMIT 20";
     const USES: [&str; 2] = ["SELECT * FROM v", "INSERT INTO asked VALUES (1)"];
-    let mut desk = Desk::indexed(false);
+    let mut desk = TicketDatabase::indexed(false);
     for sql in [TICKETS, "CREATE TABLE asked (n)", "CREATE TABLE hits (id, snippet)"] {
         desk.steps(sql, &[]);
     }
@@ -213,7 +213,7 @@ fn views_and_triggers_do_not_pay_for_a_long_row_and_can_be_created_from_their_st
 
 #[test]
 fn a_module_cannot_lift_the_limit_for_anything_but_the_column() {
-    let mut desk = Desk::new();
+    let mut desk = TicketDatabase::new();
     for (columns, is_allowed) in [
         ("text_rank_of('a', #(octet_length(body)), body) AS r", true),
         ("text_rank_of('a', #(octet_length(body)), title) AS r", false),
@@ -229,7 +229,7 @@ fn a_module_cannot_lift_the_limit_for_anything_but_the_column() {
 
 #[test]
 fn only_the_column_of_a_snippet_is_read_beyond_the_reach() {
-    let mut desk = Desk::new();
+    let mut desk = TicketDatabase::new();
     desk.steps(TICKETS, &[]);
     desk.steps(ADD, &[&text(20_000, 10)]);
     let cheap = desk.steps("SELECT text_snippet(body, 'a') FROM t", &[]);
@@ -244,21 +244,21 @@ fn only_the_column_of_a_snippet_is_read_beyond_the_reach() {
 
 #[test]
 fn an_index_keeps_its_spellings_until_it_is_rebuilt() {
-    let mut desk = Desk::indexed(true);
+    let mut desk = TicketDatabase::indexed(true);
     desk.steps(ADD, &["м\u{2bc}ясо 서울 iPhone을 O’Brien"]);
     let searches = ["м\u{2bc}ясо", "서울", "brien", "м'ясо", "iphone", "obrien"];
-    assert_eq!(searches.map(|search| desk.found(search)), [1, 1, 1, 0, 0, 0]);
+    assert_eq!(searches.map(|search| desk.match_count(search)), [1, 1, 1, 0, 0, 0]);
     for sql in ["DROP TEXT INDEX i", INDEX, "ALTER TABLE t RENAME TO u"] {
         desk.steps(sql, &[]);
     }
-    assert_eq!(searches.map(|search| desk.found(search)), [1; 6]);
+    assert_eq!(searches.map(|search| desk.match_count(search)), [1; 6]);
     let marked = desk.run("SELECT text_snippet(u.body, 'obrien', 'words', 2) AS s FROM u", &[]).0.unwrap();
     assert_eq!(marked.values, [Value::Text(r#"["…","O’Brien",""]"#.to_owned())]);
 }
 
 #[test]
 fn a_view_may_be_created_before_its_index() {
-    let mut desk = Desk::new();
+    let mut desk = TicketDatabase::new();
     desk.steps("CREATE VIEW v AS SELECT id FROM text_search(i, '서울')", &[]);
     desk.steps(INDEX, &[]);
     desk.steps(ADD, &["서울"]);
@@ -267,6 +267,6 @@ fn a_view_may_be_created_before_its_index() {
 
 #[test]
 fn the_parameters_of_a_snippet_keep_their_order() {
-    let marked = Desk::new().run("SELECT text_snippet($text, $search) AS s", &["a b c", "b"]).0.unwrap();
+    let marked = TicketDatabase::new().run("SELECT text_snippet($text, $search) AS s", &["a b c", "b"]).0.unwrap();
     assert_eq!(marked.values, [Value::Text(r#"["a ","b"," c"]"#.to_owned())]);
 }

@@ -3,18 +3,18 @@
 
 use std::{collections::BTreeSet, fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
-use crate::list::List;
+use crate::list::ChunkList;
 
 /// Bytes that are erased at a time. The file system's journal waits meanwhile, and with it the syncs of the log.
 const STEP_BYTES: u64 = 4 << 20;
 
 /// The parts of a file that states use.
 #[derive(Default)]
-pub(crate) struct Used(Vec<Range<u64>>);
+pub(crate) struct UsedRanges(Vec<Range<u64>>);
 
-impl Used {
+impl UsedRanges {
     /// Adds the places of a state's chunks.
-    pub(crate) fn add(&mut self, list: &List) {
+    pub(crate) fn add(&mut self, list: &ChunkList) {
         for range in list.places.iter().map(|place| place.range()) {
             match self.0.last_mut() {
                 Some(last) if last.end == range.start => last.end = range.end,
@@ -28,7 +28,7 @@ impl Used {
         let mut gaps = Gaps::default();
         for range in self.0 {
             if range.start > gaps.end {
-                gaps.within.insert((range.start - gaps.end, gaps.end));
+                gaps.by_size.insert((range.start - gaps.end, gaps.end));
             }
             gaps.end = gaps.end.max(range.end);
         }
@@ -40,7 +40,7 @@ impl Used {
 #[derive(Default)]
 pub(crate) struct Gaps {
     /// The size and the offset of each gap before `end`.
-    within: BTreeSet<(u64, u64)>,
+    by_size: BTreeSet<(u64, u64)>,
     /// Nothing is used from here on.
     pub end: u64,
 }
@@ -48,26 +48,26 @@ pub(crate) struct Gaps {
 impl Gaps {
     /// The gaps of a file that may be used up to `end`.
     pub(crate) fn none_before(end: u64) -> Self {
-        Gaps { within: BTreeSet::new(), end }
+        Gaps { by_size: BTreeSet::new(), end }
     }
 
     /// Allocates `bytes` in the smallest gap that has room, or else at the end. Returns the offset.
-    pub(crate) fn take(&mut self, bytes: u64) -> u64 {
-        let Some(&(size, offset)) = self.within.range((bytes, 0)..).next() else {
+    pub(crate) fn allocate(&mut self, bytes: u64) -> u64 {
+        let Some(&(size, offset)) = self.by_size.range((bytes, 0)..).next() else {
             self.end += bytes;
             return self.end - bytes;
         };
-        self.within.remove(&(size, offset));
+        self.by_size.remove(&(size, offset));
         if size > bytes {
-            self.within.insert((size - bytes, offset + bytes));
+            self.by_size.insert((size - bytes, offset + bytes));
         }
         offset
     }
 
     /// The unused ranges of a file of `bytes` that are not among the gaps already `erased`, by ascending offset. The
     /// last range is the file's unused tail, if it has one.
-    pub(crate) fn without(&self, erased: &Gaps, bytes: u64) -> Vec<Range<u64>> {
-        let new = self.within.difference(&erased.within).map(|(size, offset)| *offset..bytes.min(offset + size));
+    pub(crate) fn ranges_to_erase(&self, erased: &Gaps, bytes: u64) -> Vec<Range<u64>> {
+        let new = self.by_size.difference(&erased.by_size).map(|(size, offset)| *offset..bytes.min(offset + size));
         let mut new: Vec<_> = new.chain(Some(self.end..bytes)).filter(|range| !range.is_empty()).collect();
         new.sort_unstable_by_key(|range| range.start);
         new

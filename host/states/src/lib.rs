@@ -2,7 +2,7 @@
 //! machine share. So taking one costs what has changed since the last. Snapshots, kept states, transfers and backups
 //! are built on this.
 //!
-//! Whatever has the bytes of a database is an [`Image`]: a state, a [`Pinned`] commit of the live file, or a [`Plain`]
+//! Whatever has the bytes of a database is an [`Image`]: a state, a [`PinnedCommit`] commit of the live file, or a [`FileImage`]
 //! file. SQLite can [open](Opened) each of them without a copy.
 //!
 //! | module | what it is |
@@ -20,23 +20,23 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod blank;
 mod bundle;
 pub mod chunk;
-mod effort;
 mod gaps;
 mod images;
 mod list;
+mod sanitize;
 mod state;
 mod store;
+mod throttle;
 
-pub use telegraft_sqlite::{CHUNK_BYTES, Image, Pinned, Watched};
+pub use telegraft_sqlite::{CHUNK_BYTES, Image, PinnedCommit, WatchedFile};
 
 pub use self::{
-    blank::Blank,
     bundle::Bundle,
-    effort::{Effort, check_space},
-    images::{Opened, Plain, fork},
+    images::{FileImage, OpenedImage, fork},
+    sanitize::SanitizedImage,
     state::State,
-    store::{Checked, EXTENSION, Store},
+    store::{EXTENSION, ScrubReport, Store},
+    throttle::{IoThrottle, check_space},
 };

@@ -36,55 +36,59 @@ const PLACES_PER_STEP: usize = 2_048;
 const OFFSET_MAX: u64 = 1 << 60;
 
 /// The checksum of a list, which also serves as its identity.
-pub(crate) type Id = [u8; 32];
+pub(crate) type ListId = [u8; 32];
 
 /// Where a chunk is stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct ChunkLocation {
     pub hash: Hash,
     pub offset: u64,
     pub bytes: u32,
 }
 
-impl Place {
+impl ChunkLocation {
     pub(crate) fn range(&self) -> Range<u64> {
         self.offset..self.offset + u64::from(self.bytes)
     }
 
-    fn decode(encoded: &[u8]) -> Option<Place> {
+    fn decode(encoded: &[u8]) -> Option<ChunkLocation> {
         let (hash, rest) = encoded.split_first_chunk()?;
         let offset = u64::from_le_bytes(*rest.first_chunk()?);
         let bytes = u32::from_le_bytes(*rest.last_chunk()?);
-        (offset < OFFSET_MAX && bytes as usize <= STORED_BYTES_MAX).then_some(Place { hash: *hash, offset, bytes })
+        (offset < OFFSET_MAX && bytes as usize <= STORED_BYTES_MAX).then_some(ChunkLocation {
+            hash: *hash,
+            offset,
+            bytes,
+        })
     }
 }
 
 /// The content of a state's file.
-pub(crate) struct List {
+pub(crate) struct ChunkList {
     /// The number of the file that has the chunks. In a bundle, the state's label.
     pub file: u64,
     /// The size of the database.
     pub bytes: u64,
     /// The place of each chunk, by its number.
-    pub places: Vec<Place>,
+    pub places: Vec<ChunkLocation>,
 }
 
 /// The result of reading a list's file.
-pub(crate) enum Loaded {
-    Sound(List, Id),
+pub(crate) enum LoadResult {
+    Sound(ChunkList, ListId),
     /// It is missing, or has wrong bytes.
     Damaged,
     /// The disk has failed to read it, and may succeed later.
     Unreadable(MachineFault),
 }
 
-impl List {
+impl ChunkList {
     pub(crate) fn encoded_bytes(&self) -> u64 {
-        (HEAD_BYTES + self.places.len() * PLACE_BYTES + size_of::<Id>()) as u64
+        (HEAD_BYTES + self.places.len() * PLACE_BYTES + size_of::<ListId>()) as u64
     }
 
     /// Writes the list in pieces of bounded size, and returns its checksum.
-    pub(crate) fn encode(&self, to: &mut impl Write) -> io::Result<Id> {
+    pub(crate) fn encode(&self, to: &mut impl Write) -> io::Result<ListId> {
         let mut hasher = blake3::Hasher::new();
         let mut buffer = [MAGIC, self.file.to_le_bytes(), self.bytes.to_le_bytes()].concat();
         for place in &self.places {
@@ -103,23 +107,23 @@ impl List {
     }
 
     /// Reads a list, and nothing after it.
-    pub(crate) fn decode(from: &mut impl Read) -> io::Result<(List, Id)> {
+    pub(crate) fn decode(from: &mut impl Read) -> io::Result<(ChunkList, ListId)> {
         let mut hasher = blake3::Hasher::new();
         let mut head = [[0; 8]; HEAD_BYTES / 8];
         from.read_exact(head.as_flattened_mut())?;
         hasher.update(head.as_flattened());
         let mut list =
-            List { file: u64::from_le_bytes(head[1]), bytes: u64::from_le_bytes(head[2]), places: Vec::new() };
+            ChunkList { file: u64::from_le_bytes(head[1]), bytes: u64::from_le_bytes(head[2]), places: Vec::new() };
         let count = list.bytes.div_ceil(CHUNK_BYTES as u64) as usize;
         while head[0] == MAGIC && list.places.len() < count {
             let mut buffer = vec![0; (count - list.places.len()).min(PLACES_PER_STEP) * PLACE_BYTES];
             from.read_exact(&mut buffer)?;
             hasher.update(&buffer);
             for encoded in buffer.chunks(PLACE_BYTES) {
-                list.places.push(Place::decode(encoded).ok_or(io::ErrorKind::InvalidData)?);
+                list.places.push(ChunkLocation::decode(encoded).ok_or(io::ErrorKind::InvalidData)?);
             }
         }
-        let mut id = Id::default();
+        let mut id = ListId::default();
         from.read_exact(&mut id)?;
         if head[0] == MAGIC && hasher.finalize() == id {
             Ok((list, id))
@@ -128,21 +132,21 @@ impl List {
         }
     }
 
-    pub(crate) fn load(path: &Path) -> Result<(List, Id), MachineFault> {
-        patiently(path, || List::decode(&mut File::open(path)?))
+    pub(crate) fn load(path: &Path) -> Result<(ChunkList, ListId), MachineFault> {
+        read_with_retries(path, || ChunkList::decode(&mut File::open(path)?))
     }
 
-    /// Like [`List::load`], but tells a list that the disk cannot read from one that is damaged or missing.
-    pub(crate) fn try_load(path: &Path) -> Result<Loaded, MachineFault> {
-        match with_retries(|| List::decode(&mut File::open(path)?)) {
-            Ok((list, id)) => Ok(Loaded::Sound(list, id)),
-            Err(error) if is_disk_error(&error) => Ok(Loaded::Unreadable(file_fault("read", path, error))),
-            Err(error) => if_sound::<()>(Err(unreadable(path, error))).map(|_| Loaded::Damaged),
+    /// Like [`ChunkList::load`], but tells a list that the disk cannot read from one that is damaged or missing.
+    pub(crate) fn try_load(path: &Path) -> Result<LoadResult, MachineFault> {
+        match with_retries(|| ChunkList::decode(&mut File::open(path)?)) {
+            Ok((list, id)) => Ok(LoadResult::Sound(list, id)),
+            Err(error) if is_disk_error(&error) => Ok(LoadResult::Unreadable(file_fault("read", path, error))),
+            Err(error) => none_if_damaged::<()>(Err(read_fault(path, error))).map(|_| LoadResult::Damaged),
         }
     }
 
     /// Replaces the file at `path`, durably.
-    pub(crate) fn save(&self, path: &Path) -> Result<Id, MachineFault> {
+    pub(crate) fn save(&self, path: &Path) -> Result<ListId, MachineFault> {
         let new = with_suffix(path, ".new");
         let save = || {
             let id = self.encode(&mut File::create(&new)?)?;
@@ -154,25 +158,25 @@ impl List {
     }
 }
 
-pub(crate) fn damaged(path: &Path, why: &str) -> MachineFault {
-    MachineFault::new(format!("{} is damaged: {why}", path.display())).of_kind(FaultKind::Damaged)
+pub(crate) fn damaged_file(path: &Path, why: &str) -> MachineFault {
+    MachineFault::new(format!("{} is damaged: {why}", path.display())).with_kind(FaultKind::Damaged)
 }
 
 /// Converts an error of reading a file that a state needs. A missing, short or corrupt file counts as damaged.
-pub(crate) fn unreadable(path: &Path, error: io::Error) -> MachineFault {
+pub(crate) fn read_fault(path: &Path, error: io::Error) -> MachineFault {
     match error.kind() {
-        io::ErrorKind::NotFound => damaged(path, "it is missing"),
-        io::ErrorKind::UnexpectedEof => damaged(path, "it is too short"),
-        io::ErrorKind::InvalidData => damaged(path, "it does not fit its checksum"),
+        io::ErrorKind::NotFound => damaged_file(path, "it is missing"),
+        io::ErrorKind::UnexpectedEof => damaged_file(path, "it is too short"),
+        io::ErrorKind::InvalidData => damaged_file(path, "it does not fit its checksum"),
         _ => file_fault("read", path, error),
     }
 }
 
 /// Reads from a file that a state needs, with retries after `EIO`. If the third attempt fails with `EIO` too, the file
 /// counts as damaged, as by a bad sector.
-pub(crate) fn patiently<T>(path: &Path, read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
+pub(crate) fn read_with_retries<T>(path: &Path, read: impl FnMut() -> io::Result<T>) -> Result<T, MachineFault> {
     with_retries(read).map_err(|error| {
-        if is_disk_error(&error) { damaged(path, "the disk cannot read it") } else { unreadable(path, error) }
+        if is_disk_error(&error) { damaged_file(path, "the disk cannot read it") } else { read_fault(path, error) }
     })
 }
 
@@ -191,7 +195,7 @@ fn is_disk_error(error: &io::Error) -> bool {
 }
 
 /// Turns the fault of a damaged or missing file into `Ok(None)`. Other faults remain errors.
-pub(crate) fn if_sound<T>(read: Result<T, MachineFault>) -> Result<Option<T>, MachineFault> {
+pub(crate) fn none_if_damaged<T>(read: Result<T, MachineFault>) -> Result<Option<T>, MachineFault> {
     match read {
         Err(fault) if fault.kind == FaultKind::Damaged => Ok(None),
         read => read.map(Some),

@@ -16,31 +16,36 @@ use telegraft_sqlite::{CHUNK_BYTES, Image, files::file_fault};
 
 use crate::{
     chunk::{self, ChunkId},
-    images::by_chunks,
-    list::{Id, List, damaged, patiently, unreadable},
+    images::read_by_chunks,
+    list::{ChunkList, ListId, damaged_file, read_fault, read_with_retries},
 };
 
 /// A database as of one commit. Its chunks stay while this exists, even if its file is removed.
 pub struct State {
-    pub(crate) list: List,
-    pub(crate) id: Id,
+    pub(crate) list: ChunkList,
+    pub(crate) id: ListId,
     /// The file of chunks, and its path.
     file: File,
     path: PathBuf,
     /// The chunk that was read last, with its number. SQLite reads a page at a time.
-    last: Mutex<Option<(usize, Vec<u8>)>>,
+    cached_chunk: Mutex<Option<(usize, Vec<u8>)>>,
     /// The store's flag that asks for a sweep. A sweep puts it here if no list on the disk names this state any more,
     /// so that its chunks were kept only because it is open. Dropping the state then raises the flag.
-    pub(crate) spares: OnceLock<Arc<AtomicBool>>,
+    pub(crate) garbage_flag: OnceLock<Arc<AtomicBool>>,
     /// Keeps the store alive. Only the store knows that this state is open, and a new one would free its chunks.
     _store: Arc<dyn Send + Sync>,
 }
 
 impl State {
     /// Opens the file of chunks at `path`, for the state with this list and checksum.
-    pub(crate) fn new(list: List, id: Id, path: PathBuf, store: Arc<dyn Send + Sync>) -> Result<State, MachineFault> {
-        let file = File::options().read(true).write(true).open(&path).map_err(|e| unreadable(&path, e))?;
-        Ok(State { list, id, file, path, last: Mutex::default(), spares: OnceLock::new(), _store: store })
+    pub(crate) fn new(
+        list: ChunkList,
+        id: ListId,
+        path: PathBuf,
+        store: Arc<dyn Send + Sync>,
+    ) -> Result<State, MachineFault> {
+        let file = File::options().read(true).write(true).open(&path).map_err(|e| read_fault(&path, e))?;
+        Ok(State { list, id, file, path, cached_chunk: Mutex::default(), garbage_flag: OnceLock::new(), _store: store })
     }
 
     /// Whether its file of chunks still has a name.
@@ -49,7 +54,7 @@ impl State {
     }
 
     pub(crate) fn read_stored(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
-        patiently(&self.path, || self.file.read_exact_at(to, offset))
+        read_with_retries(&self.path, || self.file.read_exact_at(to, offset))
     }
 
     /// What a chunk should contain; `None` beyond the end of the database.
@@ -60,7 +65,7 @@ impl State {
     }
 
     /// Whether a chunk has this content.
-    pub(crate) fn has(&self, number: usize, chunk: &[u8]) -> bool {
+    pub(crate) fn has_content(&self, number: usize, chunk: &[u8]) -> bool {
         self.list.places.get(number).is_some_and(|place| place.hash == chunk::hash(chunk))
     }
 
@@ -73,7 +78,7 @@ impl State {
     }
 
     /// Whether both states read a chunk from the same bytes of the disk.
-    pub(crate) fn shares(&self, other: &State, number: usize) -> bool {
+    pub(crate) fn shares_chunk(&self, other: &State, number: usize) -> bool {
         self.path == other.path && self.list.places.get(number) == other.list.places.get(number)
     }
 
@@ -103,20 +108,22 @@ impl Image for State {
         let Some(place) = self.list.places.get(number) else { return Ok(Vec::new()) };
         let mut stored = vec![0; place.bytes as usize];
         self.read_stored(place.offset, &mut stored)?;
-        let why = || damaged(&self.path, &format!("the chunk at byte {} does not fit its checksum", place.offset));
+        let why = || damaged_file(&self.path, &format!("the chunk at byte {} does not fit its checksum", place.offset));
         chunk::unpack(&stored, &place.hash).ok_or_else(why)
     }
 
     fn read(&self, offset: u64, to: &mut [u8]) -> Result<(), MachineFault> {
-        let mut last = self.last.lock();
-        by_chunks(offset, to, |number, within, part| {
+        let mut last = self.cached_chunk.lock();
+        read_by_chunks(offset, to, |number, within, part| {
             let chunk = match last.take() {
                 Some((cached_number, chunk)) if cached_number == number => chunk,
                 _ => self.chunk(number)?,
             };
             let (_, chunk) = last.insert((number, chunk));
             let bytes = chunk.get(within..within + part.len());
-            part.copy_from_slice(bytes.ok_or_else(|| damaged(&self.path, "a page lies beyond the end of a state"))?);
+            part.copy_from_slice(
+                bytes.ok_or_else(|| damaged_file(&self.path, "a page lies beyond the end of a state"))?,
+            );
             Ok(())
         })
     }
@@ -124,7 +131,7 @@ impl Image for State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        if let Some(has_garbage) = self.spares.get() {
+        if let Some(has_garbage) = self.garbage_flag.get() {
             has_garbage.store(true, SeqCst);
         }
     }

@@ -1,12 +1,12 @@
-//! Seeded tests of `Blank`: SQLite finds the same rows, nobody finds the deleted ones, and damage is an error.
+//! Seeded tests of `SanitizedImage`: SQLite finds the same rows, nobody finds the deleted ones, and damage is an error.
 
 use std::{fs, path::Path, sync::Arc};
 
 use fastrand::Rng;
 use rusqlite::{Connection, params};
 use telegraft_ports::{FaultKind, MachineFault};
-use telegraft_sqlite::{Database, checksums::first_damaged};
-use telegraft_states::{Blank, Effort, Image};
+use telegraft_sqlite::{Database, checksums::first_damaged_page};
+use telegraft_states::{Image, IoThrottle, SanitizedImage};
 
 const SCHEMA: &str = "PRAGMA secure_delete = OFF; PRAGMA synchronous = OFF;
     CREATE TABLE t (id INTEGER PRIMARY KEY, v TEXT); CREATE INDEX by_v ON t (v);
@@ -15,9 +15,9 @@ const SCHEMA: &str = "PRAGMA secure_delete = OFF; PRAGMA synchronous = OFF;
 const MARKED_ID: i64 = (0x51 << 21) | (0x52 << 14) | (0x53 << 7) | 0x54;
 const ID_MARK: &[u8] = &[0xd1, 0xd2, 0xd3, 0x54];
 
-struct InMemory(Vec<u8>);
+struct MemoryImage(Vec<u8>);
 
-impl Image for InMemory {
+impl Image for MemoryImage {
     fn bytes(&self) -> u64 {
         self.0.len() as u64
     }
@@ -28,8 +28,8 @@ impl Image for InMemory {
     }
 }
 
-fn blank(file: &[u8], roots: &[u32]) -> Result<Vec<u8>, MachineFault> {
-    let blank = Blank::new(Arc::new(InMemory(file.into())), roots, &mut Effort::at_once())?;
+fn sanitize(file: &[u8], roots: &[u32]) -> Result<Vec<u8>, MachineFault> {
+    let blank = SanitizedImage::new(Arc::new(MemoryImage(file.into())), roots, &mut IoThrottle::unthrottled())?;
     let mut bytes = file.to_vec();
     blank.read(0, &mut bytes).map(|()| bytes)
 }
@@ -88,12 +88,12 @@ fn a_blank_database_has_the_same_rows_and_no_byte_of_deleted_ones() {
         let folder = tempfile::tempdir().unwrap();
         let [original, copy] = ["original.db", "copy.db"].map(|name| folder.path().join(name));
         let (file, roots) = create(&original, [None, Some(512), Some(4096), Some(65536)][seed as usize % 4], seed, 200);
-        let blanked = blank(&file, &roots).unwrap();
+        let blanked = sanitize(&file, &roots).unwrap();
         for mark in [b"GONE", ID_MARK] {
             assert!(has(&file, mark) && !has(&blanked, mark), "seed {seed}: {mark:?}");
         }
-        assert_eq!(first_damaged(&*blanked, || {}).unwrap(), None);
-        assert!(blank(&blanked, &roots).unwrap() == blanked, "seed {seed}");
+        assert_eq!(first_damaged_page(&*blanked, || {}).unwrap(), None);
+        assert!(sanitize(&blanked, &roots).unwrap() == blanked, "seed {seed}");
         fs::write(&copy, blanked).unwrap();
         let both = [original, copy].map(|path| Connection::open(path).unwrap());
         assert!(rows(&both[0]) == rows(&both[1]), "seed {seed}");
@@ -108,7 +108,7 @@ fn damage_is_an_error_and_gets_no_new_checksum() {
     let mut rng = Rng::with_seed(1);
     let (mut sealed, roots) = create(&folder.path().join("sealed.db"), None, 1, 10);
     sealed[roots[0] as usize * 4096 - 9] ^= 1;
-    assert_eq!(blank(&sealed, &roots).map(drop).unwrap_err().kind, FaultKind::Damaged);
+    assert_eq!(sanitize(&sealed, &roots).map(drop).unwrap_err().kind, FaultKind::Damaged);
 
     let (file, roots) = create(&folder.path().join("plain.db"), Some(512), 1, 10);
     let mut refused = 0;
@@ -117,7 +117,7 @@ fn damage_is_an_error_and_gets_no_new_checksum() {
         for within in [rng.usize(..24), rng.usize(..512)] {
             damaged[rng.usize(..file.len() / 512) * 512 + within] = rng.u8(..);
         }
-        refused += usize::from(blank(&damaged, &roots).is_err());
+        refused += usize::from(sanitize(&damaged, &roots).is_err());
     }
     assert!(refused > 100, "{refused}");
 }

@@ -107,7 +107,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut files = Vec::new();
         for (source, place) in *sources {
             println!("cargo::rerun-if-changed={}", root.join(source).display());
-            gather(&root.join(source), place, &mut files)?;
+            collect_files(&root.join(source), place, &mut files)?;
         }
         adapt(&mut files, &out, &mut adapted)?;
         for (_, page) in files.iter_mut().filter(|(_, file)| file.starts_with(root.join("docs"))) {
@@ -156,7 +156,7 @@ fn without_links_to_files(page: &str) -> String {
 }
 
 /// Adds a file, or all files of a folder, to `files`, with their paths in the project.
-fn gather(source: &Path, place: &str, files: &mut Vec<(String, PathBuf)>) -> Result<(), Box<dyn Error>> {
+fn collect_files(source: &Path, place: &str, files: &mut Vec<(String, PathBuf)>) -> Result<(), Box<dyn Error>> {
     if source.is_file() {
         files.push((place.to_owned(), source.to_owned()));
         return Ok(());
@@ -169,7 +169,7 @@ fn gather(source: &Path, place: &str, files: &mut Vec<(String, PathBuf)>) -> Res
             continue;
         }
         let place = if place.is_empty() { name.to_owned() } else { format!("{place}/{name}") };
-        gather(&path, &place, files)?;
+        collect_files(&path, &place, files)?;
     }
     Ok(())
 }

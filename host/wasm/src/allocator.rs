@@ -79,7 +79,7 @@ struct OnOwnStack<T>(T);
 /// Runs `lower`, which copies a result into the guest. Each call of the guest within `lower` gets a whole stack,
 /// because Wasmtime sets a new limit when it finds none.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to its stack limit")]
-fn without_limit<T, R>(cx: &mut LowerContext<'_, T>, lower: impl FnOnce(&mut LowerContext<'_, T>) -> R) -> R {
+fn with_own_stack_limit<T, R>(cx: &mut LowerContext<'_, T>, lower: impl FnOnce(&mut LowerContext<'_, T>) -> R) -> R {
     // SAFETY: these are the offsets by which compiled code finds the limit. The store outlives `cx`, and only this
     // thread uses it.
     let limit = unsafe {
@@ -115,7 +115,7 @@ unsafe impl<V: Lower> Lower for OnOwnStack<V> {
         ty: InterfaceType,
         dst: &mut MaybeUninit<Self::Lower>,
     ) -> wasmtime::Result<()> {
-        without_limit(cx, |cx| self.0.linear_lower_to_flat(cx, ty, dst))
+        with_own_stack_limit(cx, |cx| self.0.linear_lower_to_flat(cx, ty, dst))
     }
 
     fn linear_lower_to_memory<T>(
@@ -124,6 +124,6 @@ unsafe impl<V: Lower> Lower for OnOwnStack<V> {
         ty: InterfaceType,
         offset: usize,
     ) -> wasmtime::Result<()> {
-        without_limit(cx, |cx| self.0.linear_lower_to_memory(cx, ty, offset))
+        with_own_stack_limit(cx, |cx| self.0.linear_lower_to_memory(cx, ty, offset))
     }
 }

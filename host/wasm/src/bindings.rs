@@ -32,7 +32,7 @@ impl Contract {
     pub(crate) const ALL: [Self; 2] = [Self::V0_1, Self::V0_2];
 
     /// The full name of an interface or a world in this version: `telegraft:machine/store@0.2.0`.
-    pub(crate) fn name(self, item: &str) -> String {
+    pub(crate) fn qualified_name(self, item: &str) -> String {
         let version = match self {
             Self::V0_1 => "0.1.0",
             Self::V0_2 => "0.2.0",
@@ -43,16 +43,16 @@ impl Contract {
     /// The full name of the world that modules of this version target.
     #[must_use]
     pub fn world(self) -> String {
-        self.name("state-machine")
+        self.qualified_name("state-machine")
     }
 
     /// The full names of the interfaces that a module of this version may import.
-    pub(crate) fn offered(self) -> Vec<String> {
+    pub(crate) fn importable_interfaces(self) -> Vec<String> {
         let interfaces: &[&str] = match self {
             Self::V0_1 => &["types", "store", "log"],
             Self::V0_2 => &["types", "store", "log", "events", "alarms", "calls", "settings", "files"],
         };
-        interfaces.iter().map(|interface| self.name(interface)).collect()
+        interfaces.iter().map(|interface| self.qualified_name(interface)).collect()
     }
 }
 

@@ -45,7 +45,10 @@ struct Method {
 
 /// Maps the full name of each method that has the option to the full name of its check. `pool` was built from
 /// `descriptors`.
-pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap<String, String>, DecodeError> {
+pub(crate) fn checks_by_method(
+    descriptors: &[u8],
+    pool: &DescriptorPool,
+) -> Result<HashMap<String, String>, DecodeError> {
     let options = pool.all_extensions().filter(|extension| {
         extension.name() == OPTION
             && extension.kind() == Kind::String
@@ -60,7 +63,7 @@ pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap
         for Service { name, methods } in services {
             let service = if package.is_empty() { name } else { format!("{package}.{name}") };
             for Method { name, options } in methods {
-                if let Some(check) = text(&options, &field_numbers)? {
+                if let Some(check) = last_text_field(&options, &field_numbers)? {
                     let check = if check.contains('/') { check } else { format!("{service}/{check}") };
                     checks.insert(format!("{service}/{name}"), check);
                 }
@@ -72,7 +75,7 @@ pub(crate) fn named(descriptors: &[u8], pool: &DescriptorPool) -> Result<HashMap
 
 /// The text of the last field in an encoded message that has one of these field numbers; `None` if there is no such
 /// field.
-fn text(mut message: &[u8], numbers: &[u32]) -> Result<Option<String>, DecodeError> {
+fn last_text_field(mut message: &[u8], numbers: &[u32]) -> Result<Option<String>, DecodeError> {
     let mut last_text = None;
     while !message.is_empty() {
         let (number, wire_type) = decode_key(&mut message)?;

@@ -8,7 +8,7 @@
 
 use std::{num::NonZero, sync::Arc};
 
-use telegraft_ports::{Advised, limits::MEMORY_BYTES_MAX};
+use telegraft_ports::{ErrorWithAdvice, limits::MEMORY_BYTES_MAX};
 use wasmtime::{
     CacheStore, Config, Enabled, Engine, InstanceAllocationStrategy, Module, OptLevel, PoolingAllocationConfig,
     Strategy, WasmFeatures,
@@ -106,19 +106,19 @@ pub enum CompilerError {
     /// The engine does not start, usually because address space or memory is limited too tightly
     /// (`ulimit -v`).
     #[error("the Wasm engine does not start")]
-    Engine(#[source] Advised),
+    Engine(#[source] ErrorWithAdvice),
     /// This host's processor lacks instructions that modules are compiled to.
     #[error("this host cannot run compiled modules")]
-    Processor(#[source] Advised),
+    Processor(#[source] ErrorWithAdvice),
     /// The cache folder cannot be used.
     #[error("the cache folder {0} cannot be used")]
-    Cache(String, #[source] Advised),
+    Cache(String, #[source] ErrorWithAdvice),
 }
 
 impl CompilerError {
     /// The error for an engine that does not start.
     pub(crate) fn engine(error: wasmtime::Error) -> Self {
-        Self::Engine(Advised::new(error, "Check that address space is not limited (ulimit -v)"))
+        Self::Engine(ErrorWithAdvice::new(error, "Check that address space is not limited (ulimit -v)"))
     }
 
     /// The engine does not load what it compiles.
@@ -127,7 +127,7 @@ impl CompilerError {
             "On every host they are compiled for the processor {PROCESSOR}, so that all compute the same. Use a processor that \
              has its instructions; in a virtual machine, choose a processor model that has them, such as the host's own"
         );
-        Self::Processor(Advised::new(error, advice))
+        Self::Processor(ErrorWithAdvice::new(error, advice))
     }
 }
 

@@ -10,7 +10,7 @@
 //!
 //! A call that runs out of fuel gets no grace, because Wasmtime traps at once.
 
-use telegraft_ports::Ended;
+use telegraft_ports::CallAbort;
 use wasmtime::{StoreContextMut, WasmBacktrace};
 
 use crate::{stack::Stack, state::GuestState};
@@ -22,18 +22,18 @@ const FUEL_MAX: u64 = 100_000_000;
 const REQUESTS_MAX: u32 = 8;
 
 /// The store of the instance that calls an import.
-pub(crate) type Calling<'a> = StoreContextMut<'a, GuestState>;
+pub(crate) type CallerStore<'a> = StoreContextMut<'a, GuestState>;
 
 /// Begins the grace of a call that an import has just ended, and returns the message that the guest gets as its error.
 /// If the guest gets no grace, returns `Err(unwind)`, which unwinds it at once.
 #[cold]
-pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime::Result<String> {
+pub(crate) fn begin(mut store: CallerStore<'_>, unwind: wasmtime::Error) -> wasmtime::Result<String> {
     let call = &store.data().call;
     let cause = match &call.ended {
-        Some(Ended::Rejected(rejection)) if call.is_diagnosed(&rejection.cause) => rejection.cause.clone(),
+        Some(CallAbort::Rejected(rejection)) if call.logs_location_for(&rejection.cause) => rejection.cause.clone(),
         _ => return Err(unwind),
     };
-    let stack = Stack::of(&WasmBacktrace::capture(&store));
+    let stack = Stack::from_backtrace(&WasmBacktrace::capture(&store));
     // A guest with line tables needs no grace, because its Wasm stack already shows the author's code.
     if stack.as_ref().is_some_and(|stack| stack.has_sources) {
         return Err(unwind);
@@ -41,7 +41,7 @@ pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime
     let call = &mut store.data_mut().call;
     call.lines.place.stack = stack;
     call.begin_grace(&cause, None);
-    bound(&mut store).map(|()| cause.to_string())
+    limit_fuel(&mut store).map(|()| cause.to_string())
 }
 
 /// If a grace has begun, records the fuel that the call had left, and limits the fuel for the grace. Does nothing the
@@ -49,7 +49,7 @@ pub(crate) fn begin(mut store: Calling<'_>, unwind: wasmtime::Error) -> wasmtime
 ///
 /// A grace for memory begins where the store is not at hand, so imports call this before they do anything for the
 /// guest.
-pub(crate) fn bound(store: &mut Calling<'_>) -> wasmtime::Result<()> {
+pub(crate) fn limit_fuel(store: &mut CallerStore<'_>) -> wasmtime::Result<()> {
     if store.data().call.grace.as_ref().is_none_or(|grace| grace.fuel_left.is_some()) {
         return Ok(());
     }
@@ -62,8 +62,8 @@ pub(crate) fn bound(store: &mut Calling<'_>) -> wasmtime::Result<()> {
 
 /// Why a statement or an output is refused: during a grace, all of them are. Returns `None` outside a grace. Fails,
 /// which unwinds the guest, after more than [`REQUESTS_MAX`] of them.
-pub(crate) fn refusal(store: &mut Calling<'_>) -> wasmtime::Result<Option<String>> {
-    bound(store)?;
+pub(crate) fn refusal(store: &mut CallerStore<'_>) -> wasmtime::Result<Option<String>> {
+    limit_fuel(store)?;
     let Some(grace) = &mut store.data_mut().call.grace else { return Ok(None) };
     grace.requests += 1;
     wasmtime::ensure!(grace.requests <= REQUESTS_MAX, "the call has ended");

@@ -11,12 +11,12 @@ use crate::{
         Contract,
         telegraft::machine::{alarms, calls, events, files, log, settings, store},
     },
-    drawn::{self, Drawn, Item},
+    budgeted::{self, BudgetedItem, ListItem},
     engine::CompilerError,
-    grace::{self, Calling},
+    grace::{self, CallerStore},
     limits::HOSTCALL_BYTES_MAX,
     stack::Stack,
-    state::{Call, GuestState},
+    state::{CallState, GuestState},
 };
 
 /// Bytes that each value or log line counts in addition to its own bytes.
@@ -30,28 +30,31 @@ const LOOKUP_BYTES: usize = 4 << 10;
 const STORED_BYTES: usize = 256;
 
 /// The text and the parameters of a statement.
-type Statement = (String, Vec<Drawn<store::Value>>);
+type Statement = (String, Vec<BudgetedItem<store::Value>>);
 
 /// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all
 /// its versions.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
     let mut linker = Imports::new(engine);
     let mut offer = |contract: Contract| {
-        linker.interface(&contract.name("types"))?;
-        let mut instance = linker.interface(&contract.name("store"))?;
-        instance.function("execute", |store, statement| run(store, statement, Database::execute, |count| count))?;
-        instance.function("query", |store, statement| run(store, statement, Database::query, rows))?;
-        instance.function("select", |store, statement| run(store, statement, Database::select, rows))?;
-        linker.interface(&contract.name("log"))?.procedure("write", |mut store, (level, message)| {
-            grace::bound(&mut store)?;
+        linker.interface(&contract.qualified_name("types"))?;
+        let mut instance = linker.interface(&contract.qualified_name("store"))?;
+        instance.function("execute", |store, statement| {
+            run_statement(store, statement, Database::execute, |count| count)
+        })?;
+        instance.function("query", |store, statement| run_statement(store, statement, Database::query, guest_rows))?;
+        instance
+            .function("select", |store, statement| run_statement(store, statement, Database::select, guest_rows))?;
+        linker.interface(&contract.qualified_name("log"))?.procedure("write", |mut store, (level, message)| {
+            grace::limit_fuel(&mut store)?;
             log::Host::write(store.data_mut(), level, message)
         })
     };
     Contract::ALL.into_iter().try_for_each(&mut offer).map_err(CompilerError::engine)?;
     offer_outputs(&mut linker).map_err(CompilerError::engine)?;
     offer_files(&mut linker).map_err(CompilerError::engine)?;
-    let get = |mut store: Calling<'_>, (name,)| settings::Host::get(store.data_mut(), name);
-    let mut settings = linker.interface(&Contract::V0_2.name("settings")).map_err(CompilerError::engine)?;
+    let get = |mut store: CallerStore<'_>, (name,)| settings::Host::get(store.data_mut(), name);
+    let mut settings = linker.interface(&Contract::V0_2.qualified_name("settings")).map_err(CompilerError::engine)?;
     settings.function("get", get).map_err(CompilerError::engine)?;
     Ok(linker.finish())
 }
@@ -63,38 +66,40 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     type Callback = Option<calls::Callback>;
     let callback_bytes = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
 
-    let mut instance = linker.interface(&Contract::V0_2.name("events"))?;
-    instance.procedure("emit", |store, (topic, payload)| output(store, None, |state| state.emit(topic, payload)))?;
-    instance.procedure("follow", |store, (topic, other)| output(store, None, |state| state.follow(topic, other)))?;
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("events"))?;
     instance
-        .procedure("unfollow", |store, (topic, other)| output(store, None, |state| state.unfollow(topic, other)))?;
+        .procedure("emit", |store, (topic, payload)| add_output(store, None, |state| state.emit(topic, payload)))?;
+    instance
+        .procedure("follow", |store, (topic, other)| add_output(store, None, |state| state.follow(topic, other)))?;
+    instance
+        .procedure("unfollow", |store, (topic, other)| add_output(store, None, |state| state.unfollow(topic, other)))?;
 
-    let mut instance = linker.interface(&Contract::V0_2.name("alarms"))?;
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("alarms"))?;
     instance.procedure("set", |store, (name, at_us, payload): (String, u64, Vec<u8>)| {
-        output(store, Some(name.len() + payload.len()), |state| state.set(name, at_us, payload))
+        add_output(store, Some(name.len() + payload.len()), |state| state.set(name, at_us, payload))
     })?;
-    instance.procedure("cancel", |store, (name,)| output(store, None, |state| state.cancel(name)))?;
+    instance.procedure("cancel", |store, (name,)| add_output(store, None, |state| state.cancel(name)))?;
 
-    let mut instance = linker.interface(&Contract::V0_2.name("calls"))?;
-    instance.procedure("http", move |store, (request, callback): (drawn::HttpRequest, Callback)| {
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("calls"))?;
+    instance.procedure("http", move |store, (request, callback): (budgeted::HttpRequest, Callback)| {
         let (request, _reservation) = request.into_parts();
-        let bytes = request.url.len() + request.body.len() + request.headers.iter().map(bytes).sum::<usize>();
-        output(store, Some(bytes + callback_bytes(&callback)), |state| state.http(request, callback))
+        let bytes = request.url.len() + request.body.len() + request.headers.iter().map(item_bytes).sum::<usize>();
+        add_output(store, Some(bytes + callback_bytes(&callback)), |state| state.http(request, callback))
     })?;
     instance.procedure(
         "write",
         move |store, (machine, method, request, callback): (String, String, Vec<u8>, Callback)| {
             let bytes = machine.len() + method.len() + request.len() + callback_bytes(&callback);
-            output(store, Some(bytes), |state| state.write(machine, method, request, callback))
+            add_output(store, Some(bytes), |state| state.write(machine, method, request, callback))
         },
     )
 }
 
 fn offer_files(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
-    let mut instance = linker.interface(&Contract::V0_2.name("files"))?;
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("files"))?;
     for (name, how) in [("attach", FileUse::Attach), ("describe", FileUse::Describe)] {
         instance
-            .function(name, move |mut store, (id,): (String,)| Ok(use_file(&mut store, &id, how)?.map(described)))?;
+            .function(name, move |mut store, (id,): (String,)| Ok(use_file(&mut store, &id, how)?.map(guest_file)))?;
     }
     instance
         .function("delete", |mut store, (id,): (String,)| Ok(use_file(&mut store, &id, FileUse::Delete)?.is_some()))?;
@@ -106,8 +111,8 @@ fn offer_files(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
 
 /// Looks up a stored file for this use. Returns `None` if there is no such file, during a grace, and in `describe`,
 /// which has no database.
-fn use_file(store: &mut Calling<'_>, id: &str, how: FileUse) -> wasmtime::Result<Option<StoredFile>> {
-    store.data_mut().take_over(LOOKUP_BYTES + id.len())?;
+fn use_file(store: &mut CallerStore<'_>, id: &str, how: FileUse) -> wasmtime::Result<Option<StoredFile>> {
+    store.data_mut().count_passed_bytes(LOOKUP_BYTES + id.len())?;
     if grace::refusal(store)?.is_some() {
         return Ok(None);
     }
@@ -118,32 +123,32 @@ fn use_file(store: &mut Calling<'_>, id: &str, how: FileUse) -> wasmtime::Result
 }
 
 /// What a guest may know of a file.
-fn described(StoredFile { id, name, content_type, size, sha256, uploader, .. }: StoredFile) -> files::File {
+fn guest_file(StoredFile { id, name, content_type, size, sha256, uploader, .. }: StoredFile) -> files::File {
     files::File { id, name, content_type, size, sha256, uploader }
 }
 
 /// Runs a statement of the guest with the given method of the database, and converts its result.
-fn run<T, U>(
-    mut store: Calling<'_>,
+fn run_statement<T, U>(
+    mut store: CallerStore<'_>,
     (sql, params): Statement,
     execute: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
 ) -> wasmtime::Result<Result<U, store::Error>> {
-    let (params, _reservation) = drawn::items(params);
-    store.data_mut().take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
+    let (params, _reservation) = budgeted::split_reservation(params);
+    store.data_mut().count_passed_bytes(sql.len() + params.iter().map(item_bytes).sum::<usize>())?;
     if let Some(why) = grace::refusal(&mut store)? {
         return Ok(Err(store::Error::Denied(why)));
     }
     let answer = match store.data_mut().call.database.as_deref_mut() {
-        Some(database) => execute(database, &sql, &values(params)),
-        None => Err(no_store()),
+        Some(database) => execute(database, &sql, &host_values(params)),
+        None => Err(no_store_error()),
     };
     Ok(match answer {
         Ok(value) => {
-            watch_room(store);
+            note_data_overflow(store);
             Ok(convert(value))
         }
-        Err(SqlEnd::Guest(error)) => Err(told(error)),
+        Err(SqlEnd::Guest(error)) => Err(guest_error(error)),
         Err(SqlEnd::Ended(ended)) => {
             let unwind = store.data_mut().end(ended);
             Err(store::Error::Denied(grace::begin(store, unwind)?))
@@ -153,8 +158,8 @@ fn run<T, U>(
 
 /// Adds an output of the guest with the given function of [`outputs`](crate::outputs). `stored_bytes` is the size of
 /// what it adds to the machine's data, if anything.
-fn output(
-    mut store: Calling<'_>,
+fn add_output(
+    mut store: CallerStore<'_>,
     stored_bytes: Option<usize>,
     add: impl FnOnce(&mut GuestState) -> wasmtime::Result<()>,
 ) -> wasmtime::Result<()> {
@@ -164,8 +169,8 @@ fn output(
     let state = store.data_mut();
     match add(state) {
         Ok(()) => {
-            state.call.bytes_stored += stored_bytes.map_or(0, |bytes| bytes + STORED_BYTES);
-            watch_room(store);
+            state.call.stored_bytes += stored_bytes.map_or(0, |bytes| bytes + STORED_BYTES);
+            note_data_overflow(store);
             Ok(())
         }
         // The function has no result, so the guest gets the error from its next statement.
@@ -176,22 +181,24 @@ fn output(
 
 /// Records the guest's stack at the first moment when its alarms and calls seem not to fit into the limit on the
 /// machine's data. If the call is later rejected for that limit, the log can then show where it happened.
-fn watch_room(mut store: Calling<'_>) {
-    let Call { bytes_stored, database, lines, .. } = &store.data().call;
-    let fits = |database: &Database| usize::try_from(database.effects().room()).is_ok_and(|room| *bytes_stored <= room);
+fn note_data_overflow(mut store: CallerStore<'_>) {
+    let CallState { stored_bytes: bytes_stored, database, lines, .. } = &store.data().call;
+    let fits = |database: &Database| {
+        usize::try_from(database.effects().remaining_bytes()).is_ok_and(|room| *bytes_stored <= room)
+    };
     if *bytes_stored > 0 && !lines.has_overflow() && !database.as_deref().is_none_or(fits) {
-        let stack = Stack::of(&WasmBacktrace::capture(&store));
+        let stack = Stack::from_backtrace(&WasmBacktrace::capture(&store));
         store.data_mut().call.lines.note_overflow(stack);
     }
 }
 
 /// The error for a guest that uses the store while its module is described or instantiated.
-fn no_store() -> SqlEnd {
+fn no_store_error() -> SqlEnd {
     SqlEnd::Guest(StoreError::Denied("the store is available in apply, query and init only".to_owned()))
 }
 
 /// Converts parameters for the database.
-fn values(params: Vec<store::Value>) -> Vec<Value> {
+fn host_values(params: Vec<store::Value>) -> Vec<Value> {
     let value = |param| match param {
         store::Value::Null => Value::Null,
         store::Value::Integer(i) => Value::Integer(i),
@@ -203,7 +210,7 @@ fn values(params: Vec<store::Value>) -> Vec<Value> {
 }
 
 /// Converts a result for the guest.
-fn rows(Rows { columns, values }: Rows) -> store::Rows {
+fn guest_rows(Rows { columns, values }: Rows) -> store::Rows {
     let value = |value| match value {
         Value::Null => store::Value::Null,
         Value::Integer(i) => store::Value::Integer(i),
@@ -215,7 +222,7 @@ fn rows(Rows { columns, values }: Rows) -> store::Rows {
 }
 
 /// Converts an error for the guest.
-fn told(error: StoreError) -> store::Error {
+fn guest_error(error: StoreError) -> store::Error {
     match error {
         StoreError::Constraint(why) => store::Error::Constraint(why),
         StoreError::Invalid(why) => store::Error::Invalid(why),
@@ -225,19 +232,19 @@ fn told(error: StoreError) -> store::Error {
 }
 
 /// The size of a parameter or a header in the guest's memory, in bytes.
-fn bytes(item: &impl Item) -> usize {
+fn item_bytes(item: &impl ListItem) -> usize {
     item.bytes() + VALUE_BYTES
 }
 
 impl GuestState {
     /// Counts bytes that the guest passes to the host, even if the call fails: copying and checking them consumes no
     /// fuel. Also ends a canceled read.
-    fn take_over(&mut self, bytes: usize) -> wasmtime::Result<()> {
+    fn count_passed_bytes(&mut self, bytes: usize) -> wasmtime::Result<()> {
         if self.call.database.as_ref().is_some_and(|database| database.is_canceled()) {
             return Err(self.end(Cause::QueryCanceled.into()));
         }
-        self.call.bytes_taken = self.call.bytes_taken.saturating_add(bytes);
-        if self.call.bytes_taken <= HOSTCALL_BYTES_MAX {
+        self.call.passed_bytes = self.call.passed_bytes.saturating_add(bytes);
+        if self.call.passed_bytes <= HOSTCALL_BYTES_MAX {
             return Ok(());
         }
         Err(self.end(Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into()))
@@ -246,21 +253,21 @@ impl GuestState {
 
 impl settings::Host for GuestState {
     fn get(&mut self, name: String) -> wasmtime::Result<Option<String>> {
-        self.take_over(LOOKUP_BYTES + name.len())?;
+        self.count_passed_bytes(LOOKUP_BYTES + name.len())?;
         let can_exist = self.call.grace.is_none() && telegraft_ports::settings::check_name(&name).is_ok();
         if !can_exist {
             return Ok(None);
         }
         let Some(database) = self.call.database.as_deref_mut() else { return Ok(None) };
         let value = database.setting(&name).map_err(|fault| self.end(fault.into()))?;
-        self.take_over(value.as_ref().map_or(0, String::len)).map(|()| value)
+        self.count_passed_bytes(value.as_ref().map_or(0, String::len)).map(|()| value)
     }
 }
 
 impl log::Host for GuestState {
     fn write(&mut self, level: log::Level, message: String) -> wasmtime::Result<()> {
-        self.take_over(VALUE_BYTES + message.len())?;
-        if self.call.lines.keep_place(level, &message) {
+        self.count_passed_bytes(VALUE_BYTES + message.len())?;
+        if self.call.lines.record_location(level, &message) {
             return Ok(());
         }
         // A short read may be abandoned and run again, which would log its lines twice. So a short read that logs is

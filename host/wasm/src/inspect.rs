@@ -7,7 +7,7 @@ use prost_reflect::{
     prost::Message as _,
     prost_types::{FileDescriptorProto, FileDescriptorSet},
 };
-use telegraft_ports::{Cause, Digest, cut};
+use telegraft_ports::{Cause, Digest, truncate_text};
 use wasmtime::{
     Engine,
     component::{Component, types::ComponentItem},
@@ -29,16 +29,16 @@ const IMPORTS_MAX: usize = 10_000;
 const PUBLIC_IMPORTS_MAX: usize = 1_000;
 
 /// The packages of services that every host serves itself.
-const HOSTS_OWN: [&str; 2] = ["telegraft.", "grpc."];
+const RESERVED_PACKAGES: [&str; 2] = ["telegraft.", "grpc."];
 
 /// Maximum bytes of an engine's error text; the rest is cut off.
 const DETAIL_BYTES_MAX: usize = 1 << 10;
 
 /// The error behind a refusal. If it occurred in the compiler process, only its text is here.
-type Source = Arc<dyn Error + Send + Sync>;
+type RefusalSource = Arc<dyn Error + Send + Sync>;
 
 /// Converts an error into the source of a refusal.
-pub(crate) fn source(error: impl Into<Box<dyn Error + Send + Sync>>) -> Source {
+pub(crate) fn source(error: impl Into<Box<dyn Error + Send + Sync>>) -> RefusalSource {
     Arc::from(error.into())
 }
 
@@ -74,11 +74,11 @@ pub enum BadModule {
     TooExpensive(String),
     /// The engine does not accept the module.
     #[error("the component is not valid")]
-    Invalid(#[source] Source),
+    Invalid(#[source] RefusalSource),
     /// The module has an import that hosts do not offer.
     #[error(
         "the module imports {name}, which is not offered to state machines{hint}; a module may import {} only",
-        Contract::NEWEST.offered().join(", ")
+        Contract::NEWEST.importable_interfaces().join(", ")
     )]
     ForeignImport {
         /// The import's full name.
@@ -89,7 +89,7 @@ pub enum BadModule {
     /// The module lacks the required export.
     #[error(
         "the component is for another world: it exports {exports}, not {}; build it against the world {}",
-        Contract::NEWEST.name("machine"),
+        Contract::NEWEST.qualified_name("machine"),
         Contract::NEWEST.world()
     )]
     WrongWorld {
@@ -98,23 +98,23 @@ pub enum BadModule {
     },
     /// The module's imports or exports have the right names but not the right types.
     #[error("the component does not fit the world {}", .0.world())]
-    WrongTypes(Contract, #[source] Source),
+    WrongTypes(Contract, #[source] RefusalSource),
     /// The function `describe` did not return.
     #[error("the module cannot be described")]
     Undescribed(#[source] Cause),
     /// The function `describe` returned an invalid description.
     #[error("`describe` returned an invalid description: {0}")]
-    BadDescription(String, #[source] Option<Source>),
+    BadDescription(String, #[source] Option<RefusalSource>),
     /// This host could not check the module; the error says nothing about the module itself.
     #[error("this host could not check the module: {0}")]
-    NotChecked(String, #[source] Option<Source>),
+    NotChecked(String, #[source] Option<RefusalSource>),
 }
 
 impl BadModule {
     /// Whether only this host refuses the module, for example for lack of memory or time. All other refusals are
     /// properties of the bytes, the same on every host.
     #[must_use]
-    pub fn is_of_this_host(&self) -> bool {
+    pub fn is_host_failure(&self) -> bool {
         matches!(self, Self::TooExpensive(_) | Self::NotChecked(..))
     }
 }
@@ -146,7 +146,7 @@ pub struct StreamFields {
 
 impl StreamFields {
     /// The fields of a method; `None` if it is unary. The error says what is wrong with a method that streams.
-    fn of(method: &MethodDescriptor) -> Result<Option<Self>, String> {
+    fn from_method(method: &MethodDescriptor) -> Result<Option<Self>, String> {
         let field_number = |message: MessageDescriptor, name: &str| {
             let field =
                 message.get_field_by_name(name).filter(|field| field.kind() == Kind::String && !field.is_list());
@@ -224,24 +224,25 @@ pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Diges
     // If a module exports several versions, the oldest one counts, so that hosts which do not know the newer ones
     // agree.
     let contract = Contract::ALL.into_iter().find(|contract| {
-        let machine = ty.get_export(engine, &contract.name("machine")).map(|export| export.ty);
+        let machine = ty.get_export(engine, &contract.qualified_name("machine")).map(|export| export.ty);
         matches!(machine, Some(ComponentItem::ComponentInstance(_)))
     });
     // Without a known version, the imports are checked against all versions. A foreign import is the more helpful
     // refusal.
-    let offered = contract.map_or_else(|| Contract::ALL.map(Contract::offered).concat(), Contract::offered);
+    let offered = contract
+        .map_or_else(|| Contract::ALL.map(Contract::importable_interfaces).concat(), Contract::importable_interfaces);
     if let Some(name) = imports.iter().find(|name| !offered.contains(name)) {
-        return Err(BadModule::ForeignImport { name: name.clone(), hint: hint(name) });
+        return Err(BadModule::ForeignImport { name: name.clone(), hint: import_hint(name) });
     }
     let Some(contract) = contract else {
         let exports = if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") };
-        return Err(BadModule::WrongWorld { exports: short(&exports) });
+        return Err(BadModule::WrongWorld { exports: truncate_detail(&exports) });
     };
     Ok(Interfaces { contract, imports, exports })
 }
 
 /// Advice for a well-known import that hosts do not offer. It begins with "; ", and is empty if there is none.
-fn hint(import: &str) -> &'static str {
+fn import_hint(import: &str) -> &'static str {
     if import.starts_with("wasi:clocks") {
         "; the time comes with the context of each call"
     } else if import.starts_with("wasi:random") {
@@ -256,8 +257,8 @@ fn hint(import: &str) -> &'static str {
 }
 
 /// An engine's error text, cut to its maximum length.
-pub(crate) fn short(text: &str) -> String {
-    cut(text, DETAIL_BYTES_MAX).to_owned()
+pub(crate) fn truncate_detail(text: &str) -> String {
+    truncate_text(text, DETAIL_BYTES_MAX).to_owned()
 }
 
 /// A module's description of itself.
@@ -283,7 +284,7 @@ pub struct Service {
     /// The methods, in the order of the descriptors.
     pub methods: Vec<Method>,
     /// The position of each method in `methods`, by name.
-    places: HashMap<String, usize>,
+    method_positions: HashMap<String, usize>,
     /// The read that each write names as its check.
     checks: HashMap<String, String>,
 }
@@ -298,7 +299,7 @@ impl Service {
     /// The method with this full name.
     #[must_use]
     pub fn method(&self, name: &str) -> Option<&Method> {
-        self.methods.get(*self.places.get(name)?)
+        self.methods.get(*self.method_positions.get(name)?)
     }
 
     /// The read that must succeed before a write enters the log, and whether it gets the write's request.
@@ -336,7 +337,7 @@ pub(crate) fn check_description(description: &Description) -> Result<(), BadModu
 ///
 /// If it is not valid, or lacks an imported file.
 pub fn decode_descriptors(bytes: &[u8]) -> Result<DescriptorPool, BadModule> {
-    let incomplete = |error: Source| {
+    let incomplete = |error: RefusalSource| {
         let what = "its service is no complete FileDescriptorSet, with every imported file in it";
         BadModule::BadDescription(what.to_owned(), Some(error))
     };
@@ -350,7 +351,7 @@ pub fn decode_descriptors(bytes: &[u8]) -> Result<DescriptorPool, BadModule> {
 /// leads to it, and follows a cycle forever.
 fn check_files(files: &[FileDescriptorProto]) -> Result<(), BadModule> {
     if let Some(file) = files.iter().find(|file| !matches!(file.syntax.as_deref(), None | Some("proto2" | "proto3"))) {
-        return Err(bad_description(short(&format!(
+        return Err(bad_description(truncate_detail(&format!(
             "its file {:?} has the syntax {:?}; write syntax = \"proto3\" in it, or \"proto2\"",
             file.name(),
             file.syntax()
@@ -369,7 +370,7 @@ fn check_files(files: &[FileDescriptorProto]) -> Result<(), BadModule> {
             pending.extend(names.filter_map(|name| by_name.get(name.as_str())));
             visited_count += 1;
             if visited_count + pending.len() > PUBLIC_IMPORTS_MAX {
-                return Err(bad_description(short(&format!(
+                return Err(bad_description(truncate_detail(&format!(
                     "its file {:?} has public imports in a cycle, or more than {PUBLIC_IMPORTS_MAX}",
                     file.name()
                 ))));
@@ -394,7 +395,7 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
     let pool = decode_descriptors(bytes)?;
     let mut methods = Vec::new();
     for service in pool.services() {
-        if let Some(prefix) = HOSTS_OWN.iter().find(|prefix| service.full_name().starts_with(**prefix)) {
+        if let Some(prefix) = RESERVED_PACKAGES.iter().find(|prefix| service.full_name().starts_with(**prefix)) {
             return Err(bad_description(format!(
                 "its service {} is in the package {prefix}*, which is the host's own; choose another package",
                 service.full_name()
@@ -402,8 +403,8 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         }
         for method in service.methods() {
             let name = format!("{}/{}", service.full_name(), method.name());
-            let stream =
-                StreamFields::of(&method).map_err(|why| bad_description(format!("its method {name} {why}")))?;
+            let stream = StreamFields::from_method(&method)
+                .map_err(|why| bad_description(format!("its method {name} {why}")))?;
             let options = method.method_descriptor_proto().options.as_ref();
             let query = options.is_some_and(|o| {
                 o.idempotency_level() == prost_reflect::prost_types::method_options::IdempotencyLevel::NoSideEffects
@@ -414,9 +415,9 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         }
     }
     let places = methods.iter().enumerate().map(|(place, method)| (method.name.clone(), place)).collect();
-    let checks = crate::checks::named(bytes, &pool)
+    let checks = crate::checks::checks_by_method(bytes, &pool)
         .map_err(|e| BadModule::BadDescription("the options of a method cannot be read".to_owned(), Some(source(e))))?;
-    let service = Service { bytes: bytes.to_vec(), pool, methods, places, checks };
+    let service = Service { bytes: bytes.to_vec(), pool, methods, method_positions: places, checks };
     let is_unary_read =
         |name| service.method(name).is_some_and(|method: &Method| method.query && method.stream.is_none());
     for Method { name, query, .. } in &service.methods {
@@ -425,7 +426,7 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         {
             let why =
                 format!("its method {name} has the check {check}: only a write can have one, and it must name a read");
-            return Err(bad_description(short(&why)));
+            return Err(bad_description(truncate_detail(&why)));
         }
     }
     Ok(service)

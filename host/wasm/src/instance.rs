@@ -4,9 +4,9 @@ use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use telegraft_ports::{
-    Cause, Digest, Ended, MachineFault,
+    CallAbort, Cause, Digest, MachineFault,
     cause::Limit,
-    memory::{self, HOST, Held, Holder, Task},
+    memory::{self, HOST, Holder, MemoryReservation, TaskKind},
 };
 use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
@@ -20,13 +20,13 @@ use crate::{
     engine::{INSPECTION_FUEL, INSTANTIATION_FUEL},
     inspect::{BadModule, Description, Service, check_description, label},
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
-    pages::Pages,
-    prepared::{Functions, Prepared},
-    restore::{Image, Origin},
-    slots::{Room, Share},
+    pages::PageMap,
+    prepared::{ExportedFunctions, PreparedModule},
+    restore::{MemoryImage, RestoreState},
+    slots::{Capacity, CapacityShare},
     stack::Stack,
-    state::{Call, GuestState, lacking},
-    traps::{self, engine_fault, refused, trapped},
+    state::{CallState, GuestState, exhaustion_fault},
+    traps::{self, engine_fault, module_rejection, trap_cause},
     watch,
 };
 
@@ -50,7 +50,7 @@ impl Context {
 }
 
 /// Converts a caller for the guest.
-fn told(caller: &Caller) -> types::Caller {
+fn guest_caller(caller: &Caller) -> types::Caller {
     let kind = match caller.kind() {
         Kind::Anonymous => types::CallerKind::Anonymous,
         Kind::Certificate => types::CallerKind::Certificate,
@@ -69,26 +69,26 @@ pub struct Guest {
     /// Whether a memory or a table could not grow in the last call.
     refused_growth: bool,
     /// Set if the instance can be restored.
-    origin: Option<Origin>,
+    origin: Option<RestoreState>,
     restored: bool,
     /// Set if the instance may be kept between calls: its slot, and its part of the host's memory budget. This field is
     /// last, so that both are returned only after the store has freed the instance.
-    kept: Option<(Share, Held)>,
+    kept: Option<(CapacityShare, MemoryReservation)>,
 }
 
 /// What `apply` and `query` return.
 type Answer = Result<Vec<u8>, types::Failure>;
 
 /// What `init` and `downgrade` return.
-type Migrated = Result<(), types::Failure>;
+type MigrationResult = Result<(), types::Failure>;
 
 /// The exports of an instance. Their types were checked once for the module, in [`Exports::describe`]. Many instances
 /// get only one call, so an instance checks again only the function that is called.
 struct Exports {
     instance: Instance,
-    functions: Arc<Functions>,
+    functions: Arc<ExportedFunctions>,
     /// `apply` or `query`, whichever was called last. Its type was checked then.
-    checked: Option<(ComponentExportIndex, Func)>,
+    last_checked: Option<(ComponentExportIndex, Func)>,
 }
 
 impl Exports {
@@ -105,8 +105,8 @@ impl Exports {
 
     /// Checks the types of the functions of `machine` that take a context, which is a `C`.
     fn check_types<C: Lower>(&self, store: &mut Store<GuestState>) -> wasmtime::Result<()> {
-        let Functions { init, apply, query, .. } = &*self.functions;
-        self.instance.get_typed_func::<(C, Option<u32>), (Migrated,)>(&mut *store, init)?;
+        let ExportedFunctions { init, apply, query, .. } = &*self.functions;
+        self.instance.get_typed_func::<(C, Option<u32>), (MigrationResult,)>(&mut *store, init)?;
         for function in [apply, query] {
             self.instance.get_typed_func::<(C, &str, &[u8]), (Answer,)>(&mut *store, function)?;
         }
@@ -114,31 +114,41 @@ impl Exports {
     }
 
     /// Calls the function for `ask`, with the context of the module's contract.
-    fn ask(&mut self, store: &mut Store<GuestState>, context: Context, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
+    fn ask(
+        &mut self,
+        store: &mut Store<GuestState>,
+        context: Context,
+        ask: &GuestRequest<'_>,
+    ) -> wasmtime::Result<Answer> {
         let Context { index, time_us, entropy } = context;
         match self.functions.contract {
             Contract::V0_1 => self.call(store, ContextV0_1 { index, time_us, entropy }, ask),
             Contract::V0_2 => {
                 let caller = match *ask {
-                    Ask::Apply { caller, .. } | Ask::Query { caller, .. } => caller.map(told),
-                    Ask::Init { .. } | Ask::Downgrade { .. } => None,
+                    GuestRequest::Apply { caller, .. } | GuestRequest::Query { caller, .. } => caller.map(guest_caller),
+                    GuestRequest::Init { .. } | GuestRequest::Downgrade { .. } => None,
                 };
                 self.call(store, types::Context { index, time_us, entropy, caller }, ask)
             }
         }
     }
 
-    fn call<C: Lower>(&mut self, store: &mut Store<GuestState>, ctx: C, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
-        let Self { instance, functions, checked } = self;
-        let without_reply = |(migrated,): (Migrated,)| migrated.map(|()| Vec::new());
+    fn call<C: Lower>(
+        &mut self,
+        store: &mut Store<GuestState>,
+        ctx: C,
+        ask: &GuestRequest<'_>,
+    ) -> wasmtime::Result<Answer> {
+        let Self { instance, functions, last_checked: checked } = self;
+        let without_reply = |(migrated,): (MigrationResult,)| migrated.map(|()| Vec::new());
         let (function, method, payload) = match *ask {
-            Ask::Apply { method, payload, .. } => (&functions.apply, method, payload),
-            Ask::Query { method, payload, .. } => (&functions.query, method, payload),
-            Ask::Init { from_schema } => {
+            GuestRequest::Apply { method, payload, .. } => (&functions.apply, method, payload),
+            GuestRequest::Query { method, payload, .. } => (&functions.query, method, payload),
+            GuestRequest::Init { from_schema } => {
                 let init = instance.get_typed_func(&mut *store, functions.init)?;
                 return init.call(store, (ctx, from_schema)).map(without_reply);
             }
-            Ask::Downgrade { to_schema } => {
+            GuestRequest::Downgrade { to_schema } => {
                 let missing = || wasmtime::Error::msg("the module offers no downgrade");
                 let downgrade = instance.get_typed_func(&mut *store, functions.downgrade.ok_or_else(missing)?)?;
                 return downgrade.call(store, (ctx, to_schema)).map(without_reply);
@@ -168,7 +178,7 @@ pub struct Cost {
 }
 
 /// A request to a guest.
-pub enum Ask<'a> {
+pub enum GuestRequest<'a> {
     /// Apply a write.
     Apply {
         /// The full name of the method.
@@ -202,12 +212,12 @@ pub enum Ask<'a> {
 impl Guest {
     /// Creates a new instance. `fuel` limits its start functions; the default is [`INSTANTIATION_FUEL`].
     pub fn instantiate(
-        prepared: &Prepared,
+        prepared: &PreparedModule,
         limits: InstanceLimits,
         module: Arc<str>,
         fuel: Option<u64>,
-    ) -> Result<Guest, Ended> {
-        let Prepared { pre, functions, .. } = prepared;
+    ) -> Result<Guest, CallAbort> {
+        let PreparedModule { pre, functions, .. } = prepared;
         let state = GuestState::new(limits, module);
         let mut store = Store::new(pre.engine(), state);
         store.limiter(|state| state);
@@ -215,7 +225,7 @@ impl Guest {
         store.set_fuel(fuel.unwrap_or(INSTANTIATION_FUEL)).map_err(engine_fault)?;
         match pre.instantiate(&mut store) {
             Ok(instance) => {
-                let exports = Exports { instance, functions: Arc::clone(functions), checked: None };
+                let exports = Exports { instance, functions: Arc::clone(functions), last_checked: None };
                 Ok(Guest {
                     store,
                     exports,
@@ -229,11 +239,11 @@ impl Guest {
             Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
                 Some(ended) => ended,
                 None => match error.downcast_ref::<Trap>() {
-                    Some(trap) => trapped(*trap, true).into(),
+                    Some(trap) => trap_cause(*trap, true).into(),
                     None if error.is::<PoolConcurrencyLimitError>() => {
-                        lacking("too many guest instances at once", error)
+                        exhaustion_fault("too many guest instances at once", error)
                     }
-                    None => lacking("a guest could not be instantiated", error),
+                    None => exhaustion_fault("a guest could not be instantiated", error),
                 },
             }),
         }
@@ -242,8 +252,8 @@ impl Guest {
     /// Reserves what the instance needs to be kept between calls: one of `slots`, and its memory in the host's budget.
     /// A new slot is taken only if `reserve` slots stay free. Returns whether the instance has both now; if not, it
     /// keeps neither.
-    pub(crate) fn take_slot(&mut self, slots: &Room, reserve: usize) -> bool {
-        let take_new_slot = || Some((slots.take(1, reserve)?, HOST.part(Holder::Instances)));
+    pub(crate) fn take_slot(&mut self, slots: &Capacity, reserve: usize) -> bool {
+        let take_new_slot = || Some((slots.take(1, reserve)?, HOST.empty_reservation(Holder::Instances)));
         let bytes = self.memory_bytes() as u64;
         if let Some((slot, mut held)) = self.kept.take().or_else(take_new_slot)
             && held.try_set(bytes)
@@ -264,7 +274,7 @@ impl Guest {
 
     /// Whether the last call used more than half of its fuel, or memory or a table could not grow in it. The end of
     /// such a call may depend on the instance's history.
-    pub fn is_worn(&self) -> bool {
+    pub fn was_near_limits(&self) -> bool {
         self.refused_growth || self.fuel_used() > self.store.data().limits.fuel / 2
     }
 
@@ -274,7 +284,7 @@ impl Guest {
     }
 
     /// Calls `describe`. The module has no store meanwhile.
-    pub(crate) fn describe(&mut self) -> Result<Description, Ended> {
+    pub(crate) fn describe(&mut self) -> Result<Description, CallAbort> {
         let described = self.call(None, |store, exports| exports.describe(store)).1?;
         let machine::Description { name, version, schema, service } = described;
         Ok(Description { name, version, schema, service })
@@ -285,12 +295,13 @@ impl Guest {
         &mut self,
         database: Box<Database>,
         ctx: Context,
-        ask: &Ask<'_>,
-    ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
-        let started_at = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
+        ask: &GuestRequest<'_>,
+    ) -> (Option<Box<Database>>, Result<Bytes, CallAbort>) {
+        let started_at = watch::begin(ctx.index, matches!(ask, GuestRequest::Apply { .. }));
         let reply_bytes_max = self.store.data().limits.reply_bytes;
         // The guest's memory counts in the host's budget for as long as the call runs.
-        let _running = HOST.run(if matches!(ask, Ask::Query { .. }) { Task::Read } else { Task::Entry });
+        let _running =
+            HOST.begin_call(if matches!(ask, GuestRequest::Query { .. }) { TaskKind::Read } else { TaskKind::Entry });
         if !memory::grow(self.memory_bytes() as u64) {
             return (Some(database), Err(MachineFault::oversized().into()));
         }
@@ -302,21 +313,21 @@ impl Guest {
                 Err(Cause::LimitReached { limit, max: reply_bytes_max, actual }.into())
             }
             Ok(Ok(reply)) => Ok(Bytes::from(reply)),
-            Ok(Err(failure)) => Err(refused(&failure).into()),
+            Ok(Err(failure)) => Err(module_rejection(&failure).into()),
             Err(ended) => Err(ended),
         };
         match &answer {
-            Ok(_) => call.lines.succeed(ctx.index, &self.store.data().module, call.bytes_stored > 0),
-            Err(Ended::Rejected(rejection)) if call.is_diagnosed(&rejection.cause) => {
+            Ok(_) => call.lines.succeed(ctx.index, &self.store.data().module, call.stored_bytes > 0),
+            Err(CallAbort::Rejected(rejection)) if call.logs_location_for(&rejection.cause) => {
                 call.lines.log_failure(&self.store.data().module, &rejection.cause);
             }
             Err(_) => {}
         }
         if let Some(started_at) = started_at {
             let method = match *ask {
-                Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
-                Ask::Init { .. } => "init",
-                Ask::Downgrade { .. } => "downgrade",
+                GuestRequest::Apply { method, .. } | GuestRequest::Query { method, .. } => method,
+                GuestRequest::Init { .. } => "init",
+                GuestRequest::Downgrade { .. } => "downgrade",
             };
             watch::end(started_at, &self.store.data().module, method, self.fuel_used());
         }
@@ -328,9 +339,9 @@ impl Guest {
         &mut self,
         database: Option<Box<Database>>,
         run: impl FnOnce(&mut Store<GuestState>, &mut Exports) -> wasmtime::Result<R>,
-    ) -> (Call, Result<R, Ended>) {
+    ) -> (CallState, Result<R, CallAbort>) {
         let fuel = self.store.data().limits.fuel;
-        let call = Call { database, ..Call::default() };
+        let call = CallState { database, ..CallState::default() };
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
         if let Err(error) = self.store.set_fuel(fuel) {
             return (call, Err(engine_fault(error).into()));
@@ -346,13 +357,13 @@ impl Guest {
                 call.ended = Some(engine_fault(error).into());
             }
         } else if let Err(error) = &result {
-            call.lines.place.stack = error.downcast_ref::<WasmBacktrace>().and_then(Stack::of);
+            call.lines.place.stack = error.downcast_ref::<WasmBacktrace>().and_then(Stack::from_backtrace);
         }
         // If the host has ended the call, that reason counts, whatever the guest has returned afterward.
         let result = match (result, call.ended.take()) {
             (Ok(value), None) => Ok(value),
             (_, Some(ended)) => Err(ended),
-            (Err(error), None) => Err(traps::ended(error, fuel)),
+            (Err(error), None) => Err(traps::classify_error(error, fuel)),
         };
         self.dead |= result.is_err();
         (call, result)
@@ -371,20 +382,20 @@ impl Guest {
         self.store.data().memory_bytes()
     }
 
-    /// Copies the memories of an instance that has had no call; see [`Image::of`].
-    pub(crate) fn image(&mut self, room: &Room, reserve_bytes: usize) -> Option<Image> {
-        Image::of(&mut self.store, self.exports.instance, &self.exports.functions.parts, room, reserve_bytes)
+    /// Copies the memories of an instance that has had no call; see [`MemoryImage::capture`].
+    pub(crate) fn capture_image(&mut self, room: &Capacity, reserve_bytes: usize) -> Option<MemoryImage> {
+        MemoryImage::capture(&mut self.store, self.exports.instance, &self.exports.functions.parts, room, reserve_bytes)
     }
 
     /// Makes an instance restorable, which must have had no call yet. `image` and `digest` are those of its module.
-    pub(crate) fn save(&mut self, digest: Digest, image: Arc<Image>, pages: &Pages) {
+    pub(crate) fn make_restorable(&mut self, digest: Digest, image: Arc<MemoryImage>, pages: &PageMap) {
         let Exports { instance, functions, .. } = &self.exports;
-        self.origin = Origin::of(&mut self.store, *instance, digest, &functions.parts, image, pages);
+        self.origin = RestoreState::record(&mut self.store, *instance, digest, &functions.parts, image, pages);
     }
 
     /// Makes the instance fresh again. Returns its module's digest, and the bytes of its memory that it does not share
     /// with other instances. Returns `None` if it cannot be restored, and must be dropped.
-    pub(crate) fn restore(&mut self, pages: &Pages) -> Option<(Digest, usize)> {
+    pub(crate) fn restore(&mut self, pages: &PageMap) -> Option<(Digest, usize)> {
         if self.dead {
             return None;
         }
@@ -410,7 +421,7 @@ impl Guest {
 ///
 /// Only for failures of this host.
 pub fn describe(
-    prepared: &Prepared,
+    prepared: &PreparedModule,
     limits: InstanceLimits,
 ) -> Result<Result<(Description, Arc<Service>), BadModule>, MachineFault> {
     let with_service =
@@ -427,7 +438,7 @@ pub fn describe(
             })
         }
         Err(ended) => {
-            let rejection = ended.rejected()?;
+            let rejection = ended.into_rejection()?;
             Err(BadModule::Undescribed(rejection.cause))
         }
     })

@@ -1,7 +1,7 @@
 //! Guests: runs WebAssembly components that compute the same on every replica, and call SQL.
 //!
 //! A module arrives as bytes. The [`Compiler`] checks it ([`Compiler::inspect`]), compiles it, and returns a
-//! [`Prepared`] module. From that the caller creates a [`Guest`], an instance with its own memory, lends it a database,
+//! [`PreparedModule`] module. From that the caller creates a [`Guest`], an instance with its own memory, lends it a database,
 //! and asks it to apply a write or to answer a read ([`Guest::ask`]). A call is limited in fuel (instructions, not
 //! time), memory and bytes. It ends with a reply, with a rejection, which is a result like a reply, or with a fault of
 //! this host.
@@ -44,9 +44,10 @@
 
 mod allocator;
 mod bindings;
+mod budgeted;
 mod checks;
 mod compiler;
-mod drawn;
+mod costs;
 mod engine;
 mod grace;
 mod imports;
@@ -61,7 +62,6 @@ mod prepared;
 mod restore;
 mod slots;
 mod spares;
-mod spent;
 mod stack;
 mod state;
 mod traps;
@@ -69,17 +69,18 @@ mod watch;
 
 pub use bindings::Contract;
 pub use compiler::{
-    Compiler, CompilerOptions, CompilerProcess, SHARED_VARIABLE, check_complexity, compile_for_parent, folder_of_tests,
+    Compiler, CompilerOptions, CompilerProcess, SHARED_VARIABLE, check_complexity, compile_for_parent,
+    shared_modules_folder,
 };
+pub use costs::{GuestCallCost, with_call_costs};
 pub use engine::{CompilerError, PROCESSOR, PROPOSALS, SETTINGS, WASMTIME};
 pub use inspect::{
     BadModule, Description, Inspection, Method, Service, StreamFields, check_preamble, decode_descriptors,
     decode_service, label,
 };
-pub use instance::{Ask, Context, Cost, Guest, describe};
+pub use instance::{Context, Cost, Guest, GuestRequest, describe};
 pub use limits::InstanceLimits;
 pub use lines::log_overflow;
-pub use prepared::Prepared;
+pub use prepared::PreparedModule;
 pub use slots::SlotGuard;
-pub use spent::{Spent, with_spent};
-pub use watch::{Line, Seen, SlowCall, watch};
+pub use watch::{GuestActivity, Line, SlowCall, watch};

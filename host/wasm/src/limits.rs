@@ -15,16 +15,16 @@ pub struct InstanceLimits {
 
 impl InstanceLimits {
     /// The limits for the inspection of modules, and the defaults of a machine.
-    pub const DEFAULT: InstanceLimits = Self::of(Limits::DEFAULT);
+    pub const DEFAULT: InstanceLimits = Self::from_limits(Limits::DEFAULT);
 
-    const fn of(Limits { fuel, memory_bytes, reply_bytes, .. }: Limits) -> Self {
+    const fn from_limits(Limits { fuel, memory_bytes, reply_bytes, .. }: Limits) -> Self {
         Self { fuel, memory_bytes, reply_bytes }
     }
 }
 
 impl From<Limits> for InstanceLimits {
     fn from(limits: Limits) -> Self {
-        Self::of(limits)
+        Self::from_limits(limits)
     }
 }
 

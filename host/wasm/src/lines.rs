@@ -7,9 +7,9 @@
 //!
 //! | beginning | the rest |
 //! |---|---|
-//! | [`POSITION`] | the stack of an interpreter |
-//! | [`HANDLER`] | the place of the author's function that the call runs |
-//! | [`SCRIPT`] | the same, from an interpreter, which asks for a [grace](crate::grace) after more kinds of ends |
+//! | [`POSITION_PREFIX`] | the stack of an interpreter |
+//! | [`HANDLER_PREFIX`] | the place of the author's function that the call runs |
+//! | [`SCRIPT_PREFIX`] | the same, from an interpreter, which asks for a [grace](crate::grace) after more kinds of ends |
 
 use std::{
     cell::RefCell,
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use telegraft_ports::{
     Cause,
     cause::{Limit, Trap},
-    cut,
+    truncate_text,
 };
 
 use crate::{bindings::telegraft::machine::log::Level, stack::Stack, watch};
@@ -32,25 +32,25 @@ const LINES_PER_CALL_MAX: u32 = 100;
 /// Maximum bytes of a log line, which may have several lines of text; the rest is cut off.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-const POSITION: &str = "telegraft:at\n";
-const HANDLER: &str = "telegraft:handler\n";
-const SCRIPT: &str = "telegraft:script\n";
+const POSITION_PREFIX: &str = "telegraft:at\n";
+const HANDLER_PREFIX: &str = "telegraft:handler\n";
+const SCRIPT_PREFIX: &str = "telegraft:script\n";
 
 /// Maximum number of failed calls in a second whose stacks are written to the host's log, of all machines together. A
 /// module may fail in every call. The watcher gets all of them, because it keeps only the newest lines.
 const STACKS_PER_SECOND_MAX: u32 = 10;
 
 /// The beginning of the current second, and the number of stacks in it.
-static STACKS: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+static STACKS_THIS_SECOND: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
 
 thread_local! {
     /// The index, the module and the place for [`log_overflow`] of the newest call that has succeeded on this thread.
-    static OVERFLOW: RefCell<Option<(u64, Arc<str>, Place)>> = const { RefCell::new(None) };
+    static OVERFLOW: RefCell<Option<(u64, Arc<str>, GuestLocation)>> = const { RefCell::new(None) };
 }
 
 /// What is known about where a guest is.
 #[derive(Default)]
-pub(crate) struct Place {
+pub(crate) struct GuestLocation {
     /// The Wasm stack.
     pub stack: Option<Stack>,
     /// The newest position since the handler was named.
@@ -58,7 +58,7 @@ pub(crate) struct Place {
     handler: Option<String>,
 }
 
-impl Place {
+impl GuestLocation {
     /// Logs why the call has failed, with the most helpful location that is known. Logs nothing if none is known.
     fn log(self, module: &Arc<str>, cause: &Cause) {
         let is_reply = matches!(cause, Cause::LimitReached { limit: Limit::ReplyBytes, .. });
@@ -70,89 +70,91 @@ impl Place {
             (Some(Stack { text, .. }), ..) => format!("{cause}\n{text}"),
             (None, None, None) => return,
         };
-        log(module, Level::Error, &text, has_room_for_stack());
+        log(module, Level::Error, &text, try_count_stack());
     }
 }
 
 /// What one call has logged, and what is logged if it fails.
 #[derive(Default)]
-pub(crate) struct Lines {
+pub(crate) struct CallLog {
     /// Number of lines that the guest has written, including those over the maximum.
     count: u32,
     /// Where the guest is, and after the end of the call where it was then.
-    pub place: Place,
-    /// Whether the guest has sent a [`SCRIPT`].
+    pub place: GuestLocation,
+    /// Whether the guest has sent a [`SCRIPT_PREFIX`].
     pub is_script: bool,
     /// Where the guest was when its alarms and calls seemed not to fit into the limit of the data any more. The machine
     /// decides that after the call.
-    overflow: Option<Box<Place>>,
+    overflow: Option<Box<GuestLocation>>,
     /// The newest error among the lines over the maximum, which is probably the exception that ends the call.
     held_error: Option<String>,
-    /// `None` until the guest is told why its call ends ([`Lines::expect_error`]). From then on, whether it has logged
+    /// `None` until the guest is told why its call ends ([`CallLog::expect_error`]). From then on, whether it has logged
     /// an error.
-    has_answered: Option<bool>,
+    has_logged_error: Option<bool>,
 }
 
-impl Lines {
+impl CallLog {
     /// Records the guest's location if this line reports it. Returns whether it is such a line, which is then not
     /// logged.
-    pub(crate) fn keep_place(&mut self, level: Level, message: &str) -> bool {
+    pub(crate) fn record_location(&mut self, level: Level, message: &str) -> bool {
         if level != Level::Debug {
             return false;
         }
         let split = |prefix| Some((prefix, message.strip_prefix(prefix)?));
-        let Some((prefix, text)) = [POSITION, HANDLER, SCRIPT].into_iter().find_map(split) else { return false };
+        let Some((prefix, text)) = [POSITION_PREFIX, HANDLER_PREFIX, SCRIPT_PREFIX].into_iter().find_map(split) else {
+            return false;
+        };
         // After the call's end, the location stays where the guest was at that end.
-        if self.has_answered.is_some() {
+        if self.has_logged_error.is_some() {
             return true;
         }
-        let text = cut(text, LINE_BYTES_MAX).trim_end();
+        let text = truncate_text(text, LINE_BYTES_MAX).trim_end();
         let text = if text.is_empty() { None } else { Some(text.to_owned()) };
-        if prefix != POSITION {
+        if prefix != POSITION_PREFIX {
             self.place.handler = text;
             self.place.position = None;
-            self.is_script = prefix == SCRIPT;
+            self.is_script = prefix == SCRIPT_PREFIX;
         } else if text.is_some() {
             self.place.position = text;
         }
         true
     }
 
-    /// Whether [`Lines::note_overflow`] was called.
+    /// Whether [`CallLog::note_overflow`] was called.
     pub(crate) fn has_overflow(&self) -> bool {
         self.overflow.is_some()
     }
 
     /// Keeps the present place, which has this Wasm stack, for [`log_overflow`].
     pub(crate) fn note_overflow(&mut self, stack: Option<Stack>) {
-        let Place { position, handler, .. } = &self.place;
-        self.overflow = Some(Box::new(Place { stack, position: position.clone(), handler: handler.clone() }));
+        let GuestLocation { position, handler, .. } = &self.place;
+        self.overflow = Some(Box::new(GuestLocation { stack, position: position.clone(), handler: handler.clone() }));
     }
 
     /// Ends a call that has succeeded. If it `has_stored` alarms or calls, the machine may still reject its entry for
     /// them, so the guest's location is kept for [`log_overflow`].
     pub(crate) fn succeed(self, index: u64, module: &Arc<str>, has_stored: bool) {
-        let place = self.overflow.map_or(Place { position: None, ..self.place }, |place| *place);
+        let place = self.overflow.map_or(GuestLocation { position: None, ..self.place }, |place| *place);
         OVERFLOW.set(has_stored.then(|| (index, Arc::clone(module), place)));
     }
 
     /// Logs a line of the guest, unless the call has logged too many.
     pub(crate) fn write(&mut self, module: &Arc<str>, level: Level, message: &str) {
         self.count = self.count.saturating_add(1);
-        if level == Level::Error && self.has_answered.is_some() {
-            self.has_answered = Some(true);
+        if level == Level::Error && self.has_logged_error.is_some() {
+            self.has_logged_error = Some(true);
         }
         if self.count <= LINES_PER_CALL_MAX {
             log(module, level, message, true);
         } else if level == Level::Error {
-            self.held_error = Some(cut(message, LINE_BYTES_MAX).to_owned());
+            self.held_error = Some(truncate_text(message, LINE_BYTES_MAX).to_owned());
         }
     }
 
     /// Notes that the guest is told why its call ends. If it logs an error from now on, that error shows its location
     /// better than the host could, and the host logs none.
     pub(crate) fn expect_error(&mut self) {
-        self.has_answered = Some(false);
+        self.has_logged_error = Some(false);
     }
 
     /// Logs what is known about a call that failed for this cause.
@@ -160,7 +162,7 @@ impl Lines {
         if let Some(error) = &self.held_error {
             log(module, Level::Error, error, true);
         }
-        if matches!(cause, Cause::Module { .. }) || self.has_answered == Some(true) {
+        if matches!(cause, Cause::Module { .. }) || self.has_logged_error == Some(true) {
             return;
         }
         self.place.log(module, cause);
@@ -186,8 +188,8 @@ fn likely_reason(cause: &Cause) -> &'static str {
 }
 
 /// Counts a stack toward [`STACKS_PER_SECOND_MAX`]. Returns whether it may be written to the host's log.
-fn has_room_for_stack() -> bool {
-    let mut stacks = STACKS.lock();
+fn try_count_stack() -> bool {
+    let mut stacks = STACKS_THIS_SECOND.lock();
     stacks.take_if(|(since, _)| since.elapsed() >= Duration::from_secs(1));
     let (_, count) = stacks.get_or_insert_with(|| (Instant::now(), 0));
     *count = count.saturating_add(1);
@@ -202,10 +204,18 @@ fn log(module: &Arc<str>, level: Level, message: &str, to_host_log: bool) {
         let module = &**module;
         let line = || text.replace('\n', "\\n");
         match level {
-            Level::Debug => tracing::debug!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
-            Level::Info => tracing::info!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
-            Level::Warn => tracing::warn!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
-            Level::Error => tracing::error!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
+            Level::Debug => {
+                tracing::debug!(target: "telegraft::guest", module, "{}", truncate_text(&line(), LINE_BYTES_MAX))
+            }
+            Level::Info => {
+                tracing::info!(target: "telegraft::guest", module, "{}", truncate_text(&line(), LINE_BYTES_MAX))
+            }
+            Level::Warn => {
+                tracing::warn!(target: "telegraft::guest", module, "{}", truncate_text(&line(), LINE_BYTES_MAX))
+            }
+            Level::Error => {
+                tracing::error!(target: "telegraft::guest", module, "{}", truncate_text(&line(), LINE_BYTES_MAX))
+            }
         }
     }
     let level = match level {
@@ -214,20 +224,20 @@ fn log(module: &Arc<str>, level: Level, message: &str, to_host_log: bool) {
         Level::Warn => "warn",
         Level::Error => "error",
     };
-    watch::line(level, module, &text);
+    watch::record_line(level, module, &text);
 }
 
 /// The beginning of a guest's text, with escapes for all control characters except line feeds.
 fn printable(message: &str) -> String {
     let mut text = String::new();
-    for character in cut(message, LINE_BYTES_MAX).trim_end_matches('\n').chars() {
+    for character in truncate_text(message, LINE_BYTES_MAX).trim_end_matches('\n').chars() {
         if character.is_control() && character != '\n' {
             text.extend(character.escape_default());
         } else {
             text.push(character);
         }
     }
-    text.truncate(cut(&text, LINE_BYTES_MAX).len());
+    text.truncate(truncate_text(&text, LINE_BYTES_MAX).len());
     text
 }
 
@@ -247,7 +257,7 @@ mod tests {
         let module = Arc::from("a 1");
         let ((), seen) = watch::watch(Duration::MAX, || {
             watch::begin(1, true);
-            let mut lines = Lines::default();
+            let mut lines = CallLog::default();
             (0..500).for_each(|number| lines.write(&module, Level::Error, &number.to_string()));
             lines.write(&module, Level::Info, "later");
             lines.log_failure(&module, &Cause::RowIdMax);

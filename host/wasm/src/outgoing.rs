@@ -1,7 +1,7 @@
 //! Checks a module's calls of HTTP servers and of other machines, and fills in their defaults. These checks decide
 //! results, so they use no other crate's parser.
 
-use telegraft_ports::{cause::BadOutgoing, cut};
+use telegraft_ports::{cause::BadOutgoing, truncate_text};
 use telegraft_proto::v1::{OutgoingCall, OutgoingHeader, OutgoingRequest, OutgoingWrite, outgoing_call::Target};
 
 pub use crate::bindings::telegraft::machine::calls::{Callback, Header, HttpRequest, Retry};
@@ -23,14 +23,14 @@ const SHOWN_BYTES_MAX: usize = 64;
 /// The same for a URL in the log.
 const URL_SHOWN_BYTES_MAX: usize = 24;
 
-const TIMEOUT_MS: u32 = 30_000;
+const DEFAULT_TIMEOUT_MS: u32 = 30_000;
 const TIMEOUT_MS_MAX: u32 = 300_000;
-const FIRST_PAUSE_MS: u32 = 1_000;
-const PAUSE_MAX_MS: u32 = 300_000;
-const GIVE_UP_AFTER_MS: u64 = 24 * 3_600_000;
+const DEFAULT_FIRST_PAUSE_MS: u32 = 1_000;
+const DEFAULT_PAUSE_MAX_MS: u32 = 300_000;
+const DEFAULT_GIVE_UP_AFTER_MS: u64 = 24 * 3_600_000;
 
 /// The headers that only the host may set, because they control the connection or say where a request ends.
-const HOSTS_HEADERS: [&str; 11] = [
+const RESERVED_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
     "expect",
@@ -52,7 +52,7 @@ pub fn request(request: HttpRequest, callback: Option<Callback>) -> Result<Outgo
         && method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
     // A response to TRACE repeats the request, with its secrets.
     if !is_word || matches!(&*method, "CONNECT" | "TRACE") {
-        return Err(BadOutgoing::Method { method: shown(&method) });
+        return Err(BadOutgoing::Method { method: excerpt(&method) });
     }
     check_size("URL", url.len(), URL_BYTES_MAX)?;
     if !is_url(&url) {
@@ -70,20 +70,20 @@ pub fn request(request: HttpRequest, callback: Option<Callback>) -> Result<Outgo
     statuses.sort_unstable();
     statuses.dedup();
     let or_default = |requested: u32, default: u32| if requested == 0 { default } else { requested };
-    let first_pause_ms = or_default(retry.first_pause_ms, FIRST_PAUSE_MS);
+    let first_pause_ms = or_default(retry.first_pause_ms, DEFAULT_FIRST_PAUSE_MS);
     let request = OutgoingRequest {
         method,
         url,
-        headers: headers.into_iter().map(header).collect::<Result<_, _>>()?,
+        headers: headers.into_iter().map(checked_header).collect::<Result<_, _>>()?,
         idempotency_key: String::new(),
-        timeout_ms: or_default(timeout_ms, TIMEOUT_MS),
+        timeout_ms: or_default(timeout_ms, DEFAULT_TIMEOUT_MS),
         attempts: retry.attempts,
         first_pause_ms,
-        pause_max_ms: or_default(retry.pause_max_ms, PAUSE_MAX_MS.max(first_pause_ms)),
-        give_up_after_ms: if retry.give_up_after_ms == 0 { GIVE_UP_AFTER_MS } else { retry.give_up_after_ms },
+        pause_max_ms: or_default(retry.pause_max_ms, DEFAULT_PAUSE_MAX_MS.max(first_pause_ms)),
+        give_up_after_ms: if retry.give_up_after_ms == 0 { DEFAULT_GIVE_UP_AFTER_MS } else { retry.give_up_after_ms },
         statuses,
     };
-    call(Target::Request(request), body, callback)
+    with_body_and_callback(Target::Request(request), body, callback)
 }
 
 /// Checks a call of another machine. The fields that come from the entry stay empty.
@@ -98,17 +98,21 @@ pub fn write(
         && machine.bytes().next().is_some_and(is_plain)
         && machine.bytes().all(|byte| is_plain(byte) || b"-_./".contains(&byte));
     if !is_name {
-        return Err(BadOutgoing::Machine { name: shown(&machine) });
+        return Err(BadOutgoing::Machine { name: excerpt(&machine) });
     }
     let is_part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
     let is_method = method.split_once('/').is_some_and(|(service, name)| is_part(service) && is_part(name));
     if !is_method || method.len() > LONG_NAME_BYTES_MAX {
-        return Err(BadOutgoing::MachineMethod { method: shown(&method) });
+        return Err(BadOutgoing::MachineMethod { method: excerpt(&method) });
     }
-    call(Target::Write(OutgoingWrite { machine, method, stream: 0 }), request, callback)
+    with_body_and_callback(Target::Write(OutgoingWrite { machine, method, stream: 0 }), request, callback)
 }
 
-fn call(target: Target, body: Vec<u8>, callback: Option<Callback>) -> Result<OutgoingCall, BadOutgoing> {
+fn with_body_and_callback(
+    target: Target,
+    body: Vec<u8>,
+    callback: Option<Callback>,
+) -> Result<OutgoingCall, BadOutgoing> {
     check_size("request", body.len(), BODY_BYTES_MAX)?;
     let call = OutgoingCall {
         body_bytes: body.len() as u64,
@@ -124,21 +128,21 @@ fn call(target: Target, body: Vec<u8>, callback: Option<Callback>) -> Result<Out
     Ok(OutgoingCall { handler, value: value.into(), ..call })
 }
 
-fn header(Header { name, value, secret }: Header) -> Result<OutgoingHeader, BadOutgoing> {
+fn checked_header(Header { name, value, secret }: Header) -> Result<OutgoingHeader, BadOutgoing> {
     // RFC 9110, section 5.6.2.
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let is_secret =
         |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic());
     if name.is_empty() || !name.bytes().all(is_token) {
-        return Err(BadOutgoing::HeaderName { name: shown(&name) });
+        return Err(BadOutgoing::HeaderName { name: excerpt(&name) });
     }
     let name = name.to_ascii_lowercase();
-    if HOSTS_HEADERS.contains(&&*name) {
+    if RESERVED_HEADERS.contains(&&*name) {
         Err(BadOutgoing::HostsHeader { name })
     } else if value.bytes().any(|byte| byte.is_ascii_control() && byte != b'\t') {
-        Err(BadOutgoing::HeaderValue { name: shown(&name) })
+        Err(BadOutgoing::HeaderValue { name: excerpt(&name) })
     } else if secret.as_deref().is_some_and(|secret| !is_secret(secret)) {
-        Err(BadOutgoing::Secret { name: shown(&name) })
+        Err(BadOutgoing::Secret { name: excerpt(&name) })
     } else {
         Ok(OutgoingHeader { name, value, secret: secret.unwrap_or_default() })
     }
@@ -160,13 +164,13 @@ fn is_url(url: &str) -> bool {
 
 /// The part of an invalid URL that is safe to log: its beginning, without what may be a user, a password or a query.
 /// Returns `None` for a valid URL.
-pub(crate) fn bad_beginning(url: &str) -> Option<&str> {
+pub(crate) fn invalid_url_prefix(url: &str) -> Option<&str> {
     let end = if url.contains('@') {
         ["http://", "https://"].into_iter().find(|scheme| url.starts_with(scheme)).map_or(0, str::len)
     } else {
         url.find(['?', '#']).unwrap_or(url.len())
     };
-    (!is_url(url)).then(|| cut(url, end.min(URL_SHOWN_BYTES_MAX)))
+    (!is_url(url)).then(|| truncate_text(url, end.min(URL_SHOWN_BYTES_MAX)))
 }
 
 fn check_size(part: &str, bytes: usize, max: usize) -> Result<(), BadOutgoing> {
@@ -177,8 +181,8 @@ fn check_size(part: &str, bytes: usize, max: usize) -> Result<(), BadOutgoing> {
     }
 }
 
-fn shown(text: &str) -> String {
-    cut(text, SHOWN_BYTES_MAX).to_owned()
+fn excerpt(text: &str) -> String {
+    truncate_text(text, SHOWN_BYTES_MAX).to_owned()
 }
 
 #[cfg(test)]
@@ -215,8 +219,9 @@ mod tests {
 
     #[test]
     fn a_header_cannot_change_where_a_request_goes_or_ends() {
-        let checked =
-            |name: &str, value: &str| header(Header { name: name.to_owned(), value: value.to_owned(), secret: None });
+        let checked = |name: &str, value: &str| {
+            checked_header(Header { name: name.to_owned(), value: value.to_owned(), secret: None })
+        };
         assert_eq!(checked("X-Order", "é\t1").unwrap().name, "x-order");
         assert!(matches!(checked("Content-Length", "1"), Err(BadOutgoing::HostsHeader { .. })));
         assert!(matches!(checked("a", "1\r\nHost: b"), Err(BadOutgoing::HeaderValue { .. })));

@@ -16,7 +16,7 @@ use crate::{
 
 /// The times from 2017 to 2286, in milliseconds since the Unix epoch. An alarm's time in this range has probably the
 /// wrong unit.
-const MILLISECONDS: std::ops::Range<u64> = 1_500_000_000_000..10_000_000_000_000;
+const LIKELY_MILLISECONDS: std::ops::Range<u64> = 1_500_000_000_000..10_000_000_000_000;
 
 impl GuestState {
     /// Adds an output to the entry's effects, or ends the call.
@@ -27,7 +27,7 @@ impl GuestState {
 
     /// Adds a call of a server or a machine to the entry's effects. Ends the guest's call if `checked` is an error, or
     /// if it cannot be added.
-    fn call_out(&mut self, checked: Result<OutgoingCall, BadOutgoing>) -> wasmtime::Result<()> {
+    fn add_outgoing_call(&mut self, checked: Result<OutgoingCall, BadOutgoing>) -> wasmtime::Result<()> {
         wasmtime::ensure!(self.call.grace.is_none(), "the call has ended");
         let added = checked
             .and_then(|call| self.add(Output::Call { encoded: call.encode_to_vec() }).map_err(BadOutgoing::Output));
@@ -35,7 +35,7 @@ impl GuestState {
     }
 
     fn add(&self, output: Output) -> Result<(), BadOutput> {
-        self.call.database.as_deref().map_or(Err(BadOutput::OutsideWrite), |database| database.add(output))
+        self.call.database.as_deref().map_or(Err(BadOutput::OutsideWrite), |database| database.add_output(output))
     }
 }
 
@@ -55,7 +55,7 @@ impl events::Host for GuestState {
 
 impl alarms::Host for GuestState {
     fn set(&mut self, name: String, at_us: u64, payload: Vec<u8>) -> wasmtime::Result<()> {
-        if MILLISECONDS.contains(&at_us) && self.call.grace.is_none() {
+        if LIKELY_MILLISECONDS.contains(&at_us) && self.call.grace.is_none() {
             let line = format!(
                 "an alarm is set for {at_us}, which is in 1970 and fires at once: its time is in microseconds, not milliseconds"
             );
@@ -73,7 +73,7 @@ impl calls::Host for GuestState {
     fn http(&mut self, request: calls::HttpRequest, callback: Option<calls::Callback>) -> wasmtime::Result<()> {
         // The rejection contains no part of the URL, so the log shows the author its beginning.
         if self.call.grace.is_none()
-            && let Some(beginning) = outgoing::bad_beginning(&request.url)
+            && let Some(beginning) = outgoing::invalid_url_prefix(&request.url)
         {
             self.call.lines.write(
                 &self.module,
@@ -81,7 +81,7 @@ impl calls::Host for GuestState {
                 &format!("the URL that is not valid begins with {beginning:?}"),
             );
         }
-        self.call_out(outgoing::request(request, callback))
+        self.add_outgoing_call(outgoing::request(request, callback))
     }
 
     fn write(
@@ -91,6 +91,6 @@ impl calls::Host for GuestState {
         request: Vec<u8>,
         callback: Option<calls::Callback>,
     ) -> wasmtime::Result<()> {
-        self.call_out(outgoing::write(machine, method, request, callback))
+        self.add_outgoing_call(outgoing::write(machine, method, request, callback))
     }
 }

@@ -16,40 +16,40 @@ const SWAPPED: u64 = 1 << 62;
 const OF_FILE: u64 = 1 << 61;
 
 /// The kernel's account of this process's pages.
-pub(crate) struct Pages {
+pub(crate) struct PageMap {
     /// `None` if the system has no such account.
     map: Option<File>,
     /// The size of a page, in bytes. It divides that of a Wasm page.
-    pub bytes: usize,
+    pub page_bytes: usize,
 }
 
-impl Pages {
-    pub(crate) fn open() -> Pages {
+impl PageMap {
+    pub(crate) fn open() -> PageMap {
         // SAFETY: the call takes a number and returns one.
         #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]
         let size = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) });
         let map = if size.is_ok() { File::open("/proc/self/pagemap").ok() } else { None };
-        let pages = Pages { map, bytes: size.unwrap_or(4096) };
+        let pages = PageMap { map, page_bytes: size.unwrap_or(4096) };
         // A sandbox may offer the file and report nothing in it, so ask about a page that was certainly written.
         let written = black_box(Box::new(1_u8));
-        let works = pages.ask((&raw const *written).addr(), 1).is_some_and(|own| own == [true]);
+        let works = pages.query_private_pages((&raw const *written).addr(), 1).is_some_and(|own| own == [true]);
         if !works && cfg!(target_os = "linux") {
             tracing::info!("/proc/self/pagemap cannot be read: calls of modules with large memories are slower");
         }
-        if works { pages } else { Pages { map: None, ..pages } }
+        if works { pages } else { PageMap { map: None, ..pages } }
     }
 
-    /// Whether [`Pages::written`] works for a memory of this many bytes.
+    /// Whether [`PageMap::written_pages`] works for a memory of this many bytes.
     pub(crate) fn covers(&self, bytes: usize) -> bool {
         bytes <= SMALL_BYTES_MAX || self.map.is_some()
     }
 
     /// For each page of a guest's memory, whether it may differ from what the mapping began with; `None` if that is
     /// unknown.
-    pub(crate) fn written(&self, memory: &[u8]) -> Option<Vec<bool>> {
-        let count = memory.len().div_ceil(self.bytes);
-        if self.tells_of(memory) {
-            self.ask(memory.as_ptr().addr(), count)
+    pub(crate) fn written_pages(&self, memory: &[u8]) -> Option<Vec<bool>> {
+        let count = memory.len().div_ceil(self.page_bytes);
+        if self.can_query(memory) {
+            self.query_private_pages(memory.as_ptr().addr(), count)
         } else {
             (memory.len() <= SMALL_BYTES_MAX).then(|| vec![true; count])
         }
@@ -57,7 +57,7 @@ impl Pages {
 
     /// Releases a page of a guest's memory to the kernel, if the mapping began with `content` there. Returns whether it
     /// was released. The page must have `content` before the call, and has it afterward in either case.
-    pub(crate) fn give_back(&self, page: &mut [u8], content: &[u8]) -> bool {
+    pub(crate) fn release_page(&self, page: &mut [u8], content: &[u8]) -> bool {
         // The comparison maps the page again, so it is discarded a second time.
         let is_released = self.discard(page) && page == content && self.discard(page);
         if !is_released {
@@ -71,20 +71,20 @@ impl Pages {
     fn discard(&self, page: &mut [u8]) -> bool {
         // SAFETY: the slice is one whole page of a private mapping, which stays. Only its bytes change, and it is
         // borrowed mutably.
-        self.tells_of(page)
-            && page.len() == self.bytes
+        self.can_query(page)
+            && page.len() == self.page_bytes
             && unsafe { libc::madvise(page.as_mut_ptr().cast(), page.len(), libc::MADV_DONTNEED) } == 0
     }
 
     /// Whether the kernel can be asked about this memory.
-    fn tells_of(&self, memory: &[u8]) -> bool {
-        self.map.is_some() && memory.as_ptr().addr().is_multiple_of(self.bytes)
+    fn can_query(&self, memory: &[u8]) -> bool {
+        self.map.is_some() && memory.as_ptr().addr().is_multiple_of(self.page_bytes)
     }
 
     /// For `count` pages, beginning with that of `address`, whether this process has a private copy of each.
-    fn ask(&self, address: usize, count: usize) -> Option<Vec<bool>> {
+    fn query_private_pages(&self, address: usize, count: usize) -> Option<Vec<bool>> {
         let mut entries = vec![[0_u8; 8]; count];
-        self.map.as_ref()?.read_exact_at(entries.as_flattened_mut(), (address / self.bytes * 8) as u64).ok()?;
+        self.map.as_ref()?.read_exact_at(entries.as_flattened_mut(), (address / self.page_bytes * 8) as u64).ok()?;
         let is_own = |entry: u64| entry & (PRESENT | SWAPPED) != 0 && entry & OF_FILE == 0;
         Some(entries.iter().map(|entry| is_own(u64::from_ne_bytes(*entry))).collect())
     }

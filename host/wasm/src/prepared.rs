@@ -1,4 +1,4 @@
-//! [`Prepared`], a module that is compiled, checked and linked.
+//! [`PreparedModule`], a module that is compiled, checked and linked.
 
 use std::sync::Arc;
 
@@ -16,17 +16,17 @@ use crate::{
 
 /// A module that can be instantiated.
 #[derive(Clone)]
-pub struct Prepared {
+pub struct PreparedModule {
     pub(crate) digest: Digest,
     pub(crate) pre: Opaque<InstancePre<GuestState>>,
-    pub(crate) functions: Arc<Functions>,
+    pub(crate) functions: Arc<ExportedFunctions>,
     pub(crate) imports: Arc<[String]>,
     pub(crate) exports: Arc<[String]>,
-    known: Arc<Mutex<Known>>,
+    metadata: Arc<Mutex<ModuleMetadata>>,
 }
 
 /// Where a module's instances have the functions that the host calls.
-pub(crate) struct Functions {
+pub(crate) struct ExportedFunctions {
     /// The version of the contract, which decides their types.
     pub contract: Contract,
     pub describe: ComponentExportIndex,
@@ -38,11 +38,11 @@ pub(crate) struct Functions {
     pub parts: Vec<ComponentExportIndex>,
 }
 
-impl Functions {
-    fn of(pre: &InstancePre<GuestState>, contract: Contract, digest: &Digest) -> wasmtime::Result<Self> {
+impl ExportedFunctions {
+    fn find(pre: &InstancePre<GuestState>, contract: Contract, digest: &Digest) -> wasmtime::Result<Self> {
         let find = |interface: &str, name: &str| {
             let component = pre.component();
-            let interface = contract.name(interface);
+            let interface = contract.qualified_name(interface);
             let within = component.get_export_index(None, interface.as_str());
             let missing = || wasmtime::Error::msg(format!("its export `{interface}` has no `{name}`"));
             within.and_then(|within| component.get_export_index(Some(&within), name)).ok_or_else(missing)
@@ -63,28 +63,35 @@ impl Functions {
 
 /// What the module has said about itself. All machines that run it share this.
 #[derive(Default)]
-struct Known {
+struct ModuleMetadata {
     /// Its description, with the limits of the call that returned it.
     description: Option<(InstanceLimits, Description)>,
     service: Option<Arc<Service>>,
 }
 
-impl Prepared {
+impl PreparedModule {
     /// Fails if a function of the interface `machine` is missing.
     pub(crate) fn new(digest: Digest, pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
         let Interfaces { contract, imports, exports } = interfaces;
-        let functions = Arc::new(Functions::of(&pre, contract, &digest)?);
+        let functions = Arc::new(ExportedFunctions::find(&pre, contract, &digest)?);
         let known = Arc::default();
-        Ok(Self { digest, pre: Opaque::new(pre), functions, imports: imports.into(), exports: exports.into(), known })
+        Ok(Self {
+            digest,
+            pre: Opaque::new(pre),
+            functions,
+            imports: imports.into(),
+            exports: exports.into(),
+            metadata: known,
+        })
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock()
+    fn metadata(&self) -> MutexGuard<'_, ModuleMetadata> {
+        self.metadata.lock()
     }
 
     /// The module's description, if a call with these limits has returned it.
     pub(crate) fn description(&self, limits: InstanceLimits) -> Option<Description> {
-        match &self.known().description {
+        match &self.metadata().description {
             Some((described_with, description)) if *described_with == limits => Some(description.clone()),
             _ => None,
         }
@@ -92,7 +99,7 @@ impl Prepared {
 
     /// Remembers the module's description.
     pub(crate) fn set_description(&self, limits: InstanceLimits, description: Description) {
-        self.known().description = Some((limits, description));
+        self.metadata().description = Some((limits, description));
     }
 
     /// The module's service, decoded from the descriptors that the module has returned.
@@ -101,17 +108,17 @@ impl Prepared {
     ///
     /// If they are incomplete, or describe services that a module cannot have.
     pub fn service(&self, bytes: &[u8]) -> Result<Arc<Service>, BadModule> {
-        if let Some(cached) = self.known().service.clone().filter(|cached| cached.bytes == bytes) {
+        if let Some(cached) = self.metadata().service.clone().filter(|cached| cached.bytes == bytes) {
             return Ok(cached);
         }
         let service = Arc::new(decode_service(bytes)?);
-        self.known().service = Some(service.clone());
+        self.metadata().service = Some(service.clone());
         Ok(service)
     }
 
     /// Whether the module exports `downgrade`, which migrates its data back for an older version of itself.
     #[must_use]
     pub fn downgrades(&self) -> bool {
-        self.exports.contains(&self.functions.contract.name("downgrade"))
+        self.exports.contains(&self.functions.contract.qualified_name("downgrade"))
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | state | why no call can leave anything in it |
 //! |---|---|
-//! | the bytes of memories, also those that the host writes | each page that [may differ](crate::pages) is compared with an [`Image`], and copied back |
+//! | the bytes of memories, also those that the host writes | each page that [may differ](crate::pages) is compared with an [`MemoryImage`], and copied back |
 //! | mutable globals | a function that is added to the module copies them back |
 //! | the sizes of memories, and with them the limiter's count | an instance that has grown is dropped |
 //! | tables, segments, handles of resources | a module that could change them is not made restorable |
@@ -22,7 +22,7 @@ use std::{mem::MaybeUninit, sync::Arc};
 use parking_lot::Mutex;
 use telegraft_ports::{
     Digest,
-    memory::{HOST, Held, Holder},
+    memory::{HOST, Holder, MemoryReservation},
 };
 use wasmtime::component::{
     __internal::{CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext},
@@ -30,8 +30,8 @@ use wasmtime::component::{
 };
 
 use crate::{
-    pages::Pages,
-    slots::{Room, Share},
+    pages::PageMap,
+    slots::{Capacity, CapacityShare},
     state::GuestState,
 };
 
@@ -43,12 +43,12 @@ const PART_FUEL: u64 = 1 << 32;
 /// An instance is dropped once its restores have compared this many times its memory in pages that had not changed. A
 /// page that a call has written stays private, and is compared at every restore, so one large call would otherwise slow
 /// all later ones.
-const IN_VAIN_MAX: usize = 32;
+const WASTED_COMPARISON_FACTOR_MAX: usize = 32;
 
 /// The number of the restore at which an instance releases the private pages that it does not need. Wasmtime clears the
 /// first pages of a memory by writing them, and comparing those pages is most of the work of restoring a small module.
 /// Releasing them pays only if the instance lives long.
-const TRIM_AT: u64 = 4;
+const TRIM_AT_RESTORE: u64 = 4;
 
 /// What the names of a module's parts begin with. No module can have such an export itself, because it would have to
 /// contain its own digest.
@@ -57,87 +57,87 @@ pub(crate) fn part_prefix(digest: &Digest) -> String {
 }
 
 /// The memories of a module's instances after their instantiation, which is deterministic.
-pub(crate) struct Image {
+pub(crate) struct MemoryImage {
     /// For each part; empty if it has no memory.
     memories: Vec<Vec<u8>>,
-    _share: (Share, Held),
+    _share: (CapacityShare, MemoryReservation),
 }
 
-impl Image {
+impl MemoryImage {
     /// Copies the memories of an instance that has had no call. Returns `None` if the copy would leave less than
     /// `reserve_bytes` of `room` free, or if the host has no memory for it.
-    pub(crate) fn of(
+    pub(crate) fn capture(
         store: &mut Store,
         instance: Instance,
         parts: &[ComponentExportIndex],
-        room: &Room,
+        room: &Capacity,
         reserve_bytes: usize,
-    ) -> Option<Image> {
+    ) -> Option<MemoryImage> {
         let bytes = store.data().memory_bytes();
-        let share = (room.take(bytes, reserve_bytes)?, HOST.cache(Holder::Instances, bytes as u64)?);
+        let share = (room.take(bytes, reserve_bytes)?, HOST.reserve_for_cache(Holder::Instances, bytes as u64)?);
         let copy = |part| {
             let func = instance.get_func(&mut *store, part)?;
-            visit(store, func, true, |memory| {
+            call_part(store, func, true, |memory| {
                 let mut copy = Vec::new();
                 copy.try_reserve_exact(memory.len()).ok()?;
                 copy.extend_from_slice(memory);
                 Some(copy)
             })
         };
-        Some(Image { memories: parts.iter().map(copy).collect::<Option<_>>()?, _share: share })
+        Some(MemoryImage { memories: parts.iter().map(copy).collect::<Option<_>>()?, _share: share })
     }
 }
 
 /// What is needed to restore one instance.
-pub(crate) struct Origin {
+pub(crate) struct RestoreState {
     /// The module's digest.
     pub digest: Digest,
-    image: Arc<Image>,
+    image: Arc<MemoryImage>,
     /// Each part, with the pages of its memory whose image may differ from what the mapping began with. These are
     /// always compared: the kernel may take back a page that a call has filled with zeros.
     parts: Vec<(Func, Vec<bool>)>,
-    /// Bytes of all pages that restores have compared and found unchanged; see [`IN_VAIN_MAX`].
-    in_vain_bytes: usize,
-    restores: u64,
+    /// Bytes of all pages that restores have compared and found unchanged; see [`WASTED_COMPARISON_FACTOR_MAX`].
+    wasted_bytes: usize,
+    restore_count: u64,
 }
 
-impl Origin {
+impl RestoreState {
     /// Records the state of an instance that has had no call.
-    pub(crate) fn of(
+    pub(crate) fn record(
         store: &mut Store,
         instance: Instance,
         digest: Digest,
         parts: &[ComponentExportIndex],
-        image: Arc<Image>,
-        pages: &Pages,
-    ) -> Option<Origin> {
+        image: Arc<MemoryImage>,
+        pages: &PageMap,
+    ) -> Option<RestoreState> {
         let save = |part| {
             let func = instance.get_func(&mut *store, part)?;
-            Some((func, visit(store, func, true, |memory| pages.written(memory))?))
+            Some((func, call_part(store, func, true, |memory| pages.written_pages(memory))?))
         };
-        Some(Origin {
+        Some(RestoreState {
             digest,
             image,
             parts: parts.iter().map(save).collect::<Option<_>>()?,
-            in_vain_bytes: 0,
-            restores: 0,
+            wasted_bytes: 0,
+            restore_count: 0,
         })
     }
 
     /// Restores an instance whose calls have all returned. Returns the bytes of its private pages, or `None` if the
     /// instance must be dropped: because its memory has grown, or because restoring it has become too slow.
-    pub(crate) fn restore(&mut self, store: &mut Store, pages: &Pages) -> Option<usize> {
+    pub(crate) fn restore(&mut self, store: &mut Store, pages: &PageMap) -> Option<usize> {
         let mut own_bytes = 0;
-        let wasted_bytes = &mut self.in_vain_bytes;
-        self.restores += 1;
-        let releases_pages = self.restores == TRIM_AT;
+        let wasted_bytes = &mut self.wasted_bytes;
+        self.restore_count += 1;
+        let releases_pages = self.restore_count == TRIM_AT_RESTORE;
         for ((func, always_compare), image) in self.parts.iter_mut().zip(&self.image.memories) {
-            visit(store, *func, false, |memory| {
+            call_part(store, *func, false, |memory| {
                 if memory.len() != image.len() {
                     return None;
                 }
-                let written = pages.written(memory)?;
-                let page_pairs = memory.chunks_mut(pages.bytes).zip(image.chunks(pages.bytes));
+                let written = pages.written_pages(memory)?;
+                let page_pairs = memory.chunks_mut(pages.page_bytes).zip(image.chunks(pages.page_bytes));
                 for ((page, original), (&is_written, always_compare)) in
                     page_pairs.zip(written.iter().zip(always_compare.iter_mut()))
                 {
@@ -151,19 +151,19 @@ impl Origin {
                         *wasted_bytes += page.len();
                     }
                     if releases_pages {
-                        *always_compare = !pages.give_back(page, original);
+                        *always_compare = !pages.release_page(page, original);
                     }
                 }
                 Some(())
             })?;
         }
-        (self.in_vain_bytes / IN_VAIN_MAX <= store.data().memory_bytes()).then_some(own_bytes)
+        (self.wasted_bytes / WASTED_COMPARISON_FACTOR_MAX <= store.data().memory_bytes()).then_some(own_bytes)
     }
 }
 
 /// Calls a part, which saves or restores its globals, and calls `use_memory` with the part's memory. The memory is
 /// empty if the part has none. Returns `None` if the call fails, or if `use_memory` returns `None`.
-fn visit<R: Send>(
+fn call_part<R: Send>(
     store: &mut Store,
     part: Func,
     save: bool,
@@ -172,8 +172,8 @@ fn visit<R: Send>(
     let mut result = None;
     let mut store_result = |memory: &mut [u8]| result = use_memory(memory);
     store.set_fuel(PART_FUEL).ok()?;
-    let typed = part.typed::<(Visit<'_>,), ()>(&*store).ok()?;
-    typed.call(store, (Visit { save, with: Mutex::new(&mut store_result) },)).ok()?;
+    let typed = part.typed::<(PartArgument<'_>,), ()>(&*store).ok()?;
+    typed.call(store, (PartArgument { save, use_memory: Mutex::new(&mut store_result) },)).ok()?;
     result
 }
 
@@ -181,15 +181,15 @@ type WithMemory<'a> = &'a mut (dyn FnMut(&mut [u8]) + Send);
 
 /// The parameter of a part: a `bool` for the guest. When Wasmtime lowers it, it lends the function's memory, as it does
 /// to a string.
-struct Visit<'a> {
+struct PartArgument<'a> {
     save: bool,
-    with: Mutex<WithMemory<'a>>,
+    use_memory: Mutex<WithMemory<'a>>,
 }
 
 // SAFETY: the traits require that layout, check and lowering describe one type of the component model. All three are
 // those of `bool`. The memory is a slice that Wasmtime lends, with its bounds and its lifetime.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to the memory of a component")]
-unsafe impl ComponentType for Visit<'_> {
+unsafe impl ComponentType for PartArgument<'_> {
     type Lower = <bool as ComponentType>::Lower;
 
     const ABI: CanonicalAbiInfo = bool::ABI;
@@ -201,14 +201,14 @@ unsafe impl ComponentType for Visit<'_> {
 
 // SAFETY: see above.
 #[allow(unsafe_code, reason = "Wasmtime has no other way to the memory of a component")]
-unsafe impl Lower for Visit<'_> {
+unsafe impl Lower for PartArgument<'_> {
     fn linear_lower_to_flat<T>(
         &self,
         cx: &mut LowerContext<'_, T>,
         ty: InterfaceType,
         dst: &mut MaybeUninit<Self::Lower>,
     ) -> wasmtime::Result<()> {
-        (self.with.lock())(cx.as_slice_mut());
+        (self.use_memory.lock())(cx.as_slice_mut());
         self.save.linear_lower_to_flat(cx, ty, dst)
     }
 

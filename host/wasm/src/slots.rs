@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex};
 use telegraft_ports::Cancellation;
 
 /// Interval at which a read that waits for a slot checks whether it was canceled.
-const CANCELED_LOOK: Duration = Duration::from_millis(20);
+const CANCELLATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A counting semaphore for threads.
 pub(crate) struct Slots {
@@ -36,7 +36,7 @@ impl Slots {
                 return None;
             }
             self.waiting.fetch_add(1, SeqCst);
-            self.freed.wait_for(&mut free, CANCELED_LOOK);
+            self.freed.wait_for(&mut free, CANCELLATION_POLL_INTERVAL);
             self.waiting.fetch_sub(1, SeqCst);
         }
         *free -= 1;
@@ -57,14 +57,14 @@ impl Drop for SlotGuard<'_> {
 }
 
 /// The free part of a bounded amount, such as slots for kept instances, or bytes. Taking from it never waits.
-pub(crate) struct Room(Arc<AtomicUsize>);
+pub(crate) struct Capacity(Arc<AtomicUsize>);
 
-/// A part of a [`Room`]. It is returned on drop.
-pub(crate) struct Share(Arc<AtomicUsize>, usize);
+/// A part of a [`Capacity`]. It is returned on drop.
+pub(crate) struct CapacityShare(Arc<AtomicUsize>, usize);
 
-impl Room {
+impl Capacity {
     pub(crate) fn new(free: usize) -> Self {
-        Room(Arc::new(AtomicUsize::new(free)))
+        Capacity(Arc::new(AtomicUsize::new(free)))
     }
 
     pub(crate) fn free(&self) -> usize {
@@ -72,15 +72,15 @@ impl Room {
     }
 
     /// Takes an amount; `None` if less than `reserve` would stay free.
-    pub(crate) fn take(&self, amount: usize, reserve: usize) -> Option<Share> {
+    pub(crate) fn take(&self, amount: usize, reserve: usize) -> Option<CapacityShare> {
         self.0
             .fetch_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|remaining| *remaining >= reserve))
             .ok()
-            .map(|_| Share(Arc::clone(&self.0), amount))
+            .map(|_| CapacityShare(Arc::clone(&self.0), amount))
     }
 }
 
-impl Drop for Share {
+impl Drop for CapacityShare {
     fn drop(&mut self) {
         self.0.fetch_add(self.1, SeqCst);
     }
@@ -102,7 +102,7 @@ mod tests {
             let slots = &slots;
             let canceled = cancellation.clone();
             scope.spawn(move || send.send(slots.take(&canceled).is_some()).unwrap());
-            assert!(answered.recv_timeout(CANCELED_LOOK * 5).is_err(), "no slot is free");
+            assert!(answered.recv_timeout(CANCELLATION_POLL_INTERVAL * 5).is_err(), "no slot is free");
             cancellation.cancel();
             assert_eq!(answered.recv_timeout(Duration::from_secs(30)), Ok(false));
         });

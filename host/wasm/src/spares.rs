@@ -5,18 +5,18 @@ use std::{collections::BTreeMap, mem, sync::Arc};
 
 use parking_lot::Mutex;
 use telegraft_ports::{
-    Digest, Ended,
-    memory::{HOST, Held, Holder},
+    CallAbort, Digest,
+    memory::{HOST, Holder, MemoryReservation},
 };
 
 use crate::{
     engine::SPARE_INSTANCES_MAX,
     instance::Guest,
     limits::InstanceLimits,
-    pages::Pages,
-    prepared::Prepared,
-    restore::Image,
-    slots::{Room, Share},
+    pages::PageMap,
+    prepared::PreparedModule,
+    restore::MemoryImage,
+    slots::{Capacity, CapacityShare},
 };
 
 /// Maximum bytes of all waiting instances and of their modules' images. Further calls get new instances.
@@ -30,49 +30,54 @@ const INSTANCE_BYTES: usize = BYTES_MAX / SPARE_INSTANCES_MAX as usize;
 const TABLES_BYTES: usize = 256 << 10;
 
 /// Bytes of [`BYTES_MAX`] that images must leave free, because an image is useless without instances.
-const SPARED_BYTES: usize = BYTES_MAX / 4;
+const INSTANCE_RESERVE_BYTES: usize = BYTES_MAX / 4;
 
 /// The number of new instances at which a module gets an image. Copying one takes as long as several instantiations, so
 /// a module with rare calls is faster without.
-const IMAGE_AT: u64 = 4;
+const IMAGE_AT_INSTANCE: u64 = 4;
 
 /// After this many new instances without a restore, only one in this many is made restorable, which takes time. The
 /// module's calls probably all grow its memory.
-const TRIES: u64 = 16;
+const RESTORE_ATTEMPTS: u64 = 16;
 
 /// The restored instances of all modules.
-pub(crate) struct Spares {
-    modules: Mutex<BTreeMap<Digest, Module>>,
-    room: Room,
-    pages: Pages,
+pub(crate) struct InstancePool {
+    modules: Mutex<BTreeMap<Digest, ModulePool>>,
+    room: Capacity,
+    pages: PageMap,
 }
 
 /// A module that has had calls lately.
 #[derive(Default)]
-struct Module {
-    image: Option<Arc<Image>>,
+struct ModulePool {
+    image: Option<Arc<MemoryImage>>,
     /// The most recently used last.
-    spares: Vec<Spare>,
+    spares: Vec<SpareInstance>,
     /// Number of new instances since the last restore.
-    made: u64,
-    /// Whether it has had no call since the last [`Spares::drop_idle`].
+    new_instance_count: u64,
+    /// Whether it has had no call since the last [`InstancePool::drop_idle`].
     idle: bool,
 }
 
-struct Spare {
+struct SpareInstance {
     guest: Guest,
-    /// Whether it has had no call since the last [`Spares::drop_idle`].
+    /// Whether it has had no call since the last [`InstancePool::drop_idle`].
     idle: bool,
-    _share: (Share, Held),
+    _share: (CapacityShare, MemoryReservation),
 }
 
-impl Spares {
-    pub(crate) fn new() -> Spares {
-        Spares { modules: Mutex::default(), room: Room::new(BYTES_MAX), pages: Pages::open() }
+impl InstancePool {
+    pub(crate) fn new() -> InstancePool {
+        InstancePool { modules: Mutex::default(), room: Capacity::new(BYTES_MAX), pages: PageMap::open() }
     }
 
     /// A fresh instance: a restored one, or else a new one.
-    pub(crate) fn take(&self, prepared: &Prepared, limits: InstanceLimits, label: Arc<str>) -> Result<Guest, Ended> {
+    pub(crate) fn take(
+        &self,
+        prepared: &PreparedModule,
+        limits: InstanceLimits,
+        label: Arc<str>,
+    ) -> Result<Guest, CallAbort> {
         if prepared.functions.parts.is_empty() {
             return Guest::instantiate(prepared, limits, label, None);
         }
@@ -82,26 +87,30 @@ impl Spares {
             module.idle = false;
             // An instance with more memory than this call's limit could not be instantiated, so a restored one must not
             // be used.
-            let fits = |spare: &mut Spare| spare.guest.memory_bytes() as u64 <= limits.memory_bytes;
-            if let Some(Spare { mut guest, .. }) = module.spares.pop_if(fits) {
+            let fits = |spare: &mut SpareInstance| spare.guest.memory_bytes() as u64 <= limits.memory_bytes;
+            if let Some(SpareInstance { mut guest, .. }) = module.spares.pop_if(fits) {
                 guest.assign(limits, label);
                 return Ok(guest);
             }
-            module.made += 1;
-            (module.image.clone(), module.made)
+            module.new_instance_count += 1;
+            (module.image.clone(), module.new_instance_count)
         };
         let mut guest = Guest::instantiate(prepared, limits, label, None)?;
         match image {
-            Some(image) if new_instance_count < TRIES || new_instance_count.is_multiple_of(TRIES) => {
-                guest.save(prepared.digest, image, &self.pages)
+            Some(image)
+                if new_instance_count < RESTORE_ATTEMPTS || new_instance_count.is_multiple_of(RESTORE_ATTEMPTS) =>
+            {
+                guest.make_restorable(prepared.digest, image, &self.pages)
             }
             // The instance that provides the image is not made restorable: copying has mapped all of its pages, which
             // would slow each restore.
-            None if new_instance_count % TRIES == IMAGE_AT && self.pages.covers(guest.memory_bytes()) => {
-                let image = guest.image(&self.room, SPARED_BYTES);
+            None if new_instance_count % RESTORE_ATTEMPTS == IMAGE_AT_INSTANCE
+                && self.pages.covers(guest.memory_bytes()) =>
+            {
+                let image = guest.capture_image(&self.room, INSTANCE_RESERVE_BYTES);
                 if let Some((module, image)) = self.modules.lock().get_mut(&prepared.digest).zip(image) {
                     module.image = Some(Arc::new(image));
-                    module.made = 0;
+                    module.new_instance_count = 0;
                 }
             }
             _ => (),
@@ -115,11 +124,11 @@ impl Spares {
             return;
         }
         let Some((digest, own_bytes)) = guest.restore(&self.pages) else { return };
-        let held = HOST.cache(Holder::Instances, (TABLES_BYTES + own_bytes) as u64);
+        let held = HOST.reserve_for_cache(Holder::Instances, (TABLES_BYTES + own_bytes) as u64);
         let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0).zip(held) else { return };
         if let Some(module) = self.modules.lock().get_mut(&digest) {
-            module.made = 0;
-            module.spares.push(Spare { guest, idle: false, _share: share });
+            module.new_instance_count = 0;
+            module.spares.push(SpareInstance { guest, idle: false, _share: share });
         }
     }
 

@@ -15,7 +15,7 @@
 
 use std::io;
 
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use wasmtime::WasmBacktrace;
 
 /// Maximum number of frames that are shown, and of Wasm frames that are looked at.
@@ -38,23 +38,23 @@ pub(crate) struct Stack {
 
 impl Stack {
     /// The frames that have names; `None` if there are none.
-    pub(crate) fn of(backtrace: &WasmBacktrace) -> Option<Stack> {
-        Self::of_functions(
+    pub(crate) fn from_backtrace(backtrace: &WasmBacktrace) -> Option<Stack> {
+        Self::from_functions(
             backtrace.frames().iter().filter_map(|frame| Some((frame.func_name()?, frame.func_offset()))),
         )
     }
 
-    fn of_functions<'a>(functions: impl Iterator<Item = (&'a str, Option<usize>)>) -> Option<Stack> {
+    fn from_functions<'a>(functions: impl Iterator<Item = (&'a str, Option<usize>)>) -> Option<Stack> {
         let mut frames = Vec::new();
         let mut has_sources = false;
         for (name, offset) in functions {
             has_sources |= name.contains('\n');
-            let in_table = offset.and_then(|offset| look_up(name, offset));
+            let in_table = offset.and_then(|offset| frames_in_line_table(name, offset));
             frames.extend(in_table.unwrap_or_else(|| name.lines().take(1).collect()));
         }
         frames.retain(|frame| !frame.is_empty());
         let line = |same: &[&str]| {
-            let frame = cut(same.first().copied().unwrap_or_default(), FRAME_BYTES_MAX);
+            let frame = truncate_text(same.first().copied().unwrap_or_default(), FRAME_BYTES_MAX);
             if same.len() > 1 { format!("    at {frame}, {} times", same.len()) } else { format!("    at {frame}") }
         };
         let lines: Vec<String> = frames.chunk_by(|a, b| a == b).take(FRAMES_MAX).map(line).collect();
@@ -76,7 +76,7 @@ pub(crate) fn without_stack(error: wasmtime::Error) -> wasmtime::Error {
 }
 
 /// The frames of an instruction, the innermost first; `None` if the table in `name` does not have them.
-fn look_up(name: &str, offset: usize) -> Option<Vec<&str>> {
+fn frames_in_line_table(name: &str, offset: usize) -> Option<Vec<&str>> {
     let lines = name.lines().collect::<Vec<_>>();
     let key = format!("{offset}:");
     let mut number: usize = lines.get(1)?.split(' ').find_map(|entry| entry.strip_prefix(&key))?.parse().ok()?;
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     fn text(functions: &[(&str, usize)]) -> Option<String> {
-        Stack::of_functions(functions.iter().map(|(name, offset)| (*name, Some(*offset)))).map(|stack| stack.text)
+        Stack::from_functions(functions.iter().map(|(name, offset)| (*name, Some(*offset)))).map(|stack| stack.text)
     }
 
     #[test]

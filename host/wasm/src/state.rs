@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit, memory};
+use telegraft_ports::{CallAbort, Cause, FaultKind, MachineFault, cause::Limit, memory};
 use telegraft_sqlite::Database;
 use wasmtime::ResourceLimiter;
 
-use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::Lines, stack::without_stack};
+use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::CallLog, stack::without_stack};
 
 /// Bytes beyond its limit that an interpreter may take in a [`Grace`], to format a stack.
 const GRACE_MEMORY_BYTES: u64 = 8 << 20;
@@ -17,26 +17,26 @@ pub(crate) struct GuestState {
     /// The module's label, for the guest's log lines.
     pub module: Arc<str>,
     /// The running call. Instantiation counts as one.
-    pub call: Call,
+    pub call: CallState,
     memory_used: u64,
 }
 
 /// The data of one call: created when it begins, and taken out when it ends.
 #[derive(Default)]
-pub(crate) struct Call {
+pub(crate) struct CallState {
     /// Lent to the guest; `None` during `describe` and instantiation.
     pub database: Option<Box<Database>>,
     /// Why the host ended the call; `None` if it did not.
-    pub ended: Option<Ended>,
+    pub ended: Option<CallAbort>,
     /// Set if the guest still runs after that.
     pub grace: Option<Grace>,
-    pub lines: Lines,
+    pub lines: CallLog,
     /// Whether memory or a table could not grow, which the guest was told.
     pub refused_growth: bool,
     /// Bytes that the guest has passed to the host.
-    pub bytes_taken: usize,
+    pub passed_bytes: usize,
     /// An upper estimate of the bytes that its alarms and calls add to the machine's data.
-    pub bytes_stored: usize,
+    pub stored_bytes: usize,
 }
 
 /// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect:
@@ -47,16 +47,16 @@ pub(crate) struct Grace {
     /// The fuel that the call had left at its end. The limiter of memory cannot read it, so after a grace for memory
     /// has begun, this is `None` until the guest calls an import.
     pub fuel_left: Option<u64>,
-    /// [`Call::refused_growth`] at the call's end.
+    /// [`CallState::refused_growth`] at the call's end.
     pub refused_growth: bool,
     /// Number of statements and outputs since the call's end.
     pub requests: u32,
 }
 
-impl Call {
+impl CallState {
     /// Whether the host logs the guest's location if the call fails for this cause. It does not for a canceled read,
     /// for a call without a database, or for a short read, which runs again as an ordinary read if it fails.
-    pub(crate) fn is_diagnosed(&self, cause: &Cause) -> bool {
+    pub(crate) fn logs_location_for(&self, cause: &Cause) -> bool {
         *cause != Cause::QueryCanceled && self.database.as_deref().is_some_and(|database| !database.is_in_short_read())
     }
 
@@ -70,7 +70,7 @@ impl Call {
 
 impl GuestState {
     pub(crate) fn new(limits: InstanceLimits, module: Arc<str>) -> GuestState {
-        GuestState { limits, module, call: Call::default(), memory_used: 0 }
+        GuestState { limits, module, call: CallState::default(), memory_used: 0 }
     }
 
     /// The size of the instance's memories together, in bytes.
@@ -79,9 +79,9 @@ impl GuestState {
     }
 
     /// Ends the guest's call for `reason`. The returned error only unwinds the guest.
-    pub(crate) fn end(&mut self, reason: Ended) -> wasmtime::Error {
+    pub(crate) fn end(&mut self, reason: CallAbort) -> wasmtime::Error {
         // A host that lacks memory must halt, also in the grace of a call.
-        if matches!(&reason, Ended::Fault(fault) if fault.kind == FaultKind::Oversized) {
+        if matches!(&reason, CallAbort::Fault(fault) if fault.kind == FaultKind::Oversized) {
             self.call.ended = None;
         }
         self.call.ended.get_or_insert(reason);
@@ -98,7 +98,7 @@ impl GuestState {
         let max = self.limits.memory_bytes;
         let cause = Cause::LimitReached { limit: Limit::MemoryBytes, max, actual: None };
         let unwind = self.end(cause.clone().into());
-        let gets_grace = self.call.lines.is_script && self.call.is_diagnosed(&cause);
+        let gets_grace = self.call.lines.is_script && self.call.logs_location_for(&cause);
         if !gets_grace {
             return Err(unwind);
         }
@@ -141,7 +141,7 @@ impl ResourceLimiter for GuestState {
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
         // `memory_growing` has allowed the growth, so the operating system refused it. (Only memories with pages of one
         // byte could fail earlier, and the engine does not accept these.)
-        Err(self.end(lacking("this host could not give a guest memory", error)))
+        Err(self.end(exhaustion_fault("this host could not give a guest memory", error)))
     }
 
     fn table_growing(&mut self, _current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
@@ -151,13 +151,13 @@ impl ResourceLimiter for GuestState {
     }
 
     fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
-        Err(self.end(lacking("this host could not give a guest a table", error)))
+        Err(self.end(exhaustion_fault("this host could not give a guest a table", error)))
     }
 }
 
 /// The end of a call for which this host lacks memory. Another host may have enough.
-pub(crate) fn lacking(what: &str, error: wasmtime::Error) -> Ended {
-    MachineFault::new(what).caused_by(without_stack(error)).of_kind(FaultKind::Exhausted).into()
+pub(crate) fn exhaustion_fault(what: &str, error: wasmtime::Error) -> CallAbort {
+    MachineFault::new(what).caused_by(without_stack(error)).with_kind(FaultKind::Exhausted).into()
 }
 
 #[cfg(test)]

@@ -3,9 +3,9 @@
 use std::io;
 
 use telegraft_ports::{
-    Cause, Code, Ended, FaultKind, MachineFault, Rejection,
+    CallAbort, Cause, Code, FaultKind, MachineFault, Rejection,
     cause::{Limit, Trap},
-    cut,
+    truncate_text,
 };
 use wasmtime::{OutOfMemory, PoolConcurrencyLimitError, Trap as EngineTrap};
 
@@ -28,12 +28,12 @@ pub(crate) fn engine_fault(error: wasmtime::Error) -> MachineFault {
 }
 
 /// Classifies the error with which the engine ended a call. `fuel` was the call's limit.
-pub(crate) fn ended(error: wasmtime::Error, fuel: u64) -> Ended {
+pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
     match error.downcast_ref::<EngineTrap>() {
         Some(EngineTrap::OutOfFuel) => {
             return Cause::LimitReached { limit: Limit::Fuel, max: fuel, actual: None }.into();
         }
-        Some(trap) => return trapped(*trap, false).into(),
+        Some(trap) => return trap_cause(*trap, false).into(),
         None => (),
     }
     // Only this host lacks the resource, so another host would come to a result.
@@ -53,7 +53,7 @@ pub(crate) fn ended(error: wasmtime::Error, fuel: u64) -> Ended {
 }
 
 /// The cause for a trap. It has a text of our own, which does not change with the engine's version.
-pub(crate) fn trapped(trap: EngineTrap, instantiating: bool) -> Cause {
+pub(crate) fn trap_cause(trap: EngineTrap, instantiating: bool) -> Cause {
     let trap = match trap {
         EngineTrap::UnreachableCodeReached => Trap::Unreachable,
         EngineTrap::StackOverflow => Trap::StackOverflow,
@@ -72,7 +72,7 @@ pub(crate) fn trapped(trap: EngineTrap, instantiating: bool) -> Cause {
 }
 
 /// The rejection for a failure that the module returned.
-pub(crate) fn refused(failure: &types::Failure) -> Rejection {
+pub(crate) fn module_rejection(failure: &types::Failure) -> Rejection {
     use types::FailureCode as F;
     let code = match failure.code {
         F::InvalidArgument => Code::InvalidArgument,
@@ -87,7 +87,7 @@ pub(crate) fn refused(failure: &types::Failure) -> Rejection {
         F::Aborted => Code::Aborted,
         F::Internal => Code::Internal,
     };
-    Rejection::module(code, cut(&failure.message, FAILURE_MESSAGE_BYTES_MAX))
+    Rejection::module(code, truncate_text(&failure.message, FAILURE_MESSAGE_BYTES_MAX))
 }
 
 #[cfg(test)]
@@ -98,7 +98,7 @@ mod tests {
     fn what_only_this_host_suffers_is_no_result() {
         let system = io::Error::from(io::ErrorKind::OutOfMemory);
         for error in [wasmtime::Error::from(OutOfMemory::new(100)), system.into()] {
-            assert!(matches!(ended(error.context("growing"), 1), Ended::Fault(_)));
+            assert!(matches!(classify_error(error.context("growing"), 1), CallAbort::Fault(_)));
         }
         let fuel = Cause::LimitReached { limit: Limit::Fuel, max: 7, actual: None };
         let broke = Cause::Trapped { instantiating: false, trap: Trap::BrokeComponentModel };
@@ -106,7 +106,7 @@ mod tests {
             (wasmtime::Error::from(EngineTrap::OutOfFuel), fuel),
             (wasmtime::Error::msg("list pointer is not aligned"), broke),
         ] {
-            assert_eq!(ended(error, 7).rejected().unwrap().cause, cause);
+            assert_eq!(classify_error(error, 7).into_rejection().unwrap().cause, cause);
         }
     }
 }

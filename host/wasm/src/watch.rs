@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::spent::{self, Spent};
+use crate::costs::{self, GuestCallCost};
 
 /// Maximum number of lines that are kept of one [`watch`]. The oldest ones are dropped.
 const LINES_MAX: usize = 1_000;
@@ -17,7 +17,7 @@ const SLOW_CALLS_MAX: usize = 16;
 
 /// What guests have done during one [`watch`].
 #[derive(Debug, Default)]
-pub struct Seen {
+pub struct GuestActivity {
     /// The newest lines, the oldest first.
     pub lines: VecDeque<Line>,
     /// Number of older lines that were dropped.
@@ -56,28 +56,28 @@ pub struct SlowCall {
     pub fuel: u64,
 }
 
-struct Watching {
+struct WatchState {
     slow_after: Duration,
     /// The index of the running call; `None` between calls.
     index: Option<u64>,
-    seen: Seen,
+    seen: GuestActivity,
 }
 
 thread_local! {
-    static WATCHING: RefCell<Option<Watching>> = const { RefCell::new(None) };
+    static CURRENT_WATCH: RefCell<Option<WatchState>> = const { RefCell::new(None) };
 }
 
 /// Runs `work`, and returns what guests have done in it. A call is slow if it takes `slow_after` or longer.
-pub fn watch<T>(slow_after: Duration, work: impl FnOnce() -> T) -> (T, Seen) {
-    spent::clear();
-    let outer = WATCHING.replace(Some(Watching { slow_after, index: None, seen: Seen::default() }));
+pub fn watch<T>(slow_after: Duration, work: impl FnOnce() -> T) -> (T, GuestActivity) {
+    costs::clear();
+    let outer = CURRENT_WATCH.replace(Some(WatchState { slow_after, index: None, seen: GuestActivity::default() }));
     let result = work();
-    (result, WATCHING.replace(outer).map(|watching| watching.seen).unwrap_or_default())
+    (result, CURRENT_WATCH.replace(outer).map(|watching| watching.seen).unwrap_or_default())
 }
 
 /// Records the beginning of a call. Returns the time, if the host watches.
 pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
-    WATCHING.with_borrow_mut(|watching| {
+    CURRENT_WATCH.with_borrow_mut(|watching| {
         let watching = watching.as_mut()?;
         watching.index = Some(index);
         // The machine may run a write again, also after later ones. Only the last run counts.
@@ -90,11 +90,11 @@ pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
 
 /// Records the end of a call.
 pub(crate) fn end(started_at: Instant, module: &Arc<str>, method: &str, fuel: u64) {
-    WATCHING.with_borrow_mut(|watching| {
-        let Some(Watching { slow_after, index, seen }) = watching else { return };
+    CURRENT_WATCH.with_borrow_mut(|watching| {
+        let Some(WatchState { slow_after, index, seen }) = watching else { return };
         let index = index.take().unwrap_or_default();
         let time = started_at.elapsed();
-        spent::add(Spent { index, fuel, time });
+        costs::add(GuestCallCost { index, fuel, time });
         if time >= *slow_after && seen.slow.len() < SLOW_CALLS_MAX {
             seen.slow.push(SlowCall { index, module: Arc::clone(module), method: method.to_owned(), time, fuel });
         }
@@ -103,16 +103,16 @@ pub(crate) fn end(started_at: Instant, module: &Arc<str>, method: &str, fuel: u6
 
 /// Runs `log`, whose lines belong to the call with this index, which has ended.
 pub(crate) fn after_call(index: u64, log: impl FnOnce()) {
-    let set = |index| WATCHING.with_borrow_mut(|watching| watching.iter_mut().for_each(|it| it.index = index));
+    let set = |index| CURRENT_WATCH.with_borrow_mut(|watching| watching.iter_mut().for_each(|it| it.index = index));
     set(Some(index));
     log();
     set(None);
 }
 
 /// Records a line of the running call.
-pub(crate) fn line(level: &'static str, module: &Arc<str>, text: &str) {
-    WATCHING.with_borrow_mut(|watching| {
-        let Some(Watching { index: Some(index), seen, .. }) = watching else { return };
+pub(crate) fn record_line(level: &'static str, module: &Arc<str>, text: &str) {
+    CURRENT_WATCH.with_borrow_mut(|watching| {
+        let Some(WatchState { index: Some(index), seen, .. }) = watching else { return };
         let before = seen.lines.back().filter(|line| line.index == *index);
         let position = before.map_or(0, |line| line.position.saturating_add(1));
         if seen.lines.len() == LINES_MAX {
@@ -136,7 +136,7 @@ mod tests {
     fn write(index: u64, lines: usize) {
         let module = Arc::from("a 1");
         let started_at = begin(index, true);
-        (0..lines).for_each(|_| line("info", &module, "text"));
+        (0..lines).for_each(|_| record_line("info", &module, "text"));
         started_at.into_iter().for_each(|started_at| end(started_at, &module, "a/B", 7));
     }
 

@@ -38,9 +38,9 @@ struct EncodedSet {
 }
 
 /// Supplies the file with the messages of routes.
-struct Routes;
+struct RouteFileResolver;
 
-impl FileResolver for Routes {
+impl FileResolver for RouteFileResolver {
     fn open_file(&self, name: &str) -> Result<File, protox::Error> {
         match name {
             "telegraft_route.proto" => File::from_source(name, include_str!("../proto/telegraft_route.proto")),
@@ -53,10 +53,10 @@ impl Descriptors {
     /// Compiles `files` with their imports, and the `called` files as if they were imports. All are in the folders
     /// `includes`.
     pub(crate) fn compile(files: &[&Path], called: &[PathBuf], includes: &[PathBuf]) -> Result<Self, Error> {
-        let to_error = |error: protox::Error| explain(&error, includes);
+        let to_error = |error: protox::Error| convert_compile_error(&error, includes);
         let mut resolver = ChainFileResolver::new();
         includes.iter().for_each(|folder| resolver.add(IncludeFileResolver::new(folder.clone())));
-        resolver.add(Routes);
+        resolver.add(RouteFileResolver);
         resolver.add(GoogleFileResolver::new());
         let mut compiler = Compiler::with_file_resolver(resolver);
         compiler.include_imports(true).include_source_info(true);
@@ -86,8 +86,10 @@ impl Descriptors {
                 with_all_services.file.push(encoded.clone());
                 with_own_services.file.push(encoded);
             } else {
-                with_all_services.file.push(without(&encoded, &["source_code_info"]).map_err(decode_error)?);
-                with_own_services.file.push(without(&encoded, &["source_code_info", "service"]).map_err(decode_error)?);
+                with_all_services.file.push(without_fields(&encoded, &["source_code_info"]).map_err(decode_error)?);
+                with_own_services
+                    .file
+                    .push(without_fields(&encoded, &["source_code_info", "service"]).map_err(decode_error)?);
             }
         }
         let encoded = with_own_services.encode_to_vec();
@@ -97,7 +99,7 @@ impl Descriptors {
 }
 
 /// Returns an encoded file descriptor without the descriptor's fields that have these names, such as `service`.
-fn without(file: &[u8], fields: &[&str]) -> Result<Vec<u8>, prost::DecodeError> {
+fn without_fields(file: &[u8], fields: &[&str]) -> Result<Vec<u8>, prost::DecodeError> {
     // Do not decode it as a `FileDescriptorProto`, which would lose options that prost does not know.
     let mut file = DynamicMessage::decode(FileDescriptorProto::default().descriptor(), file)?;
     for field in fields {
@@ -108,7 +110,7 @@ fn without(file: &[u8], fields: &[&str]) -> Result<Vec<u8>, prost::DecodeError> 
 
 /// Converts the compiler's error. Adds the file's name, and explains that editions are not supported if the file has
 /// one.
-fn explain(error: &protox::Error, includes: &[PathBuf]) -> Error {
+fn convert_compile_error(error: &protox::Error, includes: &[PathBuf]) -> Error {
     // The debug form contains the file, the line and the column, if they are known.
     let what = format!("{error:?}");
     let Some(file) = error.file() else { return Error::Protobuf { what } };

@@ -13,7 +13,7 @@ use prost_types::{
 
 /// A name in the code of one message.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Name {
+enum RustName {
     Field(String),
     Method(String),
     /// A variant of the oneof with this index.
@@ -35,17 +35,18 @@ fn make_distinct(messages: &mut [DescriptorProto], is_proto2: bool) {
         make_distinct(&mut message.nested_type, is_proto2);
         let oneofs: BTreeSet<i32> = message.field.iter().filter_map(oneof_of).collect();
         let oneofs = (0..).zip(&message.oneof_decl).filter(|(index, _)| oneofs.contains(index));
-        let mut taken: BTreeSet<Name> = oneofs.map(|(_, oneof)| Name::Field(snake(oneof.name()))).collect();
-        let enum_maps = enum_maps(&message.nested_type);
+        let mut taken: BTreeSet<RustName> =
+            oneofs.map(|(_, oneof)| RustName::Field(prost_field_name(oneof.name()))).collect();
+        let enum_maps = enum_map_type_suffixes(&message.nested_type);
         for field in &mut message.field {
             let is_enum_map = enum_maps.iter().any(|entry| field.type_name().ends_with(entry));
-            if snake(field.name()).is_empty() {
+            if prost_field_name(field.name()).is_empty() {
                 field.name = Some(format!("field_{}", field.number()));
             }
-            while names(field, is_proto2, is_enum_map).iter().any(|name| taken.contains(name)) {
+            while rust_names_of_field(field, is_proto2, is_enum_map).iter().any(|name| taken.contains(name)) {
                 field.name = Some(format!("{}_{}", field.name(), field.number()));
             }
-            taken.extend(names(field, is_proto2, is_enum_map));
+            taken.extend(rust_names_of_field(field, is_proto2, is_enum_map));
         }
     }
 }
@@ -57,18 +58,18 @@ fn oneof_of(field: &FieldDescriptorProto) -> Option<i32> {
 }
 
 /// For each map whose values are enums, the suffix of its entry type's full name, such as `.ColorsEntry`.
-fn enum_maps(nested: &[DescriptorProto]) -> Vec<String> {
+fn enum_map_type_suffixes(nested: &[DescriptorProto]) -> Vec<String> {
     let entries = nested.iter().filter(|entry| entry.options.as_ref().is_some_and(|options| options.map_entry()));
     let of_enums = entries.filter(|entry| entry.field.iter().any(|field| field.r#type() == Type::Enum));
     of_enums.map(|entry| format!(".{}", entry.name())).collect()
 }
 
 /// The names that a field takes: its own, and those of the methods that prost derives for it.
-fn names(field: &FieldDescriptorProto, is_proto2: bool, is_enum_map: bool) -> Vec<Name> {
-    let name = snake(field.name());
+fn rust_names_of_field(field: &FieldDescriptorProto, is_proto2: bool, is_enum_map: bool) -> Vec<RustName> {
+    let name = prost_field_name(field.name());
     let bare = name.trim_start_matches("r#");
     if let Some(oneof) = oneof_of(field) {
-        return vec![Name::Variant(oneof, bare.split('_').map(capitalized).collect())];
+        return vec![RustName::Variant(oneof, bare.split('_').map(capitalized).collect())];
     }
     let is_optional = field.proto3_optional() || (is_proto2 && field.label() == Label::Optional);
     let prefixes: &[&str] = match field.r#type() {
@@ -79,12 +80,12 @@ fn names(field: &FieldDescriptorProto, is_proto2: bool, is_enum_map: bool) -> Ve
         _ if is_optional => &[""],
         _ => &[],
     };
-    let methods = prefixes.iter().map(|prefix| Name::Method(format!("{prefix}{bare}")));
-    methods.chain([Name::Field(name.clone())]).collect()
+    let methods = prefixes.iter().map(|prefix| RustName::Method(format!("{prefix}{bare}")));
+    methods.chain([RustName::Field(name.clone())]).collect()
 }
 
 /// The name that prost gives a field. It names modules in the same way, and only that function is public.
-fn snake(name: &str) -> String {
+fn prost_field_name(name: &str) -> String {
     Module::from_protobuf_package_name(name).parts().collect()
 }
 

@@ -11,7 +11,7 @@ use std::{
 
 use prost_build::{Method, Service, ServiceGenerator};
 
-use crate::service::{StreamFields, dispatcher, is_query};
+use crate::service::{StreamFields, dispatcher_name, is_query};
 
 /// File name of the module's descriptors, next to the Rust code.
 pub(crate) const DESCRIPTORS_FILE: &str = "telegraft-descriptors.bin";
@@ -36,7 +36,7 @@ impl ServiceGenerator for Generator {
             write_streams(&service, &self.streams, buf);
         } else {
             let name = &service.proto_name;
-            let dispatcher = dispatcher(&service.name);
+            let dispatcher = dispatcher_name(&service.name);
             push(
                 buf,
                 format_args!("/// The writes of `{name}`, for calls.\n#[allow(dead_code)]\npub struct {dispatcher};\n"),
@@ -85,7 +85,7 @@ fn write_trait(service: &Service, buf: &mut String) {
 /// Writes the dispatcher type and its implementation of `telegraft_guest::Service`.
 fn write_dispatch(service: &Service, service_count: usize, buf: &mut String) {
     let name = &service.name;
-    let dispatcher = dispatcher(&service.name);
+    let dispatcher = dispatcher_name(&service.name);
     push(
         buf,
         format_args!(
@@ -96,8 +96,8 @@ fn write_dispatch(service: &Service, service_count: usize, buf: &mut String) {
              const SERVICES: usize = {service_count};\n"
         ),
     );
-    write_function(service, buf, "apply", "command", "Command", |method| !is_read(method));
-    write_function(service, buf, "query", "query", "Query", is_read);
+    write_dispatch_function(service, buf, "apply", "command", "Command", |method| !is_read(method));
+    write_dispatch_function(service, buf, "query", "query", "Query", is_read);
     buf.push_str("}\n");
 }
 
@@ -106,10 +106,10 @@ fn write_streams(service: &Service, streams: &BTreeMap<String, StreamFields>, bu
     for method in &service.methods {
         let path = full_name(service, method);
         let Some(StreamFields { after, position }) = streams.get(&path) else { continue };
-        let dispatcher = dispatcher(&service.name);
+        let dispatcher = dispatcher_name(&service.name);
         let request = &method.input_type;
         let item = &method.output_type;
-        let name = constant(method);
+        let name = constant_name(method);
         push(
             buf,
             format_args!(
@@ -124,10 +124,10 @@ fn write_streams(service: &Service, streams: &BTreeMap<String, StreamFields>, bu
 
 /// Writes a constant for each write.
 fn write_methods(service: &Service, buf: &mut String) {
-    push(buf, format_args!("#[allow(dead_code)]\nimpl {} {{\n", dispatcher(&service.name)));
+    push(buf, format_args!("#[allow(dead_code)]\nimpl {} {{\n", dispatcher_name(&service.name)));
     for method in service.methods.iter().filter(|method| !is_read(method) && !method.client_streaming) {
         let path = full_name(service, method);
-        let name = constant(method);
+        let name = constant_name(method);
         let request = &method.input_type;
         let reply = &method.output_type;
         push(
@@ -142,7 +142,7 @@ fn write_methods(service: &Service, buf: &mut String) {
     buf.push_str("}\n");
 }
 
-fn constant(method: &Method) -> String {
+fn constant_name(method: &Method) -> String {
     method.name.trim_start_matches("r#").to_ascii_uppercase()
 }
 
@@ -150,7 +150,7 @@ fn constant(method: &Method) -> String {
 ///
 /// `function` is the generated function's name, `call` and `context` are the name and the type of its first parameter,
 /// and `is_included` selects the methods that it dispatches.
-fn write_function(
+fn write_dispatch_function(
     service: &Service,
     buf: &mut String,
     function: &str,

@@ -112,7 +112,7 @@ impl Builder {
     /// [`Error`]; if `main` returns it, cargo shows its text.
     pub fn compile(self, files: &[impl AsRef<Path>]) -> Result<(), Error> {
         let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
-        self.run(&files)
+        self.generate_code(&files)
     }
 
     /// Returns the serialized `google.protobuf.FileDescriptorSet` of one module's files, which the module must return
@@ -123,7 +123,7 @@ impl Builder {
     /// See [`Error`].
     pub fn describe(self, files: &[impl AsRef<Path>]) -> Result<Vec<u8>, Error> {
         let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
-        Ok(self.checked(&files)?.encoded)
+        Ok(self.compile_and_check(&files)?.encoded)
     }
 
     /// Like [`Builder::describe`], with the services of imported files too. They give calls of other machines their
@@ -134,11 +134,11 @@ impl Builder {
     /// See [`Error`].
     pub fn describe_all(self, files: &[impl AsRef<Path>]) -> Result<Vec<u8>, Error> {
         let files: Vec<&Path> = files.iter().map(AsRef::as_ref).collect();
-        Ok(self.checked(&files)?.with_imported_services)
+        Ok(self.compile_and_check(&files)?.with_imported_services)
     }
 
     /// Compiles the files, and checks that a module can implement their services.
-    fn checked(&self, files: &[&Path]) -> Result<Descriptors, Error> {
+    fn compile_and_check(&self, files: &[&Path]) -> Result<Descriptors, Error> {
         let mut includes = self.includes.clone();
         if includes.is_empty() {
             includes.extend(files.iter().copied().chain(self.called.iter().map(PathBuf::as_path)).map(|file| {
@@ -155,7 +155,7 @@ impl Builder {
     }
 
     /// Writes the descriptors, and one Rust file for each protobuf package, into the output folder.
-    fn run(self, files: &[&Path]) -> Result<(), Error> {
+    fn generate_code(self, files: &[&Path]) -> Result<(), Error> {
         let out = match &self.out {
             Some(folder) => folder.clone(),
             None => PathBuf::from(env::var_os("OUT_DIR").ok_or(Error::NoBuildScript)?),
@@ -164,7 +164,7 @@ impl Builder {
         for file in files {
             println!("cargo::rerun-if-changed={}", file.display());
         }
-        let descriptors = self.checked(files)?;
+        let descriptors = self.compile_and_check(files)?;
         service::check_rust(&descriptors)?;
         for source in &descriptors.sources {
             println!("cargo::rerun-if-changed={}", source.display());
@@ -180,9 +180,9 @@ impl Builder {
         let own = service::names(&descriptors.files);
         let streams = service::streams(&descriptors.files);
         config.service_generator(Box::new(Generator { own, streams }));
-        let mut files = service::with_callable(&descriptors).map_err(|error| Error::Generate(error.into()))?;
+        let mut files = service::with_callable_services(&descriptors).map_err(|error| Error::Generate(error.into()))?;
         make_fields_distinct(&mut files.file);
-        packages::order_maps(&mut config, &files);
+        packages::use_btree_maps(&mut config, &files);
         let packages = packages::generate(&mut config, files).map_err(|error| Error::Generate(error.into()))?;
         for (package, code) in packages {
             write(&format!("{package}.rs"), code.as_bytes())?;

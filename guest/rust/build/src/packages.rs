@@ -9,11 +9,11 @@ use prost_build::{Config, Module};
 use prost_types::{DescriptorProto, FileDescriptorSet};
 
 /// Name of the module with all packages, in the code of a package that uses others.
-const ALL: &str = "protobuf_packages";
+const ALL_PACKAGES_MODULE: &str = "protobuf_packages";
 
 /// Generates a `BTreeMap` for every `map`. The order of a `HashMap` depends on how many the instance has created
 /// before, and it would be the order of a reply's bytes.
-pub(crate) fn order_maps(config: &mut Config, files: &FileDescriptorSet) {
+pub(crate) fn use_btree_maps(config: &mut Config, files: &FileDescriptorSet) {
     config.btree_map(["."]);
     // For a message with a `BTreeMap`, prost's own `Debug` names the crate `prost`, on which a module does not depend.
     let mut paths = Vec::new();
@@ -43,7 +43,7 @@ pub(crate) fn generate(config: &mut Config, files: FileDescriptorSet) -> std::io
     let file = |package: String| {
         let module = module(&package);
         let own = code.get(&module)?;
-        let text = if code.len() == 1 { own.clone() } else { among_others(&module, &code) };
+        let text = if code.len() == 1 { own.clone() } else { code_with_other_packages(&module, &code) };
         Some((package, text))
     };
     Ok(names.into_iter().filter_map(file).collect())
@@ -51,31 +51,31 @@ pub(crate) fn generate(config: &mut Config, files: FileDescriptorSet) -> std::io
 
 /// The code of one of several packages. They refer to each other by their places in a tree of modules, so the file has
 /// the whole tree, and the package's own names at its top.
-fn among_others(package: &Module, code: &HashMap<Module, String>) -> String {
-    let mut root = Folder::default();
+fn code_with_other_packages(package: &Module, code: &HashMap<Module, String>) -> String {
+    let mut root = ModuleTree::default();
     for (module, text) in code {
-        module.parts().fold(&mut root, |at, part| at.folders.entry(part).or_default()).code = text;
+        module.parts().fold(&mut root, |at, part| at.children.entry(part).or_default()).code = text;
     }
-    let mut text = format!("#[allow(dead_code, unused_imports, clippy::all)]\npub mod {ALL} {{\n");
+    let mut text = format!("#[allow(dead_code, unused_imports, clippy::all)]\npub mod {ALL_PACKAGES_MODULE} {{\n");
     root.write(&mut text);
     text.push_str("}\n#[allow(unused_imports)]\npub use self::");
-    let path: Vec<&str> = [ALL].into_iter().chain(package.parts()).collect();
+    let path: Vec<&str> = [ALL_PACKAGES_MODULE].into_iter().chain(package.parts()).collect();
     // Writing into a string cannot fail.
-    let _ = writeln!(text, "{{{ALL}::*, {}::*}};", path.join("::"));
+    let _ = writeln!(text, "{{{ALL_PACKAGES_MODULE}::*, {}::*}};", path.join("::"));
     text
 }
 
 /// A Rust module with those inside it.
 #[derive(Default)]
-struct Folder<'a> {
+struct ModuleTree<'a> {
     code: &'a str,
-    folders: BTreeMap<&'a str, Folder<'a>>,
+    children: BTreeMap<&'a str, ModuleTree<'a>>,
 }
 
-impl Folder<'_> {
+impl ModuleTree<'_> {
     fn write(&self, text: &mut String) {
         text.push_str(self.code);
-        for (name, child) in &self.folders {
+        for (name, child) in &self.children {
             let _ = writeln!(text, "pub mod {name} {{");
             child.write(text);
             text.push_str("}\n");

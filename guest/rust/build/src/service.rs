@@ -15,19 +15,20 @@ use crate::{descriptors::Descriptors, error::Error};
 /// Rejects services that a module cannot implement, in whatever language.
 pub(crate) fn check(descriptors: &Descriptors) -> Result<(), Error> {
     for file in &descriptors.files.file {
-        if let Some(message) = message_set(&file.message_type) {
+        if let Some(message) = find_message_set(&file.message_type) {
             let what = format!(
                 "the message {} has the option message_set_wire_format, an old encoding that only few protobuf libraries \
                  can read: leave out the option",
                 message.name()
             );
-            return Err(wrong(file, what));
+            return Err(service_error(file, what));
         }
     }
     let mut has_service = false;
     for (file, service) in services(&descriptors.files) {
         has_service = true;
-        check_methods(&descriptors.files, service, &full_name(file, service)).map_err(|what| wrong(file, what))?;
+        check_methods(&descriptors.files, service, &full_name(file, service))
+            .map_err(|what| service_error(file, what))?;
     }
     if has_service {
         return Ok(());
@@ -42,7 +43,7 @@ pub(crate) fn check_rust(descriptors: &Descriptors) -> Result<(), Error> {
     let own = |file: &&FileDescriptorProto| descriptors.own.iter().any(|name| name == file.name());
     if let Some(file) = descriptors.files.file.iter().filter(own).find(|file| file.package().is_empty()) {
         let what = "there is no package: add one below the syntax, for example `package poll.v1;`";
-        return Err(wrong(file, what.to_owned()));
+        return Err(service_error(file, what.to_owned()));
     }
     for file in &descriptors.files.file {
         // Messages of `google.protobuf` are extended by options of descriptors, which no module receives.
@@ -54,11 +55,11 @@ pub(crate) fn check_rust(descriptors: &Descriptors) -> Result<(), Error> {
                 field.name(),
                 field.extendee().trim_start_matches('.')
             );
-            return Err(wrong(file, what));
+            return Err(service_error(file, what));
         }
     }
     for (file, service) in services(&descriptors.files) {
-        check_names(&descriptors.files, file, service).map_err(|what| wrong(file, what))?;
+        check_names(&descriptors.files, file, service).map_err(|what| service_error(file, what))?;
     }
     Ok(())
 }
@@ -70,10 +71,10 @@ fn extensions<'a>(own: &'a [FieldDescriptorProto], messages: &'a [DescriptorProt
 }
 
 /// The first message with the encoding of a `MessageSet`, among these and within them.
-fn message_set(messages: &[DescriptorProto]) -> Option<&DescriptorProto> {
+fn find_message_set(messages: &[DescriptorProto]) -> Option<&DescriptorProto> {
     messages.iter().find_map(|message| {
         let is_set = message.options.as_ref().is_some_and(|options| options.message_set_wire_format());
-        if is_set { Some(message) } else { message_set(&message.nested_type) }
+        if is_set { Some(message) } else { find_message_set(&message.nested_type) }
     })
 }
 
@@ -91,28 +92,31 @@ pub(crate) fn names(files: &FileDescriptorSet) -> BTreeSet<(String, String)> {
 ///
 /// An imported service or method is left out if its Rust name is taken or does not begin with a letter. That is not an
 /// error, because the module may have imported the file only for its messages.
-pub(crate) fn with_callable(descriptors: &Descriptors) -> Result<FileDescriptorSet, prost::DecodeError> {
+pub(crate) fn with_callable_services(descriptors: &Descriptors) -> Result<FileDescriptorSet, prost::DecodeError> {
     let mut taken = BTreeSet::new();
     for file in &descriptors.files.file {
         let types = file.message_type.iter().map(|it| it.name()).chain(file.enum_type.iter().map(|it| it.name()));
-        let services = file.service.iter().flat_map(|it| [it.name().to_owned(), dispatcher(it.name())]);
-        taken.extend(types.map(str::to_owned).chain(services).map(|name| (file.package().to_owned(), snake(&name))));
+        let services = file.service.iter().flat_map(|it| [it.name().to_owned(), dispatcher_name(it.name())]);
+        taken.extend(
+            types.map(str::to_owned).chain(services).map(|name| (file.package().to_owned(), comparison_key(&name))),
+        );
     }
-    let has_letter_first = |name: &str| snake(name).starts_with(char::is_alphabetic);
+    let has_letter_first = |name: &str| comparison_key(name).starts_with(char::is_alphabetic);
     let mut files = FileDescriptorSet::decode(descriptors.with_imported_services.as_slice())?;
     for file in files.file.iter_mut().filter(|file| !descriptors.own.iter().any(|name| name == file.name())) {
         let package = file.package().to_owned();
-        file.service
-            .retain(|it| has_letter_first(it.name()) && taken.insert((package.clone(), snake(&dispatcher(it.name())))));
+        file.service.retain(|it| {
+            has_letter_first(it.name()) && taken.insert((package.clone(), comparison_key(&dispatcher_name(it.name()))))
+        });
         for service in &mut file.service {
             let mut names = BTreeSet::new();
-            service.method.retain(|it| has_letter_first(it.name()) && names.insert(snake(it.name())));
+            service.method.retain(|it| has_letter_first(it.name()) && names.insert(comparison_key(it.name())));
         }
     }
     Ok(files)
 }
 
-fn wrong(file: &FileDescriptorProto, what: String) -> Error {
+fn service_error(file: &FileDescriptorProto, what: String) -> Error {
     Error::Service { file: file.name().to_owned(), what }
 }
 
@@ -199,7 +203,7 @@ fn check_names(
 ) -> Result<(), String> {
     let name = full_name(file, service);
     for (number, method) in service.method.iter().enumerate() {
-        let same = |other: &&MethodDescriptorProto| snake(other.name()) == snake(method.name());
+        let same = |other: &&MethodDescriptorProto| comparison_key(other.name()) == comparison_key(method.name());
         if let Some(other) = service.method.iter().take(number).find(same) {
             let first = other.name();
             let second = method.name();
@@ -209,7 +213,7 @@ fn check_names(
         }
     }
     // The trait and the dispatching type are in the same namespace as the messages.
-    let generated = [upper_camel(service.name()), dispatcher(&upper_camel(service.name()))];
+    let generated = [upper_camel(service.name()), dispatcher_name(&upper_camel(service.name()))];
     let siblings = files.file.iter().filter(|other| other.package() == file.package());
     for sibling in siblings {
         let messages = sibling.message_type.iter().map(|message| message.name());
@@ -229,12 +233,12 @@ pub(crate) fn is_query(options: Option<&prost_types::MethodOptions>) -> bool {
 }
 
 /// The name of a service's dispatching type.
-pub(crate) fn dispatcher(service: &str) -> String {
+pub(crate) fn dispatcher_name(service: &str) -> String {
     format!("{service}Service")
 }
 
 /// A name for comparisons only: equal if prost's names would be equal.
-fn snake(name: &str) -> String {
+fn comparison_key(name: &str) -> String {
     name.chars().filter(|letter| *letter != '_').map(|letter| letter.to_ascii_lowercase()).collect()
 }
 

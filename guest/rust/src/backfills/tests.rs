@@ -111,7 +111,7 @@ fn a_step_finds_its_rows_by_all_columns_of_the_key() {
     );
     let batch = machine.command(|cx| {
         let cursor = Cursor::new(cx, "t", "a, b, c");
-        cursor.begin().map(|_| cursor.batch())
+        cursor.begin().map(|_| cursor.batch_condition())
     });
     let plan = machine.store().plan(&format!("SELECT * FROM t WHERE {}", batch.unwrap())).unwrap();
     assert_eq!(plan[0], "SEARCH t USING PRIMARY KEY ((a,b,c)>(?,?,?) AND (a,b,c)<(?,?,?))");

@@ -9,7 +9,7 @@ use crate::{
 
 /// An event, or a change of what subscribers follow. Both have a position.
 #[derive(Clone, Debug)]
-pub(crate) enum Emitted {
+pub(crate) enum EventRecord {
     Message { topic: String, payload: Vec<u8> },
     Link { topic: String, other: String, is_followed: bool },
 }
@@ -32,7 +32,7 @@ pub enum Callee {
 
 /// A call that a write has made.
 #[derive(Debug)]
-pub(crate) struct Made {
+pub(crate) struct OutgoingCall {
     pub callee: Callee,
     pub handler: Option<String>,
     pub value: Vec<u8>,
@@ -41,21 +41,21 @@ pub(crate) struct Made {
 /// The outputs of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Outputs {
-    pub emitted: Vec<Emitted>,
+    pub emitted: Vec<EventRecord>,
     /// The last change of each alarm; `None` if it is canceled.
     pub alarms: BTreeMap<String, Option<Alarm>>,
-    pub calls: Vec<Made>,
+    pub calls: Vec<OutgoingCall>,
 }
 
 impl Outputs {
     pub(super) fn push(&mut self, output: Output<'_>) {
         match output {
             Output::Emit { topic, payload } => {
-                self.emitted.push(Emitted::Message { topic: topic.into(), payload: payload.into() });
+                self.emitted.push(EventRecord::Message { topic: topic.into(), payload: payload.into() });
             }
             Output::Follow { topic, other } | Output::Unfollow { topic, other } => {
                 let is_followed = matches!(output, Output::Follow { .. });
-                self.emitted.push(Emitted::Link { topic: topic.into(), other: other.into(), is_followed });
+                self.emitted.push(EventRecord::Link { topic: topic.into(), other: other.into(), is_followed });
             }
             Output::SetAlarm { name, at_us, payload } => {
                 let alarm = Alarm { name: name.into(), payload: payload.into(), at_us, failures: 0 };
@@ -74,13 +74,13 @@ impl Outputs {
 
     fn add_call(&mut self, callee: Callee, callback: Option<Callback<'_>>) {
         let (handler, value) = callback.map(|Callback(handler, value)| (handler.to_owned(), value.to_vec())).unzip();
-        self.calls.push(Made { callee, handler, value: value.unwrap_or_default() });
+        self.calls.push(OutgoingCall { callee, handler, value: value.unwrap_or_default() });
     }
 }
 
 /// The name and the arguments of the request with which the store validates an output. `unfollow` is validated like
 /// `follow`, and canceling an alarm like setting it, because they have the same rules.
-pub(super) fn check<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
+pub(super) fn validation_request<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
     let callback_arguments = |callback: Option<Callback<'a>>| match callback {
         Some(Callback(handler, value)) => vec![Param::Text(handler), Param::Blob(value)],
         None => vec![Param::Null, Param::Blob(&[])],

@@ -43,7 +43,7 @@ impl Refusal {
 }
 
 /// Sends a request, and waits for its result.
-pub(super) fn ask(name: &str, store: i64, arguments: &[Param<'_>]) -> Result<Vec<Value>, Refusal> {
+pub(super) fn send_request(name: &str, store: i64, arguments: &[Param<'_>]) -> Result<Vec<Value>, Refusal> {
     let mut request = Vec::new();
     [Param::Text(name), Param::Integer(store)].iter().for_each(|value| encode(value, &mut request));
     arguments.iter().for_each(|value| encode(value, &mut request));

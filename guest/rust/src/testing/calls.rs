@@ -7,7 +7,7 @@ use super::live::next_attempt_us;
 use crate::{
     Failure,
     calls::{CallResult, Outcome},
-    sqlite::outputs::{Callee, Made},
+    sqlite::outputs::{Callee, OutgoingCall},
 };
 
 /// A call whose result has not been applied.
@@ -41,17 +41,17 @@ pub struct FailedHandler {
 
 /// The pending calls of a machine.
 #[derive(Default)]
-pub(super) struct Calls {
+pub(super) struct PendingCalls {
     pub pending: BTreeMap<u64, PendingCall>,
     last_id: u64,
     /// The time and the number of each result that is applied again.
     due: Vec<(u64, u64)>,
 }
 
-impl Calls {
+impl PendingCalls {
     /// Keeps the calls of an entry that has succeeded.
-    pub(super) fn commit(&mut self, time_us: u64, made: Vec<Made>) {
-        for Made { callee, handler, value } in made {
+    pub(super) fn commit(&mut self, time_us: u64, made: Vec<OutgoingCall>) {
+        for OutgoingCall { callee, handler, value } in made {
             self.last_id += 1;
             let id = self.last_id;
             self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None });

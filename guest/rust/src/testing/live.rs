@@ -13,7 +13,7 @@ use prost::{
 use crate::{
     Alarm, Caller, Failure, Selection, Stream,
     events::RECHECK,
-    sqlite::outputs::{Emitted, Outputs},
+    sqlite::outputs::{EventRecord, Outputs},
 };
 
 /// As on a host: the pause after an alarm's first failure, which doubles with each further one, and the number of
@@ -61,16 +61,16 @@ pub struct Subscriber<Item> {
     topics: BTreeSet<String>,
     prefixes: Vec<String>,
     /// The call that has started the subscription. A recheck repeats it.
-    pub(super) asked: Asked,
+    pub(super) call: SubscribeCall,
     /// The index of the entry after which that call was last answered. Rechecks up to this entry are already covered.
-    checked: u64,
+    checked_index: u64,
     pub(super) failure: Option<Failure>,
     item: PhantomData<Item>,
 }
 
 /// A call of a streaming method.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct SubscribeCall {
     pub method: &'static str,
     pub request: Vec<u8>,
     pub caller: Option<Caller>,
@@ -87,7 +87,7 @@ impl<Item> Subscriber<Item> {
         self.topics.contains(topic) || self.prefixes.iter().any(|prefix| topic.starts_with(prefix))
     }
 
-    fn link(&mut self, other: &str, is_followed: bool) {
+    fn set_followed(&mut self, other: &str, is_followed: bool) {
         if is_followed {
             self.topics.insert(other.to_owned());
         } else {
@@ -98,12 +98,12 @@ impl<Item> Subscriber<Item> {
 
 /// All events since the first entry, and the alarms by their names.
 #[derive(Default)]
-pub(super) struct Live {
-    emitted: Vec<(Position, Emitted)>,
+pub(super) struct EventsAndAlarms {
+    emitted: Vec<(Position, EventRecord)>,
     alarms: BTreeMap<String, PendingAlarm>,
 }
 
-impl Live {
+impl EventsAndAlarms {
     /// Keeps the outputs of an entry that has succeeded. As on a host, an alarm for a past time is due at the entry's
     /// time.
     pub(super) fn commit(&mut self, index: u64, time_us: u64, outputs: Outputs) {
@@ -119,9 +119,11 @@ impl Live {
     }
 
     pub(super) fn events(&self) -> Vec<Event> {
-        let event = |(position, emitted): &(Position, Emitted)| match emitted.clone() {
-            Emitted::Message { topic, payload } => Some(Event { position: text(*position), topic, payload }),
-            Emitted::Link { .. } => None,
+        let event = |(position, emitted): &(Position, EventRecord)| match emitted.clone() {
+            EventRecord::Message { topic, payload } => {
+                Some(Event { position: format_position(*position), topic, payload })
+            }
+            EventRecord::Link { .. } => None,
         };
         self.emitted.iter().filter_map(event).collect()
     }
@@ -131,39 +133,39 @@ impl Live {
     pub(super) fn subscribe<Request, Item: Message>(
         &self,
         stream: &Stream<Request, Item>,
-        asked: Asked,
+        asked: SubscribeCall,
         selection: &Selection,
         index: u64,
     ) -> Result<Subscriber<Item>, Failure> {
         let after = text_field(&asked.request, stream.after_field).unwrap_or_default();
-        let position = if after.is_empty() { Some((index, u32::MAX)) } else { parse(&after) };
+        let position = if after.is_empty() { Some((index, u32::MAX)) } else { parse_position(&after) };
         let mut subscriber = Subscriber {
             position: position.ok_or_else(|| Failure::invalid_argument(format!("{after:?} is not a position")))?,
             position_field: stream.position_field,
             topics: BTreeSet::new(),
             prefixes: Vec::new(),
-            asked,
-            checked: 0,
+            call: asked,
+            checked_index: 0,
             failure: None,
             item: PhantomData,
         };
-        self.select(&mut subscriber, selection, index);
+        self.restore_selection(&mut subscriber, selection, index);
         Ok(subscriber)
     }
 
     /// Gives a subscriber the topics that it had at its position. `selection` is the one after the entry `index`, so
     /// this undoes each later `follow` and `unfollow`, the newest first.
-    fn select<Item>(&self, subscriber: &mut Subscriber<Item>, selection: &Selection, index: u64) {
-        let method = subscriber.asked.method;
+    fn restore_selection<Item>(&self, subscriber: &mut Subscriber<Item>, selection: &Selection, index: u64) {
+        let method = subscriber.call.method;
         let topic = |key: &String| format!("{method}/{key}");
         subscriber.topics = selection.keys.iter().map(topic).collect();
         subscriber.prefixes = selection.prefixes.iter().map(topic).collect();
-        subscriber.checked = index;
-        for (_, emitted) in self.after(subscriber.position).iter().rev() {
-            if let Emitted::Link { topic, other, is_followed } = emitted
+        subscriber.checked_index = index;
+        for (_, emitted) in self.events_after(subscriber.position).iter().rev() {
+            if let EventRecord::Link { topic, other, is_followed } = emitted
                 && subscriber.selects(topic)
             {
-                subscriber.link(other, !is_followed);
+                subscriber.set_followed(other, !is_followed);
             }
         }
     }
@@ -176,30 +178,30 @@ impl Live {
         &self,
         subscriber: &mut Subscriber<Item>,
         index: u64,
-        reselect: impl Fn(&Asked) -> Result<Selection, Failure>,
+        reselect: impl Fn(&SubscribeCall) -> Result<Selection, Failure>,
     ) -> Result<Vec<Item>, prost::DecodeError> {
         let mut items = Vec::new();
-        for (position, emitted) in self.after(subscriber.position) {
+        for (position, emitted) in self.events_after(subscriber.position) {
             if subscriber.failure.is_some() {
                 break;
             }
             subscriber.position = *position;
             match emitted {
-                Emitted::Link { topic, other, .. }
-                    if other == RECHECK && subscriber.selects(topic) && subscriber.checked < position.0 =>
+                EventRecord::Link { topic, other, .. }
+                    if other == RECHECK && subscriber.selects(topic) && subscriber.checked_index < position.0 =>
                 {
-                    match reselect(&subscriber.asked) {
-                        Ok(selection) => self.select(subscriber, &selection, index),
+                    match reselect(&subscriber.call) {
+                        Ok(selection) => self.restore_selection(subscriber, &selection, index),
                         Err(failure) => subscriber.failure = Some(failure),
                     }
                 }
-                Emitted::Message { topic, payload } if subscriber.selects(topic) => {
+                EventRecord::Message { topic, payload } if subscriber.selects(topic) => {
                     let mut encoded = payload.clone();
-                    string::encode(subscriber.position_field, &text(*position), &mut encoded);
+                    string::encode(subscriber.position_field, &format_position(*position), &mut encoded);
                     items.push(Item::decode(encoded.as_slice())?);
                 }
-                Emitted::Link { topic, other, is_followed } if subscriber.selects(topic) => {
-                    subscriber.link(other, *is_followed);
+                EventRecord::Link { topic, other, is_followed } if subscriber.selects(topic) => {
+                    subscriber.set_followed(other, *is_followed);
                 }
                 _ => {}
             }
@@ -207,7 +209,7 @@ impl Live {
         Ok(items)
     }
 
-    fn after(&self, after: Position) -> &[(Position, Emitted)] {
+    fn events_after(&self, after: Position) -> &[(Position, EventRecord)] {
         &self.emitted[self.emitted.partition_point(|(position, _)| *position <= after)..]
     }
 
@@ -237,13 +239,13 @@ impl Live {
     }
 }
 
-fn text(position: Position) -> String {
+fn format_position(position: Position) -> String {
     let (index, number) = position;
     format!("{index}.{number}")
 }
 
 /// Parses "12.0", or "12" for the end of entry 12.
-fn parse(position: &str) -> Option<Position> {
+fn parse_position(position: &str) -> Option<Position> {
     match position.split_once('.') {
         Some((index, number)) => Some((index.parse().ok()?, number.parse().ok()?)),
         None => Some((position.parse().ok()?, u32::MAX)),
@@ -271,9 +273,9 @@ mod tests {
     use crate::{Alarm, Command, Context, Failure, FailureCode, Module, Store, TestMachine, answer};
 
     /// Emits an event for each alarm, and then fails if the alarm's name is "bad".
-    struct Ringing;
+    struct AlarmModule;
 
-    impl Module for Ringing {
+    impl Module for AlarmModule {
         const NAME: &'static str = "ringing";
         const VERSION: &'static str = "1";
         const SCHEMA: u32 = 1;
@@ -299,7 +301,7 @@ mod tests {
 
     #[test]
     fn alarms_fire_once_in_their_order_and_one_that_fails_is_postponed_and_then_parked() {
-        let mut machine = TestMachine::<Ringing>::new();
+        let mut machine = TestMachine::<AlarmModule>::new();
         let set = |cx: &Command<'_>| {
             for (name, in_s) in [("late", 1), ("late", 30), ("early", 20), ("canceled", 1), ("bad", 1)] {
                 cx.set_alarm(name, cx.now_us() + in_s * 1_000_000, &[]);
@@ -320,7 +322,7 @@ mod tests {
 
     #[test]
     fn an_alarm_for_a_past_time_counts_as_set_for_the_time_of_its_write() {
-        let mut machine = TestMachine::<Ringing>::new();
+        let mut machine = TestMachine::<AlarmModule>::new();
         for alarms in [&[("c", 2), ("b", 3)][..], &[("a", 1)]] {
             let set = |cx: &Command<'_>| {
                 alarms.iter().for_each(|(name, at_us)| cx.set_alarm(name, *at_us, &[]));
@@ -349,7 +351,7 @@ mod tests {
             (|cx| (0..9_999).for_each(|_| cx.emit(&"x".repeat(256), &[])), None),
         ];
         for (write, code) in writes {
-            let mut machine = TestMachine::<Ringing>::new();
+            let mut machine = TestMachine::<AlarmModule>::new();
             let outcome = machine.command(|cx| {
                 cx.set_alarm("first", 1, &[]);
                 write(cx);
@@ -358,7 +360,7 @@ mod tests {
             assert_eq!(outcome.err().map(|failure| failure.code), code);
             assert_eq!([machine.events().is_empty(), machine.alarms().is_empty()], [code.is_some(); 2]);
         }
-        let read = TestMachine::<Ringing>::new().query_bytes("any", &[]).unwrap_err();
+        let read = TestMachine::<AlarmModule>::new().query_bytes("any", &[]).unwrap_err();
         assert!(read.message.ends_with("only writes and migrations can do that"), "{read:?}");
     }
 }

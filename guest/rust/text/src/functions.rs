@@ -14,7 +14,7 @@ use rusqlite::{
 };
 
 use crate::{
-    keys::{distinct, indexed_bytes, list},
+    keys::{distinct_words, indexed_bytes, json_array},
     long::LIFT,
     rules::Rules,
     words::{split, split_with_variants},
@@ -41,17 +41,17 @@ pub struct Function {
 
 /// All functions. Modules call only `text_snippet` themselves.
 pub const FUNCTIONS: [Function; 11] = [
-    Function { name: KEYS, steps: splitting, answer: keys },
+    Function { name: KEYS, steps: split_cost, answer: keys },
     Function { name: LIFT, steps: |_| 0, answer: |_| Ok(Value::Null) },
-    Function { name: "text_query", steps: splitting, answer: |call| query(call, 0, Rules::First).map(Value::Text) },
-    Function { name: "text_query2", steps: splitting, answer: |call| query(call, 0, Rules::Latest).map(Value::Text) },
-    Function { name: "text_rank", steps: searching, answer: rank },
-    Function { name: "text_rank_of", steps: searching, answer: rank },
-    Function { name: "text_snippet", steps: marking, answer: snippet },
-    Function { name: "text_snippet_of", steps: marking, answer: snippet },
-    Function { name: "text_terms", steps: splitting, answer: terms },
-    Function { name: "text_words", steps: splitting, answer: |call| words(call, Rules::First) },
-    Function { name: "text_words2", steps: splitting, answer: |call| words(call, Rules::Latest) },
+    Function { name: "text_query", steps: split_cost, answer: |call| query(call, 0, Rules::First).map(Value::Text) },
+    Function { name: "text_query2", steps: split_cost, answer: |call| query(call, 0, Rules::Latest).map(Value::Text) },
+    Function { name: "text_rank", steps: rank_cost, answer: rank },
+    Function { name: "text_rank_of", steps: rank_cost, answer: rank },
+    Function { name: "text_snippet", steps: snippet_cost, answer: snippet },
+    Function { name: "text_snippet_of", steps: snippet_cost, answer: snippet },
+    Function { name: "text_terms", steps: split_cost, answer: terms },
+    Function { name: "text_words", steps: split_cost, answer: |call| words(call, Rules::First) },
+    Function { name: "text_words2", steps: split_cost, answer: |call| words(call, Rules::Latest) },
 ];
 
 impl Function {
@@ -92,47 +92,47 @@ impl Call<'_> {
 
     /// The position in the SQL call of the logical argument `at`; `None` if it is missing. In a lifted call, argument 0
     /// is the last one, and all others are one position earlier.
-    fn place(&self, at: usize) -> Option<usize> {
+    fn argument_position(&self, at: usize) -> Option<usize> {
         (at < self.len()).then(|| at.checked_sub(self.is_lifted.into()).unwrap_or(self.len()))
     }
 
     fn value(&self, at: usize) -> Option<ValueRef<'_>> {
-        self.place(at).map(|place| self.context.get_raw(place))
+        self.argument_position(at).map(|place| self.context.get_raw(place))
     }
 }
 
-fn bytes<'c>(call: &'c Call<'_>, at: usize) -> &'c [u8] {
+fn argument_bytes<'c>(call: &'c Call<'_>, at: usize) -> &'c [u8] {
     call.value(at).and_then(|value| value.as_bytes().ok()).unwrap_or_default()
 }
 
 /// The SQL steps of a function that splits its arguments into words, in proportion to their bytes.
-fn splitting(call: &Call<'_>) -> u64 {
+fn split_cost(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 2 } else { 8 };
-    (0..call.len()).map(|at| bytes(call, at).len() as u64).sum::<u64>() / bytes_per_step
+    (0..call.len()).map(|at| argument_bytes(call, at).len() as u64).sum::<u64>() / bytes_per_step
 }
 
 /// The SQL steps of `text_rank`, which scans the row's words once for each line of the query.
-fn searching(call: &Call<'_>) -> u64 {
+fn rank_cost(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 64 } else { 512 };
-    let words = bytes(call, 0);
-    let query = bytes(call, 1);
+    let words = argument_bytes(call, 0);
+    let query = argument_bytes(call, 1);
     let lines = query.split(|byte| *byte == b'\n').count();
     (lines as u64 * words.len() as u64 + query.len() as u64) / bytes_per_step + lines as u64
 }
 
 /// The SQL steps of `text_snippet`, which splits its text and scans it for each line of the query. The default limit of
 /// steps suffices for 20 snippets of the longest text.
-fn marking(call: &Call<'_>) -> u64 {
+fn snippet_cost(call: &Call<'_>) -> u64 {
     if call.engine == Rules::First {
-        return 2 * splitting(call);
+        return 2 * split_cost(call);
     }
     let lines = query(call, 1, call.engine).map_or(0, |query| query.lines().count());
-    let text = bytes(call, 0).len() as u64;
-    text / 16 + lines as u64 * text / 256 + bytes(call, 1).len() as u64
+    let text = argument_bytes(call, 0).len() as u64;
+    text / 16 + lines as u64 * text / 256 + argument_bytes(call, 1).len() as u64
 }
 
 /// An argument as text. It is empty if it is missing, NULL or a blob.
-fn text<'c>(call: &'c Call<'_>, at: usize) -> Cow<'c, str> {
+fn argument_text<'c>(call: &'c Call<'_>, at: usize) -> Cow<'c, str> {
     match call.value(at) {
         Some(ValueRef::Text(text)) => {
             str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text), Cow::Borrowed)
@@ -144,7 +144,7 @@ fn text<'c>(call: &'c Call<'_>, at: usize) -> Cow<'c, str> {
 }
 
 /// The longest prefix of `text` that has at most `bytes` bytes and ends at a character boundary.
-fn head(text: &str, bytes: usize) -> &str {
+fn truncated(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
 
@@ -154,8 +154,8 @@ fn words(call: &Call<'_>, rules: Rules) -> Result<Value> {
     let mut bytes_left = TEXT_BYTES_MAX;
     for at in 0..call.len() {
         words.push_str(if at == 0 { " " } else { "\n " });
-        let text = text(call, at);
-        split_with_variants(head(&text, bytes_left), rules, |word| words.extend([&word.text, " "]));
+        let text = argument_text(call, at);
+        split_with_variants(truncated(&text, bytes_left), rules, |word| words.extend([&word.text, " "]));
         bytes_left = bytes_left.saturating_sub(text.len());
     }
     if call.engine == Rules::Latest {
@@ -166,19 +166,19 @@ fn words(call: &Call<'_>, rules: Rules) -> Result<Value> {
 
 /// `text_keys(words)`: each word once, as a JSON array.
 fn keys(call: &Call<'_>) -> Result<Value> {
-    Ok(Value::Text(list(&Vec::from_iter(distinct(&text(call, 0))))))
+    Ok(Value::Text(json_array(&Vec::from_iter(distinct_words(&argument_text(call, 0))))))
 }
 
 /// `text_query(search, mode)`: converts a user's search to a query. The search is the argument `at`, and the mode the
 /// next.
 fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
-    let mode = text(call, at + 1);
+    let mode = argument_text(call, at + 1);
     if !matches!(&*mode, "" | "words" | "prefix" | "phrase") {
         return Err(Error::UserFunctionError("the mode of a search is 'words', 'prefix' or 'phrase'".into()));
     }
     let mut query = String::new();
     let mut count = 0;
-    split(head(&text(call, at), TEXT_BYTES_MAX), rules, |word| {
+    split(truncated(&argument_text(call, at), TEXT_BYTES_MAX), rules, |word| {
         count += 1;
         // A word continues the previous line if a row must have both in sequence. Otherwise it begins a new line.
         let separator = match count {
@@ -199,7 +199,7 @@ fn query(call: &Call<'_>, at: usize, rules: Rules) -> Result<String> {
 /// `text_terms(query)`: for each word of a query, the first and the last key of the index that it stands for, as a JSON
 /// object.
 fn terms(call: &Call<'_>) -> Result<Value> {
-    let query = text(call, 0);
+    let query = argument_text(call, 0);
     let range = |word: &str| match word.strip_suffix(' ') {
         Some(whole) => format!("\"{whole}\":\"{whole}\""),
         None => format!("\"{word}\":\"{word}{}\"", char::MAX),
@@ -211,8 +211,8 @@ fn terms(call: &Call<'_>) -> Result<Value> {
 /// `text_rank(words, query)`: NULL unless the row matches. Like BM25, a repetition counts less each time, and less in a
 /// long text. It uses no statistics of the table, which would tell of rows that the caller may not see.
 fn rank(call: &Call<'_>) -> Result<Value> {
-    let words = text(call, 0);
-    let query = text(call, 1);
+    let words = argument_text(call, 0);
+    let query = argument_text(call, 1);
     let mut rank = 0.0;
     for run in query.lines() {
         let mut score = 0.0;
@@ -231,12 +231,12 @@ fn rank(call: &Call<'_>) -> Result<Value> {
 /// `text_snippet(text, search, mode, words)`: an excerpt of about `words` words around the first match, as a JSON
 /// array. Its pieces alternate between other text and matches, beginning with other text: `["…the ", "cat", " sat"]`.
 fn snippet(call: &Call<'_>) -> Result<Value> {
-    let text = text(call, 0);
+    let text = argument_text(call, 0);
     let query = query(call, 1, call.engine)?;
-    let word_count: Option<u32> = call.place(3).map_or(Ok(None), |place| call.context.get(place))?;
+    let word_count: Option<u32> = call.argument_position(3).map_or(Ok(None), |place| call.context.get(place))?;
     let word_count = word_count.map_or(SNIPPET_WORDS, |word_count| word_count.max(1) as usize);
-    let text = head(&text, TEXT_BYTES_MAX);
-    let places = found_in(text, &query, call.engine);
+    let text = truncated(&text, TEXT_BYTES_MAX);
+    let places = mark_matches(text, &query, call.engine);
     let bytes_max = if call.engine == Rules::First { usize::MAX } else { STRETCH_BYTES_MAX };
     let first_match = places.iter().position(|(_, is_found)| *is_found).unwrap_or(0);
     // A quarter of the shown words precede the first match, or more if the match is near the end of the text.
@@ -273,7 +273,7 @@ fn snippet(call: &Call<'_>) -> Result<Value> {
 }
 
 /// The byte range of each word of a text, and whether the word is part of a match of some line of the query.
-fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> {
+fn mark_matches(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> {
     let mut words = String::from(" ");
     let mut starts = Vec::new();
     let mut places = Vec::new();
@@ -308,7 +308,7 @@ fn found_in(text: &str, query: &str, rules: Rules) -> Vec<(Range<usize>, bool)> 
 /// ellipsis.
 fn append(pieces: &mut [String], text: &str, bytes_max: usize) {
     let Some(piece) = pieces.last_mut() else { return };
-    for character in head(text, bytes_max).chars().chain((text.len() > bytes_max).then_some('…')) {
+    for character in truncated(text, bytes_max).chars().chain((text.len() > bytes_max).then_some('…')) {
         match character {
             '"' | '\\' | ..' ' => drop(write!(piece, "\\u{:04x}", u32::from(character))),
             _ => piece.push(character),

@@ -23,11 +23,11 @@ const USAGE: &str =
 /// Maximum number of indexed columns, which are the arguments of one function.
 const COLUMNS_MAX: usize = 32;
 /// What follows an index's name in those of its objects.
-const ENDINGS: [&str; 8] = ["", "_rows", "_words", "_added", "_removed", "_build", "_insert", "_update"];
+const OBJECT_SUFFIXES: [&str; 8] = ["", "_rows", "_words", "_added", "_removed", "_build", "_insert", "_update"];
 /// The columns that stand beside those of the key.
 const OWN_COLUMNS: [&str; 4] = ["in_index", "rank", "text_row", "text_words"];
 /// The bytes of texts at which the groups of long rows begin and end. Each group is indexed by a statement of its own.
-const LENGTHS: [i64; 6] = [1_500, 6_000, 24_000, 96_000, 384_000, i64::MAX];
+const LENGTH_GROUP_BOUNDS: [i64; 6] = [1_500, 6_000, 24_000, 96_000, 384_000, i64::MAX];
 
 /// Why an index cannot be created or dropped.
 #[derive(Debug)]
@@ -83,12 +83,13 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
     let Some(kind) = tokens.next() else { return Ok(None) };
     if verb.is("drop") && (kind.is("table") || kind.is("index")) {
         // The longest valid rest, `IF EXISTS main . name ;`, has six tokens. A seventh shows that there are too many.
-        let name = dropped(&tokens.take(7).collect::<Vec<_>>()).unwrap_or_default();
+        let name = dropped_object_name(&tokens.take(7).collect::<Vec<_>>()).unwrap_or_default();
         if kind.is("index") {
             return check_unused(conn, &name).map(|()| None);
         }
         // Dropping a table first drops its text indexes. A table without any needs no rewriting.
-        let mut statements: Vec<String> = of_table(conn, &name)?.iter().flat_map(|index| removal(index)).collect();
+        let mut statements: Vec<String> =
+            indexes_of_table(conn, &name)?.iter().flat_map(|index| drop_statements(index)).collect();
         statements.push(sql.to_owned());
         return Ok((statements.len() > 1).then_some(Changes { statements, undo: Vec::new() }));
     }
@@ -101,10 +102,10 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
     let has_if_clause = all.len() > if_clause.len() && if_clause.iter().zip(&all).all(|(word, token)| token.is(word));
     let (name, rest) = all[if has_if_clause { if_clause.len() } else { 0 }..].split_first().ok_or_else(usage)?;
     let name = name.name().ok_or_else(usage)?;
-    let statements = match (verb.is("create"), exists(conn, &name)?) {
+    let statements = match (verb.is("create"), index_exists(conn, &name)?) {
         (false, _) if !rest.is_empty() => return Err(usage()),
-        (true, false) => return Index::declared(conn, name, rest, rules)?.changes(conn).map(Some),
-        (false, true) => removal(&name),
+        (true, false) => return Index::parse_declaration(conn, name, rest, rules)?.changes(conn).map(Some),
+        (false, true) => drop_statements(&name),
         _ if has_if_clause => Vec::new(),
         (true, true) => return Err(Error::Invalid(format!("the text index {name} exists already"))),
         (false, false) => return Err(Error::Invalid(format!("no such text index: {name}"))),
@@ -113,7 +114,7 @@ pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Opti
 }
 
 /// The name in what follows DROP TABLE or DROP INDEX.
-fn dropped(tokens: &[Token<'_>]) -> Option<String> {
+fn dropped_object_name(tokens: &[Token<'_>]) -> Option<String> {
     let tokens = tokens.split_last().filter(|(last, _)| last.is(";")).map_or(tokens, |(_, before)| before);
     let has_if_exists = tokens.len() > 2 && tokens[0].is("if") && tokens[1].is("exists");
     match &tokens[if has_if_exists { 2 } else { 0 }..] {
@@ -124,12 +125,12 @@ fn dropped(tokens: &[Token<'_>]) -> Option<String> {
 }
 
 /// The names of a table's text indexes.
-fn of_table(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+fn indexes_of_table(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let sql = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE ORDER BY name";
     let mut names = Vec::new();
     for trigger in conn.prepare(sql)?.query_map([table], |row| row.get::<_, String>(0))? {
         match trigger?.strip_suffix("_insert") {
-            Some(name) if exists(conn, name)? => names.push(name.to_owned()),
+            Some(name) if index_exists(conn, name)? => names.push(name.to_owned()),
             _ => {}
         }
     }
@@ -143,7 +144,7 @@ fn check_unused(conn: &Connection, index: &str) -> Result<(), Error> {
         = (SELECT group_concat(\"to\") FROM pragma_foreign_key_list(?2 || '_rows'))";
     let sql = "SELECT tbl_name FROM sqlite_schema WHERE type = 'index' AND name = ?1 COLLATE NOCASE";
     let table: String = conn.query_row(sql, [index], |row| row.get(0)).optional()?.unwrap_or_default();
-    for name in of_table(conn, &table)? {
+    for name in indexes_of_table(conn, &table)? {
         if conn.query_row(IS_KEY, [&table, &name, index], |row| row.get(0))? {
             return Err(Error::Invalid(format!("{index} is the key of the text index {name}: drop that first")));
         }
@@ -152,19 +153,19 @@ fn check_unused(conn: &Connection, index: &str) -> Result<(), Error> {
 }
 
 /// Whether a text index has this name. It is recognized by its trigger `NAME_added`.
-fn exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
+fn index_exists(conn: &Connection, name: &str) -> rusqlite::Result<bool> {
     let sql = "SELECT count(1) > 0 FROM sqlite_schema WHERE name = (?1 || '_added') COLLATE NOCASE AND instr(sql, 'text_keys(')";
     conn.query_row(sql, [name], |row| row.get(0))
 }
 
 /// The names of the indexes that have the first rules, in lower case.
-pub(crate) fn with_first_rules(conn: &Connection) -> rusqlite::Result<BTreeSet<String>> {
+pub(crate) fn indexes_with_first_rules(conn: &Connection) -> rusqlite::Result<BTreeSet<String>> {
     let sql = "SELECT lower(tbl_name) FROM sqlite_schema \
         WHERE type = 'trigger' AND name = tbl_name || '_build' AND instr(sql, ', text_words(')";
     conn.prepare_cached(sql)?.query_map([], |row| row.get(0))?.collect()
 }
 
-fn removal(name: &str) -> Vec<String> {
+fn drop_statements(name: &str) -> Vec<String> {
     let triggers = [("TRIGGER", "_insert"), ("TRIGGER", "_update")];
     let objects = triggers.into_iter().chain([("VIEW", ""), ("TABLE", "_rows"), ("TABLE", "_words")]);
     objects.map(|(kind, ending)| format!("DROP {kind} IF EXISTS {}", quote(&format!("{name}{ending}")))).collect()
@@ -183,7 +184,7 @@ struct Index {
 
 impl Index {
     /// Parses `ON table (column, …) [DEFERRED]`, which follows the index's name, and checks it against the schema.
-    fn declared(conn: &Connection, name: String, rest: &[Token<'_>], rules: Rules) -> Result<Self, Error> {
+    fn parse_declaration(conn: &Connection, name: String, rest: &[Token<'_>], rules: Rules) -> Result<Self, Error> {
         let is_deferred = rest.last().is_some_and(|last| last.is("deferred"));
         let [on, table, open, list @ .., close] = &rest[..rest.len() - usize::from(is_deferred)] else {
             return Err(usage());
@@ -198,7 +199,7 @@ impl Index {
         if list.len() >= 2 * COLUMNS_MAX {
             return Err(Error::Invalid(format!("a text index has at most {COLUMNS_MAX} columns")));
         }
-        for taken in ENDINGS.map(|ending| format!("{name}{ending}")) {
+        for taken in OBJECT_SUFFIXES.map(|ending| format!("{name}{ending}")) {
             let sql = "SELECT count(1) > 0 FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE";
             if conn.query_row(sql, [&taken], |row| row.get(0))? {
                 return Err(Error::Invalid(format!("the text index needs the name {taken}, which is taken")));
@@ -217,28 +218,31 @@ impl Index {
     }
 
     /// Formats each column of the key with `text`, and joins the results with `between`.
-    fn each(&self, between: &str, text: impl Fn(&str) -> String) -> String {
+    fn join_key_columns(&self, between: &str, text: impl Fn(&str) -> String) -> String {
         self.key.iter().map(|(column, _)| text(column)).collect::<Vec<_>>().join(between)
     }
 
     /// The statement that indexes rows, up to and including its `WHERE`. The caller appends the condition.
-    fn addition(&self) -> String {
+    fn insert_prefix(&self) -> String {
         let rows = quote(&format!("{}_rows", self.name));
-        let key = self.each(", ", str::to_owned);
+        let key = self.join_key_columns(", ", str::to_owned);
         let words = format!("text_words{}({})", self.rules.suffix(), self.columns.join(", "));
         format!("INSERT INTO {rows} ({key}, text_words) SELECT {key}, {words} FROM {} WHERE", self.table)
     }
 
     /// Creates the index, and adds the table's rows.
     fn changes(&self, conn: &Connection) -> Result<Changes, Error> {
-        let mut statements = self.creation();
-        let mut undo = removal(&self.name);
-        let insert = self.addition();
+        let mut statements = self.create_statements();
+        let mut undo = drop_statements(&self.name);
+        let insert = self.insert_prefix();
         let table = &self.table;
         // A deferred index starts empty, so its condition holds for no row. Rows with NULL in the key are never added
         // here.
-        let condition =
-            if self.is_deferred { "0".to_owned() } else { self.each(" AND ", |column| format!("{column} NOT NULL")) };
+        let condition = if self.is_deferred {
+            "0".to_owned()
+        } else {
+            self.join_key_columns(" AND ", |column| format!("{column} NOT NULL"))
+        };
         if self.is_deferred
             || self.rules == Rules::First
             || !conn.prepare(&format!("SELECT 1 FROM {table}"))?.exists([])?
@@ -250,16 +254,16 @@ impl Index {
         // indexes the short rows. The keys of the long rows are listed in a temporary table, and each group of similar
         // lengths is indexed by a statement of its own.
         let long_rows = quote(&format!("{}_build", self.name));
-        let key = self.each(", ", str::to_owned);
+        let key = self.join_key_columns(", ", str::to_owned);
         let lengths: Vec<_> = self.columns.iter().map(|column| format!("ifnull(octet_length({column}), 0)")).collect();
         let bytes = lengths.join(" + ");
-        let short_bytes_max = LENGTHS[0];
+        let short_bytes_max = LENGTH_GROUP_BOUNDS[0];
         statements.extend([
             format!("{insert} {condition} AND {bytes} < {short_bytes_max}"),
             format!("CREATE TABLE {long_rows} (rank, {key}, PRIMARY KEY (rank, {key})) WITHOUT ROWID"),
             format!("INSERT INTO {long_rows} SELECT {bytes}, {key} FROM {table} WHERE {bytes} >= {short_bytes_max} AND {condition}"),
         ]);
-        for (from, to) in LENGTHS.iter().zip(&LENGTHS[1..]) {
+        for (from, to) in LENGTH_GROUP_BOUNDS.iter().zip(&LENGTH_GROUP_BOUNDS[1..]) {
             statements.push(format!(
                 "{insert} ({key}) IN (SELECT {key} FROM {long_rows} WHERE rank >= {from} AND rank < {to})"
             ));
@@ -270,18 +274,19 @@ impl Index {
     }
 
     /// The statements that create the index's tables, its view and its triggers. The top of this file describes them.
-    fn creation(&self) -> Vec<String> {
+    fn create_statements(&self) -> Vec<String> {
         let Self { table, columns, .. } = self;
         let object = |ending: &str| quote(&format!("{}{ending}", self.name));
         let view = object("");
         let rows = object("_rows");
         let words = object("_words");
-        let key = self.each(", ", str::to_owned);
+        let key = self.join_key_columns(", ", str::to_owned);
         let key_declarations =
             self.key.iter().map(|(column, kind)| format!("{column} {kind} NOT NULL, ")).collect::<Vec<_>>().concat();
-        let keys_equal =
-            |one: &str, other: &str| self.each(" AND ", |column| format!("{one}.{column} = {other}.{column}"));
-        let insert = self.addition();
+        let keys_equal = |one: &str, other: &str| {
+            self.join_key_columns(" AND ", |column| format!("{one}.{column} = {other}.{column}"))
+        };
+        let insert = self.insert_prefix();
         // A trigger that indexes a row again: it deletes and inserts the rows whose key is that of one of the `sides`.
         let trigger = |ending: &str, when: String, sides: &[&str]| {
             let matches_any_side =

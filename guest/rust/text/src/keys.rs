@@ -14,12 +14,12 @@ const WORDS_BYTES_MAX: usize = (1 << 20) - (16 << 10);
 const LIST_BYTES_MAX: usize = 1_900;
 
 /// Each word once.
-pub(crate) fn distinct(words: &str) -> BTreeSet<&str> {
+pub(crate) fn distinct_words(words: &str) -> BTreeSet<&str> {
     words.split_ascii_whitespace().collect()
 }
 
 /// A JSON array. No word has a character that JSON escapes.
-pub(crate) fn list(keys: &[&str]) -> String {
+pub(crate) fn json_array(keys: &[&str]) -> String {
     if keys.is_empty() { "[]".to_owned() } else { format!("[\"{}\"]", keys.join("\",\"")) }
 }
 
@@ -52,27 +52,30 @@ pub fn words_of_row(index: &str) -> String {
 #[must_use]
 pub fn changes_of_keys(index: &str, before: &str, after: &str) -> [(String, Vec<String>); 2] {
     let words = quote(&format!("{index}_words"));
-    let before = distinct(before);
-    let after = distinct(after);
+    let before = distinct_words(before);
+    let after = distinct_words(after);
     let removal = format!("DELETE FROM {words} WHERE word IN (SELECT value FROM json_each(?2)) AND text_row = ?1");
     let addition = format!("INSERT INTO {words} SELECT value, ?1 FROM json_each(?2)");
-    [(removal, lists(before.difference(&after).copied())), (addition, lists(after.difference(&before).copied()))]
+    [
+        (removal, chunked_json_arrays(before.difference(&after).copied())),
+        (addition, chunked_json_arrays(after.difference(&before).copied())),
+    ]
 }
 
 /// Splits keys into JSON arrays of about [`LIST_BYTES_MAX`] bytes at most.
-fn lists<'k>(keys: impl Iterator<Item = &'k str>) -> Vec<String> {
+fn chunked_json_arrays<'k>(keys: impl Iterator<Item = &'k str>) -> Vec<String> {
     let mut lists = Vec::new();
     let mut next = Vec::new();
     let mut bytes = 0;
     for key in keys {
         let more = key.len() + "\"\",".len();
         if bytes + more > LIST_BYTES_MAX {
-            lists.push(list(&std::mem::take(&mut next)));
+            lists.push(json_array(&std::mem::take(&mut next)));
             bytes = 0;
         }
         next.push(key);
         bytes += more;
     }
-    lists.extend((!next.is_empty()).then(|| list(&next)));
+    lists.extend((!next.is_empty()).then(|| json_array(&next)));
     lists
 }

@@ -55,10 +55,10 @@ pub fn expanded(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<
     if tokens::mentions(sql, LIFT) && !(lifts && long::is_well_formed(sql)) {
         return Err(Error::Invalid(format!("the name {LIFT} is reserved for text indexes")));
     }
-    let with_snippets = if lifts { long::with_snippets(sql) } else { None };
+    let with_snippets = if lifts { long::with_lifted_snippets(sql) } else { None };
     let sql = with_snippets.as_deref().unwrap_or(sql);
     if !tokens::mentions(sql, search::NAME) {
         return Ok(with_snippets);
     }
-    Ok(search::written_out(sql, &index::with_first_rules(conn)?, rules).or(with_snippets))
+    Ok(search::expand_searches(sql, &index::indexes_with_first_rules(conn)?, rules).or(with_snippets))
 }

@@ -17,7 +17,7 @@ const AFTER_COLUMNS: [&str; 11] =
     ["from", "where", "group", "having", "window", "order", "limit", "union", "except", "intersect", ";"];
 
 /// The SQL of the two final arguments with which a `*_of` function gets `column`: the call of [`LIFT`], and the column.
-pub(crate) fn passed(column: &str) -> String {
+pub(crate) fn lifted_arguments(column: &str) -> String {
     format!("{LIFT}(octet_length({column})),{column}")
 }
 
@@ -30,7 +30,7 @@ fn has_tcl_parameter(tokens: &[Token<'_>]) -> bool {
 }
 
 /// The column that these tokens begin with, and the number of its tokens.
-fn column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
+fn leading_column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
     match tokens {
         // Parameters are numbered in their order, so none may move.
         [name, ..] if name.text.starts_with('$') => None,
@@ -45,8 +45,8 @@ fn column(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 /// Rewrites a call of `text_snippet` as one of `text_snippet_of`. `call` has the tokens from the function's name to the
 /// closing parenthesis, and `next` follows them. `None` unless the call is a whole result column, and its first
 /// argument is the name of a column.
-fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
-    let (column, length) = column(call.get(2..)?)?;
+fn lifted_snippet_call(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
+    let (column, length) = leading_column(call.get(2..)?)?;
     let comma = call.get(2 + length).filter(|comma| comma.is(","))?;
     let start = call.first()?.at;
     let close = call.last()?.at;
@@ -56,13 +56,13 @@ fn snippet(sql: &str, call: &[Token<'_>], next: &Token<'_>) -> Option<String> {
         _ if next.is(",") || next.is("from") => format!(" AS {}", quote(sql[start..next.at].trim_ascii_end())),
         _ => return None,
     };
-    Some(format!("{SNIPPET}_of({},{}){alias}", &sql[comma.at + 1..close], passed(&column)))
+    Some(format!("{SNIPPET}_of({},{}){alias}", &sql[comma.at + 1..close], lifted_arguments(&column)))
 }
 
 /// Finds the function calls with which a result column of a SELECT begins, in the order of their closing parentheses.
 /// Returns the tokens of each call, and the token after it. Finds none if a closing parenthesis has no partner, or if
 /// this crate's tokens may differ from SQLite's.
-fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
+fn result_column_calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
     let mut calls = Vec::new();
     let mut is_in_columns = false;
     // For each open parenthesis: its token's number, and whether it stands among the result columns of a SELECT.
@@ -88,15 +88,15 @@ fn calls<'t, 's>(tokens: &'t [Token<'s>]) -> Vec<(&'t [Token<'s>], Token<'s>)> {
 }
 
 /// Rewrites the statement's snippets of columns as calls of `text_snippet_of`; `None` if it has no such snippet.
-pub(crate) fn with_snippets(sql: &str) -> Option<String> {
+pub(crate) fn with_lifted_snippets(sql: &str) -> Option<String> {
     let tokens: Vec<Token<'_>> = mentions(sql, SNIPPET).then(|| tokens(sql).collect())?;
     let mut text = String::new();
     let mut copied = 0;
-    for (call, next) in calls(&tokens) {
+    for (call, next) in result_column_calls(&tokens) {
         if let [name, .., close] = call
             && name.is(SNIPPET)
             && name.at >= copied
-            && let Some(lifted) = snippet(sql, call, &next)
+            && let Some(lifted) = lifted_snippet_call(sql, call, &next)
         {
             text.extend([&sql[copied..name.at], &lifted]);
             copied = close.at + 1;
@@ -106,12 +106,12 @@ pub(crate) fn with_snippets(sql: &str) -> Option<String> {
 }
 
 /// Whether a call is one of `text_rank_of` or `text_snippet_of`, which restore the limit on values, and ends with the
-/// arguments that [`passed`] writes. The column has one token (`name`) or three (`table.name`).
-fn takes_column(call: &[Token<'_>]) -> bool {
+/// arguments that [`lifted_arguments`] writes. The column has one token (`name`) or three (`table.name`).
+fn is_lifted_call(call: &[Token<'_>]) -> bool {
     let [name, inside @ .., _] = call else { return false };
     let ends_with = |length: usize| {
-        let (column, _) = column(&inside[inside.len().checked_sub(length)?..])?;
-        let text = format!(",{}", passed(&column));
+        let (column, _) = leading_column(&inside[inside.len().checked_sub(length)?..])?;
+        let text = format!(",{}", lifted_arguments(&column));
         let wanted: Vec<&str> = tokens(&text).map(|token| token.text).collect();
         Some(inside[inside.len().checked_sub(wanted.len())?..].iter().map(|token| token.text).eq(wanted))
     };
@@ -122,5 +122,6 @@ fn takes_column(call: &[Token<'_>]) -> bool {
 /// an alias. Anywhere else, it would let a module lift the limit on the length of values.
 pub(crate) fn is_well_formed(sql: &str) -> bool {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
-    calls(&tokens).iter().filter(|(call, next)| next.is("as") && takes_column(call)).count() == occurrences(sql, LIFT)
+    result_column_calls(&tokens).iter().filter(|(call, next)| next.is("as") && is_lifted_call(call)).count()
+        == occurrences(sql, LIFT)
 }

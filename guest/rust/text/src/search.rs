@@ -13,15 +13,15 @@ pub(crate) const NAME: &str = "text_search";
 /// Number of a word's rows at which counting them ends.
 const COUNTED_MAX: u32 = 1_000;
 /// What stands before the suffix of the rules and the arguments of the search.
-const BEFORE: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query";
+const SUBQUERY_START: &str = "(WITH text_asked(query) AS MATERIALIZED (SELECT text_query";
 
-/// The SQL that follows the arguments of a search, and completes the subquery that [`BEFORE`] begins.
+/// The SQL that follows the arguments of a search, and completes the subquery that [`SUBQUERY_START`] begins.
 ///
 /// It chooses the rarest word by counting up to [`COUNTED_MAX`] rows of each. Of words with that many rows, the rarest
 /// is the one whose counted rows reach the highest row number. The OFFSET keeps SQLite from computing each rank twice.
-fn after(index: &str, engine: Rules) -> String {
+fn subquery_end(index: &str, engine: Rules) -> String {
     let rank = if engine == Rules::Latest {
-        format!("text_rank_of(text_asked.query,{})", long::passed("r.text_words"))
+        format!("text_rank_of(text_asked.query,{})", long::lifted_arguments("r.text_words"))
     } else {
         "text_rank(r.text_words, text_asked.query)".to_owned()
     };
@@ -49,7 +49,7 @@ fn search_at(tokens: &[Token<'_>]) -> Option<(String, usize)> {
 
 /// The statement with its searches written out; `None` if it has none. `first` are the indexes with the first rules, in
 /// lower case. All others have those of the engine, also one that a view names before it is created.
-pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules) -> Option<String> {
+pub(crate) fn expand_searches(sql: &str, first: &BTreeSet<String>, engine: Rules) -> Option<String> {
     let tokens: Vec<Token<'_>> = tokens(sql).collect();
     let mut text = String::new();
     let mut copied = 0;
@@ -60,11 +60,11 @@ pub(crate) fn written_out(sql: &str, first: &BTreeSet<String>, engine: Rules) ->
         depth += i64::from(token.is("(")) - i64::from(token.is(")"));
         if let Some((index, end)) = search_at(&tokens[number..]) {
             let rules = if first.contains(&index.to_ascii_lowercase()) { Rules::First } else { engine };
-            text.extend([sql.get(copied..tokens[number + 1].at)?, BEFORE, rules.suffix(), "("]);
+            text.extend([sql.get(copied..tokens[number + 1].at)?, SUBQUERY_START, rules.suffix(), "("]);
             open.push((depth, index));
             copied = end;
         } else if let Some((_, index)) = open.pop_if(|(around, _)| token.is(")") && *around == depth) {
-            text.extend([sql.get(copied..token.at)?, &after(&index, engine)]);
+            text.extend([sql.get(copied..token.at)?, &subquery_end(&index, engine)]);
             copied = token.at + 1;
         }
     }

@@ -36,7 +36,7 @@ pub(crate) fn is_optional(character: char) -> bool {
 }
 
 /// The usual one of several characters for the same letter or digit. It must be decomposed, and without its case.
-pub(crate) fn usual(character: char) -> char {
+pub(crate) fn canonical_character(character: char) -> char {
     match character {
         'ɓ' => 'b',
         'ð' | 'ɖ' | 'ɗ' => 'd',
@@ -74,7 +74,7 @@ fn is_digit(character: char) -> bool {
 
 /// The keys of a letter that is also typed with others. For Korean these are the keys of the standard keyboard, so each
 /// state of the input method is a prefix of the word.
-pub(crate) fn keys(letter: char) -> Option<&'static str> {
+pub(crate) fn keystrokes(letter: char) -> Option<&'static str> {
     Some(match letter {
         'þ' => "th",
         // The ligatures of Yiddish.
@@ -105,7 +105,7 @@ pub(crate) fn keys(letter: char) -> Option<&'static str> {
 }
 
 /// The character that these two look like. Most are Indic vowels, which typewriter layouts build from their parts.
-pub(crate) fn joined(first: char, second: char) -> Option<char> {
+pub(crate) fn combined_character(first: char, second: char) -> Option<char> {
     Some(match (first, second) {
         ('अ', '\u{93e}') => 'आ',
         ('अ', '\u{945}') => 'ॲ',
@@ -159,7 +159,7 @@ pub(crate) fn joined(first: char, second: char) -> Option<char> {
 
 /// The place of a mark among those of one Thai, Lao, Khmer or Burmese letter, which look the same in any order. It is
 /// the usual order of typing, so that an unfinished syllable is a prefix.
-pub(crate) fn order(mark: char) -> (u8, char) {
+pub(crate) fn mark_order(mark: char) -> (u8, char) {
     let group = match mark {
         // These change the consonant.
         '\u{ebc}' | '\u{103b}'..='\u{103e}' | '\u{17c9}' | '\u{17ca}' | '\u{17cc}' => 0,

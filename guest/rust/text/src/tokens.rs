@@ -50,7 +50,7 @@ pub(crate) fn mentions(sql: &str, name: &str) -> bool {
 
 /// The length in bytes of the token, comment or white space with which `rest` begins, and whether it is a token.
 /// `first` is the first character of `rest`.
-fn measure(rest: &str, first: char) -> (usize, bool) {
+fn scan_next(rest: &str, first: char) -> (usize, bool) {
     let through = |from: usize, last: &str| rest[from..].find(last).map_or(rest.len(), |at| from + at + last.len());
     match first {
         '-' if rest.starts_with("--") => (through(2, "\n"), false),
@@ -77,7 +77,7 @@ pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
         loop {
             let at = end;
             let rest = &sql[end..];
-            let (length, is_token) = measure(rest, rest.chars().next()?);
+            let (length, is_token) = scan_next(rest, rest.chars().next()?);
             end += length;
             if is_token {
                 return Some(Token { text: &rest[..length], at });

@@ -37,7 +37,7 @@ enum Class {
     Separator,
 }
 
-fn class(character: char, rules: Rules) -> Class {
+fn classify(character: char, rules: Rules) -> Class {
     use Script::{Arabic, Han, Hangul, Hebrew, Hiragana, Inherited, Katakana, Khmer, Lao, Myanmar, Thai};
     let is_latest = rules == Rules::Latest;
     match character {
@@ -64,7 +64,7 @@ fn class(character: char, rules: Rules) -> Class {
 }
 
 /// The base of a letter that Unicode does not decompose, but that people type without its stroke.
-fn base(letter: char) -> Option<&'static str> {
+fn base_letters(letter: char) -> Option<&'static str> {
     Some(match letter {
         'æ' => "ae",
         'đ' => "d",
@@ -91,11 +91,12 @@ impl<F: FnMut(&Word)> Splitter<F> {
     /// Takes the next normalized character, which comes from the bytes `place` of the original text. Depending on its
     /// class, the character extends the current word, ends it, or begins a new one.
     fn push(&mut self, character: char, place: &Range<usize>) {
-        let class = class(character, self.rules);
+        let class = classify(character, self.rules);
         let respells = self.rules == Rules::Latest && !character.is_ascii();
         // Two characters that together look like a single one are replaced with that one.
         if respells
-            && let Some(both) = self.word.text.chars().next_back().and_then(|last| spellings::joined(last, character))
+            && let Some(both) =
+                self.word.text.chars().next_back().and_then(|last| spellings::combined_character(last, character))
         {
             self.word.text.pop();
             self.word.text.push(both);
@@ -116,15 +117,15 @@ impl<F: FnMut(&Word)> Splitter<F> {
         self.word.place.end = place.end;
         if class != Class::Ignored && self.characters < CHARACTERS_MAX {
             self.characters += 1;
-            let replacement = match base(character) {
-                None if respells => spellings::keys(character),
+            let replacement = match base_letters(character) {
+                None if respells => spellings::keystrokes(character),
                 letters => letters,
             };
             match replacement {
                 Some(base) => self.word.text.push_str(base),
                 None if !respells => self.word.text.push(character),
                 None if class == Class::Mark && self.class == Class::Single => self.insert_mark(character),
-                None => self.word.text.push(spellings::usual(character)),
+                None => self.word.text.push(spellings::canonical_character(character)),
             }
         }
     }
@@ -133,7 +134,11 @@ impl<F: FnMut(&Word)> Splitter<F> {
     /// matter.
     fn insert_mark(&mut self, mark: char) {
         let text = &mut self.word.text;
-        match text.char_indices().skip(1).find(|(_, other)| spellings::order(*other) >= spellings::order(mark)) {
+        match text
+            .char_indices()
+            .skip(1)
+            .find(|(_, other)| spellings::mark_order(*other) >= spellings::mark_order(mark))
+        {
             Some((_, other)) if other == mark => {}
             Some((at, _)) => text.insert(at, mark),
             None => text.push(mark),
@@ -163,7 +168,7 @@ pub(crate) fn split(text: &str, rules: Rules, take: impl FnMut(&Word)) {
             _ => character,
         };
         // Symbols such as ™ decompose into letters, but separate words.
-        if character.is_ascii() || class(character, rules) == Class::Separator {
+        if character.is_ascii() || classify(character, rules) == Class::Separator {
             splitter.push(character.to_ascii_lowercase(), &place);
         } else {
             iter::once(character).nfkd().default_case_fold().nfkd().for_each(|part| splitter.push(part, &place));

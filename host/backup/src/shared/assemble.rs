@@ -15,10 +15,10 @@ use telegraft_states::{
 };
 use tokio::task::spawn_blocking;
 
-use super::recipe::{Chunk, Found, Recipe};
+use super::recipe::{BackupContent, Chunk, Recipe};
 use crate::{
-    Computed, Content, Location,
-    names::{RECORDS, cluster_of, module_file, packs_in, records_in},
+    Content, Location, VirtualFile,
+    names::{RECORDS_FOLDER, cluster_of_origin, module_file, packs_location, records_location},
 };
 
 /// Number of chunks that are fetched together, by one request for each of their packs: at most 32 MiB. The number
@@ -41,10 +41,10 @@ const NEEDS_FOLDER: &str = "a scheduled backup needs other files of its `backups
 ///
 /// If the file cannot be read, or is a damaged recipe.
 pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Content> {
-    let recipe = match Recipe::find(location.read(name).await?).await? {
-        Found::Other(content) => return Ok(*content),
-        Found::Damaged => bail!("the backup {name} is damaged or incomplete"),
-        Found::Recipe(recipe) => recipe,
+    let recipe = match Recipe::read_if_present(location.read(name).await?).await? {
+        BackupContent::Other(content) => return Ok(*content),
+        BackupContent::Damaged => bail!("the backup {name} is damaged or incomplete"),
+        BackupContent::Recipe(recipe) => recipe,
     };
     let mut ends = Vec::new();
     let mut bytes = 0;
@@ -52,7 +52,10 @@ pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Cont
         bytes += part.bytes;
         ends.push(bytes);
     }
-    Ok(Content::computed(bytes, Arc::new(Assembled { location: location.clone(), recipe, ends })))
+    Ok(Content::from_virtual_file(
+        bytes,
+        Arc::new(AssembledBackup { location: location.clone(), recipe, part_ends: ends }),
+    ))
 }
 
 /// Reads and checks a module that a backup or a segment of the machine with this location and origin names.
@@ -61,19 +64,19 @@ pub async fn open_backup(location: &Location, name: &str) -> anyhow::Result<Cont
 ///
 /// If it cannot be read, or is damaged.
 pub async fn read_module(machine: &Location, origin: &str, digest: Digest) -> anyhow::Result<Bytes> {
-    let name = module_file(cluster_of(origin), &digest.to_string());
-    let mut content = records_in(&machine.outer()).read(&name).await;
+    let name = module_file(cluster_of_origin(origin), &digest.to_string());
+    let mut content = records_location(&machine.parent()).read(&name).await;
     if content.is_err() && matches!(machine, Location::Folder(_)) {
         // The folder may be named by a link from outside the location.
-        content = records_in(&machine.within("..")).read(&name).await.or(content);
+        content = records_location(&machine.within("..")).read(&name).await.or(content);
     }
-    let module = content.context(NEEDS_FOLDER)?.whole(MODULE_BYTES_MAX).await?;
+    let module = content.context(NEEDS_FOLDER)?.read_to_end(MODULE_BYTES_MAX).await?;
     let checked = spawn_blocking(move || (Digest::of(&module) == digest).then_some(module)).await?;
-    checked.with_context(|| format!("{RECORDS}/{name} is damaged"))
+    checked.with_context(|| format!("{RECORDS_FOLDER}/{name} is damaged"))
 }
 
 /// Reads single chunks of a backup, which may be damaged elsewhere.
-pub struct ChunkReader(Assembled);
+pub struct ChunkReader(AssembledBackup);
 
 impl ChunkReader {
     /// Opens a backup. `None` if its recipe is damaged, or if it is a complete file: that has its rows in other pages.
@@ -82,8 +85,10 @@ impl ChunkReader {
     ///
     /// If the file cannot be read.
     pub async fn open(location: &Location, name: &str) -> anyhow::Result<Option<Self>> {
-        let Found::Recipe(recipe) = Recipe::find(location.read(name).await?).await? else { return Ok(None) };
-        Ok(Some(Self(Assembled { location: location.clone(), recipe, ends: Vec::new() })))
+        let BackupContent::Recipe(recipe) = Recipe::read_if_present(location.read(name).await?).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Self(AssembledBackup { location: location.clone(), recipe, part_ends: Vec::new() })))
     }
 
     /// What the backup's databases have at the places of these chunks, without what is damaged or cannot be read.
@@ -104,26 +109,26 @@ impl ChunkReader {
     }
 
     async fn read(&self, id: ChunkId, position: u32) -> Option<ChunkCopy> {
-        let content = self.0.chunks(&[position]).await.ok()?;
+        let content = self.0.fetch_chunks(&[position]).await.ok()?;
         Some(ChunkCopy { id, content: content.into() })
     }
 }
 
 /// A complete backup, assembled on demand from its recipe.
 #[derive(Debug)]
-struct Assembled {
+struct AssembledBackup {
     location: Location,
     recipe: Recipe,
     /// For each part of the recipe, the offset in the complete backup at which it ends.
-    ends: Vec<u64>,
+    part_ends: Vec<u64>,
 }
 
-impl Computed for Assembled {
-    fn at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>> {
+impl VirtualFile for AssembledBackup {
+    fn read_at(&self, offset: u64) -> BoxFuture<'_, anyhow::Result<Bytes>> {
         Box::pin(async move {
-            let part_index = self.ends.partition_point(|end| *end <= offset);
+            let part_index = self.part_ends.partition_point(|end| *end <= offset);
             let Some(part) = self.recipe.parts.get(part_index) else { return Ok(Bytes::new()) };
-            let offset_in_part = (offset + part.bytes - self.ends[part_index]) as usize;
+            let offset_in_part = (offset + part.bytes - self.part_ends[part_index]) as usize;
             // The part is a module, literal bytes, or a list of chunks, of which one batch is fetched.
             if let Ok(digest) = Digest::try_from(&*part.module) {
                 let module = read_module(&self.location, &self.recipe.origin, digest).await?;
@@ -136,22 +141,22 @@ impl Computed for Assembled {
             let first_chunk = offset_in_part / CHUNK_BYTES;
             let bytes = (part.bytes as usize - first_chunk * CHUNK_BYTES)
                 .min(first_chunk.clamp(CHUNKS_MIN, CHUNKS_MAX) * CHUNK_BYTES);
-            let plain = self.chunks(&part.chunks[first_chunk..first_chunk + bytes.div_ceil(CHUNK_BYTES)]).await?;
+            let plain = self.fetch_chunks(&part.chunks[first_chunk..first_chunk + bytes.div_ceil(CHUNK_BYTES)]).await?;
             ensure!(plain.len() == bytes, "a chunk has another size than the backup says");
             Ok(plain.slice(offset_in_part % CHUNK_BYTES..))
         })
     }
 }
 
-impl Assembled {
+impl AssembledBackup {
     /// Fetches the chunks at these positions of the recipe, and returns their plain bytes, concatenated.
-    async fn chunks(&self, positions: &[u32]) -> anyhow::Result<Bytes> {
+    async fn fetch_chunks(&self, positions: &[u32]) -> anyhow::Result<Bytes> {
         let mut by_pack = BTreeMap::<u32, Vec<(usize, Chunk)>>::new();
         for (number, at) in positions.iter().enumerate() {
             let chunk = &self.recipe.chunks[*at as usize];
             by_pack.entry(chunk.pack).or_default().push((number, chunk.clone()));
         }
-        let fetches: Vec<_> = by_pack.into_iter().map(|(pack, chunks)| self.fetch(pack, chunks)).collect();
+        let fetches: Vec<_> = by_pack.into_iter().map(|(pack, chunks)| self.fetch_from_pack(pack, chunks)).collect();
         let mut fetches = stream::iter(fetches).buffer_unordered(PACKS_AT_ONCE);
         let mut plain = vec![Vec::new(); positions.len()];
         while let Some(fetched) = fetches.next().await {
@@ -162,13 +167,13 @@ impl Assembled {
 
     /// Fetches chunks of one pack with a single request, and decodes them. Each chunk comes with its place in the
     /// caller's result, which is returned with its plain bytes.
-    async fn fetch(&self, pack: u32, chunks: Vec<(usize, Chunk)>) -> anyhow::Result<Vec<(usize, Vec<u8>)>> {
+    async fn fetch_from_pack(&self, pack: u32, chunks: Vec<(usize, Chunk)>) -> anyhow::Result<Vec<(usize, Vec<u8>)>> {
         let (name, start, content) = match self.recipe.packs.get(pack as usize) {
             None => ("its own file".to_owned(), 0, self.recipe.inline.clone()),
             Some(pack) => {
                 let start = chunks.iter().map(|(_, chunk)| chunk.range().start).min().unwrap_or(0);
                 let end = chunks.iter().map(|(_, chunk)| chunk.range().end).max().unwrap_or(0);
-                let packs = packs_in(&self.location, &self.recipe.origin);
+                let packs = packs_location(&self.location, &self.recipe.origin);
                 let name = pack.name();
                 let content = packs.read_range(&name, start..end).await.context(NEEDS_FOLDER)?;
                 (name, start, content)

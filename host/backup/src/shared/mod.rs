@@ -17,6 +17,6 @@ mod recipe;
 
 pub use self::{
     assemble::{ChunkReader, open_backup, read_module},
-    packer::{Packer, Shared},
-    recipe::{Found, Needs, Pack, Recipe, has_recipe},
+    packer::{Packer, SharedFile},
+    recipe::{BackupContent, Dependencies, Pack, Recipe, has_recipe},
 };

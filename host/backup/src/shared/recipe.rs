@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 use crate::{Content, names::PACK_SUFFIX};
 
 /// The unit of a tar archive, in bytes.
-pub(super) const BLOCK: usize = 512;
+pub(super) const TAR_BLOCK_BYTES: usize = 512;
 /// The first entry, by which the format is recognized.
 const DESCRIPTION: &[u8] =
     br#"{"format": 2, "note": "This file needs its folder. `telegraft backup NEW --from THIS` writes a complete one."}"#;
@@ -103,7 +103,7 @@ pub(super) struct Part {
 
 /// What the file of a backup has.
 #[derive(Debug)]
-pub enum Found {
+pub enum BackupContent {
     /// No recipe. The content is still to be read.
     Other(Box<Content>),
     /// A recipe that cannot be used.
@@ -118,16 +118,16 @@ impl Recipe {
     /// # Errors
     ///
     /// If it cannot be read.
-    pub async fn find(content: Content) -> anyhow::Result<Found> {
+    pub async fn read_if_present(content: Content) -> anyhow::Result<BackupContent> {
         if !has_recipe(&content).await? {
-            return Ok(Found::Other(Box::new(content)));
+            return Ok(BackupContent::Other(Box::new(content)));
         }
-        let file = content.whole(FILE_BYTES_MAX).await?;
-        Ok(spawn_blocking(move || Self::parse(&file)).await?.map_or(Found::Damaged, Found::Recipe))
+        let file = content.read_to_end(FILE_BYTES_MAX).await?;
+        Ok(spawn_blocking(move || Self::parse(&file)).await?.map_or(BackupContent::Damaged, BackupContent::Recipe))
     }
 
     fn parse(file: &[u8]) -> Option<Self> {
-        Self::decode(message_in(file)?).ok().filter(Self::is_consistent)
+        Self::decode(verified_message(file)?).ok().filter(Self::is_consistent)
     }
 
     /// Whether all positions and sizes are within bounds, so that readers may index by them. A recipe is not trusted:
@@ -171,8 +171,8 @@ impl Recipe {
     /// Checks the `file` to which this recipe was written: the recipe is consistent, and the file has a message of its
     /// length with a correct hash.
     #[must_use]
-    pub fn is_in(&self, file: &[u8]) -> bool {
-        self.is_consistent() && message_in(file).is_some_and(|message| message.len() == self.encoded_len())
+    pub fn is_intact_in(&self, file: &[u8]) -> bool {
+        self.is_consistent() && verified_message(file).is_some_and(|message| message.len() == self.encoded_len())
     }
 
     /// The modules that it needs.
@@ -183,7 +183,7 @@ impl Recipe {
 
 /// The fields of a [`Recipe`] that name other files. They take far less memory.
 #[derive(Clone, PartialEq, Message)]
-pub struct Needs {
+pub struct Dependencies {
     /// See [`Recipe::packs`].
     #[prost(message, repeated, tag = "3")]
     pub packs: Vec<Pack>,
@@ -191,14 +191,14 @@ pub struct Needs {
     parts: Vec<Part>,
 }
 
-impl Needs {
+impl Dependencies {
     /// What the file of a backup needs: nothing if it is complete, or damaged.
     ///
     /// # Errors
     ///
     /// If it cannot be read.
-    pub async fn of(content: Content) -> anyhow::Result<Self> {
-        Ok(Self::of_usable(content).await?.unwrap_or_default())
+    pub async fn read(content: Content) -> anyhow::Result<Self> {
+        Ok(Self::read_if_usable(content).await?.unwrap_or_default())
     }
 
     /// Like [`Self::of`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup by
@@ -207,15 +207,16 @@ impl Needs {
     /// # Errors
     ///
     /// If it cannot be read.
-    pub async fn of_usable(content: Content) -> anyhow::Result<Option<Self>> {
+    pub async fn read_if_usable(content: Content) -> anyhow::Result<Option<Self>> {
         if !has_recipe(&content).await? {
             // An archive consists of whole blocks. The description alone takes two, and the end of the archive two
             // more.
-            let may_be_whole = content.bytes > 4 * BLOCK as u64 && content.bytes.is_multiple_of(BLOCK as u64);
+            let may_be_whole =
+                content.bytes > 4 * TAR_BLOCK_BYTES as u64 && content.bytes.is_multiple_of(TAR_BLOCK_BYTES as u64);
             return Ok(may_be_whole.then(Self::default));
         }
-        let file = content.whole(FILE_BYTES_MAX).await?;
-        Ok(spawn_blocking(move || Self::decode(message_in(&file)?).ok()).await?)
+        let file = content.read_to_end(FILE_BYTES_MAX).await?;
+        Ok(spawn_blocking(move || Self::decode(verified_message(&file)?).ok()).await?)
     }
 
     /// See [`Recipe::modules`].
@@ -230,21 +231,22 @@ impl Needs {
 ///
 /// If it cannot be read.
 pub async fn has_recipe(content: &Content) -> anyhow::Result<bool> {
-    let head = content.clone().next(2 * BLOCK).await?;
-    Ok(head.get(BLOCK..).is_some_and(|entry| entry.starts_with(DESCRIPTION)))
+    let head = content.clone().next(2 * TAR_BLOCK_BYTES).await?;
+    Ok(head.get(TAR_BLOCK_BYTES..).is_some_and(|entry| entry.starts_with(DESCRIPTION)))
 }
 
 /// The encoded recipe in a file. `None` if the file is truncated, or the hash after the recipe does not match.
-fn message_in(file: &[u8]) -> Option<&[u8]> {
-    let bytes = tar::Header::from_byte_slice(file.get(2 * BLOCK..3 * BLOCK)?).entry_size().ok()?;
-    let (message, hash) = file.get(3 * BLOCK..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
+fn verified_message(file: &[u8]) -> Option<&[u8]> {
+    let bytes = tar::Header::from_byte_slice(file.get(2 * TAR_BLOCK_BYTES..3 * TAR_BLOCK_BYTES)?).entry_size().ok()?;
+    let (message, hash) =
+        file.get(3 * TAR_BLOCK_BYTES..)?.get(..usize::try_from(bytes).ok()?)?.split_last_chunk::<20>()?;
     (chunk::hash(message) == *hash).then_some(message)
 }
 
 impl Pack {
     /// The pack with this content.
     #[must_use]
-    pub fn of(content: &[u8]) -> Self {
+    pub fn from_content(content: &[u8]) -> Self {
         Self { hash: chunk::hash(content).into(), bytes: content.len() as u64 }
     }
 

@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use serde::Serialize;
 
-use super::issuers::{ISSUERS_MAX, IssuerSettings, broken_grants};
+use super::issuers::{ISSUERS_MAX, IssuerSettings, grant_mistakes};
 
 /// What the token of a test user of `telegraft dev` begins with.
 pub const TEST_USER_PREFIX: &str = "test-user:";
@@ -84,12 +84,12 @@ impl Default for AccessSettings {
 impl AccessSettings {
     /// The issuers whose JWTs the host accepts. That of `jwt_issuer` is the first, and has no name.
     pub fn all_issuers(&self) -> impl Iterator<Item = IssuerSettings> {
-        self.unnamed_issuer().into_iter().chain(self.issuers.iter().cloned())
+        self.issuer_from_jwt_keys().into_iter().chain(self.issuers.iter().cloned())
     }
 
     /// The issuer that the keys `access.jwt_…` describe. It has no name. `None` if none of the keys that identify it is
     /// set.
-    fn unnamed_issuer(&self) -> Option<IssuerSettings> {
+    fn issuer_from_jwt_keys(&self) -> Option<IssuerSettings> {
         let is_set = [&self.jwt_issuer, &self.jwt_audience, &self.jwt_keys_url].iter().any(|text| !text.is_empty());
         (is_set || !self.jwt_keys_file.as_os_str().is_empty()).then(|| IssuerSettings {
             name: String::new(),
@@ -107,14 +107,14 @@ impl AccessSettings {
 
     /// Every broken rule, with the key to change.
     pub(super) fn broken_rules(&self) -> Vec<(&'static str, String)> {
-        let mut broken: Vec<_> = broken_grants(&self.anonymous).map(|why| ("access.anonymous", why)).collect();
-        let mut earlier_issuers = Vec::from_iter(self.unnamed_issuer());
+        let mut broken: Vec<_> = grant_mistakes(&self.anonymous).map(|why| ("access.anonymous", why)).collect();
+        let mut earlier_issuers = Vec::from_iter(self.issuer_from_jwt_keys());
         match earlier_issuers.first() {
             Some(unnamed) => broken.extend(unnamed.broken_rules()),
-            None => broken.extend(broken_grants(&self.jwt_grants).map(|why| ("access.jwt_grants", why))),
+            None => broken.extend(grant_mistakes(&self.jwt_grants).map(|why| ("access.jwt_grants", why))),
         }
         for issuer in &self.issuers {
-            broken.extend(issuer.broken_in_list(&earlier_issuers).into_iter().map(|why| ("access.issuers", why)));
+            broken.extend(issuer.broken_rules_in_list(&earlier_issuers).into_iter().map(|why| ("access.issuers", why)));
             earlier_issuers.push(issuer.clone());
         }
         if self.issuers.len() > ISSUERS_MAX {

@@ -40,23 +40,23 @@ const DISK_FREE_MIN: u64 = 256 << 20;
 /// Returns every rule that the settings break.
 pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
-    identity(settings, &mut findings);
-    listeners(settings, &mut findings);
-    hosts(settings, &mut findings);
+    check_identity(settings, &mut findings);
+    check_listeners(settings, &mut findings);
+    check_hosts(settings, &mut findings);
     settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     if !settings.tls.acme.domains.is_empty() && settings.secrets.key_file.as_os_str().is_empty() {
         let message = "must be set together with tls.acme.domains: it encrypts the certificates' keys".to_owned();
         findings.push(&["secrets.key_file"], message);
     }
-    times(settings, &mut findings);
-    bounds(settings, &mut findings);
+    check_times(settings, &mut findings);
+    check_ranges(settings, &mut findings);
     settings.access.broken_rules().into_iter().for_each(|(key, why)| findings.push(&[key], why));
     for (keys, message) in settings.overload.mistakes(settings.requests.payload_bytes_max) {
         findings.push(&keys, message);
     }
     settings.events.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
-    disk(&settings.disk, &mut findings);
-    clock(settings.clock.max_offset, &mut findings);
+    check_disk(&settings.disk, &mut findings);
+    check_clock(settings.clock.max_offset, &mut findings);
     if settings.heal.after < Duration::from_secs(1) {
         findings.push(
             &["heal.after"],
@@ -64,7 +64,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
         );
     }
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
-    log_level(&settings.telemetry.log_level, &mut findings);
+    check_log_level(&settings.telemetry.log_level, &mut findings);
     if let Some(why) = settings.telemetry.endpoint_mistake() {
         findings.push(&["telemetry.trace_endpoint"], why);
     }
@@ -83,7 +83,7 @@ impl Findings {
 }
 
 /// Checks the cluster's name, this host's id, the addresses that it advertises or joins, and its data folder.
-fn identity(settings: &Settings, findings: &mut Findings) {
+fn check_identity(settings: &Settings, findings: &mut Findings) {
     let name = &settings.cluster;
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty() || name.len() > CLUSTER_NAME_MAX || !name.chars().all(allowed) {
@@ -107,7 +107,7 @@ fn identity(settings: &Settings, findings: &mut Findings) {
     let own = [("client_address", &settings.client_address), ("peer_address", &settings.peer_address)];
     let own = own.into_iter().filter(|(_, address)| !address.is_empty());
     for (key, address) in own.chain(settings.join.iter().map(|address| ("join", address))) {
-        if let Err(why) = reachable(address) {
+        if let Err(why) = check_reachable(address) {
             findings.push(&[key], format!("{address:?} {why}"));
         }
     }
@@ -116,7 +116,7 @@ fn identity(settings: &Settings, findings: &mut Findings) {
     }
 }
 
-fn listeners(settings: &Settings, findings: &mut Findings) {
+fn check_listeners(settings: &Settings, findings: &mut Findings) {
     // Each listener is compared with those before it, so that a conflict is reported once.
     let addresses: [(&'static str, SocketAddr); 3] = [
         ("client_listen", settings.client_listen),
@@ -137,7 +137,7 @@ fn listeners(settings: &Settings, findings: &mut Findings) {
     }
 }
 
-fn hosts(settings: &Settings, findings: &mut Findings) {
+fn check_hosts(settings: &Settings, findings: &mut Findings) {
     let hosts = &settings.hosts;
     if hosts.len() > HOSTS_MAX {
         findings.push(&["hosts"], format!("has {} hosts; at most {HOSTS_MAX} are allowed", hosts.len()));
@@ -152,7 +152,7 @@ fn hosts(settings: &Settings, findings: &mut Findings) {
         }
         ids.push(host.id);
         for (name, address) in [("client", &host.client), ("peer", &host.peer)] {
-            if let Err(why) = reachable(address) {
+            if let Err(why) = check_reachable(address) {
                 findings.push(&["hosts"], format!("{name} of host {}: {address:?} {why}", host.id));
             } else if addresses.contains(&address.as_str()) {
                 findings.push(&["hosts"], format!("{name} of host {}: {address} is used twice", host.id));
@@ -164,7 +164,7 @@ fn hosts(settings: &Settings, findings: &mut Findings) {
 
 /// Checks that other hosts can connect to an address: it must have the form `name:port`, with neither a wildcard nor
 /// port 0.
-fn reachable(address: &str) -> Result<(), &'static str> {
+fn check_reachable(address: &str) -> Result<(), &'static str> {
     const SHAPE: &str = "is not an address: write, for example, 10.0.0.1:7400 or name:7400";
     let (name, port) = address.rsplit_once(':').ok_or(SHAPE)?;
     match port.parse::<u16>() {
@@ -190,7 +190,7 @@ fn reachable(address: &str) -> Result<(), &'static str> {
 }
 
 /// Checks the durations of consensus, machines and requests, and how they relate to each other.
-fn times(settings: &Settings, findings: &mut Findings) {
+fn check_times(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     if raft.tick < Duration::from_millis(1) || raft.tick > Duration::from_secs(1) {
         findings.push(&["raft.tick"], format!("must be 1ms to 1s, but is {}", format_duration(raft.tick)));
@@ -221,7 +221,7 @@ fn times(settings: &Settings, findings: &mut Findings) {
         );
     }
     if raft.read == ReadKind::Lease {
-        lease(settings, findings);
+        check_lease(settings, findings);
     }
     let interval = settings.machine.digest_interval;
     if !interval.is_zero() && interval < DIGEST_INTERVAL_MIN {
@@ -263,7 +263,7 @@ fn times(settings: &Settings, findings: &mut Findings) {
     }
 }
 
-fn lease(settings: &Settings, findings: &mut Findings) {
+fn check_lease(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     if !raft.check_quorum {
         findings.push(
@@ -284,7 +284,7 @@ fn lease(settings: &Settings, findings: &mut Findings) {
 }
 
 /// Checks that each number is in its range, and that the limits of consensus leave room for the largest message.
-fn bounds(settings: &Settings, findings: &mut Findings) {
+fn check_ranges(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     let requests = &settings.requests;
     let machine = &settings.machine;
@@ -336,7 +336,7 @@ fn bounds(settings: &Settings, findings: &mut Findings) {
     }
 }
 
-fn disk(disk: &DiskSettings, findings: &mut Findings) {
+fn check_disk(disk: &DiskSettings, findings: &mut Findings) {
     let alarm = format_size(disk.free_alarm);
     let min = format_size(disk.free_min);
     if disk.free_min < DISK_FREE_MIN {
@@ -353,7 +353,7 @@ fn disk(disk: &DiskSettings, findings: &mut Findings) {
     }
 }
 
-fn clock(max_offset: Duration, findings: &mut Findings) {
+fn check_clock(max_offset: Duration, findings: &mut Findings) {
     if max_offset < CLOCK_OFFSET_MIN {
         let least = format_duration(CLOCK_OFFSET_MIN);
         let offset = format_duration(max_offset);
@@ -361,7 +361,7 @@ fn clock(max_offset: Duration, findings: &mut Findings) {
     }
 }
 
-fn log_level(text: &str, findings: &mut Findings) {
+fn check_log_level(text: &str, findings: &mut Findings) {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let valid = |part: &str| match part.split_once('=') {
         Some((target, level)) => !target.trim().is_empty() && LEVELS.contains(&level.trim()),

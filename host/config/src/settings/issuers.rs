@@ -39,16 +39,16 @@ pub struct IssuerSettings {
 
 /// What keeps the network from changing the answer of a URL, such as one from which keys are fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeysRoute {
+pub enum UrlProtection {
     /// The URL uses TLS.
     Https,
     /// The URL uses no TLS, but its requests stay on this computer.
     Loopback,
 }
 
-impl KeysRoute {
+impl UrlProtection {
     /// `None` if the text is no URL, has a password, or if the network could change the answer.
-    pub fn of(url: &str) -> Option<Self> {
+    pub fn from_url(url: &str) -> Option<Self> {
         let url: Uri = url.parse().ok()?;
         let host = url.authority().filter(|authority| !authority.as_str().contains('@'))?.host();
         let is_loopback =
@@ -74,12 +74,12 @@ impl IssuerSettings {
     }
 
     /// Every broken rule, with the key to change. The keys have the form `access.jwt_…`, which is right for the issuer
-    /// without a name. [`Self::broken_in_list`] rewrites them for the other issuers.
+    /// without a name. [`Self::broken_rules_in_list`] rewrites them for the other issuers.
     pub(super) fn broken_rules(&self) -> Vec<(&'static str, String)> {
         const URL: &str = "an https URL without a password (http only on loopback)";
         let has_file = !self.keys_file.as_os_str().is_empty();
         let has_url = !self.keys_url.is_empty();
-        let mut broken: Vec<_> = broken_grants(&self.grants).map(|why| ("access.jwt_grants", why)).collect();
+        let mut broken: Vec<_> = grant_mistakes(&self.grants).map(|why| ("access.jwt_grants", why)).collect();
         for (key, value) in [("access.jwt_issuer", &self.issuer), ("access.jwt_audience", &self.audience)] {
             if value.is_empty() {
                 broken.push((key, "must be set, or JWTs for other services would be accepted".to_owned()));
@@ -87,10 +87,10 @@ impl IssuerSettings {
         }
         if has_file && has_url {
             broken.push(("access.jwt_keys_url", format!("cannot be set together with {}", self.key("keys_file"))));
-        } else if has_url && KeysRoute::of(&self.keys_url).is_none() {
+        } else if has_url && UrlProtection::from_url(&self.keys_url).is_none() {
             broken.push(("access.jwt_keys_url", format!("must be {URL}")));
         }
-        let can_discover = KeysRoute::of(&self.issuer).is_some() && !self.issuer.contains(['?', '#']);
+        let can_discover = UrlProtection::from_url(&self.issuer).is_some() && !self.issuer.contains(['?', '#']);
         if !(has_file || has_url || can_discover || self.issuer.is_empty()) {
             let url = self.key("keys_url");
             let file = self.key("keys_file");
@@ -103,7 +103,7 @@ impl IssuerSettings {
     }
 
     /// Every broken rule of an issuer in `access.issuers`, which comes after `earlier` ones.
-    pub(super) fn broken_in_list(&self, earlier: &[Self]) -> Vec<String> {
+    pub(super) fn broken_rules_in_list(&self, earlier: &[Self]) -> Vec<String> {
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
         let name = &self.name;
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_plain) {
@@ -128,7 +128,7 @@ impl IssuerSettings {
 }
 
 /// What is wrong with a list of grants.
-pub(super) fn broken_grants(grants: &[String]) -> impl Iterator<Item = String> {
+pub(super) fn grant_mistakes(grants: &[String]) -> impl Iterator<Item = String> {
     let too_many = (grants.len() > GRANTS_MAX).then(|| format!("has at most {GRANTS_MAX} grants"));
     grants.iter().filter_map(|grant| Grant::parse(grant).err()).chain(too_many)
 }
@@ -141,9 +141,9 @@ mod tests {
     #[test]
     fn keys_come_by_https_or_from_loopback() {
         for url in ["http://127.0.0.1:8080/keys", "http://[::1]/keys", "http://localhost:1"] {
-            assert_eq!(KeysRoute::of(url), Some(KeysRoute::Loopback), "{url}");
+            assert_eq!(UrlProtection::from_url(url), Some(UrlProtection::Loopback), "{url}");
         }
-        assert_eq!(KeysRoute::of("https://login.example/keys?p=1"), Some(KeysRoute::Https));
+        assert_eq!(UrlProtection::from_url("https://login.example/keys?p=1"), Some(UrlProtection::Https));
         for url in [
             "http://login.example",
             "http://10.0.0.1",
@@ -156,7 +156,7 @@ mod tests {
             "login.example",
             "",
         ] {
-            assert_eq!(KeysRoute::of(url), None, "{url}");
+            assert_eq!(UrlProtection::from_url(url), None, "{url}");
         }
     }
 

@@ -180,7 +180,7 @@ keys! {
 }
 
 /// The name of a TOML value's type, for error messages.
-fn kind(value: &toml::Value) -> &'static str {
+fn toml_type_name(value: &toml::Value) -> &'static str {
     match value {
         toml::Value::String(_) => "a string",
         toml::Value::Integer(_) => "a whole number",
@@ -194,16 +194,16 @@ fn kind(value: &toml::Value) -> &'static str {
 
 /// The input as a string. `expected` describes the right kind of value, for the message about a TOML value of another
 /// type.
-fn string<'a>(input: &Input<'a>, expected: &str) -> Result<&'a str, String> {
+fn expect_string<'a>(input: &Input<'a>, expected: &str) -> Result<&'a str, String> {
     match input {
         Input::Text(text) => Ok(text),
         Input::Toml(toml::Value::String(text)) => Ok(text),
-        Input::Toml(other) => Err(format!("must be {expected}, not {}", kind(other))),
+        Input::Toml(other) => Err(format!("must be {expected}, not {}", toml_type_name(other))),
     }
 }
 
 fn text(input: &Input<'_>) -> Result<String, String> {
-    string(input, "a string").map(str::to_owned)
+    expect_string(input, "a string").map(str::to_owned)
 }
 
 /// Parses a list of texts: `a,b`, or a TOML list.
@@ -211,14 +211,14 @@ fn texts(input: &Input<'_>) -> Result<Vec<String>, String> {
     match input {
         Input::Toml(toml::Value::Array(list)) => list.iter().map(|one| text(&Input::Toml(one))).collect(),
         _ => {
-            let all = string(input, "a list such as [\"10.0.0.1:7401\"]")?;
+            let all = expect_string(input, "a list such as [\"10.0.0.1:7401\"]")?;
             Ok(all.split(',').map(str::trim).filter(|one| !one.is_empty()).map(str::to_owned).collect())
         }
     }
 }
 
 fn path(input: &Input<'_>) -> Result<std::path::PathBuf, String> {
-    string(input, "a path in quotes").map(Into::into)
+    expect_string(input, "a path in quotes").map(Into::into)
 }
 
 fn count(input: &Input<'_>) -> Result<u64, String> {
@@ -226,7 +226,7 @@ fn count(input: &Input<'_>) -> Result<u64, String> {
         Input::Toml(toml::Value::Integer(number)) => {
             u64::try_from(*number).map_err(|_| format!("must not be negative, but is {number}"))
         }
-        Input::Toml(other) => Err(format!("must be a whole number, not {}", kind(other))),
+        Input::Toml(other) => Err(format!("must be a whole number, not {}", toml_type_name(other))),
         Input::Text(text) => {
             text.trim().replace('_', "").parse().map_err(|_| format!("{text:?} is not a whole number"))
         }
@@ -241,7 +241,7 @@ fn small(input: &Input<'_>) -> Result<usize, String> {
 fn size(input: &Input<'_>) -> Result<u64, String> {
     match input {
         Input::Toml(toml::Value::Integer(_)) => count(input),
-        _ => parse_size(string(input, "a size such as 4096 or \"16MiB\"")?),
+        _ => parse_size(expect_string(input, "a size such as 4096 or \"16MiB\"")?),
     }
 }
 
@@ -250,7 +250,7 @@ fn duration(input: &Input<'_>) -> Result<Duration, String> {
         Input::Toml(toml::Value::Integer(number)) => {
             Err(format!("needs a unit: write \"{number}ms\" or \"{number}s\", in quotes"))
         }
-        _ => parse_duration(string(input, "a duration such as \"150ms\"")?),
+        _ => parse_duration(expect_string(input, "a duration such as \"150ms\"")?),
     }
 }
 
@@ -264,7 +264,7 @@ fn boolean_or_auto(input: &Input<'_>) -> Result<Option<bool>, String> {
 fn boolean(input: &Input<'_>) -> Result<bool, String> {
     match input {
         Input::Toml(toml::Value::Boolean(value)) => Ok(*value),
-        Input::Toml(other) => Err(format!("must be true or false (without quotes), not {}", kind(other))),
+        Input::Toml(other) => Err(format!("must be true or false (without quotes), not {}", toml_type_name(other))),
         Input::Text(text) => match text.trim() {
             "true" => Ok(true),
             "false" => Ok(false),
@@ -274,14 +274,14 @@ fn boolean(input: &Input<'_>) -> Result<bool, String> {
 }
 
 fn socket(input: &Input<'_>) -> Result<SocketAddr, String> {
-    let text = string(input, "an address such as \"127.0.0.1:7400\"")?;
+    let text = expect_string(input, "an address such as \"127.0.0.1:7400\"")?;
     text.trim().parse().map_err(|_| {
         format!("{text:?} is not an address to listen on: write an IP address and a port, for example 127.0.0.1:7400")
     })
 }
 
 fn log_kind(input: &Input<'_>) -> Result<LogKind, String> {
-    match string(input, "\"rocksdb\" or \"memory\"")? {
+    match expect_string(input, "\"rocksdb\" or \"memory\"")? {
         "rocksdb" => Ok(LogKind::Rocksdb),
         "memory" => Ok(LogKind::Memory),
         other => Err(format!("must be rocksdb or memory, not {other:?}")),
@@ -289,7 +289,7 @@ fn log_kind(input: &Input<'_>) -> Result<LogKind, String> {
 }
 
 fn read_kind(input: &Input<'_>) -> Result<ReadKind, String> {
-    match string(input, "\"read-index\" or \"lease\"")? {
+    match expect_string(input, "\"read-index\" or \"lease\"")? {
         "read-index" => Ok(ReadKind::ReadIndex),
         "lease" => Ok(ReadKind::Lease),
         other => Err(format!("must be read-index or lease, not {other:?}")),
@@ -297,7 +297,7 @@ fn read_kind(input: &Input<'_>) -> Result<ReadKind, String> {
 }
 
 fn plaintext(input: &Input<'_>) -> Result<Plaintext, String> {
-    match string(input, "\"refuse\", \"accept\" or \"send\"")? {
+    match expect_string(input, "\"refuse\", \"accept\" or \"send\"")? {
         "refuse" => Ok(Plaintext::Refuse),
         "accept" => Ok(Plaintext::Accept),
         "send" => Ok(Plaintext::Send),
@@ -306,7 +306,7 @@ fn plaintext(input: &Input<'_>) -> Result<Plaintext, String> {
 }
 
 fn log_format(input: &Input<'_>) -> Result<LogFormat, String> {
-    match string(input, "\"text\" or \"json\"")? {
+    match expect_string(input, "\"text\" or \"json\"")? {
         "text" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
         other => Err(format!("must be text or json, not {other:?}")),
@@ -329,12 +329,14 @@ fn issuers(input: &Input<'_>) -> Result<Vec<IssuerSettings>, String> {
 /// Parses a list of hosts: `1=127.0.0.1:7400/127.0.0.1:7401,2=…`, or the file's `[[hosts]]`.
 fn hosts(input: &Input<'_>) -> Result<Vec<HostAddress>, String> {
     match input {
-        Input::Text(text) => text.split(',').map(str::trim).filter(|one| !one.is_empty()).map(host_of_text).collect(),
+        Input::Text(text) => {
+            text.split(',').map(str::trim).filter(|one| !one.is_empty()).map(parse_host_from_text).collect()
+        }
         Input::Toml(toml::Value::Array(list)) => {
             let mut hosts = Vec::with_capacity(list.len());
             let mut wrong = Vec::new();
             for (position, value) in list.iter().enumerate() {
-                match host_of_toml(value) {
+                match parse_host_from_toml(value) {
                     Ok(host) => hosts.push(host),
                     Err(mistakes) => wrong.push(format!("host {} of the list: {}", position + 1, mistakes.join("; "))),
                 }
@@ -343,12 +345,12 @@ fn hosts(input: &Input<'_>) -> Result<Vec<HostAddress>, String> {
         }
         Input::Toml(other) => Err(format!(
             "must be a list, with one [[hosts]] section per host that has id, client and peer; it is {}",
-            kind(other)
+            toml_type_name(other)
         )),
     }
 }
 
-fn host_of_text(text: &str) -> Result<HostAddress, String> {
+fn parse_host_from_text(text: &str) -> Result<HostAddress, String> {
     let wrong = || format!("{text:?} is not a host: write ID=CLIENT/PEER, for example 1=127.0.0.1:7400/127.0.0.1:7401");
     let (id, addresses) = text.split_once('=').ok_or_else(wrong)?;
     let (client, peer) = addresses.split_once('/').ok_or_else(wrong)?;
@@ -357,9 +359,9 @@ fn host_of_text(text: &str) -> Result<HostAddress, String> {
 }
 
 /// Parses one `[[hosts]]` section. The error lists all of the section's mistakes.
-fn host_of_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
+fn parse_host_from_toml(value: &toml::Value) -> Result<HostAddress, Vec<String>> {
     let toml::Value::Table(table) = value else {
-        return Err(vec![format!("must be a table with id, client and peer, not {}", kind(value))]);
+        return Err(vec![format!("must be a table with id, client and peer, not {}", toml_type_name(value))]);
     };
     let mut mistakes: Vec<String> = table
         .keys()

@@ -26,7 +26,7 @@ pub struct Sources {
 
 impl Sources {
     /// Uses `file` and the environment of this process.
-    pub fn of_process(file: Option<PathBuf>) -> Self {
+    pub fn from_process(file: Option<PathBuf>) -> Self {
         let variables = std::env::vars_os()
             .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_string_lossy().into_owned())))
             .filter(|(name, _)| name.starts_with("TELEGRAFT_"))
@@ -60,7 +60,7 @@ impl fmt::Display for Origin {
 
 /// Checked settings with their origins.
 #[derive(Clone, Debug)]
-pub struct Loaded {
+pub struct LoadedSettings {
     /// The effective settings.
     pub settings: Settings,
     /// The origin of each setting that is not a default.
@@ -102,31 +102,31 @@ impl std::error::Error for Mistakes {}
 /// # Errors
 ///
 /// Returns all mistakes, each with its key.
-pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
+pub fn load(sources: &Sources) -> Result<LoadedSettings, Mistakes> {
     let mut mistakes = Vec::new();
-    let mut merge = Merge::default();
+    let mut merge = SettingsMerger::default();
 
     // A later source overrides an earlier one: first the file, then the variables, then the flags.
     if let Some(table) = read_file(sources, &mut mistakes) {
-        merge.table(&table, "", &mut mistakes);
+        merge.apply_table(&table, "", &mut mistakes);
     }
     for key in KEYS {
         let variable = key.variable();
         if let Some((_, value)) = sources.variables.iter().find(|(name, value)| *name == variable && !value.is_empty())
         {
-            merge.value(key, &Input::Text(value), Origin::Variable(variable), &mut mistakes);
+            merge.apply_value(key, &Input::Text(value), Origin::Variable(variable), &mut mistakes);
         }
     }
     for (path, value) in &sources.flags {
         match KEYS.iter().find(|key| key.path == path) {
             Some(key) => {
-                merge.value(key, &Input::Text(value), Origin::Flag(format!("--{}", key.flag())), &mut mistakes);
+                merge.apply_value(key, &Input::Text(value), Origin::Flag(format!("--{}", key.flag())), &mut mistakes);
             }
-            None => mistakes.push(unknown(path)),
+            None => mistakes.push(unknown_key_mistake(path)),
         }
     }
 
-    let Merge { mut settings, origins, refused } = merge;
+    let SettingsMerger { mut settings, origins, invalid_keys: refused } = merge;
     let mut warnings = suspicious_variables(&sources.variables);
     // In the first release, `host_id` had the default 1, so the settings of a cluster's first host may lack the key.
     if !origins.contains_key("host_id") && settings.hosts.iter().any(|host| host.id == 1) {
@@ -152,7 +152,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
             mistakes.push(Mistake { key, message: finding.message });
         }
     }
-    if mistakes.is_empty() { Ok(Loaded { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
+    if mistakes.is_empty() { Ok(LoadedSettings { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
 }
 
 /// Reads the settings file. Returns `None` if there is none, or after adding to `mistakes` why it cannot be used.
@@ -173,21 +173,21 @@ fn read_file(sources: &Sources, mistakes: &mut Vec<Mistake>) -> Option<toml::Tab
 
 /// The settings while their sources are applied, one on top of the other.
 #[derive(Default)]
-struct Merge {
+struct SettingsMerger {
     settings: Settings,
     origins: BTreeMap<&'static str, Origin>,
     /// Keys whose values are invalid.
-    refused: BTreeSet<&'static str>,
+    invalid_keys: BTreeSet<&'static str>,
 }
 
-impl Merge {
-    fn value(&mut self, key: &'static Key, input: &Input<'_>, origin: Origin, mistakes: &mut Vec<Mistake>) {
+impl SettingsMerger {
+    fn apply_value(&mut self, key: &'static Key, input: &Input<'_>, origin: Origin, mistakes: &mut Vec<Mistake>) {
         match (key.set)(&mut self.settings, input) {
             Ok(()) => {
                 self.origins.insert(key.path, origin);
             }
             Err(message) => {
-                self.refused.insert(key.path);
+                self.invalid_keys.insert(key.path);
                 let message = match origin {
                     Origin::Variable(name) | Origin::Flag(name) => format!("{message} (from {name})"),
                     Origin::Default | Origin::File => message,
@@ -198,21 +198,21 @@ impl Merge {
     }
 
     /// Applies a table of the file. `prefix` is the path of its section, such as `raft.`, or empty at the top level.
-    fn table(&mut self, table: &toml::Table, prefix: &str, mistakes: &mut Vec<Mistake>) {
+    fn apply_table(&mut self, table: &toml::Table, prefix: &str, mistakes: &mut Vec<Mistake>) {
         for (name, value) in table {
             let path = format!("{prefix}{name}");
             if let Some(key) = KEYS.iter().find(|key| key.path == path) {
-                self.value(key, &Input::Toml(value), Origin::File, mistakes);
+                self.apply_value(key, &Input::Toml(value), Origin::File, mistakes);
             } else if is_section(&path) {
                 match value {
-                    toml::Value::Table(inner) => self.table(inner, &format!("{path}."), mistakes),
+                    toml::Value::Table(inner) => self.apply_table(inner, &format!("{path}."), mistakes),
                     _ => mistakes.push(Mistake {
                         message: format!("is a section: write [{path}] with its keys below it"),
                         key: path,
                     }),
                 }
             } else {
-                mistakes.push(unknown(&path));
+                mistakes.push(unknown_key_mistake(&path));
             }
         }
     }
@@ -223,8 +223,8 @@ fn is_section(path: &str) -> bool {
     KEYS.iter().any(|key| key.path.strip_prefix(path).is_some_and(|rest| rest.starts_with('.')))
 }
 
-fn unknown(path: &str) -> Mistake {
-    let message = match nearest(path) {
+fn unknown_key_mistake(path: &str) -> Mistake {
+    let message = match nearest_key(path) {
         Some(key) => format!("unknown key; did you mean {key}?"),
         None => "unknown key; `telegraft config` prints all keys".to_owned(),
     };
@@ -233,7 +233,7 @@ fn unknown(path: &str) -> Mistake {
 
 /// The key or section that was probably meant: one within a small edit distance, or with the same name in another
 /// section.
-fn nearest(path: &str) -> Option<&'static str> {
+fn nearest_key(path: &str) -> Option<&'static str> {
     let name = path.rsplit('.').next().unwrap_or(path);
     let sections = KEYS.iter().filter_map(|key| Some(key.path.split_once('.')?.0));
     KEYS.iter()
@@ -242,7 +242,7 @@ fn nearest(path: &str) -> Option<&'static str> {
         .map(|known| {
             // The same name in another section counts as one edit.
             let elsewhere = if known.rsplit('.').next() == Some(name) { 1 } else { usize::MAX };
-            (distance(path, known).min(elsewhere), known)
+            (edit_distance(path, known).min(elsewhere), known)
         })
         .min_by_key(|(distance, _)| *distance)
         .filter(|(distance, known)| *distance <= 1 + known.len() / 4)
@@ -250,7 +250,7 @@ fn nearest(path: &str) -> Option<&'static str> {
 }
 
 /// The Levenshtein distance: the number of letters to insert, delete or replace.
-fn distance(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
     // `row[n]` is the distance between the letters of `from` that were read so far and the first `n` letters of `to`.
@@ -277,8 +277,9 @@ fn suspicious_variables(variables: &[(String, String)]) -> Vec<String> {
         // The command line's variable `TELEGRAFT_HOST` differs by one letter from `TELEGRAFT_HOSTS`, but is no typo.
         .filter(|(name, _)| name != "TELEGRAFT_HOST" && KEYS.iter().all(|key| key.variable() != *name))
         .filter_map(|(name, _)| {
-            let known = KEYS.iter().map(Key::variable).min_by_key(|known| distance(name, known))?;
-            (distance(name, &known) <= 2).then(|| format!("variable {name} is not a setting; did you mean {known}?"))
+            let known = KEYS.iter().map(Key::variable).min_by_key(|known| edit_distance(name, known))?;
+            (edit_distance(name, &known) <= 2)
+                .then(|| format!("variable {name} is not a setting; did you mean {known}?"))
         })
         .collect()
 }
@@ -290,7 +291,7 @@ mod tests {
     use super::*;
     use crate::settings::HostAddress;
 
-    fn from(text: &str, variables: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<Loaded, Mistakes> {
+    fn from(text: &str, variables: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<LoadedSettings, Mistakes> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
         let own = |pairs: &[(&str, &str)]| pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();

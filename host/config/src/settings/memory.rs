@@ -18,7 +18,7 @@ impl Settings {
     /// The memory that this host may use, in bytes.
     pub fn memory_budget(&self) -> u64 {
         match self.memory_max {
-            0 => available(Path::new("/")).unwrap_or(BUDGET_UNKNOWN).max(BUDGET_MIN),
+            0 => available_memory(Path::new("/")).unwrap_or(BUDGET_UNKNOWN).max(BUDGET_MIN),
             set => set,
         }
     }
@@ -51,7 +51,7 @@ impl Settings {
 
 /// The computer's memory or the lowest limit of this process's control groups (cgroups(7)), whichever is less, in
 /// bytes. `None` if the system tells neither. `root` is `/`, except in tests.
-fn available(root: &Path) -> Option<u64> {
+fn available_memory(root: &Path) -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(root.join(path)).unwrap_or_default();
     let memory = read("proc/meminfo".as_ref());
     let groups = read("proc/self/cgroup".as_ref());
@@ -88,7 +88,7 @@ mod tests {
         let after = |path: &str, text: &str| {
             fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
             fs::write(root.path().join(path), text).unwrap();
-            available(root.path())
+            available_memory(root.path())
         };
         assert_eq!(after("proc/self/cgroup", "4:cpu,memory:/docker/1\n0::/a.slice/b.service\n"), None);
         assert_eq!(after("proc/meminfo", "MemTotal:   8 kB\nMemFree: 1 kB\n"), Some(8192));

@@ -27,14 +27,14 @@ use telegraft_ports::Limits;
 
 pub use access::{AccessSettings, DEV_LOCK_FILE, TEST_USER_PREFIX, TEST_USERS_FILE};
 pub use events::EventSettings;
-pub use issuers::{IssuerSettings, KeysRoute};
+pub use issuers::{IssuerSettings, UrlProtection};
 pub use keys::{KEYS, Key};
-pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
+pub use load::{LoadedSettings, Mistake, Mistakes, Origin, Sources, load};
 pub use outside::{DestinationSettings, SecretSettings};
 pub use overload::OverloadSettings;
 pub use shutdown::ShutdownSettings;
 pub use telemetry::{LogFormat, TelemetrySettings};
-pub use tls::{AcmeSettings, Plaintext, PortTlsSettings, PublicSettings, TlsSettings, host_files};
+pub use tls::{AcmeSettings, Plaintext, PortTlsSettings, PublicCertificateSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
 pub use web::{REFUSED_ORIGIN, WebSettings};
 
@@ -232,12 +232,12 @@ pub struct RaftSettings {
 impl RaftSettings {
     /// `heartbeat` in ticks. The settings' check ensures that it is a whole number.
     pub fn heartbeat_ticks(&self) -> u32 {
-        ticks(self.heartbeat, self.tick)
+        whole_ticks(self.heartbeat, self.tick)
     }
 
     /// `election_min` in ticks. The settings' check ensures that it is a whole number.
     pub fn election_ticks(&self) -> u32 {
-        ticks(self.election_min, self.tick)
+        whole_ticks(self.election_min, self.tick)
     }
 
     /// Interval at which a host tells each other host that it is up, even if its groups are quiescent.
@@ -260,7 +260,7 @@ impl RaftSettings {
 }
 
 /// The number of whole ticks in `time`.
-fn ticks(time: Duration, tick: Duration) -> u32 {
+fn whole_ticks(time: Duration, tick: Duration) -> u32 {
     u32::try_from(time.as_nanos() / tick.as_nanos().max(1)).unwrap_or(u32::MAX)
 }
 
@@ -387,7 +387,7 @@ pub struct BackupSettings {
 
 impl BackupSettings {
     /// Whether the host archives logs.
-    pub fn archives(&self) -> bool {
+    pub fn archives_logs(&self) -> bool {
         !self.folder.as_os_str().is_empty() && !self.log_interval.is_zero()
     }
 }

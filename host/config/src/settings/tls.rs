@@ -9,7 +9,7 @@ use rustls::pki_types::DnsName;
 use serde::Serialize;
 use telegraft_ports::settings::NAME_BYTES_MAX;
 
-use super::{issuers::KeysRoute, units};
+use super::{issuers::UrlProtection, units};
 
 /// The files in a host's folder of certificates, which `telegraft certs create` writes and `tls.folder` names.
 pub mod host_files {
@@ -40,14 +40,14 @@ pub struct TlsSettings {
     /// The port for metrics and health.
     pub http: PortTlsSettings,
     /// The client port's certificates for public names, from files.
-    pub public: PublicSettings,
+    pub public: PublicCertificateSettings,
     /// The client port's certificates for public names that the cluster orders itself.
     pub acme: AcmeSettings,
 }
 
 /// The files of the certificates for public names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct PublicSettings {
+pub struct PublicCertificateSettings {
     /// The certificates, each followed by those of intermediate CAs.
     pub certs: Vec<String>,
     /// Their private keys, in the same order.
@@ -108,7 +108,7 @@ impl Default for TlsSettings {
             client: PortTlsSettings::default(),
             peer: PortTlsSettings::default(),
             http: PortTlsSettings::default(),
-            public: PublicSettings::default(),
+            public: PublicCertificateSettings::default(),
             acme: AcmeSettings::default(),
         }
     }
@@ -205,7 +205,7 @@ impl TlsSettings {
         if public.certs.len() != public.keys.len() {
             mistakes.push(("tls.public.keys", "must have one file for each of tls.public.certs".to_owned()));
         }
-        if !acme.domains.is_empty() && KeysRoute::of(&acme.url).is_none() {
+        if !acme.domains.is_empty() && UrlProtection::from_url(&acme.url).is_none() {
             mistakes.push(("tls.acme.url", "must be the https URL of a CA's ACME directory".to_owned()));
         }
         if !(1..=3_600).contains(&acme.retry_time.as_secs()) {

@@ -21,18 +21,18 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Formats a duration exactly, as [`parse_duration`] accepts it: `1m 30s`, `2 days 3h`.
 pub fn format_duration(duration: Duration) -> String {
-    parts(duration).join(" ")
+    duration_parts(duration).join(" ")
 }
 
 /// Formats a measured time with its two largest units: `9 years 11 months`.
 pub fn format_roughly(duration: Duration) -> String {
-    let mut parts = parts(duration);
+    let mut parts = duration_parts(duration);
     parts.truncate(2);
     parts.join(" ")
 }
 
 /// The parts of a duration, the largest first. A space separates a number from a unit that is a word.
-fn parts(duration: Duration) -> Vec<String> {
+fn duration_parts(duration: Duration) -> Vec<String> {
     let text = humantime::format_duration(duration).to_string();
     let legible = |part: &str| {
         let unit = part.trim_start_matches(|letter: char| letter.is_ascii_digit());

@@ -31,7 +31,7 @@ impl WebSettings {
             );
             ("web.allowed_origins", message)
         });
-        let is_name = |one: &str| address(one).is_some_and(|address| address.host() == one);
+        let is_name = |one: &str| parse_address(one).is_some_and(|address| address.host() == one);
         let names = self.allowed_names.iter().filter(|one| *one != Self::ANY && !is_name(one)).map(|one| {
             ("web.allowed_names", format!("{one:?} is not a whole name without a port, such as db.example.com"))
         });
@@ -43,7 +43,7 @@ impl WebSettings {
 }
 
 /// Parses `name` or `name:port`.
-fn address(text: &str) -> Option<Authority> {
+fn parse_address(text: &str) -> Option<Authority> {
     if text.contains(['*', '@']) {
         return None;
     }
@@ -55,7 +55,7 @@ fn address(text: &str) -> Option<Authority> {
 fn is_origin(text: &str) -> bool {
     let Some((scheme, rest)) = text.split_once("://") else { return false };
     let is_default = |port| matches!((scheme, port), ("http", Some(80)) | ("https", Some(443)));
-    !scheme.is_empty() && address(rest).is_some_and(|address| !is_default(address.port_u16()))
+    !scheme.is_empty() && parse_address(rest).is_some_and(|address| !is_default(address.port_u16()))
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use rustls::{
     version::TLS13,
 };
 
-use super::pem::{Facts, Pem};
+use super::pem::{CertificateInfo, Pem};
 
 /// The names of HTTP's versions in ALPN (RFC 7301).
 const HTTP_2: &[u8] = b"h2";
@@ -46,7 +46,7 @@ pub enum Audience {
 
 /// The content of a port's files.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct PortFiles {
     /// The port's certificate, followed by those of intermediate CAs.
     pub cert: Pem,
     /// The certificate's private key.
@@ -59,45 +59,45 @@ pub struct Files {
 
 /// A certificate that the client port presents to those who ask for one of its names.
 #[derive(Clone)]
-pub struct Public {
+pub struct PublicCertificate {
     /// The certificate's names and validity.
-    pub facts: Facts,
-    presented: Arc<SingleCertAndKey>,
+    pub facts: CertificateInfo,
+    resolver: Arc<SingleCertAndKey>,
 }
 
-impl Public {
+impl PublicCertificate {
     /// Checks a certificate with its key. A certificate that has expired is accepted.
     ///
     /// # Errors
     ///
     /// Fails if either is damaged, if they do not belong together, or if no client could ask for the certificate.
     pub fn new(cert: &Pem, key: &Pem) -> anyhow::Result<Self> {
-        let (_, facts) = cert.first()?;
+        let (_, facts) = cert.first_certificate()?;
         ensure!(
             !facts.domains.is_empty(),
             "the first certificate in {} has no DNS name among its alternative names: the domain's must precede those of CAs",
             cert.path.display()
         );
-        Ok(Self { facts, presented: presented(cert, key)? })
+        Ok(Self { facts, resolver: certificate_resolver(cert, key)? })
     }
 }
 
 /// What a port presents, and whom it trusts.
 pub struct Credentials {
     /// The files that these credentials were made from.
-    pub files: Files,
+    pub files: PortFiles,
     /// For accepting connections.
     pub server: Arc<ServerConfig>,
     /// For connecting to other hosts; only the peer port has it.
     pub dialer: Option<Arc<ClientConfig>>,
     /// What the port's own certificate says.
-    pub own: Facts,
+    pub own: CertificateInfo,
     /// What the certificates of the CAs say.
-    pub authorities: Vec<Facts>,
+    pub authorities: Vec<CertificateInfo>,
     /// The certificates for public names, in the order of their files.
-    pub public: Vec<Public>,
+    pub public: Vec<PublicCertificate>,
     /// Like `server`, but it asks for no optional certificate: a browser would show its user a dialog.
-    for_public: ServerConfig,
+    public_config: ServerConfig,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
 }
 
@@ -108,26 +108,29 @@ impl Credentials {
     ///
     /// Fails if a file is damaged, if the key is not that of the certificate, or if other hosts would refuse a peer
     /// certificate. The message names the file.
-    pub fn new(files: Files, audience: Audience) -> anyhow::Result<Self> {
-        let (_, own) = files.cert.first()?;
-        let presented = presented(&files.cert, &files.key)?;
+    pub fn new(files: PortFiles, audience: Audience) -> anyhow::Result<Self> {
+        let (_, own) = files.cert.first_certificate()?;
+        let presented = certificate_resolver(&files.cert, &files.key)?;
         let is_optional = audience == Audience::Clients { need_certificates: false };
         let (verifier, authorities) = match &files.ca {
-            Some(ca) => verifier(ca, is_optional).map(|(verifier, authorities)| (Some(verifier), authorities))?,
+            Some(ca) => {
+                client_verifier(ca, is_optional).map(|(verifier, authorities)| (Some(verifier), authorities))?
+            }
             None if is_optional || audience == Audience::Monitoring => (None, Vec::new()),
             None => return Err(anyhow!("certificates are required, but there is no CA to verify them")),
         };
         let public_verifier = if is_optional { None } else { verifier.clone() };
-        let for_public = server(audience, public_verifier, presented.clone())?;
-        let server = Arc::new(server(audience, verifier.clone(), presented.clone())?);
+        let for_public = server_config(audience, public_verifier, presented.clone())?;
+        let server = Arc::new(server_config(audience, verifier.clone(), presented.clone())?);
         let dialer = match &verifier {
             Some(verifier) if audience == Audience::Peers => Some(peer_dialer(verifier.clone(), presented)?),
             _ => None,
         };
-        let public = files.public.iter().map(|(cert, key)| Public::new(cert, key)).collect::<anyhow::Result<_>>()?;
-        let credentials = Self { files, server, dialer, own, authorities, public, for_public, verifier };
+        let public =
+            files.public.iter().map(|(cert, key)| PublicCertificate::new(cert, key)).collect::<anyhow::Result<_>>()?;
+        let credentials = Self { files, server, dialer, own, authorities, public, public_config: for_public, verifier };
         if audience == Audience::Peers {
-            credentials.check_own()?;
+            credentials.check_own_certificate()?;
         }
         Ok(credentials)
     }
@@ -137,8 +140,8 @@ impl Credentials {
     /// The order of preference is: the certificate that the cluster has `ordered` by ACME, a file with exactly this
     /// name, and a file with a matching wildcard. The first that has not expired wins, or the first of all if all have
     /// expired. A wildcard is not used for a name that the port's own certificate covers.
-    fn public_for<'a>(&'a self, name: &str, ordered: Option<&'a Public>) -> Option<&'a Public> {
-        let exact = self.public.iter().filter(|one| one.facts.names(name));
+    fn public_for<'a>(&'a self, name: &str, ordered: Option<&'a PublicCertificate>) -> Option<&'a PublicCertificate> {
+        let exact = self.public.iter().filter(|one| one.facts.has_domain(name));
         let covering = self.public.iter().filter(|one| one.facts.covers(name) && !self.own.covers(name));
         let now = SystemTime::now();
         ordered.into_iter().chain(exact).chain(covering).min_by_key(|one| one.facts.expires <= now)
@@ -146,10 +149,10 @@ impl Credentials {
 
     /// The configuration for accepting a connection to `name`. `ordered` is the certificate that the cluster has
     /// ordered for that name by ACME, if there is one.
-    pub fn server_for(&self, name: &str, ordered: Option<&Public>) -> Arc<ServerConfig> {
+    pub fn server_for(&self, name: &str, ordered: Option<&PublicCertificate>) -> Arc<ServerConfig> {
         let Some(public) = self.public_for(name, ordered) else { return self.server.clone() };
-        let mut config = self.for_public.clone();
-        config.cert_resolver = public.presented.clone();
+        let mut config = self.public_config.clone();
+        config.cert_resolver = public.resolver.clone();
         Arc::new(config)
     }
 
@@ -167,10 +170,10 @@ impl Credentials {
     }
 
     /// Checks this host's peer certificate as the other hosts will, except that its time of validity is ignored.
-    fn check_own(&self) -> anyhow::Result<()> {
+    fn check_own_certificate(&self) -> anyhow::Result<()> {
         let cert = self.files.cert.path.display();
         self.own.host_name().with_context(|| format!("{cert} cannot be used"))?;
-        let at = SystemTime::now().min(self.own.expires).max(self.own.begins);
+        let at = SystemTime::now().min(self.own.expires).max(self.own.valid_from);
         let ca = self.files.ca.as_ref().map(|ca| ca.path.display().to_string()).unwrap_or_default();
         self.verify(&self.files.cert.certificates()?, at)
             .with_context(|| format!("the CAs in {ca} do not accept {cert}"))
@@ -182,7 +185,7 @@ impl Credentials {
 /// # Errors
 ///
 /// Fails if a file is damaged, or if the key is not that of the certificate.
-pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc<ClientConfig>> {
+pub fn client_config(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     // A system's list may contain certificates that cannot be parsed. They are skipped.
     roots.add_parsable_certificates(ca.certificates()?);
@@ -190,12 +193,12 @@ pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc
         .with_crls(ca.revocation_lists()?)
         .allow_unknown_revocation_status()
         .build()
-        .with_context(|| ca.damaged())?;
+        .with_context(|| ca.damaged_message())?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_webpki_verifier(verifier);
-    Ok(for_grpc(match identity {
-        Some((cert, key)) => builder.with_client_cert_resolver(presented(cert, key)?),
+    Ok(configure_for_grpc(match identity {
+        Some((cert, key)) => builder.with_client_cert_resolver(certificate_resolver(cert, key)?),
         None => builder.with_no_client_auth(),
     }))
 }
@@ -205,12 +208,12 @@ pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc
 /// # Errors
 ///
 /// Fails if there are none.
-pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
+pub fn public_client_config() -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     ensure!(!roots.is_empty(), "this computer has no list of public CAs");
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    Ok(for_grpc(builder.with_root_certificates(roots).with_no_client_auth()))
+    Ok(configure_for_grpc(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
 /// The configuration that answers a CA's challenge (RFC 8737, section 3). It verifies no client, so its connections
@@ -219,19 +222,19 @@ pub fn of_public_client() -> anyhow::Result<Arc<ClientConfig>> {
 /// # Errors
 ///
 /// Fails if the domain is not ASCII, or if the system has no random numbers.
-pub fn of_challenge(domain: &str, digest: &[u8; 32]) -> anyhow::Result<Arc<ServerConfig>> {
+pub fn acme_challenge_config(domain: &str, digest: &[u8; 32]) -> anyhow::Result<Arc<ServerConfig>> {
     let mut params = CertificateParams::new([domain.to_owned()])?;
     let key = KeyPair::generate()?;
     params.custom_extensions.push(CustomExtension::new_acme_identifier(digest));
     let signer = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
     // `from_der` would refuse the critical extension.
     let certified = CertifiedKey::new(vec![params.self_signed(&key)?.der().clone()], signer);
-    let mut config = server(Audience::Clients { need_certificates: false }, None, Arc::new(certified.into()))?;
+    let mut config = server_config(Audience::Clients { need_certificates: false }, None, Arc::new(certified.into()))?;
     config.alpn_protocols = vec![ACME_TLS.to_vec()];
     Ok(Arc::new(config))
 }
 
-fn server(
+fn server_config(
     audience: Audience,
     verifier: Option<Arc<dyn ClientCertVerifier>>,
     presented: Arc<SingleCertAndKey>,
@@ -259,14 +262,14 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
+fn configure_for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
 
 /// Pairs a chain of certificates with its private key, in the form in which rustls presents them.
-fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
+fn certificate_resolver(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
     let cert_path = cert.path.display();
     let key_path = key.path.display();
     let certificates = cert.certificates()?;
@@ -287,19 +290,19 @@ fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
 
 /// Builds the verifier of the certificates of those who connect, and returns it with the details of its CAs. If
 /// `is_optional`, the verifier also admits a client without a certificate.
-fn verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVerifier>, Vec<Facts>)> {
+fn client_verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVerifier>, Vec<CertificateInfo>)> {
     let mut roots = RootCertStore::empty();
     let mut authorities = Vec::new();
     for certificate in ca.certificates()? {
-        authorities.push(Facts::of(&certificate).with_context(|| ca.damaged())?);
-        roots.add(certificate).with_context(|| ca.damaged())?;
+        authorities.push(CertificateInfo::parse(&certificate).with_context(|| ca.damaged_message())?);
+        roots.add(certificate).with_context(|| ca.damaged_message())?;
     }
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
         .with_crls(ca.revocation_lists()?)
         // A CA need not have a list.
         .allow_unknown_revocation_status();
     let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
-    Ok((builder.build().with_context(|| ca.damaged())?, authorities))
+    Ok((builder.build().with_context(|| ca.damaged_message())?, authorities))
 }
 
 /// The configuration with which this host connects to other hosts.
@@ -308,17 +311,17 @@ fn peer_dialer(
     presented: Arc<SingleCertAndKey>,
 ) -> anyhow::Result<Arc<ClientConfig>> {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
-    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyHost(verifier)));
-    Ok(for_grpc(builder.with_client_cert_resolver(presented)))
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(PeerVerifier(verifier)));
+    Ok(configure_for_grpc(builder.with_client_cert_resolver(presented)))
 }
 
 /// Verifies a host that this one connects to by the same rules as one that connects to this one. The address is not
 /// compared with the certificate, because hosts move. Instead, the caller compares the common name with the one that
 /// the directory records for the member.
 #[derive(Debug)]
-struct AnyHost(Arc<dyn ClientCertVerifier>);
+struct PeerVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ServerCertVerifier for AnyHost {
+impl ServerCertVerifier for PeerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -361,19 +364,19 @@ mod tests {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         let key = KeyPair::generate().unwrap();
         params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
-        (Pem::named(name, &params.self_signed(&key).unwrap().pem()), Pem::named(name, &key.serialize_pem()))
+        (Pem::from_text(name, &params.self_signed(&key).unwrap().pem()), Pem::from_text(name, &key.serialize_pem()))
     }
 
     #[test]
     fn a_chain_is_complete_however_its_files_were_joined() {
         let (cert, key) = pair("a.test", 3000);
         let (ca, _) = pair("ca.test", 3000);
-        let chain = [cert.first().unwrap().0, ca.first().unwrap().0];
+        let chain = [cert.first_certificate().unwrap().0, ca.first_certificate().unwrap().0];
         let parts = [&cert, &ca, &key].map(|pem| str::from_utf8(pem.bytes()).unwrap().trim());
         for text in [parts.concat(), parts.join("\n").replace('\n', "\r\n  ")] {
-            let joined = Pem::named("joined", &text);
+            let joined = Pem::from_text("joined", &text);
             assert_eq!(joined.certificates().unwrap(), chain);
-            assert_eq!(Public::new(&joined, &joined).unwrap().facts.domains, ["a.test"]);
+            assert_eq!(PublicCertificate::new(&joined, &joined).unwrap().facts.domains, ["a.test"]);
         }
     }
 
@@ -382,12 +385,12 @@ mod tests {
         let (cert, key) = pair("host.a.test", 3000);
         let public = vec![pair("*.a.test", 3000)];
         let audience = Audience::Clients { need_certificates: false };
-        let port = Credentials::new(Files { cert, key, ca: None, public }, audience).unwrap();
+        let port = Credentials::new(PortFiles { cert, key, ca: None, public }, audience).unwrap();
         for (name, expiry_year, expected) in
             [("shop.a.test", 3000, "shop.a.test"), ("shop.a.test", 2000, "*.a.test"), ("b.test", 2000, "b.test")]
         {
             let (cert, key) = pair(name, expiry_year);
-            let ordered = Public::new(&cert, &key).unwrap();
+            let ordered = PublicCertificate::new(&cert, &key).unwrap();
             assert_eq!(port.public_for(name, Some(&ordered)).unwrap().facts.domains, [expected]);
         }
         for name in ["host.a.test", "b.test", ""] {

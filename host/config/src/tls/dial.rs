@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::Endpoint;
 
 use super::{
-    pem::{Facts, NotAHost, date},
+    pem::{CertificateInfo, HostCertificateError, format_date},
     stream::Stream,
 };
 
@@ -47,14 +47,14 @@ pub enum HandshakeError {
     )]
     Closed,
     /// This side does not accept the host's certificate.
-    #[error("its certificate {}", untrusted(.0))]
+    #[error("its certificate {}", describe_certificate_error(.0))]
     Untrusted(CertificateError),
     /// The host does not accept this side.
-    #[error("it {}", refused(*.0))]
+    #[error("it {}", describe_alert(*.0))]
     Refused(AlertDescription),
     /// The certificate is valid, but cannot be that of a host.
     #[error(transparent)]
-    NotAHost(NotAHost),
+    NotAHost(HostCertificateError),
     /// The certificate is valid, but not that of the member that was called.
     #[error("{0}")]
     OtherHost(String),
@@ -65,11 +65,11 @@ pub enum HandshakeError {
 
 impl HandshakeError {
     /// Finds the error among the causes of another one.
-    pub fn within<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e Self> {
+    pub fn find_in<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e Self> {
         successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
     }
 
-    fn of(error: &io::Error) -> Self {
+    fn from_io_error(error: &io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) => Self::Plaintext,
             Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(why.clone()),
@@ -80,8 +80,8 @@ impl HandshakeError {
     }
 }
 
-fn untrusted(why: &CertificateError) -> String {
-    let at = |time: &UnixTime| date(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+fn describe_certificate_error(why: &CertificateError) -> String {
+    let at = |time: &UnixTime| format_date(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match why {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => "is signed by an unknown CA".to_owned(),
         CertificateError::ExpiredContext { not_after, .. } => format!("expired at {}", at(not_after)),
@@ -101,7 +101,7 @@ fn bare_name(name: &str) -> &str {
     name.split_once('(').map_or(name, |(_, inner)| inner.trim_matches([')', '"']))
 }
 
-fn refused(alert: AlertDescription) -> String {
+fn describe_alert(alert: AlertDescription) -> String {
     let why = match alert {
         AlertDescription::CertificateRequired => return "requires a client certificate".to_owned(),
         AlertDescription::UnknownCA | AlertDescription::DecryptError => "it does not know the CA",
@@ -119,7 +119,7 @@ fn refused(alert: AlertDescription) -> String {
 /// # Errors
 ///
 /// Returns the operating system's error, or one of the kind `TimedOut`.
-pub async fn socket(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+pub async fn connect_tcp(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let socket = tokio::time::timeout(timeout, TcpStream::connect(address)).await;
     let socket = socket.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it does not accept the connection"))??;
     socket.set_nodelay(true)?;
@@ -137,7 +137,7 @@ pub async fn handshake(
     address: &str,
     config: Arc<ClientConfig>,
     timeout: Duration,
-) -> Result<(Stream, Option<Facts>), HandshakeError> {
+) -> Result<(Stream, Option<CertificateInfo>), HandshakeError> {
     let name = address.rsplit_once(':').map_or(address, |(name, _)| name).trim_matches(['[', ']']);
     let name = ServerName::try_from(name.to_owned())
         .map_err(|_| HandshakeError::Other(format!("{name:?} is neither a DNS name nor an IP address").into()))?;
@@ -152,8 +152,8 @@ pub async fn handshake(
         sent.map(|()| stream)
     };
     let stream = tokio::time::timeout(timeout, exchange).await.map_err(|_| HandshakeError::Slow)?;
-    let stream = stream.map_err(|error: io::Error| HandshakeError::of(&error))?;
-    let facts = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).and_then(Facts::of);
+    let stream = stream.map_err(|error: io::Error| HandshakeError::from_io_error(&error))?;
+    let facts = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).and_then(CertificateInfo::parse);
     Ok((Stream::Tls { stream: Box::new(stream.into()), sent: PREFACE.len() }, facts))
 }
 

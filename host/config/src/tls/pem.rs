@@ -41,7 +41,7 @@ impl Pem {
     }
 
     /// Content that is in no file. Messages call it `name`.
-    pub fn named(name: &str, text: &str) -> Self {
+    pub fn from_text(name: &str, text: &str) -> Self {
         Self { path: name.into(), bytes: text.into() }
     }
 
@@ -53,7 +53,7 @@ impl Pem {
     /// The content with each block's first line at the start of a line, because the parser silently skips any other
     /// block. Such blocks come from joining files that lack their last line break, and from pasting indented text from
     /// YAML.
-    fn lines(&self) -> Vec<u8> {
+    fn normalized_bytes(&self) -> Vec<u8> {
         let text = String::from_utf8_lossy(&self.bytes).replace("----------BEGIN ", "-----\n-----BEGIN ");
         text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into_bytes()
     }
@@ -63,9 +63,9 @@ impl Pem {
     /// # Errors
     ///
     /// Fails if there is none, or if the file is damaged.
-    pub fn first(&self) -> anyhow::Result<(CertificateDer<'static>, Facts)> {
+    pub fn first_certificate(&self) -> anyhow::Result<(CertificateDer<'static>, CertificateInfo)> {
         let first = self.certificates()?.into_iter().next().context("there is no certificate")?;
-        let facts = Facts::of(&first).with_context(|| self.damaged())?;
+        let facts = CertificateInfo::parse(&first).with_context(|| self.damaged_message())?;
         Ok((first, facts))
     }
 
@@ -75,9 +75,9 @@ impl Pem {
     ///
     /// Fails if there is none, or if the file is damaged.
     pub fn certificates(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.lines()).collect();
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.normalized_bytes()).collect();
         // The parser's errors quote the file, which may also have a key.
-        let all = all.map_err(|_| anyhow!(self.damaged()))?;
+        let all = all.map_err(|_| anyhow!(self.damaged_message()))?;
         ensure!(!all.is_empty(), "{} has no certificate in PEM format", self.path.display());
         Ok(all)
     }
@@ -88,8 +88,8 @@ impl Pem {
     ///
     /// Fails if the file is damaged.
     pub fn revocation_lists(&self) -> anyhow::Result<Vec<CertificateRevocationListDer<'static>>> {
-        let all: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.lines()).collect();
-        all.map_err(|_| anyhow!(self.damaged()))
+        let all: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.normalized_bytes()).collect();
+        all.map_err(|_| anyhow!(self.damaged_message()))
     }
 
     /// The first private key.
@@ -98,25 +98,25 @@ impl Pem {
     ///
     /// Fails if there is none that is not encrypted.
     pub fn key(&self) -> anyhow::Result<PrivateKeyDer<'static>> {
-        PrivateKeyDer::from_pem_slice(&self.lines())
+        PrivateKeyDer::from_pem_slice(&self.normalized_bytes())
             .map_err(|_| anyhow!("{} has no private key in PEM format without a password", self.path.display()))
     }
 
     /// The message about a file that cannot be parsed.
-    pub fn damaged(&self) -> String {
+    pub fn damaged_message(&self) -> String {
         format!("{} is damaged or incomplete", self.path.display())
     }
 }
 
 /// What a certificate says. It proves nothing unless the certificate was verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Facts {
+pub struct CertificateInfo {
     /// The subject's common name. `None` unless there is exactly one, of printable text.
     pub name: Option<Arc<str>>,
     /// The subject's DNS names, in lowercase.
     pub domains: Vec<String>,
     /// When the certificate becomes valid.
-    pub begins: SystemTime,
+    pub valid_from: SystemTime,
     /// When the certificate expires.
     pub expires: SystemTime,
     /// The subject's public key.
@@ -125,9 +125,9 @@ pub struct Facts {
     may_serve: bool,
 }
 
-impl Facts {
+impl CertificateInfo {
     /// Parses a certificate. Returns `None` if it is malformed.
-    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    pub fn parse(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let mut names = parsed.subject().iter_common_name();
         let name = match (names.next(), names.next()) {
@@ -145,7 +145,7 @@ impl Facts {
         Some(Self {
             domains,
             name: name.filter(is_usable).map(Arc::from),
-            begins: time(parsed.validity().not_before),
+            valid_from: time(parsed.validity().not_before),
             expires: time(parsed.validity().not_after),
             public_key: parsed.public_key().subject_public_key.data.to_vec(),
             may_serve: parsed.extended_key_usage().ok()?.is_none_or(|usage| usage.value.server_auth),
@@ -153,13 +153,14 @@ impl Facts {
     }
 
     /// Whether the certificate has exactly this DNS name.
-    pub fn names(&self, domain: &str) -> bool {
+    pub fn has_domain(&self, domain: &str) -> bool {
         self.domains.iter().any(|own| own == domain)
     }
 
     /// Whether the certificate has this DNS name, or a wildcard for the name's first label.
     pub fn covers(&self, domain: &str) -> bool {
-        self.names(domain) || domain.split_once('.').is_some_and(|(_, parent)| self.names(&format!("*.{parent}")))
+        self.has_domain(domain)
+            || domain.split_once('.').is_some_and(|(_, parent)| self.has_domain(&format!("*.{parent}")))
     }
 
     /// The name under which a host with this certificate is known to the others.
@@ -167,17 +168,17 @@ impl Facts {
     /// # Errors
     ///
     /// Says why this is not a host's certificate. A client's certificate never passes, whichever CA has signed it.
-    pub fn host_name(&self) -> Result<Arc<str>, NotAHost> {
+    pub fn host_name(&self) -> Result<Arc<str>, HostCertificateError> {
         if !self.may_serve {
-            return Err(NotAHost::OnlyForClients);
+            return Err(HostCertificateError::OnlyForClients);
         }
-        self.name.clone().ok_or(NotAHost::Nameless)
+        self.name.clone().ok_or(HostCertificateError::Nameless)
     }
 }
 
 /// Why a certificate cannot be that of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotAHost {
+pub enum HostCertificateError {
     /// It has no common name.
     #[error("a host's certificate must have one common name (CN) in its subject")]
     Nameless,
@@ -187,7 +188,7 @@ pub enum NotAHost {
 }
 
 /// Formats a time for people, in UTC.
-pub fn date(time: SystemTime) -> String {
+pub fn format_date(time: SystemTime) -> String {
     /// The end of the year 9999. Later times have no such form.
     const SECONDS_MAX: u64 = 253_402_300_799;
     let time = time.clamp(UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(SECONDS_MAX));

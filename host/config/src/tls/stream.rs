@@ -36,7 +36,7 @@ impl AsyncRead for Stream {
 }
 
 /// Reports up to `length` bytes as written without sending them, because the handshake has already sent them.
-fn skip(sent: &mut usize, length: usize) -> Poll<io::Result<usize>> {
+fn skip_sent_bytes(sent: &mut usize, length: usize) -> Poll<io::Result<usize>> {
     let skipped = length.min(*sent);
     *sent -= skipped;
     Poll::Ready(Ok(skipped))
@@ -47,7 +47,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
             Self::Tls { stream, sent: 0 } => Pin::new(stream).poll_write(cx, bytes),
-            Self::Tls { sent, .. } => skip(sent, bytes.len()),
+            Self::Tls { sent, .. } => skip_sent_bytes(sent, bytes.len()),
         }
     }
 
@@ -59,7 +59,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
             Self::Tls { stream, sent: 0 } => Pin::new(stream).poll_write_vectored(cx, parts),
-            Self::Tls { sent, .. } => skip(sent, parts.iter().map(|part| part.len()).sum()),
+            Self::Tls { sent, .. } => skip_sent_bytes(sent, parts.iter().map(|part| part.len()).sum()),
         }
     }
 

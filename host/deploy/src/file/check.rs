@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, bad_name, check_machines};
+use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, check_machines, machine_name_mistake};
 use telegraft_ports::{limit_names, settings, sizes::parse_size};
 use telegraft_proto::{Selector, v1};
 use telegraft_site::{check_domain, page_headers::Headers, route, signature::Signature};
@@ -41,7 +41,7 @@ impl ProjectFile {
         {
             return Err(self.error(host.span(), "each of `hosts` is one address, such as \"10.0.0.1:7400\""));
         }
-        self.domains.iter().try_for_each(|domain| self.at(domain, check_domain(domain.get_ref())))?;
+        self.domains.iter().try_for_each(|domain| self.locate(domain, check_domain(domain.get_ref())))?;
         for (name, machines) in &self.machines {
             self.check_machines(name, machines)?;
             self.settings(machines)?;
@@ -49,7 +49,7 @@ impl ProjectFile {
             self.grants(machines)?;
             self.destinations("", machines)?;
             for (name, secret) in &machines.secrets {
-                self.at(name, settings::check_name(name.get_ref()))?;
+                self.locate(name, settings::check_name(name.get_ref()))?;
                 self.patterns(&secret.destinations)?;
             }
         }
@@ -76,7 +76,7 @@ impl ProjectFile {
     }
 
     /// Turns the error of `result` into a [`FileError`] at the line of `place`.
-    fn at<K, T>(&self, place: &Spanned<K>, result: Result<T, impl AsRef<str>>) -> Result<T, FileError> {
+    fn locate<K, T>(&self, place: &Spanned<K>, result: Result<T, impl AsRef<str>>) -> Result<T, FileError> {
         result.map_err(|why| self.error(place.span(), why))
     }
 
@@ -84,13 +84,13 @@ impl ProjectFile {
     /// prefix.
     fn check_machines(&self, key: &Spanned<String>, machines: &Machines) -> Result<(), FileError> {
         let name = key.get_ref();
-        self.at(key, check_machines(name))?;
+        self.locate(key, check_machines(name))?;
         let wider = self
             .machines
             .iter()
             .find(|(other, has)| *other != key && has.module.is_some() && Selector(other.get_ref()).covers(name));
         let is_prefix = Selector(name).is_prefix();
-        let why = if !is_prefix && bad_name(name).is_some() {
+        let why = if !is_prefix && machine_name_mistake(name).is_some() {
             format!("{name:?} cannot be the name of a machine")
         } else if machines.module.is_some()
             && let Some((wider, _)) = wider
@@ -111,8 +111,10 @@ impl ProjectFile {
     /// The settings of machines.
     pub(super) fn settings(&self, machines: &Machines) -> Result<Vec<v1::Setting>, FileError> {
         let setting = |(name, value): (&Spanned<String>, &Value)| {
-            let value = self
-                .at(name, text_of(value).and_then(|value| settings::check(name.get_ref(), &value).map(|()| value)))?;
+            let value = self.locate(
+                name,
+                text_of(value).and_then(|value| settings::check(name.get_ref(), &value).map(|()| value)),
+            )?;
             Ok(v1::Setting { name: name.get_ref().clone(), value, source: String::new() })
         };
         machines.settings.iter().map(setting).collect()
@@ -123,7 +125,7 @@ impl ProjectFile {
         let mut limits: Option<v1::Limits> = None;
         for (name, value) in &machines.limits {
             let limit = text_of(value).and_then(|value| format!("{name}={value}").parse::<limit_names::Setting>());
-            self.at(name, limit)?.put(limits.get_or_insert_default());
+            self.locate(name, limit)?.apply_to(limits.get_or_insert_default());
         }
         Ok(limits)
     }
@@ -138,7 +140,7 @@ impl ProjectFile {
                     "`calls` has the names of machines here; folders belong into the file of the module",
                 ));
             }
-            self.at(
+            self.locate(
                 called,
                 check_machines(called.get_ref()).map(|()| format!("write@{called}")).map_err(|why| why + advice),
             )
@@ -148,7 +150,7 @@ impl ProjectFile {
     }
 
     fn grant(&self, grant: &Spanned<String>) -> Result<String, FileError> {
-        self.at(grant, Grant::parse(grant.get_ref())).map(|_| grant.get_ref().clone())
+        self.locate(grant, Grant::parse(grant.get_ref())).map(|_| grant.get_ref().clone())
     }
 
     /// The destinations of the machines with this name.
@@ -158,11 +160,11 @@ impl ProjectFile {
                 Destination::Public(pattern) => (pattern, &[][..]),
                 Destination::Within { pattern, networks } => (pattern, &networks[..]),
             };
-            let networks = networks.iter().map(|text| self.at(one, (self.rules.network)(text)));
+            let networks = networks.iter().map(|text| self.locate(one, (self.rules.network)(text)));
             let networks = networks.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect();
             Ok(v1::Destination {
                 machines: name.to_owned(),
-                pattern: self.at(one, (self.rules.pattern)(pattern))?,
+                pattern: self.locate(one, (self.rules.pattern)(pattern))?,
                 networks,
             })
         };
@@ -178,7 +180,7 @@ impl ProjectFile {
 
     /// The destinations of a secret.
     pub(super) fn patterns(&self, patterns: &[Spanned<String>]) -> Result<Vec<String>, FileError> {
-        let all = patterns.iter().map(|one| self.at(one, (self.rules.pattern)(one.get_ref())));
+        let all = patterns.iter().map(|one| self.locate(one, (self.rules.pattern)(one.get_ref())));
         Ok(all.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
     }
 
@@ -228,7 +230,7 @@ impl ProjectFile {
         let mut routes = self
             .routes
             .iter()
-            .map(|(key, route)| self.at(key, self.route(key.get_ref(), route)))
+            .map(|(key, route)| self.locate(key, self.route(key.get_ref(), route)))
             .collect::<Result<Vec<_>, _>>()?;
         let route_error = |(place, why): (usize, String)| {
             let key = self.routes.keys().nth(place);
@@ -261,7 +263,7 @@ impl ProjectFile {
                 route.method = method(name.get_ref(), &route.method).map_err(|why| route_error((place, why)))?;
             }
         }
-        route::checked(&routes, &names).map_err(route_error).map(|_| routes)
+        route::parse_routes(&routes, &names).map_err(route_error).map(|_| routes)
     }
 
     /// Converts the route with a key such as `POST /hooks/{team}`.
@@ -284,7 +286,7 @@ impl ProjectFile {
             secret: one.secret.clone(),
             header: one.header.to_ascii_lowercase(),
         });
-        let usual = signature.as_ref().map(Signature::new).transpose()?.map(|signature| signature.usual_id());
+        let usual = signature.as_ref().map(Signature::new).transpose()?.map(|signature| signature.default_id_source());
         // Unless the route says where a request's id is, it is where the signature's scheme usually has it.
         let (id_header, id_field) = match (route.id_header.as_deref(), route.id_field.as_deref()) {
             (None, None) => usual.unwrap_or_default(),

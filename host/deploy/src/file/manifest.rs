@@ -17,7 +17,7 @@ use super::{
 
 /// The results of a project's build.
 #[derive(Clone, Default)]
-pub struct Built {
+pub struct BuildOutput {
     /// By the name or the prefix of their machines.
     pub modules: BTreeMap<String, WantedModule>,
     /// From [`ProjectFile::routes`].
@@ -30,7 +30,7 @@ pub struct Built {
 
 /// What a deployment submits.
 #[derive(Clone, Default)]
-pub struct Wanted {
+pub struct DeploymentInput {
     /// The manifest, without the hashes that hosts fill in.
     pub manifest: Manifest,
     /// The hidden values. A value whose environment variable is not set is missing.
@@ -45,14 +45,14 @@ impl ProjectFile {
     /// # Errors
     ///
     /// A value is malformed. [`Self::check`] finds more mistakes.
-    pub fn wanted(
+    pub fn deployment_input(
         &self,
-        built: Built,
+        built: BuildOutput,
         for_dev: bool,
         variable: impl Fn(&str) -> Option<String>,
-    ) -> Result<Wanted, FileError> {
+    ) -> Result<DeploymentInput, FileError> {
         let mut collector =
-            Hider { file: self, for_dev, variable: &variable, values: Vec::new(), left_out: Vec::new() };
+            HiddenValueCollector { file: self, for_dev, variable: &variable, values: Vec::new(), left_out: Vec::new() };
         let mut machines = Vec::new();
         for (selector, keys) in &self.machines {
             let selector = selector.get_ref();
@@ -79,10 +79,10 @@ impl ProjectFile {
         let files = self.file_storage(&built.upload_methods, for_dev)?;
         let deployment = Deployment { sign_in: collector.sign_in(&mut machines)?, files, ..self.deployment(built)? };
         let manifest = Manifest { machines, roles: roles.collect(), deployment: Some(deployment) };
-        Ok(Wanted { manifest, values: collector.values, left_out: collector.left_out })
+        Ok(DeploymentInput { manifest, values: collector.values, left_out: collector.left_out })
     }
 
-    fn deployment(&self, built: Built) -> Result<Deployment, FileError> {
+    fn deployment(&self, built: BuildOutput) -> Result<Deployment, FileError> {
         let modules = built.modules.into_iter().map(|(machines, one)| DeployedModule { machines, digest: one.digest });
         let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
         if let Some(page) = &self.page {
@@ -107,7 +107,7 @@ impl ProjectFile {
 }
 
 /// Splits secrets and webhooks into the parts that go into the manifest, and their hidden values, which it collects.
-struct Hider<'a> {
+struct HiddenValueCollector<'a> {
     file: &'a ProjectFile,
     for_dev: bool,
     variable: &'a dyn Fn(&str) -> Option<String>,
@@ -115,15 +115,15 @@ struct Hider<'a> {
     left_out: Vec<String>,
 }
 
-impl Hider<'_> {
+impl HiddenValueCollector<'_> {
     fn secret(&mut self, machines: &str, name: &str, secret: &Secret) -> Result<WantedSecret, FileError> {
         let variable = secret.variable.as_deref().filter(|variable| {
             let otherwise = format!("does not read {variable} for the secret {name}");
             self.uses_key(machines, ["secrets", name, "variable"], &otherwise)
         });
         let fallback = if self.for_dev { secret.dev.clone() } else { None };
-        let value = self.read(variable).or(fallback);
-        self.hide(Kind::Secret, machines, name, value);
+        let value = self.read_variable(variable).or(fallback);
+        self.add_hidden_value(Kind::Secret, machines, name, value);
         Ok(WantedSecret {
             name: name.to_owned(),
             destinations: self.file.patterns(&secret.destinations)?,
@@ -133,7 +133,7 @@ impl Hider<'_> {
     }
 
     fn webhook(&mut self, machines: &str, name: &str, webhook: &Webhook) -> Option<WantedWebhook> {
-        let url = place_of(&webhook.url);
+        let url = visible_url(&webhook.url);
         let otherwise = format!("leaves out the webhook {name} to {url}");
         let is_loopback = (self.file.rules.is_loopback)(&webhook.url);
         if !is_loopback && !self.uses_key(machines, ["webhooks", name, "url"], &otherwise) {
@@ -143,8 +143,8 @@ impl Hider<'_> {
             let otherwise = format!("does not sign the webhook {name} with {variable}");
             self.uses_key(machines, ["webhooks", name, "secret_variable"], &otherwise)
         });
-        self.hide(Kind::WebhookUrl, machines, name, Some(webhook.url.clone()));
-        self.hide(Kind::WebhookSecret, machines, name, self.read(variable));
+        self.add_hidden_value(Kind::WebhookUrl, machines, name, Some(webhook.url.clone()));
+        self.add_hidden_value(Kind::WebhookSecret, machines, name, self.read_variable(variable));
         Some(WantedWebhook {
             name: name.to_owned(),
             url,
@@ -169,7 +169,12 @@ impl Hider<'_> {
                 let origin = provider.issuer.split('/').take(3).collect::<Vec<_>>().join("/");
                 let destinations = vec![(file.rules.pattern)(&origin).map_err(|why| file.error(key.span(), why))?];
                 let name = secret_name(name);
-                self.hide(Kind::Secret, &entry.machines, &name, self.read(Some(variable.as_str())));
+                self.add_hidden_value(
+                    Kind::Secret,
+                    &entry.machines,
+                    &name,
+                    self.read_variable(Some(variable.as_str())),
+                );
                 entry.secrets.push(WantedSecret { name, destinations, variable, ..WantedSecret::default() });
                 entry.secrets.sort_by(|one, other| one.name.cmp(&other.name));
             }
@@ -190,11 +195,11 @@ impl Hider<'_> {
     }
 
     /// The trimmed value of an environment variable; `None` if it is not set or is empty.
-    fn read(&self, variable: Option<&str>) -> Option<String> {
+    fn read_variable(&self, variable: Option<&str>) -> Option<String> {
         (self.variable)(variable?).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
-    fn hide(&mut self, kind: Kind, machines: &str, name: &str, value: Option<String>) {
+    fn add_hidden_value(&mut self, kind: Kind, machines: &str, name: &str, value: Option<String>) {
         let machines = machines.to_owned();
         let name = name.to_owned();
         self.values.extend(value.map(|value| HiddenValue { kind: kind.into(), machines, name, value }));
@@ -202,7 +207,7 @@ impl Hider<'_> {
 }
 
 /// A URL without its password and its query, which a cluster does not list.
-pub fn place_of(url: &str) -> String {
+pub fn visible_url(url: &str) -> String {
     let (scheme, rest) = url.split(['?', '#']).next().unwrap_or_default().split_once("://").unwrap_or_default();
     let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
     format!("{scheme}://{}/{path}", server.rsplit('@').next().unwrap_or_default())

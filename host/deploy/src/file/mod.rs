@@ -24,6 +24,6 @@ mod warnings;
 pub use keys::{
     Clients, Destination, Dev, Files, Keys, Machines, Page, Provider, Route, Secret, SignIn, Signature, Table, Webhook,
 };
-pub use manifest::{Built, Wanted, place_of};
-pub use project::{DEV, FileError, ProjectFile, Rules};
+pub use manifest::{BuildOutput, DeploymentInput, visible_url};
+pub use project::{DEV, ExternalRules, FileError, ProjectFile};
 pub(crate) use sign_in::check_sign_in;

@@ -32,7 +32,7 @@ pub struct FileError {
 }
 
 /// The rules that belong to the build tools and to the HTTP client, which this crate does not depend on.
-pub struct Rules {
+pub struct ExternalRules {
     /// The keys that describe a module, apart from `name`.
     pub module_keys: &'static [&'static str],
     /// Checks a project's name.
@@ -55,7 +55,7 @@ pub struct ProjectFile {
     pub folder: PathBuf,
     /// Whether the environment is that of `telegraft dev`.
     pub is_for_dev: bool,
-    pub(super) rules: &'static Rules,
+    pub(super) rules: &'static ExternalRules,
     text: String,
     keys: Keys,
 }
@@ -78,15 +78,15 @@ impl ProjectFile {
         folder: PathBuf,
         text: String,
         environment: Option<&str>,
-        rules: &'static Rules,
+        rules: &'static ExternalRules,
     ) -> Result<Self, FileError> {
         let mut file = Self { folder, is_for_dev: environment == Some(DEV), rules, text, keys: Keys::default() };
-        file.keys = file.read(environment)?;
+        file.keys = file.parse_keys(environment)?;
         Ok(file)
     }
 
     /// Parses the text, and returns the keys with the values of `environment` merged in.
-    fn read(&self, environment: Option<&str>) -> Result<Keys, FileError> {
+    fn parse_keys(&self, environment: Option<&str>) -> Result<Keys, FileError> {
         let wrong = |error: toml::de::Error| self.error(error.span().unwrap_or_default(), error.message());
         let mut table = DeTable::parse(&self.text).map_err(|error| self.syntax_error(&error))?;
         let is_module = table.get_ref().contains_key("language");

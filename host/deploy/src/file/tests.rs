@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Built, DEV, FileError, ProjectFile, Rules, Wanted};
+use super::{BuildOutput, DEV, DeploymentInput, ExternalRules, FileError, ProjectFile};
 
-const RULES: Rules = Rules {
+const RULES: ExternalRules = ExternalRules {
     module_keys: &[],
     name: |_| Ok(()),
     pattern: |text| Ok(text.to_owned()),
@@ -31,11 +31,14 @@ fn file(more: &str, environment: Option<&str>) -> Result<ProjectFile, FileError>
     file.check().map(|()| file)
 }
 
-fn wanted(more: &str, for_dev: bool) -> Wanted {
-    file(more, Some(DEV)).unwrap().wanted(Built::default(), for_dev, |name| Some(format!("${name}\n"))).unwrap()
+fn wanted(more: &str, for_dev: bool) -> DeploymentInput {
+    file(more, Some(DEV))
+        .unwrap()
+        .deployment_input(BuildOutput::default(), for_dev, |name| Some(format!("${name}\n")))
+        .unwrap()
 }
 
-fn values(wanted: &Wanted) -> Vec<&str> {
+fn values(wanted: &DeploymentInput) -> Vec<&str> {
     wanted.values.iter().map(|one| &*one.value).collect()
 }
 

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use telegraft_directory::is_whole;
+use telegraft_directory::has_full_manifest;
 use telegraft_ports::limit_names::LIMITS;
 use telegraft_proto::v1::{WantedMachines, revision::Kind};
 
 use super::planner::{Planner, Purpose};
 use crate::{
-    history::{entry, missed},
+    history::{entry, missed_revisions},
     steps::Change,
-    words::{printable, some_of},
+    text::{list_names, printable},
 };
 
 /// Whether a key of a project's `owned` names a setting or a limit of one machine.
@@ -23,17 +23,17 @@ fn is_value_of(key: &str, machine: &str) -> bool {
 impl<'a> Planner<'a> {
     /// Plans the settings and limits of a machine that the file names. For a deferred machine, only records which of
     /// them the project owns.
-    pub(super) fn own_values(&mut self, entry: &'a WantedMachines) {
+    pub(super) fn plan_machine_values(&mut self, entry: &'a WantedMachines) {
         let name = &*entry.machines;
         if !self.observed.deferred.contains(name) {
             return self.within_machines(name, |planner| {
-                planner.settings(entry);
-                planner.limits(entry);
+                planner.plan_settings(entry);
+                planner.plan_limits(entry);
             });
         }
-        self.own("setting", name, entry.settings.iter().map(|one| &*one.name));
+        self.claim("setting", name, entry.settings.iter().map(|one| &*one.name));
         let limits = LIMITS.iter().filter(|limit| entry.limits.is_some_and(|own| (limit.of)(&own) > 0));
-        self.own("limit", name, limits.map(|limit| limit.name));
+        self.claim("limit", name, limits.map(|limit| limit.name));
         // A value that has left the file remains the project's until it has been removed from the machine.
         self.owned.extend(self.before.owned.iter().filter(|key| is_value_of(key, name)).cloned());
     }
@@ -41,17 +41,17 @@ impl<'a> Planner<'a> {
     /// Gives a machine the settings, limits and replicas that it has missed while it was deferred. A rollback changes
     /// none of these by itself, but it delivers those that the revisions before it still owe.
     pub(super) fn catch_up_values(&mut self, name: &'a str) {
-        let missed = missed(self.revision.number, self.history, name);
+        let missed = missed_revisions(self.revision.number, self.history, name);
         let has_missed_values = missed.iter().any(|one| one.kind() != Kind::Rollback);
-        if !is_whole(self.revision) || (self.revision.kind() == Kind::Rollback && !has_missed_values) {
+        if !has_full_manifest(self.revision) || (self.revision.kind() == Kind::Rollback && !has_missed_values) {
             return;
         }
         self.is_catching_up = true;
         if let Some(entry) = entry(self.revision, name) {
-            self.own_values(entry);
+            self.plan_machine_values(entry);
             self.caught_up.push(name);
         }
-        self.within_machines(name, |planner| planner.replicas_of(name));
+        self.within_machines(name, |planner| planner.catch_up_replicas(name));
         self.is_catching_up = false;
     }
 
@@ -86,7 +86,7 @@ impl<'a> Planner<'a> {
         if deferred.is_empty() {
             return;
         }
-        let names = some_of(&Vec::from_iter(deferred.iter().cloned()));
+        let names = list_names(&Vec::from_iter(deferred.iter().cloned()));
         self.plan.notes.push(match self.purpose {
             Purpose::Drift => format!("not compared, because the revision has not reached them: {names}"),
             _ => format!("deferred, and so not checked yet: {names}"),

@@ -8,12 +8,12 @@ use telegraft_proto::{
     v1::{CreateMachine, Limits, Revision, SetTemplate, Template, WantedMachines, revision::Kind},
 };
 
-use super::planner::{Differing, Planner, Purpose};
+use super::planner::{Planner, Purpose, ValueConflict};
 use crate::{
     history::entry,
     observed::narrowness,
     steps::{Change, Step},
-    words::{counted, some_of},
+    text::{counted, list_names},
 };
 
 /// The value of a limit that machines get if the file sets none for them.
@@ -30,15 +30,15 @@ struct CreationPolicy {
 }
 
 /// A limit's value; `None` if it is not set.
-fn value(limit: &Limit, limits: Option<&Limits>) -> Option<u64> {
+fn limit_value(limit: &Limit, limits: Option<&Limits>) -> Option<u64> {
     limits.map(limit.of).filter(|value| *value > 0)
 }
 
 /// The limits that are set, each as `name=value`.
-fn texts(limits: &Limits) -> Vec<String> {
+fn limit_texts(limits: &Limits) -> Vec<String> {
     LIMITS
         .iter()
-        .filter_map(|limit| Some(format!("{}={}", limit.name, limit.text(value(limit, Some(limits))?))))
+        .filter_map(|limit| Some(format!("{}={}", limit.name, limit.format_value(limit_value(limit, Some(limits))?))))
         .collect()
 }
 
@@ -55,7 +55,7 @@ fn replicas_step(machines: &str, replicas: u32) -> Step {
 impl<'a> Planner<'a> {
     /// The number of replicas to ask for. A machine normally gets the file's number even with too few hosts, and grows
     /// to it as hosts join. The cluster of `telegraft dev` never gets more hosts, so there the number is reduced.
-    fn possible(&self, replicas: Option<u32>) -> u32 {
+    fn effective_replicas(&self, replicas: Option<u32>) -> u32 {
         replicas.unwrap_or(REPLICAS_DEFAULT).min(match self.observed.hosts {
             0..3 if self.revision.for_dev => 1,
             3..5 if self.revision.for_dev => 3,
@@ -64,9 +64,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Creates the machine that an entry names, unless it exists.
-    pub(super) fn machine(&mut self, entry: &'a WantedMachines) {
+    pub(super) fn plan_machine(&mut self, entry: &'a WantedMachines) {
         let name = &entry.machines;
-        let replicas = self.possible(entry.replicas);
+        let replicas = self.effective_replicas(entry.replicas);
         if self.observed.machines.contains_key(name) || self.observed.deferred.contains(name) {
             return;
         }
@@ -76,7 +76,7 @@ impl<'a> Planner<'a> {
         }
         // It must not take a template's module, which would run before the machine has its settings and webhooks.
         let create = CreateMachine { name: name.clone(), replicas, own_module: true, ..CreateMachine::default() };
-        self.step(
+        self.add_step(
             name,
             format!("create the machine, with {}", counted(replicas.into(), "replica")),
             Change::Create(create),
@@ -88,8 +88,8 @@ impl<'a> Planner<'a> {
         let wider =
             self.template_limits.iter().filter(|(other, _)| **other != machines && Selector(other).covers(machines));
         let candidates = wider.filter_map(|(other, current)| {
-            let planned = value(limit, self.set_limits.get(other));
-            Some((narrowness(other), planned.or(value(limit, Some(current)))?, planned.is_some()))
+            let planned = limit_value(limit, self.set_limits.get(other));
+            Some((narrowness(other), planned.or(limit_value(limit, Some(current)))?, planned.is_some()))
         });
         match candidates.max() {
             Some((_, inherited, is_set_by_plan)) => InheritedLimit { value: inherited, is_set_by_plan },
@@ -102,22 +102,22 @@ impl<'a> Planner<'a> {
     fn changed_limits(&mut self, entry: &'a WantedMachines, has: Option<&Limits>) -> (Limits, Vec<&'static Limit>) {
         let machines = &*entry.machines;
         let is_prefix = Selector(&entry.machines).is_prefix();
-        let named = LIMITS.iter().filter(|limit| value(limit, entry.limits.as_ref()).is_some());
-        let given_up = self.own("limit", machines, named.map(|limit| limit.name));
+        let named = LIMITS.iter().filter(|limit| limit_value(limit, entry.limits.as_ref()).is_some());
+        let given_up = self.claim("limit", machines, named.map(|limit| limit.name));
         let mut set = Limits::default();
         let mut reverted = Vec::new();
         for limit in LIMITS {
-            let wanted = value(limit, entry.limits.as_ref());
+            let wanted = limit_value(limit, entry.limits.as_ref());
             if wanted.is_none() && !given_up.iter().any(|name| name == limit.name) {
                 continue;
             }
-            let is_same = |was: &WantedMachines| value(limit, was.limits.as_ref()) == wanted;
+            let is_same = |was: &WantedMachines| limit_value(limit, was.limits.as_ref()) == wanted;
             let inherited = self.inherited_limit(machines, limit);
             let initial = inherited.value;
             // When an earlier step changes a template's limit, that overwrites the limit of a machine, so its present
             // value no longer counts.
             let is_overwritten = !is_prefix && inherited.is_set_by_plan;
-            let current = if is_overwritten { None } else { value(limit, has) };
+            let current = if is_overwritten { None } else { limit_value(limit, has) };
             match (wanted, current) {
                 // The cluster lacks the limit. Only a template can have lost it to an operator.
                 (Some(wanted), None) => {
@@ -132,7 +132,7 @@ impl<'a> Planner<'a> {
                 (Some(wanted), Some(has)) if has != wanted => {
                     let what = &format!("limit {}", limit.name);
                     let is_initial = !is_prefix && has == initial;
-                    let conflict = Differing { machines, what, has: &limit.text(has), is_initial };
+                    let conflict = ValueConflict { machines, what, actual: &limit.format_value(has), is_initial };
                     if !self.spares(&conflict, is_same) {
                         (limit.set)(&mut set, wanted);
                     }
@@ -150,16 +150,16 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans the limits of a machine that the file names.
-    pub(super) fn limits(&mut self, entry: &'a WantedMachines) {
+    pub(super) fn plan_limits(&mut self, entry: &'a WantedMachines) {
         let (set, _) = self.changed_limits(entry, self.observed.limits.get(&entry.machines));
         if set != Limits::default() {
-            self.step(&entry.machines, format!("limit {}", texts(&set).join(", ")), Change::Limits(set));
+            self.add_step(&entry.machines, format!("limit {}", limit_texts(&set).join(", ")), Change::Limits(set));
         }
     }
 
     /// Plans the limits, the quota and the replicas of a prefix's template. Its module is planned with the other
     /// modules.
-    pub(super) fn template(&mut self, entry: &'a WantedMachines) {
+    pub(super) fn plan_template(&mut self, entry: &'a WantedMachines) {
         let machines = &*entry.machines;
         let existing = self.observed.template(&entry.machines);
         let (set, reverted) = self.changed_limits(entry, existing.and_then(|existing| existing.limits.as_ref()));
@@ -176,8 +176,8 @@ impl<'a> Planner<'a> {
             ));
         }
         let mut change = SetTemplate { limits: Some(set), ..SetTemplate::default() };
-        let mut parts = texts(&set);
-        if let Some(CreationPolicy { quota, replicas }) = self.changed_quota(entry, existing) {
+        let mut parts = limit_texts(&set);
+        if let Some(CreationPolicy { quota, replicas }) = self.changed_creation_policy(entry, existing) {
             let most = counted(quota.into(), "machine");
             let each = counted(replicas.into(), "replica");
             let none = "writes create no machines".to_owned();
@@ -191,7 +191,7 @@ impl<'a> Planner<'a> {
             let raises_quota = quota > existing.map_or(0, |existing| existing.quota);
             if module_bytes.is_some() && raises_quota {
                 let raise = SetTemplate { quota: Some(quota), replicas, ..SetTemplate::default() };
-                self.openings.push(template_step(machines, &[text], raise));
+                self.quota_raises.push(template_step(machines, &[text], raise));
                 if existing.is_none() {
                     parts.push(none);
                 }
@@ -218,16 +218,24 @@ impl<'a> Planner<'a> {
     }
 
     /// The quota and the replicas to set for a template; `None` if the `existing` template already has them.
-    fn changed_quota(&mut self, entry: &WantedMachines, existing: Option<&Template>) -> Option<CreationPolicy> {
+    fn changed_creation_policy(
+        &mut self,
+        entry: &WantedMachines,
+        existing: Option<&Template>,
+    ) -> Option<CreationPolicy> {
         let machines = &*entry.machines;
-        let has_left_file = !self.own("template", machines, entry.quota.map(|_| "quota")).is_empty();
+        let has_left_file = !self.claim("template", machines, entry.quota.map(|_| "quota")).is_empty();
         let Some(existing) = existing else {
-            return Some(CreationPolicy { quota: entry.quota.unwrap_or(0), replicas: self.possible(entry.replicas) });
+            return Some(CreationPolicy {
+                quota: entry.quota.unwrap_or(0),
+                replicas: self.effective_replicas(entry.replicas),
+            });
         };
         // Chooses between the file's value and the `current` one, which may be spared. `None` if the file has no value.
         let mut choose = |what, current: u32, wanted: Option<u32>, value_in: fn(&WantedMachines) -> Option<u32>| {
             let new = wanted?;
-            let conflict = Differing { machines, what, has: &current.to_string(), is_initial: existing.quota == 0 };
+            let conflict =
+                ValueConflict { machines, what, actual: &current.to_string(), is_initial: existing.quota == 0 };
             let is_spared = new != current && self.spares(&conflict, |was| value_in(was) == wanted);
             Some(if is_spared { current } else { new })
         };
@@ -240,13 +248,13 @@ impl<'a> Planner<'a> {
             && self.past.deployed.is_some_and(|was| was.kind() == Kind::Recorded)
             && self.past.entry(machines).is_some();
         let quota = quota.unwrap_or(if has_left_file || was_owned_implicitly { 0 } else { existing.quota });
-        let replicas = self.possible(replicas.or(Some(current_replicas)));
+        let replicas = self.effective_replicas(replicas.or(Some(current_replicas)));
         (quota != existing.quota || replicas != current_replicas).then_some(CreationPolicy { quota, replicas })
     }
 
     /// Gives existing machines the number of replicas that their entry names. A machine that a narrower entry covers is
     /// left to that entry.
-    pub(super) fn replicas(&mut self, entry: &WantedMachines) {
+    pub(super) fn plan_replicas(&mut self, entry: &WantedMachines) {
         let machines = &*entry.machines;
         if entry.replicas.is_none() && self.past.entry(machines).is_some_and(|was| was.replicas.is_some()) {
             self.plan
@@ -271,15 +279,16 @@ impl<'a> Planner<'a> {
                 names
             });
         }
-        for (name, _) in self.observed.covered(machines).filter(|(_, machine)| machine.replicas != replicas) {
+        for (name, _) in self.observed.machines_covered_by(machines).filter(|(_, machine)| machine.replicas != replicas)
+        {
             if name == MAIN_NAME {
                 self.plan.notes.push(format!("{MAIN_NAME} keeps its replicas: it has one on every host"));
             } else if owners.get(name) == Some(&machines) {
                 to_resize.push(name.to_owned());
             }
         }
-        let has = &format!("different on {}", some_of(&to_resize));
-        let conflict = Differing { machines, what: "number of replicas", has, is_initial: false };
+        let has = &format!("different on {}", list_names(&to_resize));
+        let conflict = ValueConflict { machines, what: "number of replicas", actual: has, is_initial: false };
         if to_resize.is_empty() || self.spares(&conflict, |was| was.replicas == entry.replicas) {
             return;
         }
@@ -295,18 +304,19 @@ impl<'a> Planner<'a> {
         self.plan.steps.extend(to_resize.iter().map(|name| replicas_step(name, replicas)));
     }
 
-    /// Like [`Self::replicas`], for one machine that has missed revisions.
-    pub(super) fn replicas_of(&mut self, name: &str) {
+    /// Like [`Self::plan_replicas`], for one machine that has missed revisions.
+    pub(super) fn catch_up_replicas(&mut self, name: &str) {
         if name == MAIN_NAME || self.revision.for_dev {
             return;
         }
-        let Some(entry) = self.covering(name).pop() else { return };
+        let Some(entry) = self.entries_covering(name).pop() else { return };
         let Some(replicas) = entry.replicas else { return };
         if self.changes_replicas(entry) {
             self.plan.resized.push(name.to_owned());
         }
         let differs = self.observed.machines.get(name).is_some_and(|machine| machine.replicas != replicas);
-        let differing = Differing { machines: &entry.machines, what: "number of replicas", has: "", is_initial: false };
+        let differing =
+            ValueConflict { machines: &entry.machines, what: "number of replicas", actual: "", is_initial: false };
         if differs && !self.spares(&differing, |was| was.replicas == entry.replicas) {
             // It comes last, because copying a machine may take long.
             self.removals.push(replicas_step(name, replicas));
@@ -317,6 +327,6 @@ impl<'a> Planner<'a> {
     /// resize.
     fn changes_replicas(&self, wanted: &WantedMachines) -> bool {
         let has_same = |was: &Revision| entry(was, &wanted.machines).is_some_and(|was| was.replicas == wanted.replicas);
-        ClusterFeature::Healing.is_enabled_at(self.observed.level) && !self.past.always(has_same)
+        ClusterFeature::Healing.is_enabled_at(self.observed.level) && !self.past.all_have(has_same)
     }
 }

@@ -12,7 +12,7 @@
 //! | `deferrals` | the machines that a revision leaves for later, and those that have missed earlier ones |
 
 mod deferrals;
-mod hidden;
+mod hidden_values;
 mod machines;
 mod modules;
 mod planner;
@@ -21,8 +21,8 @@ mod rules;
 use std::collections::BTreeSet;
 
 pub use planner::Plan;
-pub(crate) use planner::restoring;
-use telegraft_directory::{ClusterFeature, is_whole, project_conflict};
+pub(crate) use planner::overwrite_advice;
+use telegraft_directory::{ClusterFeature, has_full_manifest, project_conflict};
 use telegraft_proto::{
     Selector,
     v1::{HiddenValue, Project, Revision, revision::Kind},
@@ -30,34 +30,34 @@ use telegraft_proto::{
 
 use self::planner::{Planner, Purpose};
 use crate::{
-    differences::served,
+    differences::serving_differences,
     history::{deployment, machines_of, module_for},
-    observed::Observed,
+    observed::ObservedCluster,
     steps::{Change, Step},
 };
 
-/// What is left to do for a revision that is stored. `values` are the hidden values of [`Derived`](crate::Derived).
+/// What is left to do for a revision that is stored. `values` are the hidden values of [`PlannedRevision`](crate::PlannedRevision).
 #[must_use]
-pub fn plan(revision: &Revision, history: &[Revision], observed: &Observed, values: &[HiddenValue]) -> Plan {
-    make(Planner::new(Purpose::Progress, revision, history, observed, values))
+pub fn plan(revision: &Revision, history: &[Revision], observed: &ObservedCluster, values: &[HiddenValue]) -> Plan {
+    make_plan(Planner::new(Purpose::Progress, revision, history, observed, values))
 }
 
 /// All that differs between a revision and the cluster. The steps are only to be shown: they lack hidden values.
 #[must_use]
-pub fn drift(revision: &Revision, history: &[Revision], observed: &Observed) -> Plan {
-    make(Planner::new(Purpose::Drift, revision, history, observed, &[]))
+pub fn drift(revision: &Revision, history: &[Revision], observed: &ObservedCluster) -> Plan {
+    make_plan(Planner::new(Purpose::Drift, revision, history, observed, &[]))
 }
 
 /// What is left to do for a `machine` that a revision has deferred. `observed` needs only that machine. If it has been
 /// dropped, nothing is left.
 #[must_use]
-pub fn catch_up(revision: &Revision, history: &[Revision], observed: &Observed, machine: &str) -> Plan {
+pub fn catch_up(revision: &Revision, history: &[Revision], observed: &ObservedCluster, machine: &str) -> Plan {
     let mut planner = Planner::new(Purpose::CatchUp, revision, history, observed, &[]);
     if observed.machines.contains_key(machine) {
         planner.catch_up_values(machine);
         if let Some(module) = module_for(revision, machine) {
             planner.repeat_missed_downgrades(machine, module);
-            planner.activate(machine, module);
+            planner.plan_activation(machine, module);
         }
     }
     let given_up = planner.given_up_by_catching_up();
@@ -72,51 +72,51 @@ pub fn catch_up(revision: &Revision, history: &[Revision], observed: &Observed, 
 pub(crate) fn first_plan(
     revision: &Revision,
     history: &[Revision],
-    observed: &Observed,
+    observed: &ObservedCluster,
     values: &[HiddenValue],
 ) -> Plan {
-    make(Planner::new(Purpose::Submission, revision, history, observed, values))
+    make_plan(Planner::new(Purpose::Submission, revision, history, observed, values))
 }
 
 /// Runs all parts of the planner, in the order of their steps.
-fn make(mut planner: Planner<'_>) -> Plan {
+fn make_plan(mut planner: Planner<'_>) -> Plan {
     let revision = planner.revision;
     // A rollback changes only modules, routes and the page, and a recorded revision knows nothing else. Drift compares
     // everything that the revision knows, even for a rollback.
-    let sets_all = is_whole(revision) && revision.kind() != Kind::Rollback;
-    let compares_all = planner.purpose == Purpose::Drift && is_whole(revision);
+    let sets_all = has_full_manifest(revision) && revision.kind() != Kind::Rollback;
+    let compares_all = planner.purpose == Purpose::Drift && has_full_manifest(revision);
     if sets_all || compares_all {
-        planner.roles();
-        planner.sign_in_roles();
+        planner.plan_roles();
+        planner.check_sign_in_roles();
         for entry in planner.entries.clone() {
-            planner.secrets(entry);
-            planner.destinations(entry);
-            planner.grants(entry);
+            planner.plan_secrets(entry);
+            planner.plan_destinations(entry);
+            planner.plan_grants(entry);
             if Selector(&entry.machines).is_prefix() {
-                planner.settings(entry);
-                planner.template(entry);
+                planner.plan_settings(entry);
+                planner.plan_template(entry);
             } else {
-                planner.machine(entry);
-                planner.own_values(entry);
+                planner.plan_machine(entry);
+                planner.plan_machine_values(entry);
             }
-            planner.within_machines(&entry.machines, |planner| planner.replicas(entry));
+            planner.within_machines(&entry.machines, |planner| planner.plan_replicas(entry));
         }
         for entry in planner.entries.clone() {
-            planner.webhooks(entry);
+            planner.plan_webhooks(entry);
         }
     } else {
         let observed = planner.observed;
         observed.machines.keys().for_each(|name| planner.catch_up_values(name));
     }
-    planner.modules();
+    planner.plan_modules();
     planner.check_deferred();
-    publish(planner, sets_all)
+    finish_plan(planner, sets_all)
 }
 
 /// Ends a plan with the step that publishes the deployment, and then the removals. Also computes the project's records
 /// before and after the steps. `sets_all` is whether the revision sets settings, secrets and the like, and so decides
 /// what the project owns from now on.
-fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
+fn finish_plan(planner: Planner<'_>, sets_all: bool) -> Plan {
     let given_up = planner.given_up_by_catching_up();
     let Planner { revision, observed, before, owned, removals, mut plan, .. } = planner;
     let names = machines_of(revision);
@@ -142,7 +142,7 @@ fn publish(planner: Planner<'_>, sets_all: bool) -> Plan {
         // A rollback cannot itself be rolled back.
         plan.record.previous = if revision.kind() == Kind::Rollback { None } else { before.current.clone() };
         let [was, is] = [&before, &plan.record].map(|project| project.current.clone().unwrap_or_default());
-        let details = served(&was, &is);
+        let details = serving_differences(&was, &is);
         let text = if details.is_empty() { "record the deployment" } else { "serve the deployment" };
         let change = Change::Publish(Box::new(plan.record.clone()));
         plan.steps.push(Step { details, ..Step::new(&before.name, text.to_owned(), change) });

@@ -15,11 +15,11 @@ use telegraft_proto::{
 
 use super::planner::{Planner, Purpose};
 use crate::{
-    history::{entry, is_canceled, missed, module_for, modules_of, state},
-    observed::Machine,
+    history::{entry, is_canceled, missed_revisions, module_for, modules_of, revision_state},
+    observed::ObservedMachine,
     steps::Change,
+    text::{list_names, printable, short_digest},
     trials::Trial,
-    words::{printable, short, some_of},
 };
 
 fn digest_of(module: Option<&ModuleInfo>) -> &str {
@@ -27,12 +27,12 @@ fn digest_of(module: Option<&ModuleInfo>) -> &str {
 }
 
 /// Whether a rollout gives a prefix the module that `modules` want for it.
-fn leads_to(rollout: &Rollout, modules: &[DeployedModule]) -> bool {
+fn rolls_out_one_of(rollout: &Rollout, modules: &[DeployedModule]) -> bool {
     !rollout.rolls_back && modules.iter().any(|one| one.machines == rollout.machines && one.digest == rollout.digest)
 }
 
 /// Sorts the positions of a list topologically: position `n` comes after those in `needs[n]`, as far as cycles allow.
-fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
+fn topological_order(needs: &[Vec<usize>]) -> Vec<usize> {
     let mut order = Vec::new();
     let mut seen = BTreeSet::new();
     // A depth-first search. A position is pushed twice: first to visit its needs, and then, as ready, to be emitted
@@ -51,59 +51,59 @@ fn ordered(needs: &[Vec<usize>]) -> Vec<usize> {
 
 impl<'a> Planner<'a> {
     /// Whether the revision goes back to earlier modules, so that their activations may run downgrades.
-    fn returns(&self) -> bool {
+    fn returns_to_earlier_modules(&self) -> bool {
         matches!(self.revision.kind(), Kind::Rollback | Kind::Return)
     }
 
     /// Plans the modules of all machines and templates.
-    pub(super) fn modules(&mut self) {
-        let joined_rollouts = self.rollouts();
+    pub(super) fn plan_modules(&mut self) {
+        let joined_rollouts = self.plan_open_rollouts();
         for module in self.modules_in_order() {
             self.repeat_missed_downgrades(&module.machines, module);
             if Selector(&module.machines).is_prefix() {
-                self.roll_out(module, joined_rollouts.contains(&&*module.machines));
+                self.plan_rollout(module, joined_rollouts.contains(&&*module.machines));
             } else {
-                self.activate(&module.machines, module);
+                self.plan_activation(&module.machines, module);
             }
             // These templates now have the new module, so their quotas may rise.
             self.plan
                 .steps
-                .extend(self.openings.extract_if(.., |step| Selector(&module.machines).covers(&step.target)));
+                .extend(self.quota_raises.extract_if(.., |step| Selector(&module.machines).covers(&step.target)));
         }
-        self.plan.steps.append(&mut self.openings);
+        self.plan.steps.append(&mut self.quota_raises);
     }
 
     /// The revision's modules in the order of their steps: machines come before those that call them, and otherwise new
     /// machines come before running ones.
     fn modules_in_order(&self) -> Vec<&'a DeployedModule> {
         let is_running = |module: &DeployedModule| {
-            self.observed.covered(&module.machines).any(|(_, machine)| machine.module.is_some())
+            self.observed.machines_covered_by(&module.machines).any(|(_, machine)| machine.module.is_some())
         };
         let mut modules: Vec<_> = modules_of(self.revision).iter().map(|module| (is_running(module), module)).collect();
         modules.sort_by_key(|(is_running, _)| *is_running);
         let (running, modules): (Vec<bool>, Vec<&'a DeployedModule>) = modules.into_iter().unzip();
-        let callees: Vec<_> = modules.iter().map(|module| self.called_by(&module.machines)).collect();
+        let callees: Vec<_> = modules.iter().map(|module| self.callees_of(&module.machines)).collect();
         let calls = |from: usize, to: usize| callees[from].iter().any(|one| one.overlaps(&modules[to].machines));
         // If two call each other, a new one goes first, because the running one can already answer its calls.
         let waits_for = |from: usize, to: usize| calls(from, to) && (running[from] || !calls(to, from));
         let positions = || 0..modules.len();
         let needs: Vec<Vec<usize>> =
             positions().map(|from| positions().filter(|to| waits_for(from, *to)).collect()).collect();
-        ordered(&needs).into_iter().map(|position| modules[position]).collect()
+        topological_order(&needs).into_iter().map(|position| modules[position]).collect()
     }
 
     /// The names and prefixes that some machines may call, according to their grants in the file.
-    fn called_by(&self, machines: &str) -> Vec<Selector<'a>> {
+    fn callees_of(&self, machines: &str) -> Vec<Selector<'a>> {
         let own = self.entries.iter().copied().filter(|entry| Selector(machines).covers(&entry.machines));
-        own.flat_map(|entry| &entry.grants).map(|grant| Selector(Grant::of(grant).machines.unwrap_or("*"))).collect()
+        own.flat_map(|entry| &entry.grants).map(|grant| Selector(Grant::split(grant).machines.unwrap_or("*"))).collect()
     }
 
     /// Whether a rollout is left over from one of the failed revisions just before this one.
-    fn is_left(&self, rollout: &Rollout) -> bool {
+    fn is_leftover_rollout(&self, rollout: &Rollout) -> bool {
         let earlier = self.history.iter().filter(|one| one.number < self.revision.number);
-        earlier.take_while(|one| state(one) == revision_progress::State::Failed).any(|one| {
+        earlier.take_while(|one| revision_state(one) == revision_progress::State::Failed).any(|one| {
             one.progress.as_ref().is_some_and(|progress| progress.rollout == rollout.number)
-                || (leads_to(rollout, modules_of(one)) && !leads_to(rollout, modules_of(self.revision)))
+                || (rolls_out_one_of(rollout, modules_of(one)) && !rolls_out_one_of(rollout, modules_of(self.revision)))
         })
     }
 
@@ -115,13 +115,13 @@ impl<'a> Planner<'a> {
         let fence = done.map(|one| one.number).max().unwrap_or(0);
         let mut later = all.iter().filter(|one| one.number > fence && Selector(&one.machines).overlaps(machines));
         self.purpose != Purpose::Drift
-            && self.observed.covered(machines).next().is_some()
-            && later.any(|one| self.is_left(one) && !leads_to(one, modules_of(self.revision)))
+            && self.observed.machines_covered_by(machines).next().is_some()
+            && later.any(|one| self.is_leftover_rollout(one) && !rolls_out_one_of(one, modules_of(self.revision)))
     }
 
     /// Decides for each open rollout whether the plan cancels it, joins it, or is blocked by it. Returns the prefixes
     /// of the joined rollouts, which already do what the revision wants.
-    fn rollouts(&mut self) -> Vec<&'a str> {
+    fn plan_open_rollouts(&mut self) -> Vec<&'a str> {
         let wanted = modules_of(self.revision);
         let mut joined = Vec::new();
         for rollout @ Rollout { number, machines, .. } in &self.observed.rollouts {
@@ -136,17 +136,17 @@ impl<'a> Planner<'a> {
             // another module counts as left over.
             let is_presumed_leftover = !ClusterFeature::Revisions.is_enabled_at(self.observed.level)
                 && rollout.state() == State::Stopped
-                && !leads_to(rollout, wanted)
+                && !rolls_out_one_of(rollout, wanted)
                 && wanted.iter().any(|one| Selector(&one.machines).covers(machines));
             // A new submission must not resume a rollout that an operator has paused.
             let is_paused_before_submission = rollout.state() == State::Paused && self.purpose == Purpose::Submission;
-            if self.is_left(rollout) || is_presumed_leftover {
-                self.step(
+            if self.is_leftover_rollout(rollout) || is_presumed_leftover {
+                self.add_step(
                     machines,
                     format!("cancel rollout {number}, which is {state_name}"),
                     Change::CancelRollout(*number),
                 );
-            } else if leads_to(rollout, wanted) && !is_paused_before_submission {
+            } else if rolls_out_one_of(rollout, wanted) && !is_paused_before_submission {
                 joined.push(machines.as_str());
             } else if is_in_the_way {
                 self.plan.obstacles.push(format!(
@@ -158,13 +158,18 @@ impl<'a> Planner<'a> {
     }
 
     /// The text of the step that gives machines `module`. `from` has the digests of the modules that they have now.
-    fn text<'d>(&self, verb: &str, module: &DeployedModule, from: impl IntoIterator<Item = &'d str>) -> String {
+    fn module_step_text<'d>(
+        &self,
+        verb: &str,
+        module: &DeployedModule,
+        from: impl IntoIterator<Item = &'d str>,
+    ) -> String {
         let from: BTreeSet<_> = from.into_iter().filter(|one| !one.is_empty() && *one != module.digest).collect();
-        let to = short(&module.digest);
-        if self.returns() && !from.is_empty() {
-            let from: Vec<_> = from.into_iter().map(|digest| short(digest).to_owned()).collect();
+        let to = short_digest(&module.digest);
+        if self.returns_to_earlier_modules() && !from.is_empty() {
+            let from: Vec<_> = from.into_iter().map(|digest| short_digest(digest).to_owned()).collect();
             let back = if self.revision.kind() == Kind::Rollback { "roll back" } else { "return" };
-            return format!("{back} from {} to {to}", some_of(&from));
+            return format!("{back} from {} to {to}", list_names(&from));
         }
         let wanted = entry(self.revision, &module.machines).and_then(|entry| entry.module.as_ref());
         let source = wanted.map(|wanted| &wanted.source).filter(|source| !source.is_empty());
@@ -176,7 +181,7 @@ impl<'a> Planner<'a> {
     /// undone on all other machines.
     pub(super) fn repeat_missed_downgrades(&mut self, machines: &'a str, module: &DeployedModule) {
         let observed = self.observed;
-        for (name, machine) in observed.covered(machines) {
+        for (name, machine) in observed.machines_covered_by(machines) {
             let Some(active) = machine.module.as_ref().filter(|active| active.digest != module.digest) else {
                 continue;
             };
@@ -184,7 +189,7 @@ impl<'a> Planner<'a> {
                 continue;
             }
             let Some(earlier) = self.missed_downgrade(name, active) else { continue };
-            if earlier.digest == module.digest && self.returns() {
+            if earlier.digest == module.digest && self.returns_to_earlier_modules() {
                 // The ordinary activation of `module` is that downgrade already.
                 continue;
             }
@@ -197,11 +202,11 @@ impl<'a> Planner<'a> {
             };
             let text = format!(
                 "roll back from {} to {}, as the other machines have",
-                short(&active.digest),
-                short(&earlier.digest)
+                short_digest(&active.digest),
+                short_digest(&earlier.digest)
             );
-            self.step(name, text, Change::Activate(activation));
-            self.trial(name, name, earlier, vec![name.to_owned()], Some(machine));
+            self.add_step(name, text, Change::Activate(activation));
+            self.add_trial(name, name, earlier, vec![name.to_owned()], Some(machine));
             if let Some(trial) = self.plan.trials.last_mut() {
                 trial.request.returns = true;
             }
@@ -217,7 +222,7 @@ impl<'a> Planner<'a> {
         // A downgrade deletes data. Once an operator has canceled the revision that owed it, a deployment must not run
         // it.
         let still_owed =
-            missed(self.revision.number, self.history, name).into_iter().take_while(|one| !is_canceled(one));
+            missed_revisions(self.revision.number, self.history, name).into_iter().take_while(|one| !is_canceled(one));
         let returns = still_owed
             .filter(|one| one.number > last_with_active && matches!(one.kind(), Kind::Rollback | Kind::Return));
         let lower = returns.filter_map(|revision| {
@@ -230,7 +235,7 @@ impl<'a> Planner<'a> {
 
     /// Plans the activation of a module on one machine, with its dry run, unless the machine has that module or is
     /// deferred.
-    pub(super) fn activate(&mut self, name: &str, module: &DeployedModule) {
+    pub(super) fn plan_activation(&mut self, name: &str, module: &DeployedModule) {
         if self.observed.deferred.contains(name) {
             return;
         }
@@ -247,26 +252,30 @@ impl<'a> Planner<'a> {
         let activation = ActivateModule {
             machine: name.to_owned(),
             digest: module.digest.clone(),
-            returns: self.returns(),
+            returns: self.returns_to_earlier_modules(),
             // The index of the downgrade's activation is not known yet.
             expected_index: (!self.downgraded.contains(name))
                 .then(|| active.map_or(0, |active| active.activated_index)),
             ..ActivateModule::default()
         };
-        self.step(name, self.text("activate", module, [digest_of(active)]), Change::Activate(activation));
-        self.trial(name, name, module, vec![name.to_owned()], found);
+        self.add_step(
+            name,
+            self.module_step_text("activate", module, [digest_of(active)]),
+            Change::Activate(activation),
+        );
+        self.add_trial(name, name, module, vec![name.to_owned()], found);
     }
 
     /// Plans the module of a prefix: a rollout if one is needed, its dry runs, and the templates of longer prefixes.
     /// `joins_open_rollout` is whether a rollout of this module is already open.
-    fn roll_out(&mut self, module: &'a DeployedModule, joins_open_rollout: bool) {
+    fn plan_rollout(&mut self, module: &'a DeployedModule, joins_open_rollout: bool) {
         let DeployedModule { machines, digest } = module;
         let observed = self.observed;
         // The machines that lack the module, grouped by their entry of the file and by the module that they have. The
         // machines of a group are alike, so each group gets one trial, which is described by its first machine.
         let owners = self.owners(machines);
-        let mut outdated = BTreeMap::<_, (&Machine, Vec<String>)>::new();
-        for (name, machine) in observed.covered(machines) {
+        let mut outdated = BTreeMap::<_, (&ObservedMachine, Vec<String>)>::new();
+        for (name, machine) in observed.machines_covered_by(machines) {
             let owner = owners.get(name).copied().unwrap_or(machines);
             let active_digest = digest_of(machine.module.as_ref());
             if active_digest != digest {
@@ -280,11 +289,15 @@ impl<'a> Planner<'a> {
         let rolls_out =
             joins_open_rollout || template_is_outdated || !outdated.is_empty() || self.may_get_late_step(machines);
         if rolls_out {
-            let text = self.text("roll out", module, outdated.keys().map(|(_, has)| *has).chain([template_digest]));
+            let text = self.module_step_text(
+                "roll out",
+                module,
+                outdated.keys().map(|(_, has)| *has).chain([template_digest]),
+            );
             let prefix = machines.clone();
             let digest = digest.clone();
-            let returns = self.returns();
-            self.step(
+            let returns = self.returns_to_earlier_modules();
+            self.add_step(
                 machines,
                 text,
                 Change::RollOut(StartRollout { machines: prefix, digest, returns, ..StartRollout::default() }),
@@ -294,20 +307,20 @@ impl<'a> Planner<'a> {
         // it has other dry runs, because it shows a failure of the next new machine soon enough.
         let tries_future_machine = template_is_outdated && (outdated.is_empty() || !self.revision.for_dev);
         for ((owner, _), (first, names)) in outdated {
-            self.trial(machines, owner, module, names, Some(first));
+            self.add_trial(machines, owner, module, names, Some(first));
         }
         for name in &created {
             if rolls_out {
-                self.trial(machines, name, module, vec![(*name).to_owned()], None)
+                self.add_trial(machines, name, module, vec![(*name).to_owned()], None)
             } else {
-                self.activate(name, module)
+                self.plan_activation(name, module)
             }
         }
         if tries_future_machine {
-            self.trial(machines, machines, module, vec![machines.clone()], None);
+            self.add_trial(machines, machines, module, vec![machines.clone()], None);
         }
         // A rollout that has machines changes the templates of longer prefixes by itself.
-        let has_machines = !created.is_empty() || observed.covered(machines).next().is_some();
+        let has_machines = !created.is_empty() || observed.machines_covered_by(machines).next().is_some();
         if !(rolls_out && has_machines) {
             self.plan_longer_templates(module);
         }
@@ -324,9 +337,9 @@ impl<'a> Planner<'a> {
         for one in longer.filter(|one| one.module.as_ref().is_some_and(|has| has.digest != *digest)) {
             let change =
                 SetTemplate { machines: one.machines.clone(), module: digest.clone(), ..SetTemplate::default() };
-            self.step(
+            self.add_step(
                 &one.machines,
-                format!("set the template: the module {}", short(digest)),
+                format!("set the template: the module {}", short_digest(digest)),
                 Change::Template(change),
             );
         }
@@ -335,13 +348,13 @@ impl<'a> Planner<'a> {
     /// Adds a trial of `module` on `machines`, for the step whose target is `target`. The dry runs use the settings and
     /// limits that earlier steps set for the file's entry `owner`. `first` is the first of the machines, or `None` if
     /// they do not exist yet.
-    fn trial(
+    fn add_trial(
         &mut self,
         target: &str,
         owner: &str,
         module: &DeployedModule,
         mut machines: Vec<String>,
-        first: Option<&Machine>,
+        first: Option<&ObservedMachine>,
     ) {
         // A dry run would begin with the data from before the downgrade.
         machines.retain(|name| !self.downgraded.contains(name.as_str()));
@@ -351,9 +364,14 @@ impl<'a> Planner<'a> {
         let digest = module.digest.clone();
         let empty = first.is_none();
         let mut limits = Limits::default();
-        let mut request =
-            TryModule { digest, stored: true, empty, returns: self.returns() && !empty, ..TryModule::default() };
-        for entry in self.covering(owner) {
+        let mut request = TryModule {
+            digest,
+            stored: true,
+            empty,
+            returns: self.returns_to_earlier_modules() && !empty,
+            ..TryModule::default()
+        };
+        for entry in self.entries_covering(owner) {
             // Entries come widest first. A value that a narrower entry has hides the change that a wider one makes.
             request.settings.retain(|name, _| entry.settings.iter().all(|own| own.name != *name));
             let set = self.set_settings.get(&*entry.machines).into_iter().flatten();
@@ -372,7 +390,7 @@ impl<'a> Planner<'a> {
         let is_foreign = !machines.iter().all(|name| project_machines.iter().any(|own| own.covers(name)));
         let target = target.to_owned();
         let has = first.cloned().unwrap_or_default();
-        self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, has, is_foreign });
+        self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, first_machine: has, is_foreign });
     }
 }
 
@@ -382,7 +400,7 @@ mod tests {
 
     #[test]
     fn receivers_come_before_their_callers_and_a_cycle_loses_none() {
-        assert_eq!(ordered(&[vec![1, 2], vec![2], vec![], vec![]]), [2, 1, 0, 3]);
-        assert_eq!(ordered(&[vec![0, 1], vec![2], vec![0]]), [2, 1, 0]);
+        assert_eq!(topological_order(&[vec![1, 2], vec![2], vec![], vec![]]), [2, 1, 0, 3]);
+        assert_eq!(topological_order(&[vec![0, 1], vec![2], vec![0]]), [2, 1, 0]);
     }
 }

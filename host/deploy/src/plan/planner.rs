@@ -13,8 +13,8 @@ use telegraft_proto::{
 };
 
 use crate::{
-    history::{Past, entries, entry},
-    observed::{Observed, narrowness},
+    history::{PriorRevisions, entries, entry},
+    observed::{ObservedCluster, narrowness},
     steps::{Change, Step},
     trials::Trial,
 };
@@ -48,7 +48,7 @@ pub struct Plan {
 
 impl Plan {
     /// Evaluates the finished trials: each either becomes an obstacle, or adds its reports to its step.
-    pub fn judge(&mut self, request: &DeployProject) {
+    pub fn evaluate_trials(&mut self, request: &DeployProject) {
         let advice =
             if request.for_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
         for trial in std::mem::take(&mut self.trials) {
@@ -56,18 +56,18 @@ impl Plan {
                 step.target == trial.target && matches!(step.change, Change::Activate(_) | Change::RollOut(_))
             };
             if !request.allow_edited_migrations
-                && let Some(edit) = trial.edit()
+                && let Some(edit) = trial.edited_migration_message()
             {
                 self.obstacles.push(edit + advice);
                 self.edited.extend(trial.machines);
             } else if let Some(obstacle) = trial.obstacle() {
                 self.obstacles.push(obstacle);
             } else if request.refuse_breaking_changes
-                && let Some(breakage) = trial.breakage()
+                && let Some(breakage) = trial.breaking_changes_message()
             {
                 self.obstacles.push(breakage + "\n  if no client needs these any more, add --allow-breaking-changes");
             } else if let Some(step) = self.steps.iter_mut().find(is_own) {
-                trial.describe(step);
+                trial.add_reports_to(step);
             }
         }
         self.obstacles.dedup();
@@ -75,9 +75,9 @@ impl Plan {
 
     /// The plan as the API shows it, without its revision.
     #[must_use]
-    pub fn shown(&self) -> DeployPlan {
+    pub fn to_api(&self) -> DeployPlan {
         let [notes, obstacles, edited] = [&self.notes, &self.obstacles, &self.edited].map(Vec::clone);
-        let steps = self.steps.iter().map(Step::shown).collect();
+        let steps = self.steps.iter().map(Step::to_api).collect();
         DeployPlan { steps, notes, obstacles, edited, unreachable: self.unreachable.clone(), revision: None }
     }
 }
@@ -102,8 +102,8 @@ pub(super) struct Planner<'a> {
     pub purpose: Purpose,
     pub revision: &'a Revision,
     pub history: &'a [Revision],
-    pub past: Past<'a>,
-    pub observed: &'a Observed,
+    pub past: PriorRevisions<'a>,
+    pub observed: &'a ObservedCluster,
     pub values: &'a [HiddenValue],
     /// The revision's machines. A prefix comes before all that it covers.
     pub entries: Vec<&'a WantedMachines>,
@@ -120,7 +120,7 @@ pub(super) struct Planner<'a> {
     /// All templates that exist after the steps so far, with the limits that they had before the plan.
     pub template_limits: BTreeMap<&'a str, Limits>,
     /// The steps that raise the quotas of templates. They wait until the templates have the revision's module.
-    pub openings: Vec<Step>,
+    pub quota_raises: Vec<Step>,
     /// The steps that come last, after the deployment is published.
     pub removals: Vec<Step>,
     /// The machines that get the settings and limits of revisions which they have missed.
@@ -133,12 +133,12 @@ pub(super) struct Planner<'a> {
 }
 
 /// A value of the file for which the cluster has another one.
-pub(super) struct Differing<'d> {
+pub(super) struct ValueConflict<'d> {
     pub machines: &'d str,
     /// Such as `setting greeting`.
     pub what: &'d str,
     /// The cluster's value, for people.
-    pub has: &'d str,
+    pub actual: &'d str,
     /// Whether a new machine or template begins with that value, so that no operator need have set it.
     pub is_initial: bool,
 }
@@ -148,7 +148,7 @@ impl<'a> Planner<'a> {
         purpose: Purpose,
         revision: &'a Revision,
         history: &'a [Revision],
-        observed: &'a Observed,
+        observed: &'a ObservedCluster,
         values: &'a [HiddenValue],
     ) -> Self {
         let before = observed.projects.iter().find(|one| one.name == observed.project).cloned();
@@ -159,7 +159,7 @@ impl<'a> Planner<'a> {
             purpose,
             revision,
             history,
-            past: Past::before(revision.number, history),
+            past: PriorRevisions::before(revision.number, history),
             observed,
             values,
             entries,
@@ -169,7 +169,7 @@ impl<'a> Planner<'a> {
             set_settings: BTreeMap::new(),
             set_limits: BTreeMap::new(),
             template_limits: templates.collect(),
-            openings: Vec::new(),
+            quota_raises: Vec::new(),
             removals: Vec::new(),
             caught_up: Vec::new(),
             is_catching_up: false,
@@ -178,21 +178,21 @@ impl<'a> Planner<'a> {
         }
     }
 
-    pub fn step(&mut self, target: &str, text: String, change: Change) {
+    pub fn add_step(&mut self, target: &str, text: String, change: Change) {
         self.plan.steps.push(Step::new(target, text, change));
     }
 
     /// Runs `plan` for values that are stored in some machines themselves. While it runs, only the revisions that have
     /// reached these machines count as deployed.
     pub fn within_machines(&mut self, machines: &str, plan: impl FnOnce(&mut Self)) {
-        let own_past = Past::of_machines(self.revision.number, self.history, machines);
+        let own_past = PriorRevisions::of_machines(self.revision.number, self.history, machines);
         let project_past = std::mem::replace(&mut self.past, own_past);
         plan(self);
         self.past = project_past;
     }
 
     /// The entries that apply to a name or a prefix, the widest first.
-    pub fn covering(&self, machines: &str) -> Vec<&'a WantedMachines> {
+    pub fn entries_covering(&self, machines: &str) -> Vec<&'a WantedMachines> {
         self.entries.iter().copied().filter(|entry| Selector(&entry.machines).covers(machines)).collect()
     }
 
@@ -201,14 +201,14 @@ impl<'a> Planner<'a> {
         let observed = self.observed;
         let mut owners = BTreeMap::new();
         for &entry in self.entries.iter().filter(|entry| Selector(machines).covers(&entry.machines)) {
-            owners.extend(observed.covered(&entry.machines).map(|(name, _)| (name, &*entry.machines)));
+            owners.extend(observed.machines_covered_by(&entry.machines).map(|(name, _)| (name, &*entry.machines)));
         }
         owners
     }
 
     /// Records that the project owns these items of a kind for some machines. Returns the items of that kind which it
     /// owned before and no longer does, and which the caller should therefore remove.
-    pub fn own<'i>(&mut self, kind: &str, machines: &str, items: impl IntoIterator<Item = &'i str>) -> Vec<String> {
+    pub fn claim<'i>(&mut self, kind: &str, machines: &str, items: impl IntoIterator<Item = &'i str>) -> Vec<String> {
         let start = format!("{kind} {machines} ");
         self.owned.extend(items.into_iter().map(|item| format!("{start}{item}")));
         let given_up = self.before.owned.iter().filter(|key| key.starts_with(&start) && !self.owned.contains(*key));
@@ -224,13 +224,13 @@ impl<'a> Planner<'a> {
     /// Whether the cluster's value stays although the file has another one. `is_same` says whether the entry of an
     /// earlier revision has the same value as the file has now. A submission also records the decision in the plan,
     /// with a note.
-    pub fn spares(&mut self, conflict: &Differing<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+    pub fn spares(&mut self, conflict: &ValueConflict<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
         self.spares_in_file(conflict, |was| entry(was, conflict.machines).is_some_and(&is_same))
     }
 
     /// Like [`Self::spares`], for something that the file has and the cluster lacks: whether it stays removed.
     pub fn spares_removal(&mut self, machines: &str, what: &str, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
-        self.spares(&Differing { machines, what, has: "removed", is_initial: false }, is_same)
+        self.spares(&ValueConflict { machines, what, actual: "removed", is_initial: false }, is_same)
     }
 
     /// Whether a template exists, or a machine has a module or is deferred. If not, missing settings and webhooks are
@@ -249,13 +249,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Like [`Self::spares`], for a value in any part of the file.
-    pub fn spares_in_file(&mut self, conflict: &Differing<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
-        let Differing { machines, what, has, is_initial } = *conflict;
+    pub fn spares_in_file(&mut self, conflict: &ValueConflict<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
+        let ValueConflict { machines, what, actual: has, is_initial } = *conflict;
         let key = format!("{machines} {what}");
         // The machine was deferred, so no submission has seen this value or decided about it.
         if self.is_catching_up {
             let overwrites = self.revision.kind() == Kind::Return || self.revision.for_dev;
-            return !overwrites && !is_initial && self.past.always(is_same);
+            return !overwrites && !is_initial && self.past.all_have(is_same);
         }
         if self.purpose == Purpose::Progress {
             return self.revision.spared.contains(&key);
@@ -263,12 +263,12 @@ impl<'a> Planner<'a> {
         // An initial value need not be an operator's: a failed revision may have created the machine or the template,
         // and stopped before it set the value.
         let is_unfinished = is_initial && self.past.failed.iter().any(|failed| !failed.spared.contains(&key));
-        if !self.judges_edits() || is_unfinished || !self.past.always(is_same) {
+        if !self.judges_edits() || is_unfinished || !self.past.all_have(is_same) {
             return false;
         }
         self.plan.notes.push(format!(
             "{machines}: the {what} stays {has}, as an operator has set it, because the file has not changed it. {}",
-            restoring(self.revision.number)
+            overwrite_advice(self.revision.number)
         ));
         self.plan.spared.push(key);
         true
@@ -276,7 +276,7 @@ impl<'a> Planner<'a> {
 }
 
 /// The advice in the note about a value that a revision spares.
-pub(crate) fn restoring(number: u64) -> String {
+pub(crate) fn overwrite_advice(number: u64) -> String {
     format!("`telegraft deploy --revision {number}` sets the file's value")
 }
 
@@ -294,7 +294,7 @@ mod tests {
             let trials = vec![Trial { machines: vec!["a".into()], target: "a".into(), reports, ..Trial::default() }];
             let steps = vec![Step::new("a", String::new(), Change::Activate(ActivateModule::default()))];
             let mut plan = Plan { trials, steps, ..Plan::default() };
-            plan.judge(&DeployProject { refuse_breaking_changes, ..DeployProject::default() });
+            plan.evaluate_trials(&DeployProject { refuse_breaking_changes, ..DeployProject::default() });
             plan
         };
         assert!(judged(false).obstacles.is_empty());

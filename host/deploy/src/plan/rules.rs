@@ -9,11 +9,11 @@ use telegraft_proto::{
     v1::{AccessEntry, Destination, Setting, WantedMachines, WantedRole, access_entry::Kind},
 };
 
-use super::planner::{Differing, Planner, Purpose};
+use super::planner::{Planner, Purpose, ValueConflict};
 use crate::{
     history::{deployment, roles},
     steps::{Change, Step},
-    words::printable,
+    text::printable,
 };
 
 /// Whether two lists have the same items, in any order.
@@ -22,23 +22,23 @@ pub(super) fn same_items(one: &[String], other: &[String]) -> bool {
 }
 
 impl<'a> Planner<'a> {
-    fn access(&self, kind: Kind, name: &str) -> Option<&'a AccessEntry> {
+    fn access_entry(&self, kind: Kind, name: &str) -> Option<&'a AccessEntry> {
         self.observed.access.iter().find(|entry| entry.kind() == kind && entry.name == name)
     }
 
     /// Plans the custom roles. A role of another owner is never overwritten, and no role is ever removed.
-    pub(super) fn roles(&mut self) {
+    pub(super) fn plan_roles(&mut self) {
         let wanted = roles(self.revision);
         let project = &self.observed.project;
         // A role that has left the file stays the project's, so that it can come back with other permissions.
-        let mut owned_roles = self.own("role", "*", []);
-        owned_roles.retain(|name| self.access(Kind::Role, name).is_some());
+        let mut owned_roles = self.claim("role", "*", []);
+        owned_roles.retain(|name| self.access_entry(Kind::Role, name).is_some());
         for WantedRole { name, permissions } in wanted {
-            let existing = self.access(Kind::Role, name);
+            let existing = self.access_entry(Kind::Role, name);
             let has = &existing
                 .map_or_else(|| "removed".to_owned(), |existing| format!("[{}]", existing.permissions.join(", ")));
             let what = &format!("role {name}");
-            let conflict = Differing { machines: project, what, has, is_initial: false };
+            let conflict = ValueConflict { machines: project, what, actual: has, is_initial: false };
             let is_same = |was: &WantedRole| was.name == *name && same_items(&was.permissions, permissions);
             if existing.is_some_and(|existing| same_items(&existing.permissions, permissions))
                 || self.spares_in_file(&conflict, |was| roles(was).iter().any(is_same))
@@ -55,7 +55,7 @@ impl<'a> Planner<'a> {
                     let kind = Kind::Role.into();
                     let name = name.clone();
                     let permissions = permissions.clone();
-                    self.step(
+                    self.add_step(
                         project,
                         text,
                         Change::Role(AccessEntry { kind, name, permissions, ..AccessEntry::default() }),
@@ -63,9 +63,9 @@ impl<'a> Planner<'a> {
                 }
             }
         }
-        self.own("role", "*", owned_roles.iter().map(String::as_str));
+        self.claim("role", "*", owned_roles.iter().map(String::as_str));
         for WantedRole { name, .. } in self.past.deployed.map(roles).unwrap_or_default() {
-            if wanted.iter().all(|role| role.name != *name) && self.access(Kind::Role, name).is_some() {
+            if wanted.iter().all(|role| role.name != *name) && self.access_entry(Kind::Role, name).is_some() {
                 self.plan.notes.push(format!(
                     "the role {name} is no longer in the project, and stays: see `telegraft role remove {name}`"
                 ));
@@ -73,19 +73,19 @@ impl<'a> Planner<'a> {
         }
     }
 
-    pub(super) fn destinations(&mut self, entry: &WantedMachines) {
+    pub(super) fn plan_destinations(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         let listed: Vec<_> = self.observed.destinations.iter().filter(|one| one.machines == *machines).collect();
-        let given_up = self.own("destination", machines, entry.destinations.iter().map(|one| &*one.pattern));
+        let given_up = self.claim("destination", machines, entry.destinations.iter().map(|one| &*one.pattern));
         for new in &entry.destinations {
             let is_same = |old: &Destination| old.pattern == new.pattern && same_items(&old.networks, &new.networks);
             let found = listed.iter().copied().find(|old| old.pattern == new.pattern);
             let what = &format!("destination {}", new.pattern);
             let has = if found.is_some() { "with other networks" } else { "removed" };
-            let differing = Differing { machines, what, has, is_initial: false };
+            let differing = ValueConflict { machines, what, actual: has, is_initial: false };
             if !found.is_some_and(is_same) && !self.spares(&differing, |was| was.destinations.iter().any(is_same)) {
                 let change = Change::Allow(Destination { machines: machines.clone(), ..new.clone() });
-                self.step(machines, format!("allow the destination {}", new.pattern), change);
+                self.add_step(machines, format!("allow the destination {}", new.pattern), change);
             }
         }
         for old in listed.into_iter().filter(|one| given_up.contains(&one.pattern)) {
@@ -95,14 +95,14 @@ impl<'a> Planner<'a> {
     }
 
     /// Plans the grants with which machines call others. Grants that the project does not own are left alone.
-    pub(super) fn grants(&mut self, entry: &WantedMachines) {
+    pub(super) fn plan_grants(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
-        let has = self.access(Kind::Machine, machines).map_or(&[][..], |found| &found.grants);
+        let has = self.access_entry(Kind::Machine, machines).map_or(&[][..], |found| &found.grants);
         let mut added = Vec::new();
-        let mut removed = self.own("grant", machines, entry.grants.iter().map(String::as_str));
+        let mut removed = self.claim("grant", machines, entry.grants.iter().map(String::as_str));
         removed.retain(|grant| has.contains(grant));
         for grant in &entry.grants {
-            let Grant { role, machines: called } = Grant::of(grant);
+            let Grant { role, machines: called } = Grant::split(grant);
             let is_own = |called: &str| self.entries.iter().any(|own| Selector(&own.machines).overlaps(called));
             if let Some(called) = called.filter(|called| role == "write" && !is_own(called)) {
                 self.plan.notes.push(format!("{machines} may call {called}, which is not in the project"));
@@ -113,7 +113,7 @@ impl<'a> Planner<'a> {
             {
                 continue;
             }
-            self.need_role(machines, role);
+            self.require_role(machines, role);
             added.push(grant.clone());
         }
         let peak_count = has.len() + added.len();
@@ -125,30 +125,30 @@ impl<'a> Planner<'a> {
         if !removed.is_empty() {
             let text = format!("take back {}", removed.join(", "));
             let change = Change::Grants { add: Vec::new(), remove: removed };
-            self.remove(peak_count <= GRANTS_MAX, Step::new(machines, text, change));
+            self.add_removal(peak_count <= GRANTS_MAX, Step::new(machines, text, change));
         }
         if !added.is_empty() {
             let text = format!("grant {}", added.join(", "));
-            self.step(machines, text, Change::Grants { add: added, remove: Vec::new() });
+            self.add_step(machines, text, Change::Grants { add: added, remove: Vec::new() });
         }
     }
 
     /// Checks that the roles of new sign-in grants exist. A misspelled role would lock all users out.
-    pub(super) fn sign_in_roles(&mut self) {
+    pub(super) fn check_sign_in_roles(&mut self) {
         let Some(wanted) = deployment(self.revision).and_then(|new| new.sign_in.as_ref()) else { return };
         for grant in &wanted.grants {
             let served = self.before.current.as_ref().and_then(|old| old.sign_in.as_ref());
             if self.purpose == Purpose::Submission && served.is_none_or(|old| !old.grants.contains(grant)) {
-                self.need_role("[sign_in]", Grant::of(grant).role);
+                self.require_role("[sign_in]", Grant::split(grant).role);
             }
         }
     }
 
     /// Refuses a grant of a role that will not exist.
-    fn need_role(&mut self, machines: &str, role: &str) {
+    fn require_role(&mut self, machines: &str, role: &str) {
         let is_known = BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
             || self.plan.steps.iter().any(|step| matches!(&step.change, Change::Role(new) if new.name == role))
-            || self.access(Kind::Role, role).is_some();
+            || self.access_entry(Kind::Role, role).is_some();
         if !is_known {
             let advice = if roles(self.revision).iter().any(|own| own.name == role) {
                 "an operator has removed it, see `telegraft role set`"
@@ -161,25 +161,26 @@ impl<'a> Planner<'a> {
 
     /// Adds a step that removes something. It comes last if the cluster `has_room` for the old and the new items
     /// together, and otherwise now, before the step that adds.
-    fn remove(&mut self, has_room: bool, step: Step) {
+    fn add_removal(&mut self, has_room: bool, step: Step) {
         if has_room { self.removals.push(step) } else { self.plan.steps.push(step) }
     }
 
-    pub(super) fn settings(&mut self, entry: &'a WantedMachines) {
+    pub(super) fn plan_settings(&mut self, entry: &'a WantedMachines) {
         let machines = &*entry.machines;
         let is_prefix = Selector(&entry.machines).is_prefix();
         let listed = self.observed.settings.get(machines).map_or(&[][..], Vec::as_slice);
         let is_own = |one: &&Setting| one.source == if is_prefix { machines } else { "own" };
         let has = |name: &str| listed.iter().filter(is_own).find(|one| one.name == name);
         let mut set = Vec::new();
-        let mut unset = self.own("setting", machines, entry.settings.iter().map(|one| &*one.name));
+        let mut unset = self.claim("setting", machines, entry.settings.iter().map(|one| &*one.name));
         unset.retain(|name| has(name).is_some());
         for new in &entry.settings {
             let what = &format!("setting {}", new.name);
             let is_same = |was: &WantedMachines| was.settings.contains(new);
             let stays = if let Some(old) = has(&new.name) {
                 let has = &format!("{:.80}", printable(&old.value));
-                old.value == new.value || self.spares(&Differing { machines, what, has, is_initial: false }, is_same)
+                old.value == new.value
+                    || self.spares(&ValueConflict { machines, what, actual: has, is_initial: false }, is_same)
             } else {
                 self.is_set_up(machines) && self.spares_removal(machines, what, is_same)
             };
@@ -193,19 +194,21 @@ impl<'a> Planner<'a> {
         let all =
             wider.flat_map(|(_, set)| set).chain(listed.iter().filter(|one| is_prefix || is_own(one))).chain(&set);
         let mut all: BTreeMap<&str, &str> = all.map(|one| (&*one.name, &*one.value)).collect();
-        let has_room = settings::fit(all.clone());
+        let has_room = settings::fit_limits(all.clone());
         all.retain(|name, _| !unset.iter().any(|gone| gone == name));
-        if !settings::fit(all) {
-            self.plan.obstacles.push(format!("{machines} would get too many settings: {}", settings::too_many()));
+        if !settings::fit_limits(all) {
+            self.plan
+                .obstacles
+                .push(format!("{machines} would get too many settings: {}", settings::too_many_message()));
         }
         if !unset.is_empty() {
             let text = format!("unset {}", unset.join(", "));
-            self.remove(has_room, Step::new(machines, text, Change::Settings(Vec::new(), unset)));
+            self.add_removal(has_room, Step::new(machines, text, Change::Settings(Vec::new(), unset)));
         }
         if !set.is_empty() {
             let text: Vec<_> = set.iter().map(|one| format!("{}={:.80}", one.name, printable(&one.value))).collect();
             self.set_settings.insert(machines, set.clone());
-            self.step(machines, format!("set {}", text.join(", ")), Change::Settings(set, Vec::new()));
+            self.add_step(machines, format!("set {}", text.join(", ")), Change::Settings(set, Vec::new()));
         }
     }
 }

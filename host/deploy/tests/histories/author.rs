@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
 use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::file::{Built, FileError, ProjectFile, Rules, Wanted};
+use telegraft_deploy::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::v1::WantedModule;
 
 /// The values that keys take. `M` is each of [`ENTRIES`]. A table needs its keys with `!`.
@@ -99,7 +99,7 @@ const NEEDS: [(&str, &str); 8] = [
     ("routes.PUT /hook.signature.", "machines.shop.secrets.pay.dev"),
 ];
 
-const RULES: Rules = Rules {
+const RULES: ExternalRules = ExternalRules {
     module_keys: &[],
     name: |_| Ok(()),
     pattern: |text| Ok(text.to_owned()),
@@ -196,14 +196,15 @@ impl File {
 
     /// Does what the command line does. A module's digest repeats its name, and a page's begins with `folder` and
     /// `build`. Each variable has its own name as its value.
-    pub fn build(&self, is_live: bool) -> Result<(String, Wanted), FileError> {
+    pub fn build(&self, is_live: bool) -> Result<(String, DeploymentInput), FileError> {
         let line = |(path, value): (&&str, &&str)| format!("'{}' = {value}", path.replace('.', "'.'"));
         let [base, live] = [&self.base, &self.live].map(|all| Vec::from_iter(all.iter().map(line)).join("\n"));
         let text = format!("{base}\n[environments.live]\n{live}");
         let file = ProjectFile::parse(".".into(), text, is_live.then_some("live"), &RULES)?;
         file.check()?;
         check_local_keys(&file, &self.values(is_live));
-        let mut built = Built { routes: file.routes(|_, method| Ok(method.to_owned()))?, ..Built::default() };
+        let mut built =
+            BuildOutput { routes: file.routes(|_, method| Ok(method.to_owned()))?, ..BuildOutput::default() };
         built.upload_methods = file.upload_methods(|_, method| Ok(method.to_owned()))?;
         for (machines, folder) in file.machines.iter().filter_map(|(name, keys)| Some((name, keys.module.as_ref()?))) {
             let source = folder.get_ref().display().to_string();
@@ -215,7 +216,7 @@ impl File {
         if let Some(page) = file.page.as_ref().map(toml::Spanned::get_ref) {
             built.page = format!("{}{:0<63}", page.folder.display(), page.build.as_deref().unwrap_or_default());
         }
-        Ok((file.name.clone(), file.wanted(built, false, |name| Some(name.to_owned()))?))
+        Ok((file.name.clone(), file.deployment_input(built, false, |name| Some(name.to_owned()))?))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use telegraft_deploy::{Change, Observed, Step, file::place_of};
+use telegraft_deploy::{Change, ObservedCluster, Step, file::visible_url};
 use telegraft_directory::ClusterFeature;
 use telegraft_ports::limit_names::LIMITS;
 use telegraft_proto::v1::{
@@ -10,7 +10,7 @@ use telegraft_proto::v1::{
     Setting, Template, TryModule, Webhook, access_entry, hidden_value::Kind as Hidden, rollout,
 };
 
-use crate::facts::{DEFAULT_LIMIT, DOWNGRADES, PREFIX, State, covers, hidden, parts};
+use crate::facts::{DEFAULT_LIMIT, DOWNGRADES, PREFIX, State, covers, split_hidden_value, split_key};
 
 #[derive(Default)]
 pub struct Cluster {
@@ -37,8 +37,8 @@ fn set_limit(limits: &mut Limits, name: &str, value: &str) {
 }
 
 /// Adds a fact that the directory has, other than the template's.
-fn show_rule(observed: &mut Observed, key: &str, value: &str) {
-    let (machines, kind, name) = parts(key);
+fn add_observed_rule(observed: &mut ObservedCluster, key: &str, value: &str) {
+    let (machines, kind, name) = split_key(key);
     let machines = machines.to_owned();
     let name = name.to_owned();
     let mut hash = |kind, value: &str| observed.hashes.insert((kind, machines.clone(), name.clone()), value.to_owned());
@@ -54,14 +54,19 @@ fn show_rule(observed: &mut Observed, key: &str, value: &str) {
         }
         "destination" => observed.destinations.push(Destination { machines, pattern: name, networks: list(value) }),
         "secret" => {
-            hash(Hidden::Secret, hidden(value).0);
-            observed.secrets.push(Secret { machines, name, destinations: list(hidden(value).1), ..Secret::default() });
+            hash(Hidden::Secret, split_hidden_value(value).0);
+            observed.secrets.push(Secret {
+                machines,
+                name,
+                destinations: list(split_hidden_value(value).1),
+                ..Secret::default()
+            });
         }
         "webhook" => {
             let [secret, url, topics, prefixes] = Vec::from_iter(value.split('|'))[..] else { panic!("{value}") };
             hash(Hidden::WebhookUrl, url);
             hash(Hidden::WebhookSecret, secret);
-            let url = place_of(url);
+            let url = visible_url(url);
             let topics = list(topics);
             let prefixes = list(prefixes);
             let signed = !secret.is_empty();
@@ -81,16 +86,16 @@ fn show_rule(observed: &mut Observed, key: &str, value: &str) {
 
 impl Cluster {
     /// What the planner sees for a project with these names and prefixes.
-    pub fn observe(&self, project: &str, entries: &[String]) -> Observed {
-        let mut observed = Observed {
+    pub fn observe(&self, project: &str, entries: &[String]) -> ObservedCluster {
+        let mut observed = ObservedCluster {
             project: project.into(),
             level: ClusterFeature::Revisions.level(),
             hosts: 5,
-            ..Observed::default()
+            ..ObservedCluster::default()
         };
         let mut template = Template { machines: PREFIX.into(), ..Template::default() };
         for (key, value) in &self.state.facts {
-            match parts(key) {
+            match split_key(key) {
                 (PREFIX, "module", _) => template.module = Some(module(value)),
                 (PREFIX, "replicas", _) => template.replicas = value.parse().unwrap(),
                 (PREFIX, "quota", _) => template.quota = value.parse().unwrap(),
@@ -112,7 +117,7 @@ impl Cluster {
                         source,
                     });
                 }
-                _ => show_rule(&mut observed, key, value),
+                _ => add_observed_rule(&mut observed, key, value),
             }
         }
         LIMITS.iter().for_each(|limit| set_limit(&mut observed.default_limits, limit.name, DEFAULT_LIMIT));
@@ -134,7 +139,7 @@ impl Cluster {
         DryRunReport { digest, name, schema, refused: refused.into(), ..DryRunReport::default() }
     }
 
-    pub fn make(&mut self, Step { target, change, .. }: &Step) {
+    pub fn apply_step(&mut self, Step { target, change, .. }: &Step) {
         let exists = target == PREFIX || self.state.exists(target);
         assert!(exists || !["settings", "limits", "webhook"].contains(&change.action()), "{target} does not exist");
         let mut put = |kind: &str, name: &str, value: Option<&str>| {
@@ -151,7 +156,7 @@ impl Cluster {
             }
             Change::SecretDestinations(name, all) => {
                 let key = format!("{target} secret {name}");
-                self.set(&key, format!("{}|{}", hidden(&self.state.facts[&key]).0, all.join(",")));
+                self.set(&key, format!("{}|{}", split_hidden_value(&self.state.facts[&key]).0, all.join(",")));
             }
             Change::Allow(new) => put("destination", &new.pattern, Some(&new.networks.join(","))),
             Change::Disallow(old) => put("destination", &old.pattern, None),
@@ -251,7 +256,7 @@ impl Cluster {
         &mut self,
         Deployment { domains, routes, page, fallback, values, headers, sign_in, files, .. }: &Deployment,
     ) {
-        self.state.facts.retain(|key, _| parts(key).1 != "serves");
+        self.state.facts.retain(|key, _| split_key(key).1 != "serves");
         let mut put = |path: &str, value: &str| {
             if !["", "0", "false"].contains(&value) {
                 self.set(&format!("- serves {path}"), value);

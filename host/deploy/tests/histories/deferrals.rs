@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::{Change, Derived, Plan, Step, catch_up, derive, draft, machines_of, owed_machines, plan};
+use telegraft_deploy::{
+    Change, Plan, PlannedRevision, Step, catch_up, draft, machines_of, owed_machines, plan, plan_submission,
+};
 use telegraft_proto::v1::{
     DeployProject, OwedMachine, Revision, RevisionProgress, revision::Kind, revision_progress::State,
 };
@@ -12,7 +14,7 @@ use telegraft_proto::v1::{
 use crate::{
     author::File,
     cluster::Cluster,
-    facts::{DEFAULT_LIMIT, DOWNGRADES, PREFIX, covers, parts},
+    facts::{DEFAULT_LIMIT, DOWNGRADES, PREFIX, covers, split_key},
 };
 
 const SEEDS: u64 = 150;
@@ -74,19 +76,19 @@ impl Shop {
         self.finish(derived);
     }
 
-    fn judge(&self, plan: &mut Plan) {
+    fn run_trials(&self, plan: &mut Plan) {
         for trial in &mut plan.trials {
-            while let Some(request) = trial.request() {
+            while let Some(request) = trial.next_request() {
                 assert!(!self.away.contains(&request.machine), "a dry run on {}, which is away", request.machine);
                 trial.reports.push(self.cluster.dry_run(&request));
             }
         }
-        plan.judge(&DeployProject::default());
+        plan.evaluate_trials(&DeployProject::default());
         assert!(plan.obstacles.is_empty(), "{:?}", plan.obstacles);
     }
 
     /// Checks a request that defers the machines which are away. `None` if it has no target.
-    fn submit(&mut self, request: DeployProject) -> Option<Derived> {
+    fn submit(&mut self, request: DeployProject) -> Option<PlannedRevision> {
         let defer = Vec::from_iter(self.away.iter().cloned());
         let request = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, defer, ..request };
         let drafted = draft(&request, &self.stored).ok()?;
@@ -99,30 +101,30 @@ impl Shop {
         ));
         self.cluster.deferred.clone_from(&self.away);
         let observed = self.cluster.observe("shop", &machines_of(&drafted));
-        let mut derived = derive(drafted, &self.stored, &observed, &[], &|_, value| value.to_owned());
-        self.judge(&mut derived.plan);
+        let mut derived = plan_submission(drafted, &self.stored, &observed, &[], &|_, value| value.to_owned());
+        self.run_trials(&mut derived.plan);
         Some(derived)
     }
 
-    fn make(&mut self, steps: &[Step]) {
+    fn apply_steps(&mut self, steps: &[Step]) {
         for step in steps {
             self.log.push(format!("  {}: {}", step.target, step.text));
             // The project has the name of one of its machines.
             let is_of_project = matches!(step.change, Change::Publish(_));
             assert!(is_of_project || !self.away.contains(&step.target), "this step needs a machine that is away");
-            self.cluster.make(step);
+            self.cluster.apply_step(step);
         }
     }
 
     /// Stores a revision, and makes its first steps.
-    fn begin(&mut self, derived: &Derived, steps: usize) {
+    fn begin(&mut self, derived: &PlannedRevision, steps: usize) {
         self.stored.insert(0, derived.revision.clone());
         self.cluster.record = Some(derived.plan.claim.clone());
-        self.make(&derived.plan.steps[..steps]);
+        self.apply_steps(&derived.plan.steps[..steps]);
     }
 
     /// Deploys a revision. Halfway, another leader continues with a fresh plan.
-    fn finish(&mut self, derived: Derived) {
+    fn finish(&mut self, derived: PlannedRevision) {
         if !derived.is_new {
             return;
         }
@@ -131,7 +133,7 @@ impl Shop {
         let fresh =
             |shop: &Self| plan(&revision, &shop.stored, &shop.cluster.observe("shop", &machines_of(&revision)), &[]);
         let rest = fresh(self);
-        self.make(&rest.steps);
+        self.apply_steps(&rest.steps);
         let last = fresh(self);
         assert!(last.steps.is_empty() && last.obstacles.is_empty(), "it does not end: {last:#?}");
         self.cluster.record = Some(last.record);
@@ -140,7 +142,7 @@ impl Shop {
             Some(RevisionProgress { state: State::Done.into(), owed: owed.collect(), ..RevisionProgress::default() });
     }
 
-    fn cancel(&mut self, derived: &Derived, steps: usize) {
+    fn cancel(&mut self, derived: &PlannedRevision, steps: usize) {
         self.begin(derived, steps);
         self.log.push("  it is canceled".into());
         self.stored[0].progress =
@@ -159,14 +161,14 @@ impl Shop {
             self.log.push(format!("{name} catches up"));
             loop {
                 let mut plan = catch_up(&newest, &self.stored, &self.cluster.observe("shop", &[name.to_owned()]), name);
-                self.judge(&mut plan);
+                self.run_trials(&mut plan);
                 if plan.steps.is_empty() {
                     self.cluster.record = Some(plan.record);
                     break;
                 }
                 let activation = plan.steps.iter().position(|step| matches!(step.change, Change::Activate(_)));
                 plan.steps.truncate(activation.map_or(usize::MAX, |place| place + 1));
-                self.make(&plan.steps);
+                self.apply_steps(&plan.steps);
                 texts.extend(plan.steps.into_iter().map(|step| step.text));
                 assert!(texts.len() < 30, "it does not end");
             }
@@ -177,7 +179,7 @@ impl Shop {
 
     fn drop_machine(&mut self, name: &str) {
         self.log.push(format!("an operator drops {name}"));
-        self.cluster.state.facts.retain(|key, _| parts(key).0 != name);
+        self.cluster.state.facts.retain(|key, _| split_key(key).0 != name);
         self.away.remove(name);
     }
 

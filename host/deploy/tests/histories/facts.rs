@@ -17,14 +17,14 @@ pub const BROKEN: &str = "e9";
 pub const DOWNGRADES: &str = "c2";
 
 /// Splits a key into its machines, its kind, and its name, which may be empty.
-pub fn parts(key: &str) -> (&str, &str, &str) {
+pub fn split_key(key: &str) -> (&str, &str, &str) {
     let (machines, rest) = key.split_once(' ').unwrap();
     let (kind, name) = rest.split_once(' ').unwrap_or((rest, ""));
     (machines, kind, name)
 }
 
 /// The hidden value of a secret or a webhook, and the rest.
-pub fn hidden(value: &str) -> (&str, &str) {
+pub fn split_hidden_value(value: &str) -> (&str, &str) {
     value.split_once('|').unwrap()
 }
 
@@ -57,7 +57,7 @@ impl State {
     /// Sets or removes a value. A template gives a limit to its machines at once.
     pub fn put(&mut self, key: &str, value: Option<&str>, by_operator: bool) {
         let Some(value) = value else { return drop(self.facts.remove(key)) };
-        let keys = match parts(key) {
+        let keys = match split_key(key) {
             (PREFIX, "limit", name) => self.covered(PREFIX).iter().map(|one| format!("{one} limit {name}")).collect(),
             _ if self.get(key) == Some(value) => return,
             _ => vec![key.to_owned()],

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::{Change, Derived, Refused, Step, derive, draft, drift, machines_of, plan};
+use telegraft_deploy::{Change, DraftError, PlannedRevision, Step, draft, drift, machines_of, plan, plan_submission};
 use telegraft_proto::v1::{self, DeployProject, RevisionProgress, revision_progress::State as Progress};
 
 use crate::{
     author::{File, Values},
     cluster::Cluster,
-    facts::{BROKEN, PREFIX, State, covers, hidden, parts},
+    facts::{BROKEN, PREFIX, State, covers, split_hidden_value, split_key},
     model::{self, Attempt, Kind, Revision},
 };
 
@@ -70,9 +70,9 @@ impl History {
         all.choose(&mut self.rng).unwrap().clone()
     }
 
-    fn operate(&mut self, key: &str, value: Option<&str>) {
+    fn change_as_operator(&mut self, key: &str, value: Option<&str>) {
         self.log.push(format!("an operator sets {key} to {value:?}"));
-        match (parts(key), value) {
+        match (split_key(key), value) {
             ((name, "replicas", _), Some(count)) if !self.cluster.state.exists(name) => {
                 self.cluster.state.create(name, count, true)
             }
@@ -84,11 +84,11 @@ impl History {
         let name = self.pick(&["team/a", "team/b", "team/c", "team/vip", "till"]);
         let facts = &mut self.cluster.state.facts;
         if facts.remove(&format!("{name} replicas")).is_some() {
-            facts.retain(|key, _| !matches!(parts(key), (of, "module" | "limit" | "setting", _) if of == name));
+            facts.retain(|key, _| !matches!(split_key(key), (of, "module" | "limit" | "setting", _) if of == name));
             self.log.push(format!("an operator drops {name}"));
         } else if covers(PREFIX, name) && facts.contains_key("team/* module") {
             for (kind, value) in ["replicas", "module"].map(|kind| (kind, facts[&format!("{PREFIX} {kind}")].clone())) {
-                self.operate(&format!("{name} {kind}"), Some(&value));
+                self.change_as_operator(&format!("{name} {kind}"), Some(&value));
             }
         }
     }
@@ -96,26 +96,26 @@ impl History {
     /// Changes or removes a value that the cluster has, or adds one.
     fn tamper(&mut self) {
         let state = &self.cluster.state;
-        let mut keys = Vec::from_iter(state.facts.keys().filter(|key| parts(key).1 != "serves").cloned());
+        let mut keys = Vec::from_iter(state.facts.keys().filter(|key| split_key(key).1 != "serves").cloned());
         for machines in ["shop", PREFIX].into_iter().filter(|machines| state.exists(machines)) {
             let own = ["setting color", "setting own", "limit rows", "grant read@own", "destination https://own"];
             keys.extend(own.map(|what| format!("{machines} {what}")));
         }
         let Some(key) = keys.choose(&mut self.rng) else { return };
         let has = state.get(key).unwrap_or_default().to_owned();
-        let value = match parts(key).1 {
+        let value = match split_key(key).1 {
             "module" => self.pick(&["a1", "f1", "f1", "c2", "f2"]).to_owned(),
             "replicas" => self.pick(&["1", "3", "5"]).to_owned(),
             "quota" => self.pick(&["0", "7"]).to_owned(),
             "limit" => self.pick(&["1000000", "4000"]).to_owned(),
-            _ if self.rng.random_bool(0.3) => return self.operate(key, None),
-            "secret" if self.rng.random_bool(0.5) => format!("{}|https://own", hidden(&has).0),
-            "secret" | "webhook" => format!("rotated|{}", hidden(&has).1),
+            _ if self.rng.random_bool(0.3) => return self.change_as_operator(key, None),
+            "secret" if self.rng.random_bool(0.5) => format!("{}|https://own", split_hidden_value(&has).0),
+            "secret" | "webhook" => format!("rotated|{}", split_hidden_value(&has).1),
             "setting" => self.pick(&["red", "green"]).to_owned(),
             "role" => "sql".to_owned(),
             _ => String::new(),
         };
-        self.operate(key, Some(&value));
+        self.change_as_operator(key, Some(&value));
     }
 
     /// A file with another name is another project, which cannot have these machines. One without a name is none.
@@ -179,7 +179,7 @@ impl History {
             (place < self.model.len()).then_some(place)
         };
         let Some(target) = origin.map(|place| &self.model[place]) else {
-            return assert!(matches!(draft(&asked, &self.stored), Err(Refused::NoTarget(_))), "there is no target");
+            return assert!(matches!(draft(&asked, &self.stored), Err(DraftError::NoTarget(_))), "there is no target");
         };
         let wanted = if asked.rollback { target.code() } else { target.wanted.clone() };
         let new = Revision { kind, is_live: target.is_live, origin, wanted, is_done: false };
@@ -187,16 +187,16 @@ impl History {
     }
 
     /// All that hosts do before the first change.
-    fn prepare(&self, asked: &DeployProject, stored: &[v1::Revision]) -> Result<Derived, Refused> {
+    fn prepare(&self, asked: &DeployProject, stored: &[v1::Revision]) -> Result<PlannedRevision, DraftError> {
         let draft = draft(asked, stored)?;
         let observed = self.cluster.observe(&asked.project, &machines_of(&draft));
-        let mut derived = derive(draft, stored, &observed, &asked.values, &|_, value| value.to_owned());
+        let mut derived = plan_submission(draft, stored, &observed, &asked.values, &|_, value| value.to_owned());
         for trial in &mut derived.plan.trials {
-            while let Some(request) = trial.request() {
+            while let Some(request) = trial.next_request() {
                 trial.reports.push(self.cluster.dry_run(&request));
             }
         }
-        derived.plan.judge(asked);
+        derived.plan.evaluate_trials(asked);
         Ok(derived)
     }
 
@@ -204,7 +204,10 @@ impl History {
     fn submit(&mut self, asked: &mut DeployProject, mut new: Revision) -> bool {
         asked.expected = self.stored.len() as u64;
         if !asked.changes_environment && self.model.last().is_some_and(|newest| newest.is_live != new.is_live) {
-            assert!(matches!(draft(asked, &self.stored), Err(Refused::Environment(_))), "it has another environment");
+            assert!(
+                matches!(draft(asked, &self.stored), Err(DraftError::Environment(_))),
+                "it has another environment"
+            );
             asked.changes_environment = true;
         }
         let derived = self.prepare(asked, &self.stored).unwrap();
@@ -217,7 +220,7 @@ impl History {
             if remedy.as_deref() == Some(BROKEN) || self.rng.random_bool(0.1) {
                 return false;
             }
-            self.operate(key, remedy.as_deref());
+            self.change_as_operator(key, remedy.as_deref());
             return self.submit(asked, new);
         }
         self.log.extend(derived.plan.notes.iter().map(|note| format!("  note: {note}")));
@@ -229,7 +232,7 @@ impl History {
             self.check_success(&new, &before, &derived.plan.notes);
         }
         if derived.is_new {
-            assert!(matches!(draft(asked, &self.stored), Err(Refused::Overtaken(_))), "a second deployer is let in");
+            assert!(matches!(draft(asked, &self.stored), Err(DraftError::Overtaken(_))), "a second deployer is let in");
             self.model.push(new.clone());
         }
         new.is_done
@@ -237,11 +240,15 @@ impl History {
 
     /// Stores a revision and makes its steps. After any of them it may fail, or get a new leader. Returns whether it is
     /// done.
-    fn drive(&mut self, Derived { revision, plan: first, values, .. }: &Derived, new: &Revision) -> bool {
+    fn drive(
+        &mut self,
+        PlannedRevision { revision, plan: first, values, .. }: &PlannedRevision,
+        new: &Revision,
+    ) -> bool {
         self.stored.insert(0, revision.clone());
         self.cluster.record = Some(first.claim.clone());
         let (made, rest) = first.steps.split_at(self.rng.random_range(0..=first.steps.len()));
-        made.iter().for_each(|step| self.make(step, new));
+        made.iter().for_each(|step| self.apply_step(step, new));
         let mut progress = RevisionProgress { state: Progress::Failed.into(), ..RevisionProgress::default() };
         let succeeds = self.rng.random_bool(0.7);
         if succeeds {
@@ -252,7 +259,7 @@ impl History {
                     "it does not end: {fresh:#?}"
                 );
                 self.log.push("  a fresh plan".into());
-                fresh.steps.iter().for_each(|step| self.make(step, new));
+                fresh.steps.iter().for_each(|step| self.apply_step(step, new));
                 if fresh.steps.is_empty() {
                     self.cluster.record = Some(fresh.record);
                     break;
@@ -275,16 +282,16 @@ impl History {
     }
 
     /// Makes a step, and checks that all is there which must come before it.
-    fn make(&mut self, step: &Step, new: &Revision) {
+    fn apply_step(&mut self, step: &Step, new: &Revision) {
         self.log.push(format!("  {}: {}", step.target, step.text));
         let runs = matches!(step.change, Change::Activate(_) | Change::RollOut(_));
         let serves = matches!(step.change, Change::Publish(_));
         if !runs && !serves {
-            return self.cluster.make(step);
+            return self.cluster.apply_step(step);
         }
         for (key, wanted) in &new.wanted {
             let has = self.cluster.state.facts.get(key);
-            let is_ready = match parts(key) {
+            let is_ready = match split_key(key) {
                 (_, "setting" | "secret" | "destination" | "grant" | "webhook", _) => {
                     has.is_some() || self.stored[0].spared.contains(key)
                 }
@@ -297,7 +304,7 @@ impl History {
             };
             assert!(is_ready, "this step comes before {key}");
         }
-        self.cluster.make(step);
+        self.cluster.apply_step(step);
     }
 
     fn check_success(&mut self, new: &Revision, before: &State, notes: &[String]) {
@@ -310,7 +317,7 @@ impl History {
         assert!(self.cluster.rollout.is_none(), "a rollout stays open");
         let mut differing = spared.clone();
         if let (Kind::Rollback, Some(origin)) = (new.kind, new.origin) {
-            let settings = self.model[origin].wanted.iter().filter(|(key, _)| parts(key).1 == "setting");
+            let settings = self.model[origin].wanted.iter().filter(|(key, _)| split_key(key).1 == "setting");
             differing.extend(
                 settings.filter(|(key, value)| state.get(key) != Some(value.as_str())).map(|(key, _)| key.clone()),
             );
@@ -319,7 +326,7 @@ impl History {
             assert_eq!(drifted.is_empty(), spared.is_empty(), "{spared:?} are spared, and the drift is {drifted:#?}");
         }
         for key in &differing {
-            let (machines, kind, name) = parts(key);
+            let (machines, kind, name) = split_key(key);
             let words = [
                 if kind == "replicas" { "" } else { machines },
                 if name.is_empty() { kind } else { name },
@@ -327,7 +334,7 @@ impl History {
             ];
             assert!(notes.iter().any(|note| words.iter().all(|word| note.contains(word))), "no note names {key}");
         }
-        self.seen.extend(spared.iter().map(|key| format!("spared {}", parts(key).1)));
+        self.seen.extend(spared.iter().map(|key| format!("spared {}", split_key(key).1)));
     }
 }
 

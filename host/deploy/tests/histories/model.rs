@@ -3,7 +3,7 @@
 
 use crate::{
     author::{Values, words},
-    facts::{BROKEN, DEFAULT_LIMIT, Facts, PREFIX, State, hidden, parts},
+    facts::{BROKEN, DEFAULT_LIMIT, Facts, PREFIX, State, split_hidden_value, split_key},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Revision {
 impl Revision {
     /// Its modules, routes and page.
     pub fn code(&self) -> Facts {
-        self.wanted.clone().into_iter().filter(|(key, _)| matches!(parts(key).1, "module" | "serves")).collect()
+        self.wanted.clone().into_iter().filter(|(key, _)| matches!(split_key(key).1, "module" | "serves")).collect()
     }
 
     fn has(&self, machines: &str) -> bool {
@@ -138,12 +138,14 @@ impl Attempt<'_> {
 
     /// Whether an operator's removal stays, or a change of a role, a destination or a secret's destinations.
     fn spares_rule(&self, key: &str, wanted: &str) -> bool {
-        let (machines, kind, _) = parts(key);
+        let (machines, kind, _) = split_key(key);
         let is_unchanged = self.is_unchanged(key, |was| was == wanted);
         match (kind, self.before.get(key)) {
             ("secret", Some(has)) => {
-                let form = hidden(wanted).1;
-                !form.is_empty() && hidden(has).1 != form && self.is_unchanged(key, |was| hidden(was).1 == form)
+                let form = split_hidden_value(wanted).1;
+                !form.is_empty()
+                    && split_hidden_value(has).1 != form
+                    && self.is_unchanged(key, |was| split_hidden_value(was).1 == form)
             }
             ("role" | "grant" | "destination" | "secret", has) => is_unchanged && has != Some(wanted),
             // A machine that was dropped gets them again.
@@ -159,7 +161,7 @@ impl Attempt<'_> {
         let has_values = self.new.kind == Kind::Deployment;
         let mut obstacles = Vec::new();
         for (key, wanted) in &self.new.wanted {
-            let (machines, kind, _) = parts(key);
+            let (machines, kind, _) = split_key(key);
             if kind == "module" {
                 let mut all = self.before.covered(machines);
                 if all.is_empty() && self.new.kind == Kind::Rollback {
@@ -190,11 +192,13 @@ impl Attempt<'_> {
             if !matches!(kind, "secret" | "webhook") {
                 continue;
             }
-            let (value, form) = hidden(wanted);
+            let (value, form) = split_hidden_value(wanted);
             let deployed = files.first().filter(|one| one.is_done).and_then(|one| one.wanted.get(key));
-            let is_edited = has_values && !value.is_empty() && deployed.is_some_and(|was| hidden(was).0 != value);
-            let had_form = files.iter().filter_map(|one| one.wanted.get(key)).any(|was| !hidden(was).1.is_empty());
-            let remedy = match (kind, self.before.get(key).map(hidden)) {
+            let is_edited =
+                has_values && !value.is_empty() && deployed.is_some_and(|was| split_hidden_value(was).0 != value);
+            let had_form =
+                files.iter().filter_map(|one| one.wanted.get(key)).any(|was| !split_hidden_value(was).1.is_empty());
+            let remedy = match (kind, self.before.get(key).map(split_hidden_value)) {
                 (_, None) if self.spares_rule(key, wanted) => continue,
                 ("secret", None) if value.is_empty() || !has_values => Some(format!("manual|{form}")),
                 ("secret", Some((_, has))) if form.is_empty() && !has.is_empty() && had_form => None,
@@ -216,9 +220,9 @@ impl Attempt<'_> {
         let files = self.files();
         let mut state = self.before.clone();
         let mut spared = Vec::new();
-        state.facts.retain(|key, _| parts(key).1 != "serves");
+        state.facts.retain(|key, _| split_key(key).1 != "serves");
         let mut keys = std::collections::BTreeSet::from_iter(self.new.wanted.keys());
-        keys.extend(files.iter().flat_map(|one| one.wanted.keys()).filter(|key| self.new.has(parts(key).0)));
+        keys.extend(files.iter().flat_map(|one| one.wanted.keys()).filter(|key| self.new.has(split_key(key).0)));
         for machines in self.new.wanted.keys().filter_map(|key| key.strip_suffix(" entry")) {
             if !state.exists(machines) {
                 state.create(machines, "3", false);
@@ -226,7 +230,7 @@ impl Attempt<'_> {
         }
         // In this order, the prefix comes before its machines.
         for key in keys {
-            let (machines, kind, _) = parts(key);
+            let (machines, kind, _) = split_key(key);
             let Some(wanted) = self.new.wanted.get(key) else {
                 undo(&mut state, key);
                 continue;
@@ -248,9 +252,9 @@ impl Attempt<'_> {
                 match state.get(&key) {
                     Some(has) if has == wanted || kind == "webhook" => {}
                     Some(has) if may_stay && (files.len() == 1 || after.get(&key) == Some(has)) => spared.push(key),
-                    Some(_) if kind == "secret" && hidden(wanted).1.is_empty() => {}
+                    Some(_) if kind == "secret" && split_hidden_value(wanted).1.is_empty() => {}
                     Some(has) if kind == "secret" => {
-                        let kept = format!("{}|{}", hidden(has).0, hidden(wanted).1);
+                        let kept = format!("{}|{}", split_hidden_value(has).0, split_hidden_value(wanted).1);
                         state.put(&key, Some(&kept), false);
                     }
                     _ => state.put(&key, Some(wanted), false),
@@ -272,7 +276,7 @@ fn gives_more(key: &str, has: &str, wanted: &str) -> bool {
 
 /// What becomes of a key that has left the file.
 fn undo(state: &mut State, key: &str) {
-    match parts(key) {
+    match split_key(key) {
         (_, "setting" | "grant" | "destination" | "webhook", _) => state.put(key, None, false),
         (_, "quota", _) => state.put(key, Some("0"), false),
         (PREFIX, "limit", _) if state.get(key).is_none() => {}

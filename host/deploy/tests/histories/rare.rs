@@ -1,6 +1,6 @@
 //! Histories that chance seldom plays, or that the model cannot tell apart.
 
-use telegraft_deploy::{Derived, Observed, Plan, derive, draft, drift, plan};
+use telegraft_deploy::{ObservedCluster, Plan, PlannedRevision, draft, drift, plan, plan_submission};
 use telegraft_proto::v1::{
     DeployProject, Revision, RevisionProgress, Rollout, revision::Kind, revision_progress::State, rollout,
 };
@@ -27,17 +27,17 @@ impl Teams {
         teams
     }
 
-    fn observe(&self) -> Observed {
+    fn observe(&self) -> ObservedCluster {
         self.cluster.observe("shop", &[PREFIX.to_owned()])
     }
 
-    fn prepare(&self, request: DeployProject, observed: &Observed) -> Derived {
+    fn prepare(&self, request: DeployProject, observed: &ObservedCluster) -> PlannedRevision {
         let request = DeployProject { project: "shop".into(), expected: self.stored.len() as u64, ..request };
         let drafted = draft(&request, &self.stored).unwrap();
-        derive(drafted, &self.stored, observed, &request.values, &|_, value| format!("{}{value}", self.key))
+        plan_submission(drafted, &self.stored, observed, &request.values, &|_, value| format!("{}{value}", self.key))
     }
 
-    fn submit(&self, request: DeployProject) -> Derived {
+    fn submit(&self, request: DeployProject) -> PlannedRevision {
         let derived = self.prepare(request, &self.observe());
         assert!(derived.plan.obstacles.is_empty(), "{:?}", derived.plan);
         derived
@@ -48,7 +48,7 @@ impl Teams {
         DeployProject { manifest: Some(wanted.manifest), values: wanted.values, ..DeployProject::default() }
     }
 
-    fn edit(&mut self, path: &'static str, value: &'static str) -> Derived {
+    fn edit(&mut self, path: &'static str, value: &'static str) -> PlannedRevision {
         self.file.base.insert(path, value);
         self.submit(self.request())
     }
@@ -61,7 +61,7 @@ impl Teams {
     fn deploy(&mut self, path: &'static str, value: &'static str) {
         let derived = self.edit(path, value);
         assert!(derived.is_new, "the edit of {path} is ignored");
-        derived.plan.steps.iter().for_each(|step| self.cluster.make(step));
+        derived.plan.steps.iter().for_each(|step| self.cluster.apply_step(step));
         self.cluster.record = Some(derived.plan.record);
         self.store(derived.revision, State::Done, 0);
     }
@@ -158,7 +158,7 @@ fn a_removed_secret_stays_so_although_its_prefix_has_one_of_that_name() {
 fn a_page_gets_no_headers_while_some_host_would_ignore_them() {
     let mut teams = Teams::deployed();
     teams.file.base.extend([("page.folder", "'a'"), ("page.headers./*.x-frame-options", "'deny'")]);
-    let refused = teams.prepare(teams.request(), &Observed { level: 11, ..teams.observe() }).plan;
+    let refused = teams.prepare(teams.request(), &ObservedCluster { level: 11, ..teams.observe() }).plan;
     assert!(refused.obstacles.concat().contains("`headers` need feature level 12"), "{refused:?}");
 }
 
@@ -190,7 +190,7 @@ fn a_rollback_shuts_out_the_late_steps_of_a_rollout_that_has_changed_nothing_yet
     let back = teams.submit(DeployProject { rollback: true, ..DeployProject::default() });
     assert_eq!(actions(&back.plan), ["cancel", "rollback"]);
 
-    let mut observed = Observed { rollouts: vec![listed(1, "b1", rollout::State::Canceled)], ..teams.observe() };
+    let mut observed = ObservedCluster { rollouts: vec![listed(1, "b1", rollout::State::Canceled)], ..teams.observe() };
     assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[])), ["rollback"]);
     observed.rollouts.push(listed(2, "a1", rollout::State::Done));
     assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[])), [""; 0]);

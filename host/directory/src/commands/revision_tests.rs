@@ -14,7 +14,7 @@ use telegraft_proto::{
 
 use super::*;
 use crate::{
-    actions,
+    audit_events,
     features::{ClusterFeature, FEATURE_LEVEL},
     projects::rule_of,
     records,
@@ -33,7 +33,7 @@ fn run(state: &mut State, number: u64, body: Body) -> Result<Bytes, Code> {
     let command = DirectoryCommand { body: Some(body), fence, ..Default::default() };
     let outcome = apply(state, command.clone()).unwrap();
     let mut reply = outcome.inspect_err(|_| assert_eq!(*state, before)).map_err(|refused| refused.code())?;
-    actions::record(&before, state, command, 7, &mut reply);
+    audit_events::record_command(&before, state, command, 7, &mut reply);
     Ok(reply)
 }
 
@@ -93,7 +93,7 @@ fn history(state: &State) -> (u64, Vec<(u64, u64)>) {
 }
 
 fn saved(state: &State) -> ClusterRecords {
-    records::of_state(state, |_| String::new())
+    records::from_state(state, |_| String::new())
 }
 
 fn restore(state: &mut State, saved: &ClusterRecords, replace: bool) -> RestoreResult {
@@ -133,7 +133,7 @@ fn cancel(number: u64) -> Body {
     )
 }
 
-fn owing(number: u64, names: &[&str]) -> Body {
+fn report_owed(number: u64, names: &[&str]) -> Body {
     let owed = names.iter().map(|name| OwedMachine { machine: (*name).to_owned(), why: String::new() }).collect();
     report_of(number, &RevisionProgress { state: RevisionState::Done.into(), owed, ..RevisionProgress::default() })
 }
@@ -143,7 +143,7 @@ fn progress(state: &State, number: u64) -> RevisionProgress {
 }
 
 /// A cluster whose revision 1 is done, and owes the machines `a` and `b`. It has also deferred one that was dropped.
-fn with_debts() -> State {
+fn cluster_with_owed_machines() -> State {
     let mut state = cluster(FEATURE_LEVEL);
     for (group, name) in [(2, "a"), (3, "b")] {
         state.put_machine(MachineRecord { group, name: name.into(), ..MachineRecord::default() });
@@ -152,20 +152,20 @@ fn with_debts() -> State {
     let deferred = ["a", "b", "dropped"].map(String::from).into();
     submitted.revision = Revision { deferred, ..Revision::decode(submitted.revision).unwrap() }.encode_to_vec().into();
     run(&mut state, 0, Body::SubmitRevision(submitted)).unwrap();
-    run(&mut state, 1, owing(1, &["a", "b", "dropped"])).unwrap();
+    run(&mut state, 1, report_owed(1, &["a", "b", "dropped"])).unwrap();
     state
 }
 
 #[test]
 fn debts_only_shrink_and_the_steps_of_a_revision_count_until_they_are_paid() {
-    let state = &mut with_debts();
+    let state = &mut cluster_with_owed_machines();
     assert_eq!((progress(state, 1).owed.len(), state.is_owing("desk", 1)), (2, true));
     assert_eq!(State::from(DirectoryState::from(&*state)), *state);
     assert_eq!(run(state, 1, report(1, RevisionState::Failed)), Err(Code::Aborted));
-    run(state, 1, owing(1, &["b"])).unwrap();
+    run(state, 1, report_owed(1, &["b"])).unwrap();
     run(state, 1, set(1)).unwrap();
     // This report has crossed the one before.
-    run(state, 1, owing(1, &["a"])).unwrap();
+    run(state, 1, report_owed(1, &["a"])).unwrap();
     assert!(progress(state, 1).owed.is_empty());
     assert_eq!(run(state, 1, set(1)), Err(Code::Aborted));
 }
@@ -173,7 +173,7 @@ fn debts_only_shrink_and_the_steps_of_a_revision_count_until_they_are_paid() {
 #[test]
 fn a_newer_revision_or_a_cancellation_ends_the_steps_for_deferred_machines() {
     for (order, action) in [(submit("desk", 1, 2), "revision.submit"), (cancel(1), "revision.cancel")] {
-        let state = &mut with_debts();
+        let state = &mut cluster_with_owed_machines();
         run(state, 0, order).unwrap();
         assert_eq!(state.audit.after(0).last().unwrap().action, action);
         assert_eq!(run(state, 1, set(1)), Err(Code::Aborted));
@@ -249,7 +249,7 @@ fn a_restore_is_a_new_revision_that_reopens_nothing_and_is_not_driven() {
     assert_eq!(new.running_revisions().count(), 0);
     assert_eq!(restore(state, &first, true), RestoreResult::Refused);
     run(state, 0, report(2, RevisionState::Done)).unwrap();
-    assert_eq!(records::dated(&saved(state)), records::dated(&running));
+    assert_eq!(records::time_dependent_records(&saved(state)), records::time_dependent_records(&running));
 
     let results = [false, true, true].map(|replace| restore(state, &first, replace));
     assert_eq!(results, [RestoreResult::Kept, RestoreResult::Replaced, RestoreResult::Same]);
@@ -280,5 +280,5 @@ fn a_year_of_deployments_leaves_ten_revisions_and_their_modules() {
     let state = &mut cluster(FEATURE_LEVEL);
     (1..30).cycle().take(365).for_each(|version| deploy(state, version));
     let kept = state.modules.keys().filter(|digest| state.keeps_module(digest)).count();
-    assert_eq!((state.last_revision("desk"), state.revisions.len(), kept, state.endings.len()), (365, 10, 10, 1));
+    assert_eq!((state.last_revision("desk"), state.revisions.len(), kept, state.tombstones.len()), (365, 10, 10, 1));
 }

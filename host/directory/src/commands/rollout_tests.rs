@@ -13,7 +13,7 @@ use telegraft_proto::internal::{
 use super::apply;
 use crate::{
     features::ClusterFeature,
-    rollout_outcomes::{Reached, Tally},
+    rollout_outcomes::{MachineOutcome, RolloutTally},
     rollouts::CLOSED_MAX,
     state::State,
 };
@@ -58,7 +58,12 @@ fn set(state: &mut State, number: u64, to: RolloutState, back: Option<WayBack>) 
 }
 
 /// Reports outcomes in the turn of `rollout`, and returns its state afterwards.
-fn tell(state: &mut State, rollout: &RolloutRecord, stage: Stage, all: &[(&str, Reached<'_>)]) -> RolloutState {
+fn report_outcomes(
+    state: &mut State,
+    rollout: &RolloutRecord,
+    stage: Stage,
+    all: &[(&str, MachineOutcome<'_>)],
+) -> RolloutState {
     let mut outcomes = RolloutOutcomes::default();
     all.iter().for_each(|(name, reached)| reached.add_to(&mut outcomes, state.machine(name).unwrap().group));
     let number = rollout.number;
@@ -79,10 +84,14 @@ fn a_rollout_follows_its_machines_and_ends_only_when_none_is_left() {
     create(&mut state, "a/4");
     for (name, expected) in [("a/1", RolloutState::Running), ("b", RolloutState::Running), ("a/4", RolloutState::Done)]
     {
-        assert_eq!(tell(&mut state, &rollout, Stage::Rest, &[(name, Reached::Changed)]), expected, "{name}");
+        assert_eq!(
+            report_outcomes(&mut state, &rollout, Stage::Rest, &[(name, MachineOutcome::Changed)]),
+            expected,
+            "{name}"
+        );
     }
     create(&mut state, "a/5");
-    assert_eq!(state.tally(&state.rollouts[&1]), Tally { total: 3, changed: 3, ..Tally::default() });
+    assert_eq!(state.tally(&state.rollouts[&1]), RolloutTally { total: 3, changed: 3, ..RolloutTally::default() });
     state.index = 0;
     assert_eq!(State::from(DirectoryState::from(&state)), state);
 }
@@ -91,14 +100,26 @@ fn a_rollout_follows_its_machines_and_ends_only_when_none_is_left() {
 fn a_refusal_stops_a_rollout_and_a_report_of_an_earlier_turn_changes_nothing() {
     let mut state = cluster();
     let first = begin(&mut state, "a/*", "new").unwrap();
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/1", Reached::Unavailable("down"))]), RolloutState::Running);
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("no"))]), RolloutState::Stopped);
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/3", Reached::Changed)]), RolloutState::Stopped);
+    assert_eq!(
+        report_outcomes(&mut state, &first, Stage::Rest, &[("a/1", MachineOutcome::Unavailable("down"))]),
+        RolloutState::Running
+    );
+    assert_eq!(
+        report_outcomes(&mut state, &first, Stage::Rest, &[("a/2", MachineOutcome::Refused("no"))]),
+        RolloutState::Stopped
+    );
+    assert_eq!(
+        report_outcomes(&mut state, &first, Stage::Rest, &[("a/3", MachineOutcome::Changed)]),
+        RolloutState::Stopped
+    );
     let again = begin(&mut state, "a/*", "new").unwrap();
     assert_eq!((again.number, again.state(), again.stage()), (first.number, RolloutState::Running, Stage::Compiling));
-    assert_eq!(tell(&mut state, &first, Stage::Rest, &[("a/2", Reached::Refused("late"))]), RolloutState::Running);
+    assert_eq!(
+        report_outcomes(&mut state, &first, Stage::Rest, &[("a/2", MachineOutcome::Refused("late"))]),
+        RolloutState::Running
+    );
     let tally = state.tally(&state.rollouts[&first.number]);
-    assert_eq!(tally, Tally { total: 3, changed: 1, pending: 2, ..Tally::default() });
+    assert_eq!(tally, RolloutTally { total: 3, changed: 1, pending: 2, ..RolloutTally::default() });
 }
 
 #[test]
@@ -110,7 +131,7 @@ fn an_open_rollout_refuses_an_overlapping_one_unless_that_replaces_it_after_a_st
     for machines in ["*", "a/*", "a/1*"] {
         assert!(begin(&mut state, machines, "old").unwrap_err().contains("rollout 1 for a/* is running"), "{machines}");
     }
-    tell(&mut state, &first, Stage::Trying, &[("a/1", Reached::Refused("no"))]);
+    report_outcomes(&mut state, &first, Stage::Trying, &[("a/1", MachineOutcome::Refused("no"))]);
     assert!(begin(&mut state, "a/1*", "old").unwrap_err().contains("is stopped"));
     assert_eq!(begin(&mut state, "a/*", "old").unwrap().number, 2);
     assert_eq!(state.rollouts[&1].state(), RolloutState::Canceled);
@@ -130,9 +151,9 @@ fn templates_get_the_module_after_the_first_machines_and_lose_it_in_a_rollback()
     }
     let modules = |state: &State| ["b", "a/5", "a/15"].map(|name| state.template_module(name).unwrap().name.clone());
     let rollout = begin(&mut state, "a/*", "new").unwrap();
-    tell(&mut state, &rollout, Stage::First, &[]);
+    report_outcomes(&mut state, &rollout, Stage::First, &[]);
     assert_eq!(modules(&state), ["old", "old", "old"]);
-    tell(&mut state, &rollout, Stage::Rest, &[("a/1", Reached::Changed)]);
+    report_outcomes(&mut state, &rollout, Stage::Rest, &[("a/1", MachineOutcome::Changed)]);
     assert_eq!(modules(&state), ["old", "new", "new"]);
     let back = set(&mut state, rollout.number, RolloutState::Running, Some(WayBack::default()));
     assert_eq!(modules(&state), ["old", "old", "old"]);

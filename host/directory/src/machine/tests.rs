@@ -89,7 +89,7 @@ fn a_module_is_stored_in_chunks() {
     let all = [entries(), chunks.to_vec()].concat();
     let outcomes = directory.apply(&all[..7]).unwrap();
     assert!(outcomes[5..].iter().all(Result::is_ok));
-    let files = ModuleFiles::of(folder.path());
+    let files = ModuleFiles::in_folder(folder.path());
     assert!(!seen.lock().unwrap().has_module(&Digest::of(MODULE)), "it is not complete");
     let outcomes = directory.apply(&all[7..]).unwrap();
     assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true, true]);
@@ -99,11 +99,11 @@ fn a_module_is_stored_in_chunks() {
     std::fs::remove_file(files.path(&Digest::of(MODULE))).unwrap();
     let (directory, seen) = open(folder.path());
     assert!(seen.lock().unwrap().offers_module(&Digest::of(MODULE)));
-    directory.take_modules_from(&MemStorage::new()).unwrap();
+    directory.recover_modules_from_log(&MemStorage::new()).unwrap();
     assert!(files.bytes(&Digest::of(MODULE)).is_err());
     let mut log = MemStorage::new();
     log.append(&all).unwrap();
-    directory.take_modules_from(&log).unwrap();
+    directory.recover_modules_from_log(&log).unwrap();
     assert_eq!(files.bytes(&Digest::of(MODULE)).unwrap(), MODULE);
     // A damaged file is replaced when the module is stored again, and a chunk alone is no module.
     std::fs::write(files.path(&Digest::of(MODULE)), "something else, and longer").unwrap();
@@ -133,7 +133,7 @@ fn a_module_is_removed_unless_it_was_stored_again() {
 
     let (mut directory, seen) = open(folder.path());
     assert_eq!(known(&seen), Some(11));
-    let files = ModuleFiles::of(folder.path());
+    let files = ModuleFiles::in_folder(folder.path());
     assert!(files.bytes(&digest).is_ok());
     assert!(directory.apply(&[remove(12, 11), remove(13, 11)]).unwrap().iter().all(Result::is_ok));
     assert!(known(&seen).is_none() && !files.path(&digest).exists());
@@ -209,7 +209,7 @@ fn setting(index: Index) -> Entry {
 #[test]
 fn rules_are_in_snapshots_and_in_the_file_with_a_checksum_of_their_own() {
     let folder = tempfile::tempdir().unwrap();
-    let (bytes, state) = written(folder.path());
+    let (bytes, state) = write_sample_directory(folder.path());
     let path = Directory::file(folder.path());
     assert_eq!((state.rules.settings("orders").len(), state.rules.settings_version), (1, 8));
     assert_eq!(State::from(DirectoryState::from(&state)).rules, state.rules);
@@ -223,7 +223,7 @@ fn rules_are_in_snapshots_and_in_the_file_with_a_checksum_of_their_own() {
 }
 
 /// The file of a directory with a few records, and its state.
-fn written(folder: &Path) -> (Vec<u8>, State) {
+fn write_sample_directory(folder: &Path) -> (Vec<u8>, State) {
     let (mut directory, _) = open(folder);
     directory.apply(&[entries(), vec![chunk(6, 0, MODULE.len()), remove(7, 0), setting(8)]].concat()).unwrap();
     let state = directory.state.clone();
@@ -234,7 +234,7 @@ fn written(folder: &Path) -> (Vec<u8>, State) {
 #[test]
 fn a_flipped_bit_or_a_truncation_is_noticed_or_harmless() {
     let folder = tempfile::tempdir().unwrap();
-    let (bytes, state) = written(folder.path());
+    let (bytes, state) = write_sample_directory(folder.path());
     let path = Directory::file(folder.path());
     let used = (0..bytes.len()).filter(|at| *at < 100 || (bytes[*at] != 0 && at % 7 == 0));
     for at in used {
@@ -252,7 +252,7 @@ fn a_flipped_bit_or_a_truncation_is_noticed_or_harmless() {
 #[test]
 fn a_lost_or_outdated_row_is_noticed() {
     let folder = tempfile::tempdir().unwrap();
-    let (bytes, state) = written(folder.path());
+    let (bytes, state) = write_sample_directory(folder.path());
     let path = Directory::file(folder.path());
     for change in ["DELETE FROM machines WHERE id = 2", "DELETE FROM retired", "UPDATE modules SET stored = 9"] {
         fs::write(&path, &bytes).unwrap();

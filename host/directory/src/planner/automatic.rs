@@ -9,7 +9,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use super::{Planner, goal, survey::HostHistory};
-use crate::{placement::voters_of, state::is_everywhere};
+use crate::{placement::voter_count, state::is_on_all_hosts};
 
 /// Maximum number of machines that are repaired at a time.
 pub(super) const REPAIRS_MAX: usize = 64;
@@ -37,50 +37,60 @@ impl Planner<'_> {
         let mut machines: Vec<&MachineRecord> = all_machines.filter(|machine| survey.has_majority(machine)).collect();
         // Only moves that make progress count against the limits. A move to a host that is gone, full or failing uses
         // no resources, and must not delay its own repair.
-        let moving: Vec<&MachineRecord> = machines.iter().copied().filter(|machine| survey.advances(machine)).collect();
+        let moving: Vec<&MachineRecord> =
+            machines.iter().copied().filter(|machine| survey.is_move_progressing(machine)).collect();
         let repairing = moving.iter().filter(|machine| !self.has_only_sound_voters(machine, history)).count();
 
         // First those that all hosts need, and then those with the fewest voters to spare.
         machines.sort_by_cached_key(|machine| {
             let sound = machine.voters.iter().filter(|id| survey.is_sound(**id, machine)).count();
-            (!is_everywhere(machine), sound.saturating_sub(machine.voters.len() / 2))
+            (!is_on_all_hosts(machine), sound.saturating_sub(machine.voters.len() / 2))
         });
         for machine in &machines {
-            if repairing + self.moves.len() < REPAIRS_MAX || is_everywhere(machine) {
+            if repairing + self.moves.len() < REPAIRS_MAX || is_on_all_hosts(machine) {
                 self.repair(machine, history);
             }
         }
 
         let is_complete =
-            moving.is_empty() && !state.machines.values().any(|machine| goal::is_short(&self.hosts, machine));
+            moving.is_empty() && !state.machines.values().any(|machine| goal::lacks_voters(&self.hosts, machine));
         let may_get_share = |id: &NodeId| !history.is_upgrading && self.health_of(*id) == HostHealth::Sound;
         let owed: Vec<NodeId> = history.owed.iter().copied().filter(may_get_share).collect();
-        machines.retain(|machine| survey.has_arrived(machine) && machine.voters.iter().all(|id| survey.works(*id)));
-        self.improve(machines, history, &owed, OTHER_MOVES_MAX.saturating_sub(moving.len()));
+        machines.retain(|machine| {
+            survey.has_wanted_voters(machine) && machine.voters.iter().all(|id| survey.is_host_up(*id))
+        });
+        self.plan_optional_moves(machines, history, &owed, OTHER_MOVES_MAX.saturating_sub(moving.len()));
 
         // A host has received its share once the cluster is at rest and no further move is useful.
-        let all_are_there = state.active().all(|host| survey.works(host.id) || state.lost_hosts.contains(&host.id));
+        let all_are_there =
+            state.active_hosts().all(|host| survey.is_host_up(host.id) || state.lost_hosts.contains(&host.id));
         let served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
         Plan { served, is_automatic: true, moves: self.moves.into_values().collect(), ..Plan::default() }
     }
 
     /// Adds optional moves, until the plan has `moves_max` moves. None of the `machines` is moving, and all their hosts
     /// work.
-    fn improve(&mut self, mut machines: Vec<&MachineRecord>, history: &HostHistory, owed: &[NodeId], moves_max: usize) {
+    fn plan_optional_moves(
+        &mut self,
+        mut machines: Vec<&MachineRecord>,
+        history: &HostHistory,
+        owed: &[NodeId],
+        moves_max: usize,
+    ) {
         let may_move = |planner: &Self, machine: &MachineRecord| {
             planner.moves.len() < moves_max && !planner.moves.contains_key(&machine.group)
         };
         // The largest machines free the most space.
-        machines.sort_by_key(|machine| Reverse(self.survey.bytes(machine)));
+        machines.sort_by_key(|machine| Reverse(self.survey.bytes_to_copy(machine)));
         for machine in &machines {
             if may_move(self, machine)
-                && goal::is_short(&self.hosts, machine)
-                && let Some(voters) = self.fitted(machine, machine.replicas, HostHealth::Doubtful)
+                && goal::lacks_voters(&self.hosts, machine)
+                && let Some(voters) = self.voters_for_replica_count(machine, machine.replicas, HostHealth::Doubtful)
             {
-                self.add(machine, voters, "there are enough hosts again".to_owned());
+                self.plan_move(machine, voters, "there are enough hosts again".to_owned());
             }
-            if may_move(self, machine) && !is_everywhere(machine) {
-                self.shed(machine, &history.filling);
+            if may_move(self, machine) && !is_on_all_hosts(machine) {
+                self.relieve_filling_host(machine, &history.filling);
             }
         }
         // The remaining moves can wait until a machine is well. The smallest ones end soonest.
@@ -93,9 +103,9 @@ impl Planner<'_> {
         }
         for machine in &machines {
             // A machine's only replica does not move to an owed host, because that host may have just failed.
-            let may_be_shared = machine.voters.len() > 1 && !is_everywhere(machine);
+            let may_be_shared = machine.voters.len() > 1 && !is_on_all_hosts(machine);
             if may_move(self, machine) && may_be_shared && !owed.is_empty() {
-                self.spread(machine, |id| owed.contains(&id));
+                self.plan_balancing_move(machine, |id| owed.contains(&id));
             }
         }
     }
@@ -110,7 +120,7 @@ impl Planner<'_> {
     /// a group of three survives another loss and a group of five with two dead voters does not.
     fn repair(&mut self, machine: &MachineRecord, history: &HostHistory) {
         let mut defects: Vec<Defect> =
-            machine.voters.iter().filter_map(|id| self.defect(*id, machine, history)).collect();
+            machine.voters.iter().filter_map(|id| self.find_defect(*id, machine, history)).collect();
         if defects.is_empty() {
             return;
         }
@@ -120,8 +130,8 @@ impl Planner<'_> {
         let mut unreplaced = Vec::new();
         for defect in &defects {
             let last_resort = if defect.is_useful { HostHealth::Sound } else { HostHealth::Doubtful };
-            let mut successor = self.target(machine, &voters, last_resort);
-            if successor.is_none() && !defect.is_useful && !self.survey.works(defect.host) {
+            let mut successor = self.choose_target(machine, &voters, last_resort);
+            if successor.is_none() && !defect.is_useful && !self.survey.is_host_up(defect.host) {
                 successor = self.former_host(machine, &voters, last_resort);
             }
             match successor {
@@ -130,7 +140,7 @@ impl Planner<'_> {
             }
         }
         let continue_alone = voters.len() >= 3
-            && voters.len() == voters_of(machine.replicas as usize, self.hosts.available(&voters))
+            && voters.len() == voter_count(machine.replicas as usize, self.hosts.available_hosts(&voters))
             && unreplaced.iter().all(|defect| !defect.is_useful);
         if !continue_alone {
             voters.extend(unreplaced.iter().map(|defect| defect.host));
@@ -138,18 +148,18 @@ impl Planner<'_> {
         let replaced = defects.iter().filter(|defect| !voters.contains(&defect.host));
         let reasons: Vec<String> = replaced.map(|defect| format!("host {} {}", defect.host, defect.reason)).collect();
         if !reasons.is_empty() && self.survey.is_majority(&voters, machine) {
-            self.add(machine, voters, reasons.join(" and "));
+            self.plan_move(machine, voters, reasons.join(" and "));
         }
     }
 
     /// Why a host should lose its replica of a machine; `None` if the replica should stay. A replica that does not vote
     /// yet is given up sooner.
-    fn defect(&self, host: NodeId, machine: &MachineRecord, history: &HostHistory) -> Option<Defect> {
+    fn find_defect(&self, host: NodeId, machine: &MachineRecord, history: &HostHistory) -> Option<Defect> {
         let survey = self.survey;
         let is_voter = survey.voters(machine).contains(&host);
         let is_lost = self.state.lost_hosts.contains(&host);
         let is_flapping = history.flapping.contains(&host);
-        if is_lost && !is_flapping && !survey.works(host) {
+        if is_lost && !is_flapping && !survey.is_host_up(host) {
             return Some(Defect { host, reason: "is lost", is_useful: false });
         }
         if !is_voter && survey.is_full(host) {
@@ -165,43 +175,45 @@ impl Planner<'_> {
             if is_voter && failure.stage() != Stage::Lasting {
                 return None;
             }
-            reason_for(failure.cause())?
+            replacement_reason(failure.cause())?
         } else if history.steady.contains(&host) && survey.is_cut_off_from_leader(host, machine) {
             "is cut off from its leader"
         } else {
             return None;
         };
         // A host that is down for the moment may be back before its successor votes.
-        let is_useful = is_voter && (survey.takes_part(host, machine) || !survey.works(host));
+        let is_useful = is_voter && (survey.takes_part(host, machine) || !survey.is_host_up(host));
         Some(Defect { host, reason, is_useful })
     }
 
     /// Moves a replica from a host that still lacks space, unless more voters would then share a zone.
-    fn shed(&mut self, machine: &MachineRecord, filling: &BTreeSet<NodeId>) {
+    fn relieve_filling_host(&mut self, machine: &MachineRecord, filling: &BTreeSet<NodeId>) {
         let lacks_space =
-            |id: &NodeId| filling.contains(id) && self.rooms.get(id).is_some_and(|room| room.before_warning < 0);
+            |id: &NodeId| filling.contains(id) && self.free_space.get(id).is_some_and(|room| room.before_warning < 0);
         let exchange = machine.voters.iter().copied().filter(lacks_space).find_map(|from| {
             let others: Vec<NodeId> = machine.voters.iter().copied().filter(|id| *id != from).collect();
-            let to = self.best(&others, |id| id != from && self.is_good_target(id, machine, &others))?;
-            (self.hosts.neighbors(to, &others) <= self.hosts.neighbors(from, &others)).then_some((from, to))
+            let to = self.best_host(&others, |id| id != from && self.is_good_target(id, machine, &others))?;
+            (self.hosts.voters_in_same_zone(to, &others) <= self.hosts.voters_in_same_zone(from, &others))
+                .then_some((from, to))
         });
         if let Some((from, to)) = exchange {
-            self.exchange(machine, from, to, format!("host {from} is low on disk space"));
+            self.plan_exchange(machine, from, to, format!("host {from} is low on disk space"));
         }
     }
 
     /// Moves a voter that shares its zone to one of the `steady` hosts, if fewer share one then.
     fn separate_zones(&mut self, machine: &MachineRecord, steady: &BTreeSet<NodeId>) {
-        let avoided = self.all_but(|id| steady.contains(&id) && self.is_good_target(id, machine, &machine.voters));
+        let avoided =
+            self.excluded_hosts(|id| steady.contains(&id) && self.is_good_target(id, machine, &machine.voters));
         if let Some((from, to)) = goal::move_to_other_zone(&self.hosts, &machine.voters, &avoided) {
-            self.exchange(machine, from, to, format!("host {to} is in another zone"));
+            self.plan_exchange(machine, from, to, format!("host {to} is in another zone"));
         }
     }
 }
 
 /// The reason for replacing a replica that fails. `None` if it must stay: what has halted it could halt or crash its
 /// successor too, and an operator may need its data to find out why.
-fn reason_for(cause: Cause) -> Option<&'static str> {
+fn replacement_reason(cause: Cause) -> Option<&'static str> {
     match cause {
         Cause::Halted => None,
         Cause::CannotStart => Some("cannot start it"),

@@ -7,28 +7,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
 
-use crate::{candidates::Candidates, placement::voters_of, state::State};
+use crate::{candidates::Candidates, placement::voter_count, state::State};
 
 /// The fewest voters that can survive the loss of a zone.
 const VOTERS_MIN: usize = 3;
 
 /// Whether a machine lacks a voter, or could have its voters in more zones if one went to a host of the `targets`.
 #[must_use]
-pub fn is_missed(state: &State, targets: &BTreeSet<NodeId>) -> bool {
-    let hosts = Candidates::of(state);
+pub fn is_goal_missed(state: &State, targets: &BTreeSet<NodeId>) -> bool {
+    let hosts = Candidates::from_state(state);
     let is_avoided = |id: &NodeId| !targets.contains(id) || state.lost_hosts.contains(id);
-    let avoided: Vec<NodeId> = state.active().map(|host| host.id).filter(is_avoided).collect();
+    let avoided: Vec<NodeId> = state.active_hosts().map(|host| host.id).filter(is_avoided).collect();
     let differs = |machine: &MachineRecord| {
-        is_short(&hosts, machine) || move_to_other_zone(&hosts, &machine.voters, &avoided).is_some()
+        lacks_voters(&hosts, machine) || move_to_other_zone(&hosts, &machine.voters, &avoided).is_some()
     };
     state.machines.values().any(|machine| differs(machine))
 }
 
 /// The machines that have a majority of their voters in one zone, although the active hosts that are `usable` could
 /// hold them so that no zone has one.
-pub fn in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&MachineRecord> {
+pub fn machines_with_majority_in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&MachineRecord> {
     let mut zone_sizes = BTreeMap::<&str, usize>::new();
-    for host in state.active().filter(|host| usable(host.id)) {
+    for host in state.active_hosts().filter(|host| usable(host.id)) {
         *zone_sizes.entry(&host.zone).or_default() += 1;
     }
     // With two zones, one of them always has the majority.
@@ -48,8 +48,8 @@ pub fn in_one_zone(state: &State, usable: impl Fn(NodeId) -> bool) -> Vec<&Machi
 }
 
 /// Whether a machine has fewer voters than the hosts allow.
-pub(super) fn is_short(hosts: &Candidates, machine: &MachineRecord) -> bool {
-    machine.voters.len() < voters_of(machine.replicas as usize, hosts.available(&machine.voters))
+pub(super) fn lacks_voters(hosts: &Candidates, machine: &MachineRecord) -> bool {
+    machine.voters.len() < voter_count(machine.replicas as usize, hosts.available_hosts(&machine.voters))
 }
 
 /// The move of one voter, as `(from, to)`, after which fewer voters share a zone. Each such move lowers the number of
@@ -59,10 +59,10 @@ pub(super) fn move_to_other_zone(
     voters: &[NodeId],
     avoided: &[NodeId],
 ) -> Option<(NodeId, NodeId)> {
-    if voters.iter().all(|id| hosts.neighbors(*id, voters) == 0) {
+    if voters.iter().all(|id| hosts.voters_in_same_zone(*id, voters) == 0) {
         return None;
     }
     let (from, to) = hosts.best_move(voters, avoided)?;
     let others: Vec<NodeId> = voters.iter().copied().filter(|id| *id != from).collect();
-    (hosts.neighbors(to, &others) < hosts.neighbors(from, &others)).then_some((from, to))
+    (hosts.voters_in_same_zone(to, &others) < hosts.voters_in_same_zone(from, &others)).then_some((from, to))
 }

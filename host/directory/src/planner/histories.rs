@@ -92,7 +92,7 @@ impl World {
             if plan.moves.is_empty() {
                 return;
             }
-            assert_eq!(healing::make_moves(&mut self.state, &plan) as usize, plan.moves.len(), "{plan:?}");
+            assert_eq!(healing::apply_moves(&mut self.state, &plan) as usize, plan.moves.len(), "{plan:?}");
             for planned in &plan.moves {
                 let group = planned.group;
                 let new_voters: Vec<NodeId> =
@@ -152,8 +152,8 @@ proptest! {
         let mut world = World::new(&zones, &replicas, &picks);
         let history = steady(&world.state);
         world.heal(&history);
-        prop_assert!(!goal::is_missed(&world.state, &history.steady));
-        prop_assert!(goal::in_one_zone(&world.state, |_| true).is_empty());
+        prop_assert!(!goal::is_goal_missed(&world.state, &history.steady));
+        prop_assert!(goal::machines_with_majority_in_one_zone(&world.state, |_| true).is_empty());
         let zone_count = zones.chars().collect::<BTreeSet<_>>().len();
         for voters in world.voters.values() {
             let used: BTreeSet<_> = voters.iter().map(|id| &world.state.hosts[id].zone).collect();

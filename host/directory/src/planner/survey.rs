@@ -9,7 +9,7 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::NodeId;
 
-use crate::state::{State, is_everywhere};
+use crate::state::{State, is_on_all_hosts};
 
 /// The disk space that a replica with so much data needs: its database, and the chunks of its snapshots and kept
 /// states.
@@ -20,7 +20,7 @@ pub fn replica_bytes(data_bytes: u64) -> u64 {
 
 /// The free disk space of a host, in bytes. Negative if it has less than the limit.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct FreeSpace {
     /// Beyond `disk.free_alarm`.
     pub before_warning: i64,
     /// Beyond `disk.free_min`.
@@ -64,7 +64,7 @@ pub struct HostHistory {
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
     /// The free space of the hosts that answer, and whose disks answer.
-    pub hosts: BTreeMap<NodeId, Room>,
+    pub hosts: BTreeMap<NodeId, FreeSpace>,
     /// What each of these hosts says about its own health.
     pub health: BTreeMap<NodeId, HostHealth>,
     /// Which hosts each of these hosts does not hear from.
@@ -91,7 +91,7 @@ impl Survey {
     }
 
     /// Whether a host has answered the survey.
-    pub(super) fn works(&self, id: NodeId) -> bool {
+    pub(super) fn is_host_up(&self, id: NodeId) -> bool {
         self.hosts.contains_key(&id)
     }
 
@@ -102,7 +102,7 @@ impl Survey {
     /// Whether no link has failed between a host and those of the `others` that work.
     pub(super) fn is_linked(&self, id: NodeId, others: &[NodeId]) -> bool {
         let misses = |from: NodeId, to: NodeId| self.missed.get(&from).is_some_and(|missed| missed.contains(to));
-        others.iter().all(|other| !self.works(*other) || !misses(id, *other) && !misses(*other, id))
+        others.iter().all(|other| !self.is_host_up(*other) || !misses(id, *other) && !misses(*other, id))
     }
 
     /// Whether the leader of a machine has missed a host for `heal.after`.
@@ -131,13 +131,13 @@ impl Survey {
     /// Whether a host works, and its replica of a machine does not fail.
     #[must_use]
     pub fn is_sound(&self, id: NodeId, machine: &MachineRecord) -> bool {
-        self.works(id) && self.failure(id, machine).is_none()
+        self.is_host_up(id) && self.failure(id, machine).is_none()
     }
 
     /// Whether a replica helps to commit entries. One that is halted or slow does.
     pub(super) fn takes_part(&self, id: NodeId, machine: &MachineRecord) -> bool {
         let is_absent = |failure: &ReplicaFailure| matches!(failure.cause(), Cause::CannotStart | Cause::Quarantined);
-        self.works(id) && !self.failure(id, machine).is_some_and(is_absent)
+        self.is_host_up(id) && !self.failure(id, machine).is_some_and(is_absent)
     }
 
     /// Whether a majority of these voters of a machine would take part.
@@ -173,32 +173,34 @@ impl Survey {
 
     /// Whether a machine is known to have the voters that it should have.
     #[must_use]
-    pub fn has_arrived(&self, machine: &MachineRecord) -> bool {
+    pub fn has_wanted_voters(&self, machine: &MachineRecord) -> bool {
         self.voters(machine) == machine.voters
     }
 
     /// Whether a machine is on its way to other voters, and each new one can take it.
     #[must_use]
     pub fn is_moving(&self, machine: &MachineRecord) -> bool {
-        let can_vote = |id: &NodeId| self.voters(machine).contains(id) || self.works(*id) && !self.is_full(*id);
-        self.groups.contains_key(&machine.group) && !self.has_arrived(machine) && machine.voters.iter().all(can_vote)
+        let can_vote = |id: &NodeId| self.voters(machine).contains(id) || self.is_host_up(*id) && !self.is_full(*id);
+        self.groups.contains_key(&machine.group)
+            && !self.has_wanted_voters(machine)
+            && machine.voters.iter().all(can_vote)
     }
 
     /// Whether a machine is moving, and waits for no new replica that fails.
     #[must_use]
-    pub fn advances(&self, machine: &MachineRecord) -> bool {
+    pub fn is_move_progressing(&self, machine: &MachineRecord) -> bool {
         let holds_up = |id: &NodeId| self.failure(*id, machine).is_some() && !self.voters(machine).contains(id);
         self.is_moving(machine) && !machine.voters.iter().any(holds_up)
     }
 
     /// The size of the data that a new voter must copy. It is 0 for the directory and `main`, which all hosts already
     /// have.
-    pub(super) fn bytes(&self, machine: &MachineRecord) -> u64 {
-        if is_everywhere(machine) { 0 } else { self.groups.get(&machine.group).map_or(0, |led| led.bytes) }
+    pub(super) fn bytes_to_copy(&self, machine: &MachineRecord) -> u64 {
+        if is_on_all_hosts(machine) { 0 } else { self.groups.get(&machine.group).map_or(0, |led| led.bytes) }
     }
 
     /// The disk space that a new voter needs.
-    pub(super) fn needed(&self, machine: &MachineRecord) -> i64 {
-        i64::try_from(replica_bytes(self.bytes(machine))).unwrap_or(i64::MAX)
+    pub(super) fn space_needed(&self, machine: &MachineRecord) -> i64 {
+        i64::try_from(replica_bytes(self.bytes_to_copy(machine))).unwrap_or(i64::MAX)
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn cluster(zones: &str, replicas: &[u32]) -> State {
 
 /// All moves have ended, and all hosts have much space.
 pub(super) fn survey(state: &State, down: &[NodeId]) -> Survey {
-    let room = Room { before_warning: 9_000 * GIB, usable: 9_001 * GIB };
+    let room = FreeSpace { before_warning: 9_000 * GIB, usable: 9_001 * GIB };
     let led = |one: &MachineRecord| LedGroup {
         group: one.group,
         term: 1,
@@ -72,11 +72,11 @@ fn planned(state: &State, survey: &Survey, history: &HostHistory) -> Vec<Vec<Nod
 fn heal(state: &mut State, down: &[NodeId]) {
     let findings = state.hosts.keys().map(|id| HostFinding { host_id: *id, reason: String::new() });
     let (lost, returned) = findings.partition(|one| down.contains(&one.host_id));
-    healing::follow(state, &Plan { lost, returned, ..Plan::default() }).unwrap();
+    healing::apply_plan(state, &Plan { lost, returned, ..Plan::default() }).unwrap();
     for _ in 0..100 {
         let history = HostHistory { owed: state.owed_hosts.clone(), ..HostHistory::default() };
         let plan = Planner::new(state, &survey(state, down)).heal(&history);
-        healing::follow(state, &plan).unwrap();
+        healing::apply_plan(state, &plan).unwrap();
         if plan.moves.is_empty() {
             return;
         }
@@ -88,15 +88,15 @@ fn heal(state: &mut State, down: &[NodeId]) {
 fn a_lost_hosts_replicas_stay_in_its_zone_and_it_gets_its_share_when_it_returns() {
     let mut state = cluster("aabbcc", &[3; 40]);
     heal(&mut state, &[1]);
-    assert_eq!(state.loads, [(2, 40), (3, 20), (4, 20), (5, 20), (6, 20)].into());
+    assert_eq!(state.votes_by_host, [(2, 40), (3, 20), (4, 20), (5, 20), (6, 20)].into());
     assert_eq!(State::from(DirectoryState::from(&state)), state);
     heal(&mut state, &[1, 2]);
-    assert_eq!(state.loads.keys().copied().collect::<Vec<_>>(), [3, 4, 5, 6]);
+    assert_eq!(state.votes_by_host.keys().copied().collect::<Vec<_>>(), [3, 4, 5, 6]);
     heal(&mut state, &[]);
     assert!(
-        state.loads.values().all(|votes| (19..=21).contains(votes)) && state.owed_hosts.is_empty(),
+        state.votes_by_host.values().all(|votes| (19..=21).contains(votes)) && state.owed_hosts.is_empty(),
         "{:?}",
-        state.loads
+        state.votes_by_host
     );
 }
 
@@ -117,9 +117,9 @@ fn only_so_many_machines_are_repaired_at_a_time_and_none_while_healing_is_paused
     state.lost_hosts.insert(1);
     let found = survey(&state, &[1]);
     let plan = Planner::new(&state, &found).heal(&HostHistory::default());
-    assert!(healing::follow(&mut State { is_healing_paused: true, ..state.clone() }, &plan).is_err());
-    assert_eq!(healing::make_moves(&mut state, &plan) as usize, REPAIRS_MAX);
-    assert_eq!(healing::make_moves(&mut state, &plan), 0, "the plan is outdated");
+    assert!(healing::apply_plan(&mut State { is_healing_paused: true, ..state.clone() }, &plan).is_err());
+    assert_eq!(healing::apply_moves(&mut state, &plan) as usize, REPAIRS_MAX);
+    assert_eq!(healing::apply_moves(&mut state, &plan), 0, "the plan is outdated");
     assert_eq!(Planner::new(&state, &found).heal(&HostHistory::default()).moves, []);
     assert_eq!(
         Planner::new(&state, &survey(&state, &[])).heal(&HostHistory::default()).moves,
@@ -132,8 +132,9 @@ fn only_so_many_machines_are_repaired_at_a_time_and_none_while_healing_is_paused
 fn a_filling_host_sheds_its_largest_replica_that_fits_elsewhere_and_no_more() {
     let state = cluster("aa", &[1; 6]);
     let mut found = survey(&state, &[]);
-    found.hosts =
-        [(1, -GIB), (2, 10 * GIB)].map(|(id, free)| (id, Room { before_warning: free, usable: free + GIB })).into();
+    found.hosts = [(1, -GIB), (2, 10 * GIB)]
+        .map(|(id, free)| (id, FreeSpace { before_warning: free, usable: free + GIB }))
+        .into();
     for (group, gib) in [(4, 2), (6, 4)] {
         found.groups.get_mut(&group).unwrap().bytes = gib << 30;
     }
@@ -145,12 +146,12 @@ fn a_filling_host_sheds_its_largest_replica_that_fits_elsewhere_and_no_more() {
 fn operators_commands_avoid_hosts_that_are_down_or_full() {
     let state = cluster("aaaaaa", &[3]);
     let mut found = survey(&state, &[1, 4]);
-    found.hosts.insert(5, Room { before_warning: 0, usable: GIB });
+    found.hosts.insert(5, FreeSpace { before_warning: 0, usable: GIB });
     assert_eq!(Planner::new(&state, &found).vacate(1).moves[0].to, [2, 3, 6]);
     let resized = |found, replicas| Planner::new(&state, found).resize(&[&state.machines[&2]], replicas);
     assert_eq!(resized(&found, 1).unwrap().moves[0].to, [3], "the leader stays");
-    assert_eq!(resized(&found, 5), Err(NotResized::NoHost("2".into())));
-    assert_eq!(resized(&survey(&state, &[1, 2]), 1), Err(NotResized::NoMajority("2".into())));
+    assert_eq!(resized(&found, 5), Err(ResizeError::NoHost("2".into())));
+    assert_eq!(resized(&survey(&state, &[1, 2]), 1), Err(ResizeError::NoMajority("2".into())));
 }
 
 #[test]
@@ -158,7 +159,7 @@ fn a_repair_whose_target_fills_up_gets_another_one() {
     let mut state = cluster("aaaaa", &[3]);
     let mut found = survey(&state, &[1]);
     heal(&mut state, &[1]);
-    found.hosts.insert(4, Room { before_warning: -GIB, usable: -1 });
+    found.hosts.insert(4, FreeSpace { before_warning: -GIB, usable: -1 });
     let moves = Planner::new(&state, &found).heal(&HostHistory::default()).moves;
     assert_eq!(moves, [Move { group: 2, from: vec![2, 3, 4], to: vec![2, 3, 5], reason: "host 4 is full".into() }]);
 }
@@ -171,7 +172,7 @@ fn a_move_tries_each_host_that_cannot_start_it_once() {
     for (failing, voters) in [(4, [2, 3, 5]), (5, [2, 3, 5])] {
         fail(&mut found, 2, failing, Cause::CannotStart, Stage::Recent);
         let plan = Planner::new(&state, &found).heal(&HostHistory { owed: [4].into(), ..HostHistory::default() });
-        healing::make_moves(&mut state, &plan);
+        healing::apply_moves(&mut state, &plan);
         assert_eq!((&*state.machines[&2].voters, plan.served.len()), (&voters[..], 0), "host {failing}");
     }
 }
@@ -323,14 +324,17 @@ fn voters_leave_a_shared_zone_once_a_steady_host_is_free_in_another() {
     place(&mut state, 2, &[1, 2, 4]);
     let mut reports = survey(&state, &[]);
     let history = steady(&state);
-    assert!(goal::is_missed(&state, &history.steady));
-    assert_eq!(goal::in_one_zone(&state, |_| true).len(), 1);
+    assert!(goal::is_goal_missed(&state, &history.steady));
+    assert_eq!(goal::machines_with_majority_in_one_zone(&state, |_| true).len(), 1);
     assert_eq!(planned(&state, &reports, &history), [[1, 2, 3]]);
 
     let restarted = HostHistory { steady: [1, 2, 4, 5].into(), ..HostHistory::default() };
-    assert!(!goal::is_missed(&state, &restarted.steady) && planned(&state, &reports, &restarted).is_empty());
+    assert!(!goal::is_goal_missed(&state, &restarted.steady) && planned(&state, &reports, &restarted).is_empty());
     assert!(planned(&state, &reports, &HostHistory { is_upgrading: true, ..steady(&state) }).is_empty());
-    assert!(goal::in_one_zone(&state, |id| id != 3).is_empty(), "two zones allow nothing better");
+    assert!(
+        goal::machines_with_majority_in_one_zone(&state, |id| id != 3).is_empty(),
+        "two zones allow nothing better"
+    );
     fail(&mut reports, 2, 3, Cause::NoProgress, Stage::Past);
     assert!(planned(&state, &reports, &history).is_empty(), "it has just left that host");
 }
@@ -340,7 +344,7 @@ fn the_directory_gets_its_voters_and_zones_too() {
     let mut state = cluster("aaaabbc", &[]);
     state.put_machine(MachineRecord { group: crate::DIRECTORY_GROUP, replicas: 5, ..MachineRecord::default() });
     place(&mut state, crate::DIRECTORY_GROUP, &[1, 2, 3]);
-    assert!(goal::is_missed(&state, &BTreeSet::new()));
+    assert!(goal::is_goal_missed(&state, &BTreeSet::new()));
     assert_eq!(planned(&state, &survey(&state, &[]), &steady(&state)), [[1, 2, 3, 5, 7]]);
     place(&mut state, crate::DIRECTORY_GROUP, &[1, 2, 3, 5, 7]);
     assert_eq!(planned(&state, &survey(&state, &[]), &steady(&state)), [[1, 2, 5, 6, 7]]);
@@ -351,7 +355,9 @@ fn uneven_hosts_and_zones_of_different_sizes_move_nothing() {
     let mut state = cluster("aaaab", &[3; 20]);
     (2..22).for_each(|group| place(&mut state, group, &[1, 2, 5]));
     let history = steady(&state);
-    assert!(!goal::is_missed(&state, &history.steady) && planned(&state, &survey(&state, &[]), &history).is_empty());
+    assert!(
+        !goal::is_goal_missed(&state, &history.steady) && planned(&state, &survey(&state, &[]), &history).is_empty()
+    );
 }
 
 proptest! {
@@ -369,8 +375,8 @@ proptest! {
             heal(&mut state, &down);
             for (old, new) in before.machines.values().zip(state.machines.values()) {
                 if found.is_majority(&old.voters, old) {
-                    let working = new.voters.iter().filter(|id| found.works(**id)).count();
-                    prop_assert!(working >= voters_of(new.replicas as usize, found.hosts.len()), "{new:?}");
+                    let working = new.voters.iter().filter(|id| found.is_host_up(**id)).count();
+                    prop_assert!(working >= voter_count(new.replicas as usize, found.hosts.len()), "{new:?}");
                 } else if old.voters.len() == old.replicas as usize {
                     prop_assert_eq!(old, new);
                 }

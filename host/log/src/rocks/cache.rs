@@ -10,31 +10,31 @@ use std::{collections::VecDeque, sync::Weak};
 use parking_lot::RwLock;
 use telegraft_raft::Index;
 
-use super::reader::View;
+use super::reader::LogView;
 
 /// Keeps the tails of all logs within one limit of bytes. It lists the writes to those tails, the oldest first.
-pub(super) struct Cached {
-    runs: VecDeque<Run>,
+pub(super) struct TailCacheBudget {
+    runs: VecDeque<CachedRun>,
     bytes: usize,
     bytes_max: usize,
 }
 
 /// The entries that one batch wrote to one log, without those that were dropped.
-struct Run {
-    view: Weak<RwLock<View>>,
+struct CachedRun {
+    view: Weak<RwLock<LogView>>,
     last: Index,
     bytes: usize,
 }
 
-impl Cached {
+impl TailCacheBudget {
     pub(super) fn new(bytes_max: usize) -> Self {
         Self { runs: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Counts entries, up to `last`, that were just added to a log's tail. Drops the oldest entries of all logs if the
     /// limit is exceeded.
-    pub(super) fn add(&mut self, view: Weak<RwLock<View>>, last: Index, bytes: usize) {
-        self.runs.push_back(Run { view, last, bytes });
+    pub(super) fn add(&mut self, view: Weak<RwLock<LogView>>, last: Index, bytes: usize) {
+        self.runs.push_back(CachedRun { view, last, bytes });
         self.bytes += bytes;
         while self.bytes > self.bytes_max
             && let Some(oldest) = self.runs.front_mut()

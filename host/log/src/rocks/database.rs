@@ -16,8 +16,8 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode,
 
 use super::{
     Options,
-    options::{self, Merges},
-    synced::Recorder,
+    options::{self, TableMerging},
+    synced::SyncRecorder,
     torn::{self, TornEnd},
 };
 use crate::{
@@ -42,12 +42,12 @@ pub(super) struct Database {
 }
 
 /// Keeps the database open. A thread must hold at most one, and must not wait for the writer meanwhile.
-pub(super) struct Held<'a>(RwLockReadGuard<'a, Option<DB>>);
+pub(super) struct DatabaseGuard<'a>(RwLockReadGuard<'a, Option<DB>>);
 
 /// The error of every use of a database that could not be opened again.
 const CLOSED: &str = "the database was closed because it is damaged";
 
-impl Held<'_> {
+impl DatabaseGuard<'_> {
     pub(super) fn db(&self) -> Result<&DB, &'static str> {
         self.0.as_ref().ok_or(CLOSED)
     }
@@ -69,19 +69,19 @@ impl Database {
     /// Like [`Self::open`], without the check of the format.
     pub(super) fn open_any_format(path: &Path, options: &Options) -> Result<Self, OpenError> {
         let exists = prepare_folder(path)?;
-        let lock = lock(path)?;
-        let db = open_database(path, options, exists, Merges::Automatic)?;
+        let lock = lock_folder(path)?;
+        let db = open_database(path, options, exists, TableMerging::Automatic)?;
         let is_new = db.latest_sequence_number() == 0;
         let database = Self { db: RwLock::new(Some(db)), sizes: *options, path: path.into(), _lock: lock };
         if is_new {
-            database.begin()?;
+            database.write_format_record()?;
         }
         Ok(database)
     }
 
     /// Begins to record how far the log is synced. Must be called after each opening, before the first write.
-    pub(super) fn record_syncs(&self) -> Result<Recorder, OpenError> {
-        Recorder::begin(&self.path).map_err(io_error(&self.path, "recording how far it is synced"))
+    pub(super) fn start_recording_syncs(&self) -> Result<SyncRecorder, OpenError> {
+        SyncRecorder::begin(&self.path).map_err(io_error(&self.path, "recording how far it is synced"))
     }
 
     /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be
@@ -89,13 +89,13 @@ impl Database {
     pub(super) fn reopen_without_merges(&self) -> Result<(), OpenError> {
         let mut db = self.db.write();
         *db = None;
-        *db = Some(open_database(&self.path, &self.sizes, true, Merges::Never)?);
+        *db = Some(open_database(&self.path, &self.sizes, true, TableMerging::Never)?);
         drop(db);
         self.check_format()
     }
 
-    pub(super) fn hold(&self) -> Held<'_> {
-        Held(self.db.read())
+    pub(super) fn lock_shared(&self) -> DatabaseGuard<'_> {
+        DatabaseGuard(self.db.read())
     }
 
     /// A number that RocksDB reports. Does not wait: `None` while the database is opened again.
@@ -104,15 +104,15 @@ impl Database {
     }
 
     /// Reads a record of the column family `state`.
-    pub(super) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>, OpenError> {
-        let held = self.hold();
+    pub(super) fn read_record(&self, key: &[u8]) -> Result<Option<Vec<u8>>, OpenError> {
+        let held = self.lock_shared();
         let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         db.get_cf(family, key).map_err(store_error(&self.path))
     }
 
     /// The groups that have records, in order. No group has entries without records.
     pub(super) fn groups(&self) -> Result<Vec<u64>, OpenError> {
-        let held = self.hold();
+        let held = self.lock_shared();
         let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         let mut groups = Vec::new();
         for record in db.iterator_cf(family, IteratorMode::Start) {
@@ -125,8 +125,8 @@ impl Database {
 
     /// Writes the format record of a new database directly into a table file. So a database that has this record cannot
     /// look new, whatever happens to the write-ahead file later.
-    pub(super) fn begin(&self) -> Result<(), OpenError> {
-        let held = self.hold();
+    pub(super) fn write_format_record(&self) -> Result<(), OpenError> {
+        let held = self.lock_shared();
         let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
@@ -137,7 +137,7 @@ impl Database {
 
     pub(super) fn check_format(&self) -> Result<(), OpenError> {
         let path = &self.path;
-        let format = self.record(FORMAT_KEY)?.ok_or_else(|| {
+        let format = self.read_record(FORMAT_KEY)?.ok_or_else(|| {
             OpenError::corrupt(path, "the format record is missing: this is not a log, or its beginning is lost")
         })?;
         let found = codec::decode_format(&format)
@@ -203,7 +203,7 @@ fn is_bookkeeping(name: &str) -> bool {
 }
 
 /// Locks the log's folder against other processes, for as long as the returned file is open.
-fn lock(path: &Path) -> Result<File, OpenError> {
+fn lock_folder(path: &Path) -> Result<File, OpenError> {
     let file = File::options()
         .create(true)
         .truncate(false)
@@ -219,7 +219,7 @@ fn lock(path: &Path) -> Result<File, OpenError> {
 
 /// Cuts off the writes that a power loss has torn, and opens the database. `exists` says whether the folder already
 /// contains one.
-fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
+fn open_database(path: &Path, sizes: &Options, exists: bool, merges: TableMerging) -> Result<DB, OpenError> {
     let torn_ends = if exists { torn::find(path)? } else { Vec::new() };
     torn_ends.iter().try_for_each(TornEnd::cut_off).map_err(io_error(path, "dropping an incomplete write"))?;
     let opened = open_rocksdb(path, sizes, exists, merges);
@@ -230,7 +230,7 @@ fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> 
     opened
 }
 
-fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
+fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: TableMerging) -> Result<DB, OpenError> {
     let settings = options::database(sizes);
     if exists {
         let family_names = DB::list_cf(&settings, path).map_err(store_error(path))?;
@@ -242,7 +242,7 @@ fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> R
     DB::open_cf_descriptors(&settings, path, families(sizes, merges)).map_err(store_error(path))
 }
 
-fn families(sizes: &Options, merges: Merges) -> [ColumnFamilyDescriptor; 2] {
+fn families(sizes: &Options, merges: TableMerging) -> [ColumnFamilyDescriptor; 2] {
     let cache = options::cache(sizes);
     [
         ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, options::entries(sizes, &cache, merges)),

@@ -3,7 +3,7 @@
 use rocksdb::{DB, DBRawIterator, ReadOptions};
 use telegraft_raft::{Entry, Index};
 
-use super::database::{Database, Held};
+use super::database::{Database, DatabaseGuard};
 use crate::codec;
 
 /// Why an entry that must be in a group's log cannot be read.
@@ -12,11 +12,11 @@ use crate::codec;
 pub(super) struct ReadError {
     group: u64,
     #[source]
-    problem: Problem,
+    problem: ReadProblem,
 }
 
 #[derive(Debug, thiserror::Error)]
-enum Problem {
+enum ReadProblem {
     #[error("{0}")]
     Closed(&'static str),
     #[error("entry {0} cannot be read")]
@@ -33,27 +33,27 @@ enum Problem {
     NoIndexLeft,
 }
 
-fn db_of<'a>(held: &'a Held<'_>, group: u64) -> Result<&'a DB, ReadError> {
-    held.db().map_err(|why| ReadError { group, problem: Problem::Closed(why) })
+fn db_of<'a>(held: &'a DatabaseGuard<'_>, group: u64) -> Result<&'a DB, ReadError> {
+    held.db().map_err(|why| ReadError { group, problem: ReadProblem::Closed(why) })
 }
 
 /// Reads one entry, which must exist.
 pub(super) fn read(database: &Database, group: u64, index: Index) -> Result<Entry, ReadError> {
-    let held = database.hold();
+    let held = database.lock_shared();
     let db = db_of(&held, group)?;
     let key = codec::entry_key(group, index);
-    let value = db.get_pinned(key).map_err(|error| Problem::Store(index, error));
+    let value = db.get_pinned(key).map_err(|error| ReadProblem::Store(index, error));
     value
-        .and_then(|value| value.ok_or(Problem::Missing(index)))
-        .and_then(|value| codec::decode_entry(&key, index, &value).map_err(|what| Problem::Damaged(index, what)))
+        .and_then(|value| value.ok_or(ReadProblem::Missing(index)))
+        .and_then(|value| codec::decode_entry(&key, index, &value).map_err(|what| ReadProblem::Damaged(index, what)))
         .map_err(|problem| ReadError { group, problem })
 }
 
 /// Whether a group has any entries.
-pub(super) fn exist(database: &Database, group: u64) -> Result<bool, ReadError> {
-    let held = database.hold();
-    let items = items_from(db_of(&held, group)?, group, 0);
-    items.status().map_err(|error| ReadError { group, problem: Problem::Store(0, error) })?;
+pub(super) fn has_any(database: &Database, group: u64) -> Result<bool, ReadError> {
+    let held = database.lock_shared();
+    let items = iterator_from(db_of(&held, group)?, group, 0);
+    items.status().map_err(|error| ReadError { group, problem: ReadProblem::Store(0, error) })?;
     Ok(items.valid())
 }
 
@@ -63,7 +63,7 @@ pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Option<
     let mut read_options = ReadOptions::default();
     read_options.set_iterate_lower_bound(codec::entry_key(group, low));
     read_options.set_iterate_upper_bound(codec::entries_end_key(group));
-    let held = database.hold();
+    let held = database.lock_shared();
     let mut items = held.db().ok()?.raw_iterator_opt(read_options);
     items.seek_to_last();
     codec::parse_entry_key(items.key()?).map(|(_, index)| index)
@@ -78,12 +78,12 @@ pub(super) fn scan(
     high: Option<Index>,
     visit: impl FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
-    let held = database.hold();
+    let held = database.lock_shared();
     try_scan(db_of(&held, group)?, group, low, high, visit).map_err(|problem| ReadError { group, problem })
 }
 
 /// An iterator over a group's keys and values from an index on.
-fn items_from(db: &DB, group: u64, low: Index) -> DBRawIterator<'_> {
+fn iterator_from(db: &DB, group: u64, low: Index) -> DBRawIterator<'_> {
     let mut read_options = ReadOptions::default();
     // Do not cache a long run that is read once, because it would evict blocks that are read often.
     read_options.fill_cache(false);
@@ -99,24 +99,24 @@ fn try_scan(
     low: Index,
     high: Option<Index>,
     mut visit: impl FnMut(Entry) -> bool,
-) -> Result<(), Problem> {
-    let mut items = items_from(db, group, low);
+) -> Result<(), ReadProblem> {
+    let mut items = iterator_from(db, group, low);
     let mut expected = low;
     while high.is_none_or(|high| expected < high) {
         let Some((key, value)) = items.item() else {
-            items.status().map_err(|error| Problem::Store(expected, error))?;
-            return if high.is_none() { Ok(()) } else { Err(Problem::Missing(expected)) };
+            items.status().map_err(|error| ReadProblem::Store(expected, error))?;
+            return if high.is_none() { Ok(()) } else { Err(ReadProblem::Missing(expected)) };
         };
         match codec::parse_entry_key(key) {
             Some((key_group, index)) if (key_group, index) == (group, expected) => {}
-            Some((key_group, next)) if key_group == group => return Err(Problem::Gap { index: expected, next }),
-            _ => return Err(Problem::DamagedKey(expected)),
+            Some((key_group, next)) if key_group == group => return Err(ReadProblem::Gap { index: expected, next }),
+            _ => return Err(ReadProblem::DamagedKey(expected)),
         }
-        let entry = codec::decode_entry(key, expected, value).map_err(|what| Problem::Damaged(expected, what))?;
+        let entry = codec::decode_entry(key, expected, value).map_err(|what| ReadProblem::Damaged(expected, what))?;
         if !visit(entry) {
             return Ok(());
         }
-        expected = expected.checked_add(1).ok_or(Problem::NoIndexLeft)?;
+        expected = expected.checked_add(1).ok_or(ReadProblem::NoIndexLeft)?;
         items.next();
     }
     Ok(())

@@ -62,14 +62,14 @@ pub fn read(path: &Path, copy: &Path) -> Result<Option<RocksReader>, OpenError> 
 /// As for [`open`](super::open).
 pub fn convert(path: &Path) -> Result<bool, OpenError> {
     let database = Database::open_any_format(path, &Options::default())?;
-    let record = database.record(FORMAT_KEY)?.unwrap_or_default();
+    let record = database.read_record(FORMAT_KEY)?.unwrap_or_default();
     if codec::decode_format(&record) != Ok(2) {
         return database.check_format().map(|()| false);
     }
     if record != format_record() {
         return Err(OpenError::corrupt(path, "the format record has a wrong checksum or group"));
     }
-    database.begin().map(|()| true)
+    database.write_format_record().map(|()| true)
 }
 
 /// The format record that every log of format 2 has.

@@ -15,17 +15,17 @@ use crate::{
 
 /// The entries that are read and checked when a log is opened.
 #[derive(Clone, Copy)]
-pub(super) enum Checked {
+pub(super) enum VerifyScope {
     All,
     Last,
 }
 
 /// Reads and checks a group's log.
-pub(super) fn load(database: &Database, group: u64, scope: Checked) -> Result<LogMeta, OpenError> {
-    let stored = Stored { database, group };
-    let Some(mut meta) = stored.records()? else { return Ok(LogMeta::default()) };
-    meta.last = stored.last_entry(meta.start, scope)?;
-    check(&meta).map_err(|what| stored.corrupt(what))?;
+pub(super) fn load(database: &Database, group: u64, scope: VerifyScope) -> Result<LogMeta, OpenError> {
+    let stored = StoredLog { database, group };
+    let Some(mut meta) = stored.read_meta()? else { return Ok(LogMeta::default()) };
+    meta.last = stored.scan_to_last_entry(meta.start, scope)?;
+    check_consistency(&meta).map_err(|what| stored.corrupt(what))?;
     tracing::debug!(
         group,
         first = meta.start.index + 1,
@@ -38,12 +38,12 @@ pub(super) fn load(database: &Database, group: u64, scope: Checked) -> Result<Lo
 }
 
 /// A group's part of the database.
-struct Stored<'a> {
+struct StoredLog<'a> {
     database: &'a Database,
     group: u64,
 }
 
-impl Stored<'_> {
+impl StoredLog<'_> {
     fn corrupt(&self, what: impl std::fmt::Display) -> OpenError {
         OpenError::corrupt(&self.database.path, format!("group {}: {what}", self.group))
     }
@@ -54,29 +54,29 @@ impl Stored<'_> {
     }
 
     /// Reads one record. Errors call it `name`.
-    fn record<T>(
+    fn read_record<T>(
         &self,
         record: StateRecord,
         name: &str,
         decode: fn(&[u8], &[u8]) -> Result<T, String>,
     ) -> Result<Option<T>, OpenError> {
         let key = record.key(self.group);
-        let Some(value) = self.database.record(&key)? else { return Ok(None) };
+        let Some(value) = self.database.read_record(&key)? else { return Ok(None) };
         decode(&key, &value).map(Some).map_err(|what| self.corrupt(format!("{name}: {what}")))
     }
 
     /// Reads everything except the last position, which follows from the entries. `None` if the group has a new log.
-    fn records(&self) -> Result<Option<LogMeta>, OpenError> {
-        let start = self.record(StateRecord::Start, "the record of the log's start", codec::decode_position)?;
+    fn read_meta(&self) -> Result<Option<LogMeta>, OpenError> {
+        let start = self.read_record(StateRecord::Start, "the record of the log's start", codec::decode_position)?;
         let hard_state =
-            self.record(StateRecord::HardState, "the hard state (term, vote, commit)", codec::decode_hard_state)?;
-        let conf = self.record(StateRecord::ConfState, "the configuration", codec::decode_conf_state)?;
-        let snapshot = self.record(StateRecord::Snapshot, "the snapshot's record", codec::decode_snapshot)?;
+            self.read_record(StateRecord::HardState, "the hard state (term, vote, commit)", codec::decode_hard_state)?;
+        let conf = self.read_record(StateRecord::ConfState, "the configuration", codec::decode_conf_state)?;
+        let snapshot = self.read_record(StateRecord::Snapshot, "the snapshot's record", codec::decode_snapshot)?;
         let Some(start) = start else {
             // The start is written with a group's first data. Without it, the log is new only if it has nothing else.
             let has_other_records = hard_state.is_some() || conf.is_some() || snapshot.is_some();
             let has_data = has_other_records
-                || entries::exist(self.database, self.group).map_err(|error| self.unreadable(error))?;
+                || entries::has_any(self.database, self.group).map_err(|error| self.unreadable(error))?;
             return if has_data { Err(self.corrupt("the record of the log's start is missing")) } else { Ok(None) };
         };
         let hard_state = hard_state.unwrap_or_default();
@@ -85,13 +85,13 @@ impl Stored<'_> {
     }
 
     /// Reads and verifies the entries in `scope`. Returns the last one's position, or `start` if there is none.
-    fn last_entry(&self, start: Position, scope: Checked) -> Result<Position, OpenError> {
+    fn scan_to_last_entry(&self, start: Position, scope: VerifyScope) -> Result<Position, OpenError> {
         let mut last = start;
         let mut term_decrease = None;
         let first = start.index.checked_add(1).ok_or_else(|| self.corrupt("the log starts at the end"))?;
         let first = match scope {
-            Checked::All => first,
-            Checked::Last => entries::last_index(self.database, self.group, first).unwrap_or(first),
+            VerifyScope::All => first,
+            VerifyScope::Last => entries::last_index(self.database, self.group, first).unwrap_or(first),
         };
         entries::scan(self.database, self.group, first, None, |entry| {
             if entry.term < last.term {
@@ -113,7 +113,7 @@ impl Stored<'_> {
 }
 
 /// Checks that hard state, start, snapshot and entries are consistent.
-fn check(meta: &LogMeta) -> Result<(), String> {
+fn check_consistency(meta: &LogMeta) -> Result<(), String> {
     let LogMeta { hard_state, start, last, snapshot, .. } = meta;
     if hard_state.commit > last.index {
         return Err(format!(

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::records::{self, Flaw, Look};
+use super::records::{self, Flaw, FlawAppearance};
 
 /// The tags of the fields with which a change may begin, in their order. Each is followed by a number.
 const LOG_NUMBER: u64 = 2;
@@ -15,7 +15,7 @@ const PREVIOUS_LOG_NUMBER: u64 = 9;
 const NEXT_FILE_NUMBER: u64 = 3;
 
 /// The number of the manifest in a database's folder. `None` if the file `CURRENT` names none, which RocksDB reports.
-pub(super) fn current(folder: &Path) -> Option<u64> {
+pub(super) fn current_number(folder: &Path) -> Option<u64> {
     fs::read_to_string(folder.join("CURRENT")).ok()?.trim_end().strip_prefix("MANIFEST-")?.parse().ok()
 }
 
@@ -34,13 +34,13 @@ pub(super) fn length_to_keep(bytes: &[u8], oldest_file: Option<u64>) -> Result<u
     // So if all remaining files are newer than the last intact change, the flawed change had been synced.
     let next_file = intact.writes.iter().filter_map(|change| next_file_number(change)).max().unwrap_or(0);
     let was_synced = oldest_file.is_some_and(|oldest| oldest >= next_file);
-    if was_synced || flaw.look != Look::Incomplete { Err(flaw) } else { Ok(intact.end) }
+    if was_synced || flaw.appearance != FlawAppearance::Incomplete { Err(flaw) } else { Ok(intact.end) }
 }
 
 /// The lowest number that no file had when a change was written.
 fn next_file_number(mut change: &[u8]) -> Option<u64> {
     loop {
-        match (varint(&mut change)?, varint(&mut change)?) {
+        match (take_varint(&mut change)?, take_varint(&mut change)?) {
             (NEXT_FILE_NUMBER, number) => return Some(number),
             (LOG_NUMBER | PREVIOUS_LOG_NUMBER, _) => {}
             _ => return None,
@@ -49,7 +49,7 @@ fn next_file_number(mut change: &[u8]) -> Option<u64> {
 }
 
 /// Takes a number with 7 bits in each byte, the lowest first.
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let last = bytes.iter().position(|byte| byte & 0x80 == 0)?;
     Some(bytes.split_off(..=last)?.iter().rev().fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)))
 }

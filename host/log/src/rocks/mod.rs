@@ -47,6 +47,6 @@ use crate::OpenError;
 /// See [`OpenError`]. A damaged database is left unchanged.
 pub fn open(path: &Path, options: Options) -> Result<(Store, RocksWriter), OpenError> {
     let store = Store::new(Arc::new(Database::open(path, &options)?));
-    let writer = RocksWriter::new(store.clone(), store.database.record_syncs()?, options.tail_cache_bytes);
+    let writer = RocksWriter::new(store.clone(), store.database.start_recording_syncs()?, options.tail_cache_bytes);
     Ok((store, writer))
 }

@@ -33,7 +33,7 @@ impl Default for Options {
 
 /// Whether RocksDB merges tables, which it calls compaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Merges {
+pub(super) enum TableMerging {
     Automatic,
     /// For a database with a damaged table. RocksDB then does not slow down writes, however many tables there are.
     Never,
@@ -82,16 +82,16 @@ pub(super) fn database(options: &Options) -> rocksdb::Options {
 }
 
 /// The settings of the column family with entries.
-pub(super) fn entries(options: &Options, cache: &Cache, merges: Merges) -> rocksdb::Options {
-    let mut settings = family(cache, merges);
+pub(super) fn entries(options: &Options, cache: &Cache, merges: TableMerging) -> rocksdb::Options {
+    let mut settings = common_family_settings(cache, merges);
     settings.set_write_buffer_size(options.memtable_bytes);
     settings.set_max_write_buffer_number(MEMTABLES_MAX);
     settings
 }
 
 /// The settings of the column family `state`.
-pub(super) fn state(cache: &Cache, merges: Merges) -> rocksdb::Options {
-    let mut settings = family(cache, merges);
+pub(super) fn state(cache: &Cache, merges: TableMerging) -> rocksdb::Options {
+    let mut settings = common_family_settings(cache, merges);
     settings.set_write_buffer_size(STATE_MEMTABLE_BYTES);
     settings.set_max_write_buffer_number(2);
     settings
@@ -102,13 +102,13 @@ pub(super) fn cache(options: &Options) -> Cache {
     Cache::new_lru_cache(options.block_cache_bytes)
 }
 
-fn family(cache: &Cache, merges: Merges) -> rocksdb::Options {
+fn common_family_settings(cache: &Cache, merges: TableMerging) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(BLOCK_BYTES);
     table.set_block_cache(cache);
     let mut settings = rocksdb::Options::default();
     settings.set_block_based_table_factory(&table);
     settings.set_compression_type(DBCompressionType::Lz4);
-    settings.set_disable_auto_compactions(merges == Merges::Never);
+    settings.set_disable_auto_compactions(merges == TableMerging::Never);
     settings
 }

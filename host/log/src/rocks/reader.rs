@@ -12,64 +12,64 @@ use super::{
 };
 use crate::{
     LogStats,
-    plan::{ByteLimit, LogMeta, check_range, snapshot_of, within},
+    plan::{ByteLimit, LogMeta, check_range, snapshot_of, take_within_bytes},
     tail::Tail,
 };
 
 /// The reading half of a group's log in RocksDB; clones share it.
 #[derive(Clone)]
 pub struct RocksReader {
-    pub(super) log: Arc<Log>,
+    pub(super) log: Arc<GroupLog>,
 }
 
 /// A group's log, as readers and the writer share it.
-pub(super) struct Log {
+pub(super) struct GroupLog {
     database: Arc<Database>,
     group: u64,
     /// The part of the log in memory. The cache of all groups may drop entries from it.
-    view: Arc<RwLock<View>>,
+    view: Arc<RwLock<LogView>>,
     /// Locked for reading while entries are read from the database, and for writing while entries are removed or
     /// replaced. Taken before `view`.
-    rewriting: RwLock<()>,
+    rewrite_lock: RwLock<()>,
 }
 
 /// The part of a log that readers see.
 #[derive(Default)]
-pub(super) struct View {
+pub(super) struct LogView {
     pub(super) meta: LogMeta,
     pub(super) tail: Tail,
 }
 
-impl Log {
+impl GroupLog {
     pub(super) fn new(database: Arc<Database>, group: u64, meta: LogMeta) -> Self {
-        let view = Arc::new(RwLock::new(View { meta, tail: Tail::default() }));
-        Self { database, group, view, rewriting: RwLock::default() }
+        let view = Arc::new(RwLock::new(LogView { meta, tail: Tail::default() }));
+        Self { database, group, view, rewrite_lock: RwLock::default() }
     }
 
-    pub(super) fn view(&self) -> RwLockReadGuard<'_, View> {
+    pub(super) fn view(&self) -> RwLockReadGuard<'_, LogView> {
         self.view.read()
     }
 
-    pub(super) fn view_mut(&self) -> RwLockWriteGuard<'_, View> {
+    pub(super) fn view_mut(&self) -> RwLockWriteGuard<'_, LogView> {
         self.view.write()
     }
 
-    pub(super) fn weak_view(&self) -> Weak<RwLock<View>> {
+    pub(super) fn weak_view(&self) -> Weak<RwLock<LogView>> {
         Arc::downgrade(&self.view)
     }
 
     /// Keeps readers off the database until the guard is dropped.
-    pub(super) fn rewrite(&self) -> RwLockWriteGuard<'_, ()> {
-        self.rewriting.write()
+    pub(super) fn lock_for_rewrite(&self) -> RwLockWriteGuard<'_, ()> {
+        self.rewrite_lock.write()
     }
 
     /// Keeps the writer from removing or replacing entries until the guard is dropped.
-    fn undisturbed(&self) -> RwLockReadGuard<'_, ()> {
-        self.rewriting.read()
+    fn block_rewrites(&self) -> RwLockReadGuard<'_, ()> {
+        self.rewrite_lock.read()
     }
 
     /// The term at an index, for the writer. The writer calls it while nothing else changes the log.
-    pub(super) fn term_for_writer(&self, view: &View, index: Index) -> Result<Term, StorageError> {
+    pub(super) fn term_for_writer(&self, view: &LogView, index: Index) -> Result<Term, StorageError> {
         match view.term(index)? {
             Some(term) => Ok(term),
             None => self.stored_term(index),
@@ -81,7 +81,7 @@ impl Log {
     }
 }
 
-impl View {
+impl LogView {
     /// The term at an index; `None` if it must be read from the database.
     fn term(&self, index: Index) -> Result<Option<Term>, StorageError> {
         let LogMeta { start, last, .. } = &self.meta;
@@ -132,10 +132,10 @@ impl Storage for RocksReader {
             let view = self.log.view();
             check_range(&view.meta, low, high)?;
             if let Some(entries) = view.tail.range(low, high) {
-                return Ok(within(entries.cloned(), max_bytes));
+                return Ok(take_within_bytes(entries.cloned(), max_bytes));
             }
         }
-        let _no_rewrites = self.log.undisturbed();
+        let _no_rewrites = self.log.block_rewrites();
         // The view was unlocked, so the log may have been compacted or truncated since the first check.
         check_range(&self.log.view().meta, low, high)?;
         let mut entries = Vec::new();
@@ -155,7 +155,7 @@ impl Storage for RocksReader {
         if let Some(term) = self.log.view().term(index)? {
             return Ok(term);
         }
-        let _no_rewrites = self.log.undisturbed();
+        let _no_rewrites = self.log.block_rewrites();
         // The view was unlocked, so the log may have changed since the first look.
         if let Some(term) = self.log.view().term(index)? {
             return Ok(term);

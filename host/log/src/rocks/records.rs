@@ -25,7 +25,7 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 
 /// The intact beginning of a file.
-pub(super) struct Intact<'a> {
+pub(super) struct IntactPrefix<'a> {
     /// The payload of the first record of each complete write.
     pub(super) writes: Vec<&'a [u8]>,
     /// Where the last complete write ends.
@@ -39,12 +39,12 @@ pub(super) struct Intact<'a> {
 pub(super) struct Flaw {
     pub(super) offset: usize,
     pub(super) reason: &'static str,
-    pub(super) look: Look,
+    pub(super) appearance: FlawAppearance,
 }
 
 /// What the bytes of a flawed record suggest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum FlawAppearance {
     /// Some bytes never reached the disk: the file ends before them, or they are zeros.
     Incomplete,
     /// Some bytes are wrong. A power loss leaves that only on a file system that shows old data in new blocks.
@@ -54,7 +54,7 @@ pub(super) enum Look {
 }
 
 /// The result of parsing a record.
-enum Parsed<'a> {
+enum ParseResult<'a> {
     /// An intact record: its type and its payload.
     Record(u8, &'a [u8]),
     /// The rest of the block is padding of this many bytes.
@@ -66,18 +66,18 @@ enum Parsed<'a> {
 }
 
 /// Reads a file up to its first flaw.
-pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
+pub(super) fn read(bytes: &[u8]) -> IntactPrefix<'_> {
     let mut writes = Vec::new();
     let mut first_payload = None;
     let mut end = 0;
     let mut offset = 0;
     while end < bytes.len() {
-        let (reason, appearance) = match parse(bytes, offset) {
-            Parsed::Padding(len) => {
+        let (reason, appearance) = match parse_record(bytes, offset) {
+            ParseResult::Padding(len) => {
                 offset += len;
                 continue;
             }
-            Parsed::Record(kind, payload) => {
+            ParseResult::Record(kind, payload) => {
                 offset += HEADER_BYTES + payload.len();
                 if matches!(kind, WHOLE | FIRST) {
                     first_payload = Some(payload);
@@ -89,58 +89,58 @@ pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
                 }
                 continue;
             }
-            Parsed::CutShort if is_complete(&bytes[offset..]) => {
-                ("a record's length is wrong: its bytes are complete", Look::Changed)
+            ParseResult::CutShort if is_complete(&bytes[offset..]) => {
+                ("a record's length is wrong: its bytes are complete", FlawAppearance::Changed)
             }
-            Parsed::CutShort => ("a record reaches beyond the end of the file", Look::Incomplete),
-            Parsed::Bad(reason) if has_hole(bytes, offset) => (reason, Look::Incomplete),
-            Parsed::Bad(reason) => (reason, Look::Wrong),
+            ParseResult::CutShort => ("a record reaches beyond the end of the file", FlawAppearance::Incomplete),
+            ParseResult::Bad(reason) if has_hole(bytes, offset) => (reason, FlawAppearance::Incomplete),
+            ParseResult::Bad(reason) => (reason, FlawAppearance::Wrong),
         };
-        return Intact { writes, end, flaw: Some(Flaw { offset, reason, look: appearance }) };
+        return IntactPrefix { writes, end, flaw: Some(Flaw { offset, reason, appearance }) };
     }
-    Intact { writes, end, flaw: None }
+    IntactPrefix { writes, end, flaw: None }
 }
 
 /// The payloads of the intact records that begin a write, at any offset from `from` on. A match by chance needs 32
 /// equal bits of checksum.
-pub(super) fn beginnings(bytes: &[u8], from: usize) -> impl Iterator<Item = &[u8]> {
+pub(super) fn find_write_starts(bytes: &[u8], from: usize) -> impl Iterator<Item = &[u8]> {
     let candidates = (from..bytes.len()).filter(|offset| matches!(bytes.get(offset + 6), Some(&(WHOLE | FIRST))));
-    candidates.filter_map(|offset| match parse(bytes, offset) {
-        Parsed::Record(_, payload) => Some(payload),
+    candidates.filter_map(|offset| match parse_record(bytes, offset) {
+        ParseResult::Record(_, payload) => Some(payload),
         _ => None,
     })
 }
 
 /// Parses the record or the padding that begins at `offset`.
-fn parse(bytes: &[u8], offset: usize) -> Parsed<'_> {
+fn parse_record(bytes: &[u8], offset: usize) -> ParseResult<'_> {
     let block_left = BLOCK_BYTES - offset % BLOCK_BYTES;
     let rest = &bytes[offset..];
     if block_left < HEADER_BYTES && rest.len() >= block_left {
-        return Parsed::Padding(block_left);
+        return ParseResult::Padding(block_left);
     }
-    let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { return Parsed::CutShort };
-    let len = length(header);
+    let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { return ParseResult::CutShort };
+    let len = record_length(header);
     if len > block_left && rest.len() >= block_left {
-        return Parsed::Bad("a record's length reaches beyond its block");
+        return ParseResult::Bad("a record's length reaches beyond its block");
     }
-    let Some(payload) = rest.get(HEADER_BYTES..len) else { return Parsed::CutShort };
-    if !crc_fits(header, payload) {
-        return Parsed::Bad("a record's checksum does not fit its bytes");
+    let Some(payload) = rest.get(HEADER_BYTES..len) else { return ParseResult::CutShort };
+    if !crc_matches(header, payload) {
+        return ParseResult::Bad("a record's checksum does not fit its bytes");
     }
     // Besides writes, our options give settings of compression and timestamps, and predecessor information. Records of
     // recycled files have other types.
     if !matches!(header[6], WHOLE..=LAST | 9 | 10 | 130) {
-        return Parsed::Bad("a record has an unknown type");
+        return ParseResult::Bad("a record has an unknown type");
     }
-    Parsed::Record(header[6], payload)
+    ParseResult::Record(header[6], payload)
 }
 
 /// The length of a record, with its header.
-fn length(header: &[u8; HEADER_BYTES]) -> usize {
+fn record_length(header: &[u8; HEADER_BYTES]) -> usize {
     HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]))
 }
 
-fn crc_fits(header: &[u8; HEADER_BYTES], payload: &[u8]) -> bool {
+fn crc_matches(header: &[u8; HEADER_BYTES], payload: &[u8]) -> bool {
     let stored = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     let crc = crc32c::crc32c_append(crc32c::crc32c(&header[6..]), payload);
     stored == crc.rotate_right(15).wrapping_add(CRC_MASK_DELTA)
@@ -148,13 +148,13 @@ fn crc_fits(header: &[u8; HEADER_BYTES], payload: &[u8]) -> bool {
 
 /// Whether these bytes are one intact record, apart from its length.
 fn is_complete(record: &[u8]) -> bool {
-    record.split_first_chunk().is_some_and(|(header, payload)| crc_fits(header, payload))
+    record.split_first_chunk().is_some_and(|(header, payload)| crc_matches(header, payload))
 }
 
 /// Whether a part of the record at `offset` seems never to have reached the disk. That is so if zeros reach from within
 /// the record to the end of the file, or if one of the record's sectors has only zeros from `offset` on.
 fn has_hole(bytes: &[u8], offset: usize) -> bool {
-    let len = bytes[offset..].first_chunk().map_or(HEADER_BYTES, length);
+    let len = bytes[offset..].first_chunk().map_or(HEADER_BYTES, record_length);
     let record_end = (offset + len).min((offset + 1).next_multiple_of(BLOCK_BYTES)).min(bytes.len());
     let zeros_at_end = bytes.iter().rev().take_while(|byte| **byte == 0).count();
     let is_zero_sector = |sector: usize| {
@@ -168,7 +168,7 @@ fn has_hole(bytes: &[u8], offset: usize) -> bool {
 
 /// A file with these writes, and the offsets of its records.
 #[cfg(test)]
-pub(super) fn file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
+pub(super) fn encode_file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
     let mut bytes = Vec::new();
     let mut starts = Vec::new();
     for write in writes {
@@ -205,11 +205,11 @@ mod tests {
 
     /// The first write leaves padding in its block, and the second has three fragments.
     fn sample() -> (Vec<u8>, Vec<usize>) {
-        file(&[vec![1; BLOCK_BYTES - 10], vec![2; 70_000], vec![3; 40], vec![4; 90]])
+        encode_file(&[vec![1; BLOCK_BYTES - 10], vec![2; 70_000], vec![3; 40], vec![4; 90]])
     }
 
-    fn look(bytes: &[u8]) -> Option<Look> {
-        read(bytes).flaw.map(|flaw| flaw.look)
+    fn look(bytes: &[u8]) -> Option<FlawAppearance> {
+        read(bytes).flaw.map(|flaw| flaw.appearance)
     }
 
     #[test]
@@ -221,7 +221,11 @@ mod tests {
             let intact = read(&bytes[..cut]);
             let writes = ends.iter().rposition(|end| *end <= cut).unwrap();
             assert_eq!((intact.writes.len(), intact.end), (writes, ends[writes]), "truncated at {cut}");
-            assert_eq!(look(&bytes[..cut]), (cut > intact.end).then_some(Look::Incomplete), "truncated at {cut}");
+            assert_eq!(
+                look(&bytes[..cut]),
+                (cut > intact.end).then_some(FlawAppearance::Incomplete),
+                "truncated at {cut}"
+            );
         }
     }
 
@@ -231,12 +235,12 @@ mod tests {
         for sector in 0..bytes.len().div_ceil(SECTOR_BYTES) {
             let mut torn = bytes.clone();
             torn.chunks_mut(SECTOR_BYTES).nth(sector).unwrap().fill(0);
-            assert_eq!(look(&torn), Some(Look::Incomplete), "sector {sector}");
+            assert_eq!(look(&torn), Some(FlawAppearance::Incomplete), "sector {sector}");
         }
         for bit in starts[5] * 8..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(matches!(look(&damaged), Some(Look::Wrong | Look::Changed)), "bit {bit}");
+            assert!(matches!(look(&damaged), Some(FlawAppearance::Wrong | FlawAppearance::Changed)), "bit {bit}");
         }
     }
 }

@@ -6,8 +6,8 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{
     database::Database,
-    load::{Checked, load},
-    reader::{Log, RocksReader},
+    load::{VerifyScope, load},
+    reader::{GroupLog, RocksReader},
 };
 use crate::OpenError;
 
@@ -19,13 +19,13 @@ pub struct Store {
 }
 
 /// The open logs by group. `None` means that one thread is using the group exclusively, to read or to remove it.
-type Logs = BTreeMap<u64, Option<Arc<Log>>>;
+type Logs = BTreeMap<u64, Option<Arc<GroupLog>>>;
 
 #[derive(Default)]
 struct OpenLogs {
     logs: Mutex<Logs>,
     /// Signaled when a thread returns a group.
-    given_back: Condvar,
+    released: Condvar,
 }
 
 impl OpenLogs {
@@ -37,31 +37,31 @@ impl OpenLogs {
     fn lock_for(&self, group: u64) -> MutexGuard<'_, Logs> {
         let taken = |logs: &mut Logs| matches!(logs.get(&group), Some(None));
         let mut logs = self.lock();
-        self.given_back.wait_while(&mut logs, taken);
+        self.released.wait_while(&mut logs, taken);
         logs
     }
 }
 
 /// Exclusive use of a group by one thread. When it ends, the group is closed, unless a log was stored for it.
-pub(super) struct Exclusive<'a> {
+pub(super) struct ExclusiveGroup<'a> {
     open: &'a OpenLogs,
     group: u64,
 }
 
-impl Exclusive<'_> {
+impl ExclusiveGroup<'_> {
     /// Ends the exclusive use, and leaves the group open with this log.
-    fn opened(self, log: Arc<Log>) {
+    fn finish_opening(self, log: Arc<GroupLog>) {
         self.open.lock().insert(self.group, Some(log));
     }
 }
 
-impl Drop for Exclusive<'_> {
+impl Drop for ExclusiveGroup<'_> {
     fn drop(&mut self) {
         let mut logs = self.open.lock();
         if let Some(None) = logs.get(&self.group) {
             logs.remove(&self.group);
         }
-        self.open.given_back.notify_all();
+        self.open.released.notify_all();
     }
 }
 
@@ -80,7 +80,7 @@ impl Store {
     /// [`OpenError::Corrupt`] if this group's log is damaged, [`OpenError::Store`] if it cannot be read. Neither
     /// concerns other groups.
     pub fn group(&self, id: u64) -> Result<RocksReader, OpenError> {
-        self.open_group(id, Checked::All)
+        self.open_group(id, VerifyScope::All)
     }
 
     /// Like [`Store::group`], but reads only the last entry, so that the time does not depend on the log's length.
@@ -90,20 +90,20 @@ impl Store {
     ///
     /// As for [`Store::group`].
     pub fn group_lazily(&self, id: u64) -> Result<RocksReader, OpenError> {
-        self.open_group(id, Checked::Last)
+        self.open_group(id, VerifyScope::Last)
     }
 
-    fn open_group(&self, id: u64, scope: Checked) -> Result<RocksReader, OpenError> {
+    fn open_group(&self, id: u64, scope: VerifyScope) -> Result<RocksReader, OpenError> {
         let exclusive = {
             let mut logs = self.open.lock_for(id);
             if let Some(Some(log)) = logs.get(&id) {
                 return Ok(RocksReader { log: Arc::clone(log) });
             }
             logs.insert(id, None);
-            Exclusive { open: &self.open, group: id }
+            ExclusiveGroup { open: &self.open, group: id }
         };
-        let log = Arc::new(Log::new(Arc::clone(&self.database), id, load(&self.database, id, scope)?));
-        exclusive.opened(Arc::clone(&log));
+        let log = Arc::new(GroupLog::new(Arc::clone(&self.database), id, load(&self.database, id, scope)?));
+        exclusive.finish_opening(Arc::clone(&log));
         Ok(RocksReader { log })
     }
 
@@ -119,7 +119,7 @@ impl Store {
     /// Frees the memory of a group's log, unless it still has a reader. Must be called after the group's last write has
     /// returned: later writes are refused.
     pub fn close(&self, id: u64) {
-        let unused = |log: &Option<Arc<Log>>| log.as_ref().is_some_and(|log| Arc::strong_count(log) == 1);
+        let unused = |log: &Option<Arc<GroupLog>>| log.as_ref().is_some_and(|log| Arc::strong_count(log) == 1);
         let mut logs = self.open.lock();
         let closed = logs.get(&id).is_some_and(unused).then(|| logs.remove(&id));
         // Every write takes this lock, so free the memory after releasing it.
@@ -128,14 +128,14 @@ impl Store {
     }
 
     /// The log of a group, for the writer; `None` if it is not open.
-    pub(super) fn opened(&self, group: u64) -> Option<Arc<Log>> {
+    pub(super) fn get_open(&self, group: u64) -> Option<Arc<GroupLog>> {
         self.open.lock().get(&group)?.clone()
     }
 
     /// Takes exclusive use of a group, so that the writer can remove it. Waits if a thread is opening the group. Also
     /// returns the group's log, if it was open. The group is closed when the exclusive use ends.
-    pub(super) fn take(&self, group: u64) -> (Option<Arc<Log>>, Exclusive<'_>) {
+    pub(super) fn take_exclusively(&self, group: u64) -> (Option<Arc<GroupLog>>, ExclusiveGroup<'_>) {
         let log = self.open.lock_for(group).insert(group, None).flatten();
-        (log, Exclusive { open: &self.open, group })
+        (log, ExclusiveGroup { open: &self.open, group })
     }
 }

@@ -21,7 +21,7 @@ const NAME: &str = "telegraft.synced";
 
 /// The content of the file. By default, nothing is known to be synced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Synced {
+pub(super) struct SyncPosition {
     /// The number of RocksDB's manifest when the log was opened. Each opening begins a new manifest. So if the number
     /// is out of date, a version that does not write this file has opened the log since.
     pub(super) manifest: u64,
@@ -31,7 +31,7 @@ pub(super) struct Synced {
     pub(super) length: u64,
 }
 
-impl Synced {
+impl SyncPosition {
     /// Reads the file in a log's folder. If it is missing or damaged, nothing is known to be synced.
     pub(super) fn read(folder: &Path) -> io::Result<Self> {
         match fs::read(folder.join(NAME)) {
@@ -57,22 +57,23 @@ impl Synced {
 }
 
 /// Keeps the file `telegraft.synced` up to date.
-pub(super) struct Recorder {
+pub(super) struct SyncRecorder {
     folder: PathBuf,
     file: File,
-    synced: Synced,
+    synced: SyncPosition,
     /// The path of the write-ahead file that `synced` names.
-    newest: PathBuf,
+    newest_wal_path: PathBuf,
 }
 
-impl Recorder {
+impl SyncRecorder {
     /// Begins the file for a database that was just opened, and has no unsynced writes.
     pub(super) fn begin(folder: &Path) -> io::Result<Self> {
         // The file must not name a write-ahead file that a power loss could remove.
         File::open(folder)?.sync_all()?;
         let file = File::options().write(true).create(true).truncate(true).open(folder.join(NAME))?;
-        let synced = Synced { manifest: manifest::current(folder).unwrap_or(0), ..Synced::default() };
-        let mut recorder = Self { folder: folder.into(), file, synced, newest: PathBuf::new() };
+        let synced =
+            SyncPosition { manifest: manifest::current_number(folder).unwrap_or(0), ..SyncPosition::default() };
+        let mut recorder = Self { folder: folder.into(), file, synced, newest_wal_path: PathBuf::new() };
         recorder.record()?;
         recorder.file.sync_data()?;
         Ok(recorder)
@@ -80,13 +81,13 @@ impl Recorder {
 
     /// Records that everything in the write-ahead files is synced. Nothing may be written to them meanwhile.
     pub(super) fn record(&mut self) -> io::Result<()> {
-        let mut length = fs::metadata(&self.newest).map_or(0, |file| file.len());
+        let mut length = fs::metadata(&self.newest_wal_path).map_or(0, |file| file.len());
         if length <= self.synced.length {
             // The known file has not grown or is gone, so RocksDB may have begun another one.
             let (number, path) = write_ahead_files(&self.folder)?.pop().ok_or(io::ErrorKind::NotFound)?;
             length = fs::metadata(&path)?.len();
             self.synced.file = number;
-            self.newest = path;
+            self.newest_wal_path = path;
         }
         self.synced.length = length;
         self.file.write_all_at(&self.synced.encode(), 0)

@@ -10,7 +10,7 @@ use std::{
 use super::{
     manifest,
     records::Flaw,
-    synced::{Synced, write_ahead_files},
+    synced::{SyncPosition, write_ahead_files},
     wal,
 };
 use crate::OpenError;
@@ -24,7 +24,7 @@ pub(super) struct TornEnd {
 
 impl TornEnd {
     /// The part of a file's `bytes` from `offset` on; `None` if that is empty.
-    fn of(file: PathBuf, mut bytes: Vec<u8>, offset: usize) -> Option<Self> {
+    fn from_offset(file: PathBuf, mut bytes: Vec<u8>, offset: usize) -> Option<Self> {
         (offset < bytes.len()).then(|| Self { file, offset: offset as u64, bytes: bytes.split_off(offset) })
     }
 
@@ -49,18 +49,19 @@ impl TornEnd {
 pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
     let unreadable = |source| OpenError::Io { path: folder.into(), action: "reading its files", source };
     // Their size is limited by `Options::wal_bytes_max`, in practice to a few memtables.
-    let read = |(number, path): (u64, PathBuf)| fs::read(&path).map(|bytes| wal::File { number, path, bytes });
+    let read = |(number, path): (u64, PathBuf)| fs::read(&path).map(|bytes| wal::WalFile { number, path, bytes });
     let files = write_ahead_files(folder).and_then(|files| files.into_iter().map(read).collect::<io::Result<Vec<_>>>());
     let files = files.map_err(unreadable)?;
-    let synced = Synced::read(folder).map_err(unreadable)?;
-    let manifest = manifest::current(folder);
+    let synced = SyncPosition::read(folder).map_err(unreadable)?;
+    let manifest = manifest::current_number(folder);
     let oldest = files.first().map(|file| file.number);
 
     let records_syncs = manifest == Some(synced.manifest);
     let lengths = wal::lengths_to_keep(&files, synced, records_syncs);
     let lengths = lengths.map_err(|damage| OpenError::corrupt(folder, damage))?;
     let newest_first = files.into_iter().zip(lengths).rev();
-    let mut ends: Vec<_> = newest_first.filter_map(|(file, kept)| TornEnd::of(file.path, file.bytes, kept)).collect();
+    let mut ends: Vec<_> =
+        newest_first.filter_map(|(file, kept)| TornEnd::from_offset(file.path, file.bytes, kept)).collect();
 
     // If the manifest cannot be read, RocksDB reports that when it opens the database.
     if let Some(path) = manifest.map(|number| manifest::path(folder, number))
@@ -70,7 +71,7 @@ pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
             let name = path.file_name().unwrap_or_default().display();
             OpenError::corrupt(folder, format!("the list of files, {name}, at byte {offset}: {reason}"))
         })?;
-        ends.extend(TornEnd::of(path, bytes, kept));
+        ends.extend(TornEnd::from_offset(path, bytes, kept));
     }
     Ok(ends)
 }

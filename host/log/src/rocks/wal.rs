@@ -19,8 +19,8 @@ use std::{collections::BTreeMap, fmt, path::PathBuf};
 use telegraft_raft::Index;
 
 use super::{
-    records::{self, Flaw, Look},
-    synced::Synced,
+    records::{self, Flaw, FlawAppearance},
+    synced::SyncPosition,
 };
 use crate::codec;
 
@@ -71,29 +71,29 @@ impl fmt::Display for Damage {
 }
 
 /// A write-ahead file.
-pub(super) struct File {
+pub(super) struct WalFile {
     pub(super) number: u64,
     pub(super) path: PathBuf,
     pub(super) bytes: Vec<u8>,
 }
 
-impl File {
+impl WalFile {
     fn damage(&self, offset: usize, reason: &'static str) -> Damage {
         Damage { file: self.path.clone(), offset, reason, lost: lost_entries(&self.bytes, offset) }
     }
 }
 
 /// The beginning of a write: `sequence u64 | count u32 | items`, little-endian.
-struct Batch<'a> {
+struct BatchHeader<'a> {
     /// The number of its first item. RocksDB numbers the items of all batches consecutively.
     sequence: u64,
     count: u32,
     items: &'a [u8],
 }
 
-impl<'a> Batch<'a> {
+impl<'a> BatchHeader<'a> {
     /// Parses the payload of a write's first record; `None` if it is too short.
-    fn of(payload: &'a [u8]) -> Option<Self> {
+    fn parse(payload: &'a [u8]) -> Option<Self> {
         let (sequence, rest) = payload.split_first_chunk()?;
         let (count, items) = rest.split_first_chunk()?;
         Some(Self { sequence: u64::from_le_bytes(*sequence), count: u32::from_le_bytes(*count), items })
@@ -109,7 +109,11 @@ impl<'a> Batch<'a> {
 /// torn one get length 0. Fails if a flaw is damage to synced writes, by the rules at the head of this file.
 ///
 /// `records_syncs` says whether the files' last writer has kept `synced` up to date.
-pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: bool) -> Result<Vec<usize>, Damage> {
+pub(super) fn lengths_to_keep(
+    files: &[WalFile],
+    synced: SyncPosition,
+    records_syncs: bool,
+) -> Result<Vec<usize>, Damage> {
     // RocksDB removes a file only when there is a newer one.
     if synced.length > 0 && files.last().is_none_or(|newest| newest.number < synced.file) {
         let file = format!("{:06}.log", synced.file).into();
@@ -120,17 +124,18 @@ pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: boo
     for (position, file) in files.iter().enumerate() {
         let intact = records::read(&file.bytes);
         lengths[position] = intact.end;
-        let last_batch = intact.writes.iter().rev().find_map(|payload| Batch::of(payload));
+        let last_batch = intact.writes.iter().rev().find_map(|payload| BatchHeader::parse(payload));
         next_sequence =
             last_batch.map(|last_batch| last_batch.sequence.saturating_add(last_batch.count.into())).or(next_sequence);
         let lacks_synced_bytes = file.number == synced.file && (intact.end as u64) < synced.length;
-        let Some(Flaw { offset, reason, look: appearance }) = intact.flaw else {
+        let Some(Flaw { offset, reason, appearance }) = intact.flaw else {
             if lacks_synced_bytes {
                 return Err(file.damage(intact.end, "the file ends before the records that were synced"));
             }
             continue;
         };
-        let looks_torn = appearance == Look::Incomplete || (appearance == Look::Wrong && records_syncs);
+        let looks_torn =
+            appearance == FlawAppearance::Incomplete || (appearance == FlawAppearance::Wrong && records_syncs);
         let is_known_synced = lacks_synced_bytes || file.number < synced.file;
         if is_known_synced || !looks_torn || has_later_write(&files[position..], offset, next_sequence) {
             return Err(file.damage(offset, reason));
@@ -143,14 +148,14 @@ pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: boo
 /// Whether an intact write proves that the flawed record at `offset` of the first file had been synced, because it was
 /// begun after a sync. `next_sequence` is the sequence number after the last write before that record; `None` if there
 /// is no such write.
-fn has_later_write(files: &[File], offset: usize, next_sequence: Option<u64>) -> bool {
+fn has_later_write(files: &[WalFile], offset: usize, next_sequence: Option<u64>) -> bool {
     // The data of a torn entry may itself contain records, but hardly with the numbers that come next.
     let items_max: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
     let plausible_sequences = next_sequence.map_or(1..=u64::MAX, |next| next..=next.saturating_add(items_max));
     let starts = std::iter::once(offset + 1).chain(std::iter::repeat(0));
-    let write_starts = files.iter().zip(starts).flat_map(|(file, from)| records::beginnings(&file.bytes, from));
+    let write_starts = files.iter().zip(starts).flat_map(|(file, from)| records::find_write_starts(&file.bytes, from));
     write_starts
-        .filter_map(Batch::of)
+        .filter_map(BatchHeader::parse)
         .any(|batch| batch.follows_a_sync() && plausible_sequences.contains(&batch.sequence))
 }
 
@@ -180,7 +185,7 @@ fn entries_in(bytes: &[u8]) -> impl Iterator<Item = (u64, Index)> {
 #[cfg(test)]
 mod tests {
     use super::{
-        records::{HEADER_BYTES, file},
+        records::{HEADER_BYTES, encode_file},
         *,
     };
 
@@ -190,48 +195,49 @@ mod tests {
     }
 
     /// What is kept of files with the numbers 1, 2 and so on.
-    fn kept(contents: &[&[u8]], synced: Synced, records_syncs: bool) -> Option<Vec<usize>> {
-        let file = |(number, bytes): (u64, &&[u8])| File { number, path: PathBuf::new(), bytes: bytes.to_vec() };
+    fn kept(contents: &[&[u8]], synced: SyncPosition, records_syncs: bool) -> Option<Vec<usize>> {
+        let file = |(number, bytes): (u64, &&[u8])| WalFile { number, path: PathBuf::new(), bytes: bytes.to_vec() };
         lengths_to_keep(&(1..).zip(contents).map(file).collect::<Vec<_>>(), synced, records_syncs).ok()
     }
 
     #[test]
     fn every_flipped_bit_is_damage_although_no_sync_was_recorded() {
         let (bytes, starts) =
-            file(&[(7, 100), (8, 70_000), (9, 40), (10, 90)].map(|(at, bytes)| batch(at, 1, &vec![9; bytes])));
-        assert_eq!(kept(&[&bytes], Synced::default(), false), Some(vec![bytes.len()]));
+            encode_file(&[(7, 100), (8, 70_000), (9, 40), (10, 90)].map(|(at, bytes)| batch(at, 1, &vec![9; bytes])));
+        assert_eq!(kept(&[&bytes], SyncPosition::default(), false), Some(vec![bytes.len()]));
         for position in starts.iter().flat_map(|start| *start..*start + HEADER_BYTES + 3) {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
                 damaged[position] ^= 1 << bit;
-                assert_eq!(kept(&[&damaged], Synced::default(), false), None, "bit {bit} of byte {position}");
+                assert_eq!(kept(&[&damaged], SyncPosition::default(), false), None, "bit {bit} of byte {position}");
             }
         }
     }
 
     #[test]
     fn a_torn_end_takes_the_unsynced_writes_of_later_files_with_it() {
-        let (mut first, starts) = file(&[batch(1, 1, &[9; 100]), batch(2, 1, &[9; 2_000])]);
+        let (mut first, starts) = encode_file(&[batch(1, 1, &[9; 100]), batch(2, 1, &[9; 2_000])]);
         first[512..1_024].fill(0);
-        let [unsynced, after_sync] = [LOG_DATA, 1].map(|kind| file(&[batch(3, kind, &[9; 100])]).0);
-        let synced = Synced { manifest: 1, file: 1, length: starts[1] as u64 };
+        let [unsynced, after_sync] = [LOG_DATA, 1].map(|kind| encode_file(&[batch(3, kind, &[9; 100])]).0);
+        let synced = SyncPosition { manifest: 1, file: 1, length: starts[1] as u64 };
         assert_eq!(kept(&[&first, &unsynced], synced, true), Some(vec![starts[1], 0]));
         assert_eq!(kept(&[&first, &after_sync], synced, true), None);
-        assert_eq!(kept(&[&first, &[]], Synced { file: 2, length: 0, ..synced }, true), None);
+        assert_eq!(kept(&[&first, &[]], SyncPosition { file: 2, length: 0, ..synced }, true), None);
     }
 
     #[test]
     fn records_in_the_data_of_a_torn_write_are_no_later_writes() {
-        let copied = file(&[batch(5, 1, &[9; 100]), batch(1 << 40, 1, &[9; 100])]).0;
-        let (mut bytes, starts) = file(&[batch(5, 1, &[9; 100]), batch(6, 1, &[&[9; 600][..], &copied].concat())]);
+        let copied = encode_file(&[batch(5, 1, &[9; 100]), batch(1 << 40, 1, &[9; 100])]).0;
+        let (mut bytes, starts) =
+            encode_file(&[batch(5, 1, &[9; 100]), batch(6, 1, &[&[9; 600][..], &copied].concat())]);
         bytes[starts[1]..512].fill(0);
-        assert_eq!(kept(&[&bytes], Synced::default(), false), Some(vec![starts[1]]));
+        assert_eq!(kept(&[&bytes], SyncPosition::default(), false), Some(vec![starts[1]]));
     }
 
     #[test]
     fn the_message_names_what_groups_have_lost() {
         let entry = |group, index| [&ENTRY_MARK[..], &codec::entry_key(group, index), b"its value"].concat();
-        let (bytes, starts) = file(&[entry(1, 4), entry(2, 9), entry(1, 5), entry(3, 1), entry(1, 6)]);
+        let (bytes, starts) = encode_file(&[entry(1, 4), entry(2, 9), entry(1, 5), entry(3, 1), entry(1, 6)]);
         assert_eq!(lost_entries(&bytes, starts[2]), BTreeMap::from([(1, 5), (3, 1)]));
         // The damage is in the key of the first entry, or in that of the last.
         let mut damaged = bytes.clone();

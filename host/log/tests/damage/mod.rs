@@ -20,26 +20,26 @@ const OTHER: u64 = GROUP + 1;
 
 /// Writes the entries 1 to `LAST` to the logs of `GROUP` and, with other data, `OTHER`: one batch for each entry, all
 /// committed except the last, all in the write-ahead file.
-fn written(folder: &Path) -> PathBuf {
-    written_with(folder, 40)
+fn write_log(folder: &Path) -> PathBuf {
+    write_log_with_entry_size(folder, 40)
 }
 
-fn written_with(folder: &Path, bytes: usize) -> PathBuf {
+fn write_log_with_entry_size(folder: &Path, bytes: usize) -> PathBuf {
     let path = folder.join("log");
     let (store, mut writer) = open_store(&path);
     store.open(GROUP);
     store.open(OTHER);
     for index in 1..=LAST {
-        let write = |data_bytes| write(vec![entry_of(index, 1, data_bytes)], hard(1, 2, index - 1));
-        writer.write(&[write(bytes), of(OTHER, write(0))]).unwrap();
+        let write = |data_bytes| write(vec![entry_of(index, 1, data_bytes)], hard_state_of(1, 2, index - 1));
+        writer.write(&[write(bytes), for_group(OTHER, write(0))]).unwrap();
     }
     path
 }
 
-/// Like [`written`], but with the entries in table files. Opening the database writes recovered entries into one, in
+/// Like [`write_log`], but with the entries in table files. Opening the database writes recovered entries into one, in
 /// which no block has entries of both groups.
-fn written_in_tables(folder: &Path) -> PathBuf {
-    let path = written_with(folder, 100);
+fn write_log_in_tables(folder: &Path) -> PathBuf {
+    let path = write_log_with_entry_size(folder, 100);
     drop(open(&path));
     path
 }
@@ -57,30 +57,30 @@ fn files(path: &Path, extension: &str) -> Vec<PathBuf> {
 }
 
 /// The offset of an entry's data in a file.
-fn find(bytes: &[u8], index: Index) -> usize {
+fn find_entry(bytes: &[u8], index: Index) -> usize {
     let needle = format!("{index}/1 ...");
     bytes.windows(needle.len()).position(|window| window == needle.as_bytes()).expect("the entry is in the file")
 }
 
 /// The error message for a database that cannot be opened.
-fn corrupt(path: &Path) -> String {
-    damage(telegraft_log::open(path, small()).err())
+fn open_error_message(path: &Path) -> String {
+    damage_message(telegraft_log::open(path, small_options()).err())
 }
 
 /// The error message for the log of `GROUP`. Checks that the log of `OTHER` can be used.
-fn corrupt_group(path: &Path) -> String {
+fn group_error_message(path: &Path) -> String {
     let (store, mut writer) = open_store(path);
     let other = store.open(OTHER);
-    let message = damage(store.group(GROUP).err());
-    assert_eq!(message, damage(store.group(GROUP).err()), "the second attempt");
+    let message = damage_message(store.group(GROUP).err());
+    assert_eq!(message, damage_message(store.group(GROUP).err()), "the second attempt");
     let more = other.last_index() + 1;
-    writer.write(&[of(OTHER, write(vec![entry_of(more, 1, 0)], hard(1, 2, more)))]).unwrap();
-    assert_eq!(all(&other), (1..=more).map(|index| entry_of(index, 1, 0)).collect::<Vec<_>>());
+    writer.write(&[for_group(OTHER, write(vec![entry_of(more, 1, 0)], hard_state_of(1, 2, more)))]).unwrap();
+    assert_eq!(all_entries(&other), (1..=more).map(|index| entry_of(index, 1, 0)).collect::<Vec<_>>());
     message
 }
 
 /// The message of an error, which must report damage.
-fn damage(error: Option<OpenError>) -> String {
+fn damage_message(error: Option<OpenError>) -> String {
     let error = error.expect("a damaged log was opened");
     assert!(matches!(error, OpenError::Corrupt { .. }), "not reported as damage: {error}");
     chain(&error)
@@ -89,15 +89,15 @@ fn damage(error: Option<OpenError>) -> String {
 #[test]
 fn a_flipped_bit_in_the_write_ahead_file_names_the_entry() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
+    let path = write_log(folder.path());
     let file = files(&path, "log").pop().unwrap();
     let sound = fs::read(&file).unwrap();
     // Damage in the middle, and in the last entry. Neither may be mistaken for a torn end.
     for index in [150, LAST] {
         let mut bytes = sound.clone();
-        bytes[find(&sound, index)] ^= 0x10;
+        bytes[find_entry(&sound, index)] ^= 0x10;
         fs::write(&file, &bytes).unwrap();
-        let what = corrupt(&path);
+        let what = open_error_message(&path);
         assert!(what.contains("checksum does not fit"), "{what}");
         let lost = format!("of group {GROUP} from index {index} on, of group {OTHER} from index {index} on");
         assert!(what.contains(&lost), "{what}");
@@ -111,11 +111,11 @@ fn a_flipped_bit_in_the_write_ahead_file_names_the_entry() {
 #[test]
 fn a_flipped_bit_in_a_record_header_is_not_mistaken_for_a_torn_end() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
+    let path = write_log(folder.path());
     let file = files(&path, "log").pop().unwrap();
     let sound = fs::read(&file).unwrap();
-    let before = find(&sound, LAST - 10);
-    let data = find(&sound, LAST - 9);
+    let before = find_entry(&sound, LAST - 10);
+    let data = find_entry(&sound, LAST - 9);
     // The header before `data`: type 1 (whole), and a length that reaches to the next record.
     let spacing = data - before;
     let header = (before..data)
@@ -125,7 +125,7 @@ fn a_flipped_bit_in_a_record_header_is_not_mistaken_for_a_torn_end() {
         let mut bytes = sound.clone();
         bytes[position] ^= flip;
         fs::write(&file, &bytes).unwrap();
-        let message = corrupt(&path);
+        let message = open_error_message(&path);
         assert!(message.contains("write-ahead file") && message.contains("from index"), "{what}: {message}");
     }
 }
@@ -133,7 +133,7 @@ fn a_flipped_bit_in_a_record_header_is_not_mistaken_for_a_torn_end() {
 #[test]
 fn a_flipped_bit_in_a_table_names_the_entry() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written_in_tables(folder.path());
+    let path = write_log_in_tables(folder.path());
     let (file, bytes, position) = files(&path, "sst")
         .into_iter()
         .find_map(|file| {
@@ -146,7 +146,7 @@ fn a_flipped_bit_in_a_table_names_the_entry() {
     let mut damaged = bytes.clone();
     damaged[position + 1] ^= 0x01;
     fs::write(&file, &damaged).unwrap();
-    let what = corrupt_group(&path);
+    let what = group_error_message(&path);
     assert!(what.contains(": group 0: entry 1 cannot be read: Corruption"), "{what}");
 
     fs::write(&file, &bytes).unwrap();
@@ -168,7 +168,7 @@ fn damage_first_block(path: &Path) {
 #[test]
 fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written_with(folder.path(), 400);
+    let path = write_log_with_entry_size(folder.path(), 400);
     drop(open(&path));
     damage_first_block(&path);
     let mut last = LAST;
@@ -183,8 +183,9 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
         // Each table gets entries of both groups, so the tables overlap.
         let mut append = || {
             last += 1;
-            let write = LogWrite { must_sync: false, ..write(vec![entry_of(last, 1, 20_000)], hard(1, 2, last)) };
-            writer.write(&[write.clone(), of(OTHER, write)]).unwrap();
+            let write =
+                LogWrite { must_sync: false, ..write(vec![entry_of(last, 1, 20_000)], hard_state_of(1, 2, last)) };
+            writer.write(&[write.clone(), for_group(OTHER, write)]).unwrap();
         };
         let started_at = Instant::now();
         let found = loop {
@@ -199,7 +200,7 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
             append();
         }
         let written = (1..=last).map(|index| entry_of(index, 1, if index > LAST { 20_000 } else { 0 }));
-        assert!(all(&other).into_iter().eq(written));
+        assert!(all_entries(&other).into_iter().eq(written));
         let message = chain(&damaged.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
         assert!(message.contains("entry 1 cannot be read: Corruption"), "{message}");
     }
@@ -208,7 +209,7 @@ fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
 #[test]
 fn a_compaction_up_to_a_damaged_entry_does_not_stop_the_logs() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written_with(folder.path(), 400);
+    let path = write_log_with_entry_size(folder.path(), 400);
     drop(open(&path));
     damage_first_block(&path);
     let (store, mut writer) = open_store(&path);
@@ -216,15 +217,15 @@ fn a_compaction_up_to_a_damaged_entry_does_not_stop_the_logs() {
     writer.compact(GROUP, 2).unwrap();
     assert_eq!(log.first_index(), 1);
     writer.compact(GROUP, LAST - 1).unwrap();
-    assert_eq!(all(&log), [entry_of(LAST, 1, 400)]);
+    assert_eq!(all_entries(&log), [entry_of(LAST, 1, 400)]);
 }
 
 #[test]
 fn a_damaged_last_entry_does_not_concern_an_idle_log_that_follows_it() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written_in_tables(folder.path());
+    let path = write_log_in_tables(folder.path());
     // The next table has only one entry of `GROUP`, whose keys come before those of `OTHER`.
-    open(&path).1.write(&[write(vec![entry_of(LAST + 1, 1, 40_000)], hard(1, 2, LAST))]).unwrap();
+    open(&path).1.write(&[write(vec![entry_of(LAST + 1, 1, 40_000)], hard_state_of(1, 2, LAST))]).unwrap();
     drop(open(&path));
     let file = files(&path, "sst").into_iter().rev().find(|file| {
         let needle = format!("{}/1 ", LAST + 1);
@@ -233,8 +234,8 @@ fn a_damaged_last_entry_does_not_concern_an_idle_log_that_follows_it() {
         position.inspect(|position| bytes[*position] ^= 1).is_some() && fs::write(file, bytes).is_ok()
     });
     assert!(file.is_some(), "no table has the entry");
-    let (store, _writer) = telegraft_log::open(&path, small()).unwrap();
-    let message = damage(store.group_lazily(GROUP).err());
+    let (store, _writer) = telegraft_log::open(&path, small_options()).unwrap();
+    let message = damage_message(store.group_lazily(GROUP).err());
     assert!(message.contains("checksum mismatch"), "{message}");
     assert_eq!(store.group_lazily(OTHER).unwrap().last_index(), LAST);
 }
@@ -243,11 +244,11 @@ fn a_damaged_last_entry_does_not_concern_an_idle_log_that_follows_it() {
 #[test]
 fn a_log_that_is_opened_lazily_finds_damage_when_the_entry_is_read() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
+    let path = write_log(folder.path());
     let key = |index: Index| [&GROUP.to_be_bytes()[..], b"e", &index.to_be_bytes()].concat();
-    tampered(&path, |db, _| db.put(key(150), "other bytes").unwrap());
+    tamper_with(&path, |db, _| db.put(key(150), "other bytes").unwrap());
     {
-        let (store, _writer) = telegraft_log::open(&path, small()).unwrap();
+        let (store, _writer) = telegraft_log::open(&path, small_options()).unwrap();
         let log = store.group_lazily(GROUP).unwrap();
         assert_eq!((log.last_index(), log.term(LAST).unwrap()), (LAST, 1));
         assert_eq!(store.group_lazily(OTHER + 1).unwrap().last_index(), 0);
@@ -255,8 +256,8 @@ fn a_log_that_is_opened_lazily_finds_damage_when_the_entry_is_read() {
         let message = chain(&log.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
         assert!(message.contains("entry 150 is damaged"), "{message}");
     }
-    tampered(&path, |db, _| db.put(key(LAST), "other bytes").unwrap());
-    let message = damage(telegraft_log::open(&path, small()).unwrap().0.group_lazily(GROUP).err());
+    tamper_with(&path, |db, _| db.put(key(LAST), "other bytes").unwrap());
+    let message = damage_message(telegraft_log::open(&path, small_options()).unwrap().0.group_lazily(GROUP).err());
     assert!(message.contains(&format!("entry {LAST} is damaged")), "{message}");
 }
 
@@ -295,15 +296,15 @@ fn a_stored_value_that_was_changed_names_the_entry() {
     ];
     for (tamper, words) in cases {
         let folder = tempfile::tempdir().unwrap();
-        let path = written(folder.path());
-        tampered(&path, tamper);
-        let what = corrupt_group(&path);
+        let path = write_log(folder.path());
+        tamper_with(&path, tamper);
+        let what = group_error_message(&path);
         assert!(what.contains(words), "{what}");
     }
 }
 
 /// Changes a database without using the log.
-fn tampered(path: &Path, tamper: impl FnOnce(&rocksdb::DB, &rocksdb::ColumnFamily)) {
+fn tamper_with(path: &Path, tamper: impl FnOnce(&rocksdb::DB, &rocksdb::ColumnFamily)) {
     let db = rocksdb::DB::open_cf(&rocksdb::Options::default(), path, ["default", "state"]).unwrap();
     tamper(&db, db.cf_handle("state").unwrap());
 }
@@ -312,9 +313,9 @@ fn tampered(path: &Path, tamper: impl FnOnce(&rocksdb::DB, &rocksdb::ColumnFamil
 #[test]
 fn a_damaged_group_can_be_removed() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
-    tampered(&path, |db, state| db.delete_cf(state, [&GROUP.to_be_bytes()[..], b"s"].concat()).unwrap());
-    corrupt_group(&path);
+    let path = write_log(folder.path());
+    tamper_with(&path, |db, state| db.delete_cf(state, [&GROUP.to_be_bytes()[..], b"s"].concat()).unwrap());
+    group_error_message(&path);
     let (store, mut writer) = open_store(&path);
     writer.remove(GROUP).unwrap();
     assert_eq!(store.groups().unwrap(), [OTHER]);
@@ -325,10 +326,10 @@ fn a_damaged_group_can_be_removed() {
 fn a_lost_file_is_damage() {
     for (extension, lost) in [("", "CURRENT"), ("sst", "")] {
         let folder = tempfile::tempdir().unwrap();
-        let path = written_in_tables(folder.path());
+        let path = write_log_in_tables(folder.path());
         let file = if lost.is_empty() { files(&path, extension).pop().unwrap() } else { path.join(lost) };
         fs::remove_file(&file).unwrap();
-        let error = telegraft_log::open(&path, small()).err().expect("opened without one of its files");
+        let error = telegraft_log::open(&path, small_options()).err().expect("opened without one of its files");
         assert!(matches!(error, OpenError::Corrupt { .. } | OpenError::Store { .. }), "{error}");
     }
 }
@@ -336,7 +337,7 @@ fn a_lost_file_is_damage() {
 #[test]
 fn folders_without_a_log_are_refused_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
-    let error_for = |path: &Path| telegraft_log::open(path, small()).err().expect("opened").to_string();
+    let error_for = |path: &Path| telegraft_log::open(path, small_options()).err().expect("opened").to_string();
 
     let missing = error_for(&folder.path().join("nowhere/log"));
     assert!(missing.contains("parent folder does not exist"), "{missing}");
@@ -359,21 +360,21 @@ fn folders_without_a_log_are_refused_with_the_reason() {
 #[test]
 fn a_log_without_its_format_record_is_damaged() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
-    tampered(&path, |db, state| db.delete_cf(state, "format").unwrap());
-    let what = corrupt(&path);
+    let path = write_log(folder.path());
+    tamper_with(&path, |db, state| db.delete_cf(state, "format").unwrap());
+    let what = open_error_message(&path);
     assert!(what.contains("the format record is missing"), "{what}");
 }
 
 #[test]
 fn a_log_of_another_format_is_refused_by_version() {
     let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
+    let path = write_log(folder.path());
     // Version 2 had one group, which its record named.
     for (version, rest) in [(2, &[0; 12][..]), (4, &b"whatever comes then"[..])] {
         let record = [&b"TGLG\0\0\0"[..], &[version], rest].concat();
-        tampered(&path, |db, state| db.put_cf(state, "format", record).unwrap());
-        let error = telegraft_log::open(&path, small()).err().expect("opened");
+        tamper_with(&path, |db, state| db.put_cf(state, "format", record).unwrap());
+        let error = telegraft_log::open(&path, small_options()).err().expect("opened");
         assert!(
             matches!(error, OpenError::Format { found, expected: 3, .. } if found == u32::from(version)),
             "{error}"

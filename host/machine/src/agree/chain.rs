@@ -13,7 +13,7 @@ use crate::state::schema::EffectDigest;
 
 /// Extends the effect digest `previous` by an entry's index, outcome and effects. `hash_schema` is called only if the
 /// entry ran DDL.
-pub(crate) fn digest<E>(
+pub(crate) fn extend_digest<E>(
     effects: &Effects,
     previous: &EffectDigest,
     index: Index,

@@ -23,9 +23,9 @@ use rusqlite::{Connection, OptionalExtension, Row, params};
 use telegraft_ports::{Digest, MachineFault};
 use telegraft_proto::internal::Checkpoint;
 use telegraft_raft::{Index, NodeId};
-use telegraft_sqlite::REBUILD;
+use telegraft_sqlite::REBUILD_ADVICE;
 
-use crate::state::schema::{EffectDigest, sql};
+use crate::state::schema::{EffectDigest, host_sql};
 
 /// Number of newest checkpoints that are remembered.
 const CHECKPOINTS_KEPT: i64 = 8;
@@ -37,7 +37,7 @@ pub const IGNORE_FILE: &str = "ignore-differences";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Judgment {
     /// Describes the first disagreement at this checkpoint; `None` if there is none or it was described before.
-    pub alarm: Option<String>,
+    pub warning: Option<String>,
     /// Whether this replica's digest is that of the majority.
     pub verified: bool,
     /// Whether the reports differ and none has a majority yet.
@@ -48,24 +48,29 @@ pub(crate) struct Judgment {
 
 /// A row of `_telegraft_checkpoints`. Its column `own` has the digest, and then each voter's id in 8 little-endian
 /// bytes.
-struct Noted {
+struct CheckpointRow {
     at: Index,
     /// The number of voters.
     voters: usize,
     /// Empty if the entry did not name the voters.
     voter_ids: Vec<NodeId>,
     /// This replica's effect digest.
-    own: EffectDigest,
+    own_digest: EffectDigest,
 }
 
-impl Noted {
+impl CheckpointRow {
     /// Reads the columns `at`, `voters` and `own`.
-    fn read(row: &Row<'_>) -> rusqlite::Result<Noted> {
+    fn read(row: &Row<'_>) -> rusqlite::Result<CheckpointRow> {
         let column: Vec<u8> = row.get(2)?;
         let too_short = || rusqlite::Error::InvalidColumnType(2, "own".to_owned(), rusqlite::types::Type::Blob);
         let (own, ids) = column.split_first_chunk().ok_or_else(too_short)?;
         let voter_ids = ids.as_chunks().0.iter().copied().map(NodeId::from_le_bytes).collect();
-        Ok(Noted { at: row.get::<_, i64>(0)? as u64, voters: row.get::<_, u32>(1)? as usize, voter_ids, own: *own })
+        Ok(CheckpointRow {
+            at: row.get::<_, i64>(0)? as u64,
+            voters: row.get::<_, u32>(1)? as usize,
+            voter_ids,
+            own_digest: *own,
+        })
     }
 
     /// The reports that count toward a majority.
@@ -77,7 +82,7 @@ impl Noted {
 }
 
 /// Records a checkpoint with this replica's own effect digest.
-pub(crate) fn note(
+pub(crate) fn record_checkpoint(
     conn: &Connection,
     at: Index,
     checkpoint: &Checkpoint,
@@ -85,7 +90,7 @@ pub(crate) fn note(
 ) -> Result<(), MachineFault> {
     let Checkpoint { voters, voter_ids } = checkpoint;
     let own: Vec<u8> = own.iter().copied().chain(voter_ids.iter().flat_map(|id| id.to_le_bytes())).collect();
-    sql("a checkpoint", || {
+    host_sql("a checkpoint", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_checkpoints VALUES (?1, ?2, ?3)")?
             .execute(params![at as i64, voters, own])?;
         conn.prepare_cached(
@@ -101,20 +106,25 @@ pub(crate) fn note(
 
 /// Records a replica's report of the checkpoint at index `at`, and judges all reports of it. Has no effect if the
 /// checkpoint is no longer remembered, or the replica has reported already.
-pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDigest) -> Result<Judgment, MachineFault> {
-    let row = sql("a checkpoint", || {
+pub(crate) fn record_report(
+    conn: &Connection,
+    at: Index,
+    host: u64,
+    digest: &EffectDigest,
+) -> Result<Judgment, MachineFault> {
+    let row = host_sql("a checkpoint", || {
         conn.prepare_cached("SELECT at, voters, own FROM _telegraft_checkpoints WHERE at = ?1")?
-            .query_row([at as i64], Noted::read)
+            .query_row([at as i64], CheckpointRow::read)
             .optional()
     })?;
     let Some(checkpoint) = row else {
         return Ok(Judgment::default());
     };
-    let before = reports(conn, at)?;
+    let before = read_reports(conn, at)?;
     if before.contains_key(&host) {
         return Ok(Judgment::default());
     }
-    sql("a report", || {
+    host_sql("a report", || {
         conn.prepare_cached("INSERT INTO _telegraft_reports VALUES (?1, ?2, ?3)")?.execute(params![
             at as i64,
             host as i64,
@@ -127,8 +137,8 @@ pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDiges
 }
 
 /// The digests that have been reported for the checkpoint at index `at`, by the id of the reporting host.
-fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, MachineFault> {
-    sql("the reports", || {
+fn read_reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, MachineFault> {
+    host_sql("the reports", || {
         let mut statement = conn.prepare_cached("SELECT host, digest FROM _telegraft_reports WHERE at = ?1")?;
         let rows = statement.query_map([at as i64], |row| Ok((row.get::<_, i64>(0)? as u64, row.get(1)?)))?;
         rows.collect()
@@ -137,17 +147,21 @@ fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, 
 
 /// Decides what the reports of a checkpoint mean for this replica. `before` and `after` are all reports, by host,
 /// without and with the newest one; `before` only keeps a disagreement from being announced twice.
-fn judge(checkpoint: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u64, EffectDigest>) -> Judgment {
+fn judge(
+    checkpoint: &CheckpointRow,
+    before: &BTreeMap<u64, EffectDigest>,
+    after: &BTreeMap<u64, EffectDigest>,
+) -> Judgment {
     let at = checkpoint.at;
     let voters = checkpoint.voters;
-    let own = &checkpoint.own;
+    let own = &checkpoint.own_digest;
     let votes = checkpoint.votes(after);
     let disagree = |reports: &BTreeMap<u64, EffectDigest>| {
         let first = reports.values().next();
         reports.values().any(|digest| Some(digest) != first)
     };
     let alarm = (disagree(after) && !disagree(before)).then(|| {
-        let reported: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", short(d))).collect();
+        let reported: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", abbreviate(d))).collect();
         format!("replicas differ at checkpoint {at}: {}", reported.join(", "))
     });
     let count = |digest: &EffectDigest| votes.values().filter(|other| *other == digest).count();
@@ -155,10 +169,10 @@ fn judge(checkpoint: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTree
     let halt = match majority {
         Some(majority_digest) if majority_digest == own => None,
         Some(majority_digest) => Some(format!(
-            "this replica's effects up to checkpoint {at} ({}) are not those of the majority ({}); {REBUILD}. If it \
+            "this replica's effects up to checkpoint {at} ({}) are not those of the majority ({}); {REBUILD_ADVICE}. If it \
              differs again, the module or this host's hardware is not deterministic",
-            short(own),
-            short(majority_digest)
+            abbreviate(own),
+            abbreviate(majority_digest)
         )),
         // All voters have reported, so no later report can form a majority.
         None if votes.len() >= voters => Some(format!(
@@ -169,20 +183,25 @@ fn judge(checkpoint: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTree
         )),
         None => None,
     };
-    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && disagree(&votes), halt }
+    Judgment {
+        warning: alarm,
+        verified: majority == Some(own),
+        unsettled: majority.is_none() && disagree(&votes),
+        halt,
+    }
 }
 
 /// The index of the newest unsettled checkpoint, or 0 if there is none. Checkpoints before one at which this replica
 /// had the majority's digest do not count, because that later agreement has settled them.
-pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
-    let checkpoints: Vec<Noted> = sql("the checkpoints", || {
+pub(crate) fn newest_unsettled(conn: &Connection) -> Result<Index, MachineFault> {
+    let checkpoints: Vec<CheckpointRow> = host_sql("the checkpoints", || {
         let mut statement =
             conn.prepare_cached("SELECT at, voters, own FROM _telegraft_checkpoints ORDER BY at DESC")?;
-        let rows = statement.query_map([], Noted::read)?;
+        let rows = statement.query_map([], CheckpointRow::read)?;
         rows.collect()
     })?;
     for checkpoint in checkpoints {
-        let judgment = judge(&checkpoint, &BTreeMap::new(), &reports(conn, checkpoint.at)?);
+        let judgment = judge(&checkpoint, &BTreeMap::new(), &read_reports(conn, checkpoint.at)?);
         if judgment.unsettled {
             return Ok(checkpoint.at);
         }
@@ -193,31 +212,33 @@ pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
     Ok(0)
 }
 
-fn short(digest: &EffectDigest) -> String {
+fn abbreviate(digest: &EffectDigest) -> String {
     Digest(*digest).to_string().chars().take(12).collect()
 }
 
 /// Whether [`IGNORE_FILE`] exists in the machine's folder `dir`.
-pub(crate) fn is_ignored(dir: &Path) -> bool {
+pub(crate) fn has_ignore_file(dir: &Path) -> bool {
     dir.join(IGNORE_FILE).exists()
 }
 
 /// Why this replica is halted; `None` if it is running.
-pub(crate) fn halted(conn: &Connection) -> Result<Option<String>, MachineFault> {
-    sql("why the machine is halted", || {
+pub(crate) fn halt_reason(conn: &Connection) -> Result<Option<String>, MachineFault> {
+    host_sql("why the machine is halted", || {
         conn.query_row("SELECT why FROM _telegraft_halted", [], |row| row.get(0)).optional()
     })
 }
 
 /// Clears the reason for which this replica is halted, so that it runs again.
 pub(crate) fn resume(conn: &Connection) -> Result<(), MachineFault> {
-    sql("why the machine is halted", || conn.execute("DELETE FROM _telegraft_halted", [])).map(drop)
+    host_sql("why the machine is halted", || conn.execute("DELETE FROM _telegraft_halted", [])).map(drop)
 }
 
 /// Records why this replica is halted. It stays halted after a restart.
 pub(crate) fn halt(conn: &Connection, why: &str) -> Result<(), MachineFault> {
-    sql("why the machine is halted", || conn.execute("INSERT OR IGNORE INTO _telegraft_halted VALUES (1, ?1)", [why]))
-        .map(drop)
+    host_sql("why the machine is halted", || {
+        conn.execute("INSERT OR IGNORE INTO _telegraft_halted VALUES (1, ?1)", [why])
+    })
+    .map(drop)
 }
 
 #[cfg(test)]
@@ -236,7 +257,8 @@ mod tests {
             .map(|(host, digest)| {
                 let mut after = before.clone();
                 after.insert(*host, *digest);
-                let judgment = judge(&Noted { at: 7, voters, voter_ids: Vec::new(), own }, &before, &after);
+                let judgment =
+                    judge(&CheckpointRow { at: 7, voters, voter_ids: Vec::new(), own_digest: own }, &before, &after);
                 before = after;
                 judgment
             })
@@ -247,7 +269,7 @@ mod tests {
     fn a_majority_verifies_and_nobody_halts() {
         let all = judged(3, A, &[(1, A), (2, A), (3, A)]);
         assert_eq!(all.iter().map(|j| j.verified).collect::<Vec<_>>(), [false, true, true]);
-        assert!(all.iter().all(|j| j.halt.is_none() && j.alarm.is_none()));
+        assert!(all.iter().all(|j| j.halt.is_none() && j.warning.is_none()));
     }
 
     #[test]
@@ -255,7 +277,7 @@ mod tests {
         for order in [[(1, B), (2, A), (3, A)], [(2, A), (1, B), (3, A)], [(2, A), (3, A), (1, B)]] {
             assert!(judged(3, A, &order).iter().all(|j| j.halt.is_none()), "{order:?}");
             assert!(judged(3, B, &order).iter().any(|j| j.halt.is_some()), "{order:?}");
-            assert_eq!(judged(3, A, &order).iter().filter(|j| j.alarm.is_some()).count(), 1, "{order:?}");
+            assert_eq!(judged(3, A, &order).iter().filter(|j| j.warning.is_some()).count(), 1, "{order:?}");
         }
     }
 

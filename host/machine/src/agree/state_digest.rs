@@ -23,7 +23,7 @@ use telegraft_ports::MachineFault;
 use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote, stored_files};
 
 use crate::{
-    options::REMEMBERED,
+    options::SESSION_ENTRIES,
     state::schema::{
         Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_peer_tables, has_receipts_table,
         has_rollouts_table,
@@ -32,15 +32,15 @@ use crate::{
 
 /// Computes the state digest, in hexadecimal. Must run in a read transaction.
 pub(crate) fn compute(conn: &Connection, meta: &Meta) -> Result<String, MachineFault> {
-    walk(conn, meta).map_err(|e| fault("cannot compute the state digest", e))
+    hash_state(conn, meta).map_err(|e| fault("cannot compute the state digest", e))
 }
 
-fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
+fn hash_state(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
     let mut hasher = Sha256::new();
     hasher.update(b"telegraft state 1");
     hasher.update(meta.time_us.to_le_bytes());
     hasher.update(meta.data_bytes.to_le_bytes());
-    rows(
+    hash_query(
         conn,
         &mut hasher,
         "SELECT type, name, tbl_name, sql FROM sqlite_schema \
@@ -48,10 +48,10 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
          ORDER BY type, name",
     )?;
     for table in guest_tables(conn)? {
-        rows(conn, &mut hasher, &table_walk(conn, &table)?)?;
+        hash_query(conn, &mut hasher, &select_in_key_order(conn, &table)?)?;
     }
-    let oldest = meta.applied.saturating_sub(REMEMBERED);
-    rows(
+    let oldest = meta.applied.saturating_sub(SESSION_ENTRIES);
+    hash_query(
         conn,
         &mut hasher,
         &format!(
@@ -68,26 +68,26 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
         "SELECT * FROM _telegraft_activations ORDER BY at",
         "SELECT at, time_us, what, digest, name, version, schema, engine, commands FROM _telegraft_history ORDER BY at",
     ] {
-        rows(conn, &mut hasher, query)?;
+        hash_query(conn, &mut hasher, query)?;
     }
-    optional_tables(conn, &mut hasher)?;
+    hash_optional_tables(conn, &mut hasher)?;
     Ok(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Hashes the host's tables that are created when they are first needed.
-fn optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<()> {
+fn hash_optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<()> {
     if has_live_tables(conn)? {
         for live in [
             "SELECT * FROM _telegraft_live",
             "SELECT * FROM _telegraft_events ORDER BY at",
             "SELECT name, due_us, at_us, failures, payload FROM _telegraft_alarms ORDER BY name",
         ] {
-            rows(conn, hasher, live)?;
+            hash_query(conn, hasher, live)?;
         }
     }
     if has_settings(conn)? {
-        rows(conn, hasher, "SELECT name, source, value FROM _telegraft_settings ORDER BY name, source")?;
-        rows(conn, hasher, "SELECT origin, version, digest FROM _telegraft_inherited")?;
+        hash_query(conn, hasher, "SELECT name, source, value FROM _telegraft_settings ORDER BY name, source")?;
+        hash_query(conn, hasher, "SELECT origin, version, digest FROM _telegraft_inherited")?;
     }
     if has_call_tables(conn)? {
         for calls in [
@@ -98,28 +98,28 @@ fn optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<(
             "SELECT * FROM _telegraft_streams ORDER BY stream",
             "SELECT * FROM _telegraft_replies ORDER BY stream, id",
         ] {
-            rows(conn, hasher, calls)?;
+            hash_query(conn, hasher, calls)?;
         }
     }
     if has_peer_tables(conn)? {
-        rows(conn, hasher, "SELECT * FROM _telegraft_senders ORDER BY stream")?;
-        rows(conn, hasher, "SELECT * FROM _telegraft_answers ORDER BY stream, origin")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_senders ORDER BY stream")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_answers ORDER BY stream, origin")?;
     }
     if has_rollouts_table(conn)? {
-        rows(conn, hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;
     }
     if has_marks_table(conn)? {
-        rows(conn, hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
     }
     if has_receipts_table(conn)? {
-        rows(conn, hasher, "SELECT * FROM _telegraft_receipts ORDER BY number")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_receipts ORDER BY number")?;
     }
     if has_fence_table(conn)? {
-        rows(conn, hasher, "SELECT epoch FROM _telegraft_fence")?;
+        hash_query(conn, hasher, "SELECT epoch FROM _telegraft_fence")?;
     }
     if stored_files::has_tables(conn)? {
-        rows(conn, hasher, "SELECT * FROM _telegraft_files ORDER BY id")?;
-        rows(conn, hasher, "SELECT * FROM _telegraft_file_totals ORDER BY state")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_files ORDER BY id")?;
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_file_totals ORDER BY state")?;
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ fn guest_tables(conn: &Connection) -> rusqlite::Result<Vec<String>> {
 }
 
 /// The SQL query that reads a table's rows in the order of its key.
-fn table_walk(conn: &Connection, table: &str) -> rusqlite::Result<String> {
+fn select_in_key_order(conn: &Connection, table: &str) -> rusqlite::Result<String> {
     let quoted = quote(table);
     let mut columns: Vec<(String, i64)> = {
         // Leaves out virtual generated columns: they follow from the others.
@@ -160,8 +160,8 @@ fn table_walk(conn: &Connection, table: &str) -> rusqlite::Result<String> {
 }
 
 /// Hashes the results of a SQL query: its text (which names the table and its columns), each value, and the row count.
-fn rows(conn: &Connection, hasher: &mut Sha256, sql: &str) -> rusqlite::Result<()> {
-    bytes(hasher, b'q', sql.as_bytes());
+fn hash_query(conn: &Connection, hasher: &mut Sha256, sql: &str) -> rusqlite::Result<()> {
+    hash_bytes(hasher, b'q', sql.as_bytes());
     let mut statement = conn.prepare(sql)?;
     let columns = statement.column_count();
     let mut rows = statement.query([])?;
@@ -179,8 +179,8 @@ fn rows(conn: &Connection, hasher: &mut Sha256, sql: &str) -> rusqlite::Result<(
                     hasher.update(b"r");
                     hasher.update(r.to_bits().to_le_bytes());
                 }
-                ValueRef::Text(t) => bytes(hasher, b't', t),
-                ValueRef::Blob(b) => bytes(hasher, b'b', b),
+                ValueRef::Text(t) => hash_bytes(hasher, b't', t),
+                ValueRef::Blob(b) => hash_bytes(hasher, b'b', b),
             }
         }
     }
@@ -190,7 +190,7 @@ fn rows(conn: &Connection, hasher: &mut Sha256, sql: &str) -> rusqlite::Result<(
 }
 
 /// Hashes a tag, the length of `content`, and `content`.
-fn bytes(hasher: &mut Sha256, tag: u8, content: &[u8]) {
+fn hash_bytes(hasher: &mut Sha256, tag: u8, content: &[u8]) {
     hasher.update([tag]);
     hasher.update((content.len() as u64).to_le_bytes());
     hasher.update(content);

@@ -5,13 +5,13 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Cause, Ended, MachineFault, Rejection};
+use telegraft_ports::{CallAbort, Cause, MachineFault, Rejection};
 use telegraft_proto::{
     ON_ALARM,
     internal::ChangeAlarms,
     v1::{Alarm, ChangedAlarm},
 };
-use telegraft_wasm::Ask;
+use telegraft_wasm::GuestRequest;
 
 use crate::{
     core::{Core, batch::Batch},
@@ -23,8 +23,8 @@ const CHANGED_MAX: usize = 1_000;
 
 impl Core {
     /// Fires the earliest alarm that is due, in a fresh instance. The reply is its name.
-    pub(super) fn fire_alarm(&mut self, batch: &mut Batch) -> Result<Bytes, Ended> {
-        let Some(alarm) = batch.now().live.due_alarm(self.conn()?, batch.meta().time_us)? else {
+    pub(super) fn fire_alarm(&mut self, batch: &mut Batch) -> Result<Bytes, CallAbort> {
+        let Some(alarm) = batch.state().live.due_alarm(self.conn()?, batch.meta().time_us)? else {
             return Ok(Bytes::new());
         };
         let active = batch.active().cloned().ok_or(Cause::NoModuleActive)?;
@@ -32,8 +32,8 @@ impl Core {
         batch.grow_data(grown);
         // The text of a failure is not a result, so the guest must not see it.
         let alarm = Alarm { due_us: 0, failure: String::new(), ..alarm };
-        let ask = Ask::Apply { method: ON_ALARM, payload: &alarm.encode_to_vec(), caller: None };
-        self.ask_fresh(batch, &active, &active.limits, &ask)?;
+        let ask = GuestRequest::Apply { method: ON_ALARM, payload: &alarm.encode_to_vec(), caller: None };
+        self.call_fresh_instance(batch, &active, &active.limits, &ask)?;
         Ok(alarm.name.into())
     }
 
@@ -43,8 +43,8 @@ impl Core {
         let conn = self.conn()?;
         let index = batch.meta().applied;
         let now_us = batch.meta().time_us;
-        let Some(alarm) = batch.now().live.due_alarm(conn, now_us)? else { return Ok(()) };
-        let attempts = Attempts::failed(alarm.failures, now_us, rejection);
+        let Some(alarm) = batch.state().live.due_alarm(conn, now_us)? else { return Ok(()) };
+        let attempts = Attempts::after_failure(alarm.failures, now_us, rejection);
         batch.live_mut().postpone(conn, &alarm.name, &attempts)?;
         if attempts.is_parked() {
             let why = rejection.message();
@@ -56,12 +56,12 @@ impl Core {
 
     /// Applies an operator's entry that cancels an alarm, or makes a parked one due again. An empty name stands for the
     /// parked alarms, up to [`CHANGED_MAX`]. The reply says how many alarms were changed.
-    pub(super) fn change_alarms(&self, batch: &mut Batch, change: &ChangeAlarms) -> Result<Bytes, Ended> {
+    pub(super) fn change_alarms(&self, batch: &mut Batch, change: &ChangeAlarms) -> Result<Bytes, CallAbort> {
         let conn = self.conn()?;
         let now_us = batch.meta().time_us;
         let names = match &*change.name {
             "" => {
-                let parked = batch.now().live.list_alarms(conn, &AlarmKey::FIRST_PARKED, CHANGED_MAX)?;
+                let parked = batch.state().live.list_alarms(conn, &AlarmKey::FIRST_PARKED, CHANGED_MAX)?;
                 parked.into_iter().map(|alarm| alarm.name).collect()
             }
             name => vec![name.to_owned()],

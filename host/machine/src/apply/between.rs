@@ -19,17 +19,17 @@
 
 use std::time::Instant;
 
-use telegraft_ports::{Ended, FaultKind, MachineFault, Outcome, ReadsNeed};
+use telegraft_ports::{CallAbort, FaultKind, MachineFault, Outcome, PendingReads};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::Index;
 use telegraft_sqlite::on_large_stack;
-use telegraft_wasm::Ask;
+use telegraft_wasm::GuestRequest;
 
 use super::machine::SqliteMachine;
 use crate::{
     core::{Core, batch::Batch},
     state::{
-        active::{ActiveModule, other_engine},
+        active::{ActiveModule, engine_mismatch},
         schema::context,
     },
 };
@@ -55,7 +55,7 @@ impl SqliteMachine {
         payload: &[u8],
         caller: Option<&Caller>,
     ) -> Result<Option<(Index, Outcome)>, MachineFault> {
-        self.core.sound()?;
+        self.core.check_not_poisoned()?;
         on_large_stack(|| self.try_read(method, payload, caller)).inspect_err(|fault| self.core.poison(fault))
     }
 
@@ -65,21 +65,21 @@ impl SqliteMachine {
         payload: &[u8],
         caller: Option<&Caller>,
     ) -> Result<Option<(Index, Outcome)>, MachineFault> {
-        let Some(batch) = self.open.as_ref().and_then(|run| run.batch.as_ref()) else { return Ok(None) };
+        let Some(batch) = self.open_run.as_ref().and_then(|run| run.batch.as_ref()) else { return Ok(None) };
         let options = self.core.options();
-        let Some(active) = batch.active().filter(|active| other_engine(&active.record, &options.engine).is_none())
+        let Some(active) = batch.active().filter(|active| engine_mismatch(&active.record, &options.engine).is_none())
         else {
             return Ok(None);
         };
-        if options.failpoint.as_ref().is_some_and(|failpoint| failpoint.pass(payload).is_err()) {
+        if options.failpoint.as_ref().is_some_and(|failpoint| failpoint.check_payload(payload).is_err()) {
             return Ok(None);
         }
         let index = batch.meta().applied;
-        let result = self.core.ask_short(batch, active, &Ask::Query { method, payload, caller });
+        let result = self.core.run_short_read(batch, active, &GuestRequest::Query { method, payload, caller });
         // SQLite lets no transaction write after it has met a damaged page.
-        let is_damaged = matches!(&result, Err(Ended::Fault(fault)) if fault.kind == FaultKind::Damaged);
+        let is_damaged = matches!(&result, Err(CallAbort::Fault(fault)) if fault.kind == FaultKind::Damaged);
         if is_damaged || self.core.conn()?.is_autocommit() {
-            self.apply_again()?;
+            self.reapply_open_transaction()?;
             return Ok(None);
         }
         Ok(result.ok().map(|outcome| (index, outcome)))
@@ -87,21 +87,21 @@ impl SqliteMachine {
 
     /// Answers waiting short reads from the open transaction, for as long as their share of the time allows. Returns
     /// what the remaining reads need: nothing, another turn, or a commit, after which read threads can answer them.
-    pub(super) fn answer_short_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+    pub(super) fn answer_short_reads(&mut self) -> Result<PendingReads, MachineFault> {
         let started_at = Instant::now();
         let mut has_declined = false;
         let mut now = started_at;
         let deadline = self.short_reads.lock().begin_turn(started_at);
         while now < deadline {
             let Some((read, answer)) = self.short_reads.lock().pop() else { break };
-            if self.open.is_none() || !self.short_reads.lock().admits(&read, now) {
+            if self.open_run.is_none() || !self.short_reads.lock().admits(&read, now) {
                 has_declined = true;
             } else if let Some((index, outcome)) =
                 self.query_ahead(&read.method, &read.payload, read.caller.as_ref())?
             {
                 answer(index, outcome);
             } else {
-                self.short_reads.lock().was_long(&read.method, Instant::now());
+                self.short_reads.lock().record_long_read(&read.method, Instant::now());
                 has_declined = true;
             }
             now = Instant::now();
@@ -109,11 +109,11 @@ impl SqliteMachine {
         let mut reads = self.short_reads.lock();
         reads.end_turn(started_at, now);
         if !has_declined {
-            return Ok(if reads.is_empty() { ReadsNeed::Nothing } else { ReadsNeed::Turn });
+            return Ok(if reads.is_empty() { PendingReads::Nothing } else { PendingReads::Turn });
         }
         // One read needs a commit. After that commit, read threads can answer all the other waiting reads too.
         reads.decline_all();
-        Ok(if self.open.is_some() { ReadsNeed::Commit } else { ReadsNeed::Nothing })
+        Ok(if self.open_run.is_some() { PendingReads::Commit } else { PendingReads::Nothing })
     }
 }
 
@@ -121,7 +121,12 @@ impl Core {
     /// Runs a read in a fresh instance, with the small allowance of a short read. If the guest returns, the result is
     /// its reply or its own rejection. A trap, an exceeded limit or a fault is an `Err`, and the caller abandons the
     /// read.
-    fn ask_short(&mut self, batch: &Batch, active: &ActiveModule, read: &Ask<'_>) -> Result<Outcome, Ended> {
+    fn run_short_read(
+        &mut self,
+        batch: &Batch,
+        active: &ActiveModule,
+        read: &GuestRequest<'_>,
+    ) -> Result<Outcome, CallAbort> {
         let mut limits = active.limits;
         let context = context(batch.meta());
         limits.fuel = limits.fuel.min(FUEL_MAX);
@@ -134,7 +139,7 @@ impl Core {
         let has_returned = !guest.is_dead();
         self.compiler().give_back(guest);
         match answer {
-            Err(Ended::Rejected(rejection)) if has_returned => Ok(Err(rejection)),
+            Err(CallAbort::Rejected(rejection)) if has_returned => Ok(Err(rejection)),
             answer => answer.map(Ok),
         }
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Ended, MachineFault, Outcome};
+use telegraft_ports::{CallAbort, MachineFault, Outcome};
 use telegraft_proto::{
     internal::{AmendCalls, EndCalls, EndedCall, SetRoute, command::Body},
     v1::{CallError, CallResult, CallState, ChangedCalls, OutgoingCall, call_result},
@@ -16,11 +16,11 @@ use telegraft_proto::{
 use crate::{
     core::{
         Core,
-        batch::{Batch, Volatile},
+        batch::{Batch, MemoryState},
     },
     state::{
         attempts::Attempts,
-        calls::{Calls, list::CallFilter, pending::stream_of, results::Unhandled},
+        calls::{Calls, list::CallFilter, pending::stream_of, results::UnhandledResult},
         published::CallChange,
     },
 };
@@ -34,7 +34,7 @@ const CANCELED_MESSAGE: &str = "an operator has canceled the call";
 impl Core {
     /// Creates the tables for calls, unless they exist.
     pub(super) fn create_call_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
-        if !batch.now().calls.has_tables {
+        if !batch.state().calls.has_tables {
             batch.calls_mut().create(self.conn()?)?;
             self.database_mut()?.host_schema_changed();
         }
@@ -43,7 +43,7 @@ impl Core {
 
     /// Creates the tables for the machines at the other ends of streams, unless they exist.
     pub(super) fn create_peer_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
-        if !batch.now().calls.has_peer_tables {
+        if !batch.state().calls.has_peer_tables {
             batch.calls_mut().create_peer_tables(self.conn()?)?;
             self.database_mut()?.host_schema_changed();
         }
@@ -76,16 +76,16 @@ impl Core {
     ///
     /// Two entries do: `HandleResult` takes the earliest stored result that is due, and an `EndCalls` that ends exactly
     /// one call runs that call's handler at once.
-    pub(super) fn result_for(
+    pub(super) fn result_to_handle(
         &self,
-        now: &Volatile,
+        now: &MemoryState,
         body: &Body,
         now_us: u64,
-    ) -> Result<Option<Unhandled>, MachineFault> {
+    ) -> Result<Option<UnhandledResult>, MachineFault> {
         match body {
             Body::HandleResult(_) => now.calls.due_result(self.conn()?, now_us),
             Body::EndCalls(EndCalls { calls }) => match calls.as_slice() {
-                [only] => Ok(self.ended(now, only)?.filter(|ended| !ended.call.handler.is_empty())),
+                [only] => Ok(self.resolve_ended_call(now, only)?.filter(|ended| !ended.call.handler.is_empty())),
                 _ => Ok(None),
             },
             _ => Ok(None),
@@ -94,8 +94,12 @@ impl Core {
 
     /// If the open entry runs a handler, removes the pending call or the stored result, and returns what the handler
     /// gets. The removal comes first, so that the handler may use the room that it frees under the limit of the data.
-    pub(super) fn begin_result(&mut self, batch: &mut Batch, body: &Body) -> Result<Option<Unhandled>, MachineFault> {
-        let Some(result) = self.result_for(batch.now(), body, batch.meta().time_us)? else { return Ok(None) };
+    pub(super) fn begin_result(
+        &mut self,
+        batch: &mut Batch,
+        body: &Body,
+    ) -> Result<Option<UnhandledResult>, MachineFault> {
+        let Some(result) = self.result_to_handle(batch.state(), body, batch.meta().time_us)? else { return Ok(None) };
         if let Body::EndCalls(EndCalls { calls }) = body {
             calls.iter().try_for_each(|only| self.note_answer(batch, &result.call, only))?;
             self.remove_call(batch, &result.call)?;
@@ -112,13 +116,13 @@ impl Core {
     pub(super) fn end_result(
         &self,
         batch: &mut Batch,
-        result: Unhandled,
+        result: UnhandledResult,
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
         let index = batch.meta().applied;
         let call = result.call.id;
         let Err(rejection) = outcome else { return Ok(Ok(call.to_string().into())) };
-        let attempts = Attempts::failed(result.failures, batch.meta().time_us, &rejection);
+        let attempts = Attempts::after_failure(result.failures, batch.meta().time_us, &rejection);
         let grown = batch.calls_mut().keep_result(self.conn()?, result, &attempts)?;
         batch.grow_data(grown);
         if attempts.is_parked() {
@@ -131,10 +135,10 @@ impl Core {
 
     /// Ends calls without running a handler in this entry. If a call has a handler, its result is stored and is due at
     /// once. Failures are logged in one line.
-    pub(super) fn end_calls(&mut self, batch: &mut Batch, end: &EndCalls) -> Result<Bytes, Ended> {
+    pub(super) fn end_calls(&mut self, batch: &mut Batch, end: &EndCalls) -> Result<Bytes, CallAbort> {
         let mut failures = Vec::new();
         for ended_call in &end.calls {
-            let Some(result) = self.ended(batch.now(), ended_call)? else { continue };
+            let Some(result) = self.resolve_ended_call(batch.state(), ended_call)? else { continue };
             match &result.outcome {
                 call_result::Outcome::Failure(error) => {
                     failures.push((result.call.destination(), error.message.clone()))
@@ -157,11 +161,15 @@ impl Core {
 
     /// Joins a result that a leader has proposed with its pending call. `None` if the result must be ignored: it is
     /// malformed, the call is no longer pending, or the call failed for lack of a route and has one by now.
-    fn ended(&self, now: &Volatile, ended: &EndedCall) -> Result<Option<Unhandled>, MachineFault> {
+    fn resolve_ended_call(
+        &self,
+        now: &MemoryState,
+        ended: &EndedCall,
+    ) -> Result<Option<UnhandledResult>, MachineFault> {
         let Ok(CallResult { id, outcome: Some(mut outcome), .. }) = CallResult::decode(ended.result.clone()) else {
             return Ok(None);
         };
-        let Some(call) = now.calls.head(self.conn()?, id)? else { return Ok(None) };
+        let Some(call) = now.calls.read_without_body(self.conn()?, id)? else { return Ok(None) };
         if ended.lacks_route
             && let Some(stream) = stream_of(&call)
             && let call_result::Outcome::Failure(error) = &mut outcome
@@ -172,14 +180,14 @@ impl Core {
             }
             error.may_have_arrived = now.calls.may_have_arrived(id, route);
         }
-        Ok(Some(Unhandled { call, outcome, failures: 0 }))
+        Ok(Some(UnhandledResult { call, outcome, failures: 0 }))
     }
 
     /// Removes a pending call. If the call has a handler, stores its result, which is due at once.
-    fn end_call(&mut self, batch: &mut Batch, result: Unhandled) -> Result<(), MachineFault> {
+    fn end_call(&mut self, batch: &mut Batch, result: UnhandledResult) -> Result<(), MachineFault> {
         self.remove_call(batch, &result.call)?;
         if !result.call.handler.is_empty() {
-            let attempts = Attempts::none(batch.meta().time_us);
+            let attempts = Attempts::first_due_at(batch.meta().time_us);
             let grown = batch.calls_mut().keep_result(self.conn()?, result, &attempts)?;
             batch.grow_data(grown);
         }
@@ -195,8 +203,8 @@ impl Core {
     }
 
     /// Applies a leader's change of a stream's route. An outdated or early change has no effect.
-    pub(super) fn set_route(&mut self, batch: &Batch, set: &SetRoute) -> Result<Bytes, Ended> {
-        if let Some(route) = batch.now().calls.set_route(self.conn()?, set)? {
+    pub(super) fn set_route(&mut self, batch: &Batch, set: &SetRoute) -> Result<Bytes, CallAbort> {
+        if let Some(route) = batch.state().calls.set_route(self.conn()?, set)? {
             self.announce_call(batch, CallChange::Routed(set.stream, route));
         }
         Ok(Bytes::new())
@@ -204,17 +212,22 @@ impl Core {
 
     /// Applies an operator's entry that retries or cancels the selected calls and results. `origin` is that of the
     /// command. The reply says how many were selected.
-    pub(super) fn amend_calls(&mut self, batch: &mut Batch, amend: &AmendCalls, origin: u64) -> Result<Bytes, Ended> {
+    pub(super) fn amend_calls(
+        &mut self,
+        batch: &mut Batch,
+        amend: &AmendCalls,
+        origin: u64,
+    ) -> Result<Bytes, CallAbort> {
         let meta = *batch.meta();
         let state = CallState::try_from(amend.state).unwrap_or_default();
         let filter = CallFilter { id: amend.id, state, destination: amend.destination.clone() };
         // A retry of pending calls changes no row.
         let limit = if state == CallState::Pending && !amend.cancel { usize::MAX } else { CHANGED_MAX };
-        let selected = batch.now().calls.select(self.conn()?, &filter, 0, limit)?;
+        let selected = batch.state().calls.select(self.conn()?, &filter, 0, limit)?;
         for &(id, state) in &selected {
             match (state, amend.cancel) {
                 (CallState::Pending, true) => {
-                    batch.calls_mut().enter(origin, &meta);
+                    batch.calls_mut().adopt_origin(origin, &meta);
                     self.cancel_call(batch, id)?;
                 }
                 // The leader sends these again when it hears the announcement below.
@@ -227,34 +240,34 @@ impl Core {
             }
         }
         if !amend.cancel && selected.iter().any(|(_, state)| *state == CallState::Pending) {
-            self.announce_call(batch, CallChange::Hurried(filter.id, filter.destination));
+            self.announce_call(batch, CallChange::RetryRequested(filter.id, filter.destination));
         }
-        Ok(changed(selected.len() as u64))
+        Ok(changed_calls_reply(selected.len() as u64))
     }
 
     /// Ends a pending call with the failure "canceled". Its handler is told whether the call may have arrived
     /// nevertheless.
     fn cancel_call(&mut self, batch: &mut Batch, id: u64) -> Result<(), MachineFault> {
         let conn = self.conn()?;
-        let calls = &batch.now().calls;
-        let Some(call) = calls.head(conn, id)? else { return Ok(()) };
+        let calls = &batch.state().calls;
+        let Some(call) = calls.read_without_body(conn, id)? else { return Ok(()) };
         let route = stream_of(&call).map(|stream| Calls::route(conn, stream)).transpose()?;
         let may_have_arrived = route.is_none_or(|route| calls.may_have_arrived(id, route));
         let error = CallError { code: CANCELED_CODE, message: CANCELED_MESSAGE.to_owned(), may_have_arrived };
-        self.end_call(batch, Unhandled { call, outcome: call_result::Outcome::Failure(error), failures: 0 })
+        self.end_call(batch, UnhandledResult { call, outcome: call_result::Outcome::Failure(error), failures: 0 })
     }
 
     /// Applies an operator's release of a held machine: its calls may be sent for as long as the machine has this
     /// `origin`. The reply is the number of pending calls.
-    pub(super) fn release(&mut self, batch: &mut Batch, origin: u64) -> Result<Bytes, Ended> {
+    pub(super) fn release_calls(&mut self, batch: &mut Batch, origin: u64) -> Result<Bytes, CallAbort> {
         self.create_call_tables(batch)?;
         let meta = *batch.meta();
         batch.calls_mut().release(origin, &meta);
         self.announce_call(batch, CallChange::Released);
-        Ok(changed(batch.now().calls.totals.pending))
+        Ok(changed_calls_reply(batch.state().calls.totals.pending))
     }
 }
 
-fn changed(changed: u64) -> Bytes {
+fn changed_calls_reply(changed: u64) -> Bytes {
     ChangedCalls { changed, index: 0 }.encode_to_vec().into()
 }

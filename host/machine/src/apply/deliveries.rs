@@ -9,7 +9,7 @@ use telegraft_proto::internal::Delivery;
 
 use crate::{
     core::{Core, batch::Batch},
-    state::calls::{Calls, received::Mark},
+    state::calls::{Calls, received::StreamMark},
 };
 
 /// Size of a stream's kept outcomes above which its next call waits until the sender has them, in logical bytes.
@@ -17,7 +17,7 @@ const KEPT_BYTES_MAX: u64 = 2 << 20;
 
 /// Whether the outcome of a delivery is stored until its sender has it. For a call without a handler, that is done only
 /// from feature level 11 on, where deliveries name their sender.
-fn is_kept(delivery: &Delivery) -> bool {
+fn keeps_outcome(delivery: &Delivery) -> bool {
     delivery.has_handler || delivery.sender != 0
 }
 
@@ -32,11 +32,11 @@ impl Core {
         batch: &mut Batch,
         delivery: &Delivery,
         epoch: u64,
-    ) -> Result<ControlFlow<Outcome, Mark>, MachineFault> {
+    ) -> Result<ControlFlow<Outcome, StreamMark>, MachineFault> {
         let refuse = |cause: Cause| Ok(Break(Err(cause.into())));
-        let mut mark = batch.now().calls.mark(self.conn()?, delivery.stream)?;
+        let mut mark = batch.state().calls.stream_mark(self.conn()?, delivery.stream)?;
         // The sender has the results below `settled_below`, so their stored outcomes can go.
-        let grown = batch.calls_mut().settle(self.conn()?, &mut mark, delivery.settled_below)?;
+        let grown = batch.calls_mut().remove_settled_outcomes(self.conn()?, &mut mark, delivery.settled_below)?;
         if grown != 0 {
             batch.grow_data(grown);
             mark.write(self.conn()?)?;
@@ -45,20 +45,20 @@ impl Core {
             // This is a repetition. A lower number alone does not show that the call was applied: this machine may have
             // been restored from a backup, and have skipped it. Only a stored outcome shows that.
             let kept =
-                if is_kept(delivery) { mark.outcome(self.conn()?, delivery.id)? } else { Some(Ok(Bytes::new())) };
+                if keeps_outcome(delivery) { mark.outcome(self.conn()?, delivery.id)? } else { Some(Ok(Bytes::new())) };
             return kept.map_or_else(|| refuse(Cause::OutcomeNotKept), |outcome| Ok(Break(outcome)));
         }
-        if delivery.generation <= mark.closed {
+        if delivery.generation <= mark.closed_generation {
             return refuse(Cause::RouteClosed);
         }
         // A delivery without a call is a recall, which only asks for the outcome. There is none, so the route's
         // generation is closed: if the call itself still arrives, it will not be applied.
         let Some(call) = &delivery.call else {
             self.create_call_tables(batch)?;
-            Mark { closed: delivery.generation, ..mark }.write(self.conn()?)?;
+            StreamMark { closed_generation: delivery.generation, ..mark }.write(self.conn()?)?;
             return refuse(Cause::RouteClosed);
         };
-        if epoch < batch.now().fence {
+        if epoch < batch.state().fence {
             return refuse(Cause::Sealed);
         }
         // The call must wait if its predecessor has not been applied, or if too many outcomes wait for the sender.
@@ -80,12 +80,12 @@ impl Core {
         &mut self,
         batch: &mut Batch,
         delivery: &Delivery,
-        mark: Mark,
+        mark: StreamMark,
         outcome: &Outcome,
     ) -> Result<(), MachineFault> {
         self.create_call_tables(batch)?;
-        let mut mark = Mark { last_id: delivery.id, ..mark };
-        if is_kept(delivery) {
+        let mut mark = StreamMark { last_id: delivery.id, ..mark };
+        if keeps_outcome(delivery) {
             // Without a handler nobody reads the reply, so only the fact of success is stored.
             let empty_reply = Ok(Bytes::new());
             let outcome = if delivery.has_handler || outcome.is_err() { outcome } else { &empty_reply };

@@ -5,10 +5,10 @@ use telegraft_ports::Cause;
 use telegraft_proto::internal::{Activate, Command, Rollback, command::Body, rollback::Way};
 use telegraft_raft::{Entry, EntryKind};
 
-use crate::state::sessions::{CLIENT_ID_BYTES_MAX, CallHash, Request, call_hash};
+use crate::state::sessions::{CLIENT_ID_BYTES_MAX, CallHash, SessionRequest, call_hash};
 
 /// The decoded data of an entry.
-pub(crate) enum Decoded {
+pub(crate) enum DecodedEntry {
     /// The entry has no command for the machine.
     Nothing,
     /// The data cannot be decoded: no host writes such an entry.
@@ -16,18 +16,19 @@ pub(crate) enum Decoded {
     Command(Box<Command>),
 }
 
-impl Decoded {
-    pub(crate) fn of(entry: &Entry) -> Decoded {
+impl DecodedEntry {
+    pub(crate) fn decode(entry: &Entry) -> DecodedEntry {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
-            return Decoded::Nothing;
+            return DecodedEntry::Nothing;
         }
-        Command::decode(entry.data.clone()).map_or(Decoded::Malformed, |command| Decoded::Command(Box::new(command)))
+        Command::decode(entry.data.clone())
+            .map_or(DecodedEntry::Malformed, |command| DecodedEntry::Command(Box::new(command)))
     }
 
     /// The body of the command; `None` if the entry has no command, or the command has no body.
     pub(crate) fn body(&self) -> Option<&Body> {
         match self {
-            Decoded::Command(command) => command.body.as_ref(),
+            DecodedEntry::Command(command) => command.body.as_ref(),
             _ => None,
         }
     }
@@ -46,7 +47,7 @@ pub(crate) fn replaces_the_data(body: &Body) -> bool {
 
 /// The session request that an entry carries, or `None` if it belongs to no session. The error is the reason to refuse
 /// the entry.
-pub(crate) fn request<'c>(command: &'c Command, body: &Body) -> Result<Option<Request<'c>>, Cause> {
+pub(crate) fn session_request<'c>(command: &'c Command, body: &Body) -> Result<Option<SessionRequest<'c>>, Cause> {
     let client = command.client_id.as_str();
     if client.is_empty() {
         return Ok(None);
@@ -54,7 +55,7 @@ pub(crate) fn request<'c>(command: &'c Command, body: &Body) -> Result<Option<Re
     if client.len() > CLIENT_ID_BYTES_MAX {
         return Err(Cause::ClientIdTooLong { bytes: client.len() as u64, max: CLIENT_ID_BYTES_MAX as u64 });
     }
-    Ok(Some(Request::new(client, command.caller.as_ref(), command.request_id, body_hash(body))))
+    Ok(Some(SessionRequest::new(client, command.caller.as_ref(), command.request_id, body_hash(body))))
 }
 
 /// Hashes a request without its time and entropy, which differ in a retry.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use rusqlite::Connection;
-use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_ports::{CallAbort, Cause, MachineFault, cause::Limit};
 use telegraft_proto::internal::{
     ChangeFiles, ChangedFiles, CommitFile, ReserveFile, change_files::Change, changed_files::Outcome, command::Body,
 };
@@ -17,7 +17,7 @@ use crate::{
     modules::activations,
     state::{
         files::{self, EntryStamp, FileTotals, ROW_BYTES},
-        schema::sql,
+        schema::host_sql,
     },
 };
 
@@ -37,30 +37,32 @@ impl Core {
     /// Applies a host's change of the files: the reservation, commit or abandonment of an upload, the expiry of old
     /// uploads, or the removal of deleted files' rows. The reply has the outcome, and the bytes that count toward the
     /// quota.
-    pub(super) fn change_files(&mut self, batch: &mut Batch, change: &ChangeFiles) -> Result<Bytes, Ended> {
+    pub(super) fn change_files(&mut self, batch: &mut Batch, change: &ChangeFiles) -> Result<Bytes, CallAbort> {
         let conn = self.conn()?;
         let entry = batch.entry();
-        let has_tables = batch.now().files.has_tables;
+        let has_tables = batch.state().files.has_tables;
         let done = |()| Outcome::Done;
         let outcome = match change.change.as_ref().ok_or(Cause::MalformedEntry)? {
             Change::Reserve(request) => self.reserve_file(batch, request)?,
             // The first reservation creates the tables. Without them, the machine has no files to change.
             Change::Commit(_) if !has_tables => Outcome::Gone,
             _ if !has_tables => Outcome::Done,
-            Change::Commit(request) => commit(conn, request, entry)?,
-            Change::Abandon(id) => sql(FILES, || abandon(conn, id, entry)).map(done)?,
-            Change::Expire(_) => sql(FILES, || expire(conn, entry)).map(done)?,
-            Change::Forget(request) => sql(FILES, || forget(conn, &request.ids)).map(done)?,
+            Change::Commit(request) => commit_upload(conn, request, entry)?,
+            Change::Abandon(id) => host_sql(FILES, || abandon(conn, id, entry)).map(done)?,
+            Change::Expire(_) => host_sql(FILES, || expire(conn, entry)).map(done)?,
+            Change::Forget(request) => host_sql(FILES, || forget(conn, &request.ids)).map(done)?,
         };
         // A reused instance may remember a file.
         batch.discard_instance();
-        self.count_files(batch)?;
-        Ok(ChangedFiles { outcome: outcome.into(), used_bytes: batch.now().files.used_bytes() }.encode_to_vec().into())
+        self.refresh_file_totals(batch)?;
+        Ok(ChangedFiles { outcome: outcome.into(), used_bytes: batch.state().files.used_bytes() }
+            .encode_to_vec()
+            .into())
     }
 
     /// Adds the row of a file whose upload is about to begin, and reserves its size under the quota. Repeating the
     /// entry is harmless.
-    fn reserve_file(&mut self, batch: &Batch, request: &ReserveFile) -> Result<Outcome, Ended> {
+    fn reserve_file(&mut self, batch: &Batch, request: &ReserveFile) -> Result<Outcome, CallAbort> {
         let ReserveFile { id, name, content_type, uploader, location, size, quota_bytes, lasts_us } = request.clone();
         let is_valid = (1..=ID_BYTES_MAX).contains(&id.len())
             && name.len().max(content_type.len()) <= NAME_BYTES_MAX
@@ -69,16 +71,16 @@ impl Core {
         if !is_valid {
             return Err(Cause::MalformedEntry.into());
         }
-        if !batch.now().files.has_tables {
+        if !batch.state().files.has_tables {
             let conn = self.conn()?;
-            sql(FILES, || conn.execute_batch(stored_files::TABLES))?;
+            host_sql(FILES, || conn.execute_batch(stored_files::TABLES))?;
             self.database_mut()?.host_schema_changed();
         }
         let conn = self.conn()?;
         let entry = batch.entry();
         // Expired files are deleted first, so that they take no quota, however seldom hosts propose their expiry.
-        sql(FILES, || expire(conn, entry))?;
-        if let Some(existing) = sql(FILES, || stored_files::get(conn, &id))? {
+        host_sql(FILES, || expire(conn, entry))?;
+        if let Some(existing) = host_sql(FILES, || stored_files::get(conn, &id))? {
             return Ok(if existing.state == FileState::Reserved { Outcome::Done } else { Outcome::Gone });
         }
         let totals = FileTotals::read(conn)?;
@@ -94,7 +96,7 @@ impl Core {
         }
         let new = StoredFile { reserved_index: entry.index, ..StoredFile::default() };
         let new = entry.expiring_after(lasts_us).move_file(new, FileState::Reserved);
-        sql(FILES, || {
+        host_sql(FILES, || {
             stored_files::put(conn, &StoredFile { id, size, name, content_type, uploader, location, ..new })
         })?;
         Ok(Outcome::Done)
@@ -106,33 +108,34 @@ impl Core {
             return Ok(());
         }
         let conn = self.conn()?;
-        let kept = activations::kept(conn)?;
+        let kept = activations::kept_state_indexes(conn)?;
         let EntryStamp { index, time_us } = batch.entry();
-        sql(FILES, || stored_files::store(conn, outputs, index, time_us, &kept))?;
-        self.count_files(batch)
+        host_sql(FILES, || stored_files::store(conn, outputs, index, time_us, &kept))?;
+        self.refresh_file_totals(batch)
     }
 
     /// After an entry that may have given up kept states, deletes the files that only those states still needed.
     pub(super) fn release_files(&self, batch: &mut Batch, body: &Body) -> Result<(), MachineFault> {
-        if !(batch.now().files.has_tables && matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::Remove(_))) {
+        if !(batch.state().files.has_tables && matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::Remove(_)))
+        {
             return Ok(());
         }
         let conn = self.conn()?;
-        files::release(conn, &activations::kept(conn)?, batch.entry())?;
-        self.count_files(batch)
+        files::delete_unneeded(conn, &activations::kept_state_indexes(conn)?, batch.entry())?;
+        self.refresh_file_totals(batch)
     }
 
-    fn count_files(&self, batch: &mut Batch) -> Result<(), MachineFault> {
-        batch.count_files(FileTotals::read(self.conn()?)?);
+    fn refresh_file_totals(&self, batch: &mut Batch) -> Result<(), MachineFault> {
+        batch.set_file_totals(FileTotals::read(self.conn()?)?);
         Ok(())
     }
 }
 
 /// Marks a reserved file as uploaded. The outcome is `Gone` if the reservation has expired or does not exist, and
 /// `Done` also for a repetition with the same digest.
-fn commit(conn: &Connection, request: &CommitFile, entry: EntryStamp) -> Result<Outcome, Ended> {
+fn commit_upload(conn: &Connection, request: &CommitFile, entry: EntryStamp) -> Result<Outcome, CallAbort> {
     let CommitFile { id, size, content_type, sha256, lasts_us } = request.clone();
-    let Some(file) = sql(FILES, || stored_files::get(conn, &id))? else { return Ok(Outcome::Gone) };
+    let Some(file) = host_sql(FILES, || stored_files::get(conn, &id))? else { return Ok(Outcome::Gone) };
     match file.state {
         FileState::Reserved if entry.time_us < file.time_us => {}
         FileState::Uploaded | FileState::Attached if file.sha256 == sha256 => return Ok(Outcome::Done),
@@ -142,7 +145,7 @@ fn commit(conn: &Connection, request: &CommitFile, entry: EntryStamp) -> Result<
         return Err(Cause::MalformedEntry.into());
     }
     let file = entry.expiring_after(lasts_us).move_file(file, FileState::Uploaded);
-    sql(FILES, || stored_files::put(conn, &StoredFile { size, content_type, sha256, ..file }))?;
+    host_sql(FILES, || stored_files::put(conn, &StoredFile { size, content_type, sha256, ..file }))?;
     Ok(Outcome::Done)
 }
 

@@ -2,21 +2,21 @@
 
 use bytes::Bytes;
 use prost::Message;
-use telegraft_ports::Ended;
+use telegraft_ports::CallAbort;
 use telegraft_proto::internal::{self, InheritedLimits, SetLimits};
 
 use crate::{
     core::{Core, batch::Batch},
     state::{
         detail::{Detail, words},
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         limits::{self, Limits},
     },
 };
 
 impl Core {
     /// Applies an operator's change of the limits. A field that is 0 stays unchanged. The reply has all limits.
-    pub(crate) fn set_limits(&mut self, batch: &mut Batch, set: &SetLimits) -> Result<Bytes, Ended> {
+    pub(crate) fn set_limits(&mut self, batch: &mut Batch, set: &SetLimits) -> Result<Bytes, CallAbort> {
         let before = batch.limits();
         let limits = set.limits.as_ref().map_or(before, |requested| Limits::from(requested).or(before));
         self.replace_limits(batch, before, limits, None)?;
@@ -33,13 +33,13 @@ impl Core {
         given: &InheritedLimits,
         first_version: u64,
         changed_settings: &str,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), CallAbort> {
         let [values, set_at, defaults] = [given.values, given.set_at, given.defaults].map(Option::unwrap_or_default);
         let new_limits = values.zip(set_at, |value, version| if version >= first_version { value } else { 0 });
         if new_limits == internal::Limits::default() {
             return Ok(());
         }
-        let before = batch.now().limits.unwrap_or_else(|| Limits::from(&defaults).effective());
+        let before = batch.state().limits.unwrap_or_else(|| Limits::from(&defaults).effective());
         let remark =
             if changed_settings.is_empty() { String::new() } else { format!(", with the settings {changed_settings}") };
         self.replace_limits(batch, before, Limits::from(&new_limits).or(before), Some(format!("by a template{remark}")))
@@ -52,18 +52,20 @@ impl Core {
         before: Limits,
         limits: Limits,
         remark: Option<String>,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), CallAbort> {
         let conn = self.conn()?;
         limits::write(conn, &limits)?;
-        let changed =
-            limits::named(&before).into_iter().zip(limits::named(&limits)).filter(|(before, after)| before != after);
+        let changed = limits::named_values(&before)
+            .into_iter()
+            .zip(limits::named_values(&limits))
+            .filter(|(before, after)| before != after);
         let changed: Vec<_> = changed
             .map(|((name, before), (_, after))| vec![words(format!("{name} from ")), before, words(" to "), after])
             .collect();
         if !changed.is_empty() {
             let active = batch.active().map(|active| &active.record);
             let detail = Detail::list(changed.into_iter().chain(remark.map(|remark| vec![words(remark)])));
-            history::add(conn, batch.meta(), Happened::LimitsSet, active, detail)?;
+            history::add(conn, batch.meta(), HistoryEvent::LimitsSet, active, detail)?;
         }
         batch.set_limits(limits);
         Ok(())

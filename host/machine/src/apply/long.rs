@@ -9,7 +9,7 @@ use telegraft_raft::Index;
 
 use super::{
     machine::SqliteMachine,
-    open::{Run, Slice},
+    open::{EntryRun, TimeSlice},
 };
 use crate::{core::batch::Batch, state::limits::MIGRATION_UNIT_BYTES};
 
@@ -19,22 +19,28 @@ const LARGE_FILE_BYTES: u64 = 16 << 20;
 impl SqliteMachine {
     /// Ends a time-limited batch before the next entry, at `index`, if that entry may take long. Returns whether it has
     /// ended the batch. That happens only once for an entry, so the next batch applies it.
-    pub(super) fn stops_before(&mut self, run: &mut Run, slice: &Slice, index: Index, body: &Body) -> bool {
+    pub(super) fn stop_before_long_entry(
+        &mut self,
+        run: &mut EntryRun,
+        slice: &TimeSlice,
+        index: Index,
+        body: &Body,
+    ) -> bool {
         // SQL with a mark is a batch of an import, and those are short.
         let stops = matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::RunSql(RunSql { mark: None, .. }))
             && slice.is_limited()
-            && self.long < index
+            && self.long_entry < index
             && self.is_large(run);
         if stops {
-            self.long = index;
+            self.long_entry = index;
             run.entries.truncate(run.outcomes.len());
         }
         stops
     }
 
     /// Whether the machine is so large that a migration or a copy of it takes long.
-    fn is_large(&self, run: &Run) -> bool {
-        run.batch.as_ref().map_or(self.core.committed(), Batch::now).meta.data_bytes >= MIGRATION_UNIT_BYTES
+    fn is_large(&self, run: &EntryRun) -> bool {
+        run.batch.as_ref().map_or(self.core.committed(), Batch::state).meta.data_bytes >= MIGRATION_UNIT_BYTES
             || fs::metadata(self.core.connections().path()).is_ok_and(|file| file.len() >= LARGE_FILE_BYTES)
     }
 }

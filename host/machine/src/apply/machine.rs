@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
-use telegraft_ports::{Digest, MachineFault, WaitsFor};
+use telegraft_ports::{Digest, MachineFault, WaitReason};
 use telegraft_proto::{
     internal::command::Body,
     v1::{Alarm, CallResult},
@@ -13,32 +13,39 @@ use telegraft_sqlite::{Database, TableChanges, Trace};
 use telegraft_wasm::Cost;
 
 use super::{
-    entry::{Decoded, request},
-    open::Run,
-    reuse::Reuse,
+    entry::{DecodedEntry, session_request},
+    open::EntryRun,
+    reuse::ReuseTracker,
 };
 use crate::{
     core::{Core, Halt},
     read::short::ShortReads,
-    snapshots::restore::Step,
+    snapshots::restore::RestoreStep,
 };
 
 /// The writing half of a machine: applies entries. Owned by one thread.
 pub struct SqliteMachine {
     pub(super) core: Core,
-    pub(super) reuse: Reuse,
+    pub(super) reuse: ReuseTracker,
     /// The entry at which the last batch has stopped for lack of a module, and that module.
-    pub(super) missing: Option<(Index, Digest)>,
+    pub(super) missing_module: Option<(Index, Digest)>,
     /// The newest [long](super::long) entry before which a batch has ended, or 0.
-    pub(super) long: Index,
+    pub(super) long_entry: Index,
     /// The transaction that is left open for the next entries.
-    pub(super) open: Option<Run>,
+    pub(super) open_run: Option<EntryRun>,
     pub(super) short_reads: Arc<Mutex<ShortReads>>,
 }
 
 impl SqliteMachine {
     pub(crate) fn new(core: Core, short_reads: Arc<Mutex<ShortReads>>) -> SqliteMachine {
-        SqliteMachine { core, reuse: Reuse::default(), missing: None, long: 0, open: None, short_reads }
+        SqliteMachine {
+            core,
+            reuse: ReuseTracker::default(),
+            missing_module: None,
+            long_entry: 0,
+            open_run: None,
+            short_reads,
+        }
     }
 
     /// The machine's state in this process, read-only.
@@ -48,7 +55,7 @@ impl SqliteMachine {
 
     /// Starts or stops measuring calls: their cost, and the rows that they change.
     pub fn measure(&mut self, on: bool) {
-        self.core.costs().keep(on);
+        self.core.costs().set_enabled(on);
         if let Ok(database) = self.core.database() {
             database.effects().count_tables(on);
         }
@@ -77,16 +84,16 @@ impl SqliteMachine {
     }
 
     /// The earlier entry that has the same client and request number as `next`, if the session still remembers it.
-    pub(crate) fn repeated_by(&self, next: &Entry) -> Option<Index> {
-        let Decoded::Command(command) = Decoded::of(next) else { return None };
-        self.core.first_of(next.index, &request(&command, command.body.as_ref()?).ok()??)
+    pub(crate) fn first_entry_of_request(&self, next: &Entry) -> Option<Index> {
+        let DecodedEntry::Command(command) = DecodedEntry::decode(next) else { return None };
+        self.core.first_entry_of_request(next.index, &session_request(&command, command.body.as_ref()?).ok()??)
     }
 
     /// The alarm that the entry `next` would fire. Looks at the last commit, so no transaction may be open.
-    pub(crate) fn alarm_of(&self, next: &Entry) -> Result<Option<Alarm>, MachineFault> {
+    pub(crate) fn alarm_fired_by(&self, next: &Entry) -> Result<Option<Alarm>, MachineFault> {
         let now = self.core.committed();
-        match Decoded::of(next) {
-            Decoded::Command(command) if matches!(command.body, Some(Body::FireAlarm(_))) => {
+        match DecodedEntry::decode(next) {
+            DecodedEntry::Command(command) if matches!(command.body, Some(Body::FireAlarm(_))) => {
                 now.live.due_alarm(self.core.conn()?, command.time_us.max(now.meta.time_us))
             }
             _ => Ok(None),
@@ -95,11 +102,11 @@ impl SqliteMachine {
 
     /// The result that the entry `next` would pass to a handler. Looks at the last commit, so no transaction may be
     /// open.
-    pub(crate) fn result_of(&self, next: &Entry) -> Result<Option<CallResult>, MachineFault> {
-        let Decoded::Command(command) = Decoded::of(next) else { return Ok(None) };
+    pub(crate) fn result_handled_by(&self, next: &Entry) -> Result<Option<CallResult>, MachineFault> {
+        let DecodedEntry::Command(command) = DecodedEntry::decode(next) else { return Ok(None) };
         let now = self.core.committed();
         let Some(body) = &command.body else { return Ok(None) };
-        Ok(self.core.result_for(now, body, command.time_us.max(now.meta.time_us))?.map(|ended| ended.result()))
+        Ok(self.core.result_to_handle(now, body, command.time_us.max(now.meta.time_us))?.map(|ended| ended.result()))
     }
 
     /// Stops computing the effect digest, so that a benchmark can measure its cost. The logical size of the data is not
@@ -110,14 +117,14 @@ impl SqliteMachine {
     }
 
     /// Sets the machine's applied index back to `to`, so that the next entries keep their own indexes. Only for trials.
-    pub(crate) fn set_back(&mut self, to: Index) {
-        self.core.set_back(to);
+    pub(crate) fn rewind_applied_index(&mut self, to: Index) {
+        self.core.rewind_applied_index(to);
     }
 
     /// Halts a machine that has lost its data, until it gets another host's state: its log no longer has the entries
     /// after [`applied_index`](telegraft_ports::Machine::applied_index).
     pub fn await_data(&mut self) {
-        let waits_for = WaitsFor::Data;
+        let waits_for = WaitReason::Data;
         self.core.halt(Halt { why: waits_for.to_string(), waits_for: Some(waits_for), needed_bytes: 0 });
     }
 
@@ -125,7 +132,7 @@ impl SqliteMachine {
     pub(crate) fn restore_watched(
         &mut self,
         snapshot: &Snapshot,
-        watch: impl FnMut(Step, &Path),
+        watch: impl FnMut(RestoreStep, &Path),
     ) -> Result<(), MachineFault> {
         self.core.restore(snapshot, watch)
     }

@@ -9,7 +9,7 @@
 //! [`reuse::audit`].
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
-//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]), within the limits of
+//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open_run`]), within the limits of
 //! the [`policy`]. Short reads run in it, [`between`] entries.
 
 mod alarms;
@@ -34,20 +34,20 @@ mod settings;
 use std::time::Instant;
 
 use bytes::Bytes;
-use telegraft_ports::{Digest, FaultKind, Machine, MachineFault, Outcome, ReadsNeed, Rejection, WaitsFor};
+use telegraft_ports::{Digest, FaultKind, Machine, MachineFault, Outcome, PendingReads, Rejection, WaitReason};
 use telegraft_proto::internal::command::Body;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_sqlite::on_large_stack;
 
 use self::{
-    entry::{Decoded, begins_a_transaction, replaces_the_data},
+    entry::{DecodedEntry, begins_a_transaction, replaces_the_data},
     machine::SqliteMachine,
-    open::{Run, Slice},
-    reuse::audit::Applied,
+    open::{EntryRun, TimeSlice},
+    reuse::audit::EntryResult,
 };
 use crate::{
-    core::{Committed, Halt, batch::Batch},
-    crashes::{Failpoint, Stop, entry_being_applied, set_entry_being_applied},
+    core::{Halt, PostCommitActions, batch::Batch},
+    crashes::{CrashHalt, Failpoint, entry_being_applied, set_entry_being_applied},
     modules::catalog,
 };
 
@@ -75,7 +75,7 @@ enum AbortCause {
 
 impl Machine for SqliteMachine {
     fn applied_index(&self) -> Index {
-        self.open.as_ref().and_then(Run::applied).unwrap_or_else(|| self.visible_index())
+        self.open_run.as_ref().and_then(EntryRun::applied).unwrap_or_else(|| self.visible_index())
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
@@ -90,20 +90,21 @@ impl Machine for SqliteMachine {
 
     fn apply_until(&mut self, entries: &[Entry], end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
         let started_at = Instant::now();
-        self.apply_batch(entries, Some(end)).inspect(|_| self.short_reads.lock().applied(started_at, Instant::now()))
+        self.apply_batch(entries, Some(end))
+            .inspect(|_| self.short_reads.lock().record_batch(started_at, Instant::now()))
     }
 
     fn is_next_long(&self) -> bool {
-        self.long == self.applied_index() + 1
+        self.long_entry == self.applied_index() + 1
     }
 
-    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+    fn answer_reads(&mut self) -> Result<PendingReads, MachineFault> {
         self.answer_short_reads()
     }
 
     fn make_visible(&mut self) -> Result<(), MachineFault> {
-        self.core.sound()?;
-        let Some(mut run) = self.open.take() else { return Ok(()) };
+        self.core.check_not_poisoned()?;
+        let Some(mut run) = self.open_run.take() else { return Ok(()) };
         on_large_stack(|| self.end_transaction(&mut run, None)).inspect_err(|fault| self.core.poison(fault))
     }
 
@@ -143,7 +144,7 @@ impl Machine for SqliteMachine {
         self.core.halted().map(str::to_owned)
     }
 
-    fn waits_for(&self) -> Option<WaitsFor> {
+    fn waits_for(&self) -> Option<WaitReason> {
         self.core.waits_for()
     }
 
@@ -160,12 +161,12 @@ impl Machine for SqliteMachine {
         on_large_stack(|| self.core.shrink_wal()).inspect_err(|fault| self.core.poison(fault))
     }
 
-    fn missing(&self) -> Option<Digest> {
+    fn missing_module(&self) -> Option<Digest> {
         // A snapshot may have replaced the entry.
-        self.missing.filter(|(index, _)| *index > self.applied_index()).map(|(_, digest)| digest)
+        self.missing_module.filter(|(index, _)| *index > self.applied_index()).map(|(_, digest)| digest)
     }
 
-    fn unsettled(&self) -> Option<Index> {
+    fn unsettled_checkpoint(&self) -> Option<Index> {
         self.core.unsettled()
     }
 
@@ -188,7 +189,7 @@ impl SqliteMachine {
         entries: &[Entry],
         deadline: Option<Instant>,
     ) -> Result<(Vec<Outcome>, bool), MachineFault> {
-        self.core.sound()?;
+        self.core.check_not_poisoned()?;
         let _counting = self.core.keeper().file().room().count_temporary_files();
         on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, deadline)))
             .inspect_err(|fault| self.core.poison(fault))
@@ -204,53 +205,57 @@ impl SqliteMachine {
         let first_new = entries.iter().position(|e| e.index > applied).unwrap_or(entries.len());
         let (old, new) = entries.split_at(first_new);
         // An open transaction comes with the entries that it has applied, which earlier batches have answered.
-        let mut run = self.open.take().unwrap_or_default();
+        let mut run = self.open_run.take().unwrap_or_default();
         let answered_count = run.outcomes.len();
         run.entries.extend_from_slice(new);
         let entry_count = run.entries.len();
-        self.apply_rest(&mut run, Slice::new(deadline, answered_count))?;
+        self.apply_remaining(&mut run, TimeSlice::new(deadline, answered_count))?;
         // Entries that were applied before this batch are not run again, and get an empty reply.
         let outcomes =
             old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered_count)?.iter().cloned()).collect();
-        self.core.tell(applied, run.batch.as_ref());
+        self.core.notify_listeners(applied, run.batch.as_ref());
         let has_ended_early = run.entries.len() < entry_count;
-        self.open = run.left_open();
+        self.open_run = run.into_open_transaction();
         Ok((outcomes, has_ended_early))
     }
 
     /// Applies the entries that have no outcome yet, until the machine halts or lacks a module.
-    fn apply_rest(&mut self, run: &mut Run, mut slice: Slice) -> Result<(), MachineFault> {
-        self.missing = None;
-        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && self.missing.is_none() {
-            self.missing = self.apply_transaction(run, &mut slice)?;
+    fn apply_remaining(&mut self, run: &mut EntryRun, mut slice: TimeSlice) -> Result<(), MachineFault> {
+        self.missing_module = None;
+        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && self.missing_module.is_none() {
+            self.missing_module = self.apply_transaction(run, &mut slice)?;
         }
         Ok(())
     }
 
     /// Rolls back the open transaction, and applies its entries again.
-    fn apply_again(&mut self) -> Result<(), MachineFault> {
-        let mut run = self.open.take().unwrap_or_default();
+    fn reapply_open_transaction(&mut self) -> Result<(), MachineFault> {
+        let mut run = self.open_run.take().unwrap_or_default();
         let Some(mut batch) = run.batch.take() else { return Ok(()) };
         let through = batch.meta().applied;
-        let (entries, first_outcomes) = run.since_begin();
+        let (entries, first_outcomes) = run.transaction_entries();
         if self.replay(&mut batch, entries, first_outcomes, through)? {
             run.batch = Some(batch);
         } else {
-            run.begin_again(batch);
-            self.apply_rest(&mut run, Slice::new(None, 0))?;
+            run.restart_transaction(batch);
+            self.apply_remaining(&mut run, TimeSlice::new(None, 0))?;
         }
-        self.open = run.left_open();
+        self.open_run = run.into_open_transaction();
         Ok(())
     }
 
     /// Applies entries in one transaction, until there is a reason to end it, or no entry is left. If the next entry
     /// needs a module that this host lacks, returns that entry's index and the module.
-    fn apply_transaction(&mut self, run: &mut Run, slice: &mut Slice) -> Result<Option<(Index, Digest)>, MachineFault> {
+    fn apply_transaction(
+        &mut self,
+        run: &mut EntryRun,
+        slice: &mut TimeSlice,
+    ) -> Result<Option<(Index, Digest)>, MachineFault> {
         let end = loop {
             let Some(entry) = run.next_entry(slice) else {
                 break self.end_after_last_entry(run)?;
             };
-            let decoded = Decoded::of(&entry);
+            let decoded = DecodedEntry::decode(&entry);
             if let Some(end) = self.end_before_entry(run, slice, &entry, &decoded)? {
                 break end;
             }
@@ -277,11 +282,11 @@ impl SqliteMachine {
     }
 
     /// Decides whether the transaction is committed or left open when the batch has no further entry.
-    fn end_after_last_entry(&mut self, run: &Run) -> Result<TransactionEnd, MachineFault> {
+    fn end_after_last_entry(&mut self, run: &EntryRun) -> Result<TransactionEnd, MachineFault> {
         let exceeds_memory_budget = run.batch.is_some() && !self.core.database_mut()?.fits_budget();
         // The entry that ends the reuse of instances is proposed only at a commit, so that commit must not wait.
         let must_commit =
-            run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit() || exceeds_memory_budget;
+            run.should_commit() || self.reuse.must_end() || self.core.wal_awaits_commit() || exceeds_memory_budget;
         Ok(if must_commit { TransactionEnd::Commit } else { TransactionEnd::LeaveOpen })
     }
 
@@ -289,26 +294,26 @@ impl SqliteMachine {
     /// applied now. Also records the entry as the one that is being applied, for the report of a crash.
     fn end_before_entry(
         &mut self,
-        run: &mut Run,
-        slice: &Slice,
+        run: &mut EntryRun,
+        slice: &TimeSlice,
         entry: &Entry,
-        decoded: &Decoded,
+        decoded: &DecodedEntry,
     ) -> Result<Option<TransactionEnd>, MachineFault> {
-        if decoded.body().is_some_and(|body| self.stops_before(run, slice, entry.index, body)) {
+        if decoded.body().is_some_and(|body| self.stop_before_long_entry(run, slice, entry.index, body)) {
             return Ok(Some(TransactionEnd::Commit));
         }
-        let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
-        check_next(entry.index, now.meta.applied + 1)?;
+        let now = run.batch.as_ref().map_or(self.core.committed(), Batch::state);
+        check_no_gap(entry.index, now.meta.applied + 1)?;
         set_entry_being_applied(entry.index);
         if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
             return Ok(Some(TransactionEnd::Commit));
         }
-        let Decoded::Command(command) = decoded else { return Ok(None) };
-        if let Some(halt) = self.core.halts_at(now, command, &entry.data)? {
+        let DecodedEntry::Command(command) = decoded else { return Ok(None) };
+        if let Some(halt) = self.core.halt_before_entry(now, command, &entry.data)? {
             return Ok(Some(TransactionEnd::Halt(halt)));
         }
         if let Some(body) = &command.body
-            && let Some(digest) = self.core.missing_for(body)?
+            && let Some(digest) = self.core.missing_module_for(body)?
         {
             return Ok(Some(TransactionEnd::MissingModule(entry.index, digest)));
         }
@@ -319,23 +324,24 @@ impl SqliteMachine {
     /// `None` if it can go on with the run's next entry.
     fn apply_next_entry(
         &mut self,
-        run: &mut Run,
+        run: &mut EntryRun,
         entry: &Entry,
-        decoded: &Decoded,
+        decoded: &DecodedEntry,
     ) -> Result<Option<TransactionEnd>, MachineFault> {
         let replaces_data = decoded.body().is_some_and(replaces_the_data);
         let mut batch = match run.batch.take() {
             Some(batch) => batch,
             None => {
-                self.core.bind_foreign_keys(!replaces_data)?;
+                self.core.enforce_foreign_keys(!replaces_data)?;
                 self.core.begin()?
             }
         };
         let abort_cause = match self.apply_entry(&mut batch, entry, decoded, None) {
-            Ok(Applied::Done(outcome)) => {
+            Ok(EntryResult::Done(outcome)) => {
                 // Commit where reused instances were not trusted with an entry, before a halt, and where foreign keys
                 // must be turned on again.
-                let ends_transaction = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces_data;
+                let ends_transaction =
+                    self.reuse.needs_commit_after(entry.index) || batch.is_halting() || replaces_data;
                 run.record(batch, entry, decoded.body(), outcome);
                 // Commit also after a change of the schema: in such a transaction, SQLite reads the whole schema again
                 // after each undone entry.
@@ -343,8 +349,8 @@ impl SqliteMachine {
                     ends_transaction || self.commits_singly(entry.index) || self.core.database()?.has_changed_schema();
                 return Ok(must_commit.then_some(TransactionEnd::Commit));
             }
-            Ok(Applied::Lost(rejection)) => AbortCause::Rejection(rejection),
-            Ok(Applied::LostByReuse) => AbortCause::ReusedInstance,
+            Ok(EntryResult::Aborted(rejection)) => AbortCause::Rejection(rejection),
+            Ok(EntryResult::AbortedByReuse) => AbortCause::ReusedInstance,
             Err(fault) if fault.kind == FaultKind::Oversized => AbortCause::Oversized,
             Err(fault) => return Err(fault),
         };
@@ -355,17 +361,17 @@ impl SqliteMachine {
     /// `entry`. Returns how the new transaction must end now; `None` if it can go on with the run's next entry.
     fn recover_from_abort(
         &mut self,
-        run: &mut Run,
+        run: &mut EntryRun,
         mut batch: Batch,
         entry: &Entry,
-        decoded: &Decoded,
+        decoded: &DecodedEntry,
         cause: AbortCause,
     ) -> Result<Option<TransactionEnd>, MachineFault> {
-        let (earlier_entries, first_outcomes) = run.since_begin();
+        let (earlier_entries, first_outcomes) = run.transaction_entries();
         if !self.replay(&mut batch, earlier_entries, first_outcomes, entry.index)? {
             // A reused instance had other outcomes. The run starts over from the transaction's first entry, with fresh
             // instances.
-            run.begin_again(batch);
+            run.restart_transaction(batch);
             return Ok(None);
         }
         match cause {
@@ -384,7 +390,7 @@ impl SqliteMachine {
             }
             AbortCause::Oversized => {
                 run.batch = Some(batch);
-                Ok(Some(TransactionEnd::Halt(Stop::oversized(entry.index, "NAME").why.into())))
+                Ok(Some(TransactionEnd::Halt(CrashHalt::oversized(entry.index, "NAME").why.into())))
             }
         }
     }
@@ -395,10 +401,10 @@ impl SqliteMachine {
     }
 
     /// Commits the open transaction, if there is one, and halts the machine if it has to.
-    fn end_transaction(&mut self, run: &mut Run, mut halting: Option<Halt>) -> Result<(), MachineFault> {
-        if let Some(batch) = run.end() {
+    fn end_transaction(&mut self, run: &mut EntryRun, mut halting: Option<Halt>) -> Result<(), MachineFault> {
+        if let Some(batch) = run.take_transaction() {
             halting = self.commit(batch)?.map(Halt::from).or(halting);
-            self.core.bind_foreign_keys(true)?;
+            self.core.enforce_foreign_keys(true)?;
         }
         if let Some(halt) = halting {
             self.halt(halt);
@@ -419,12 +425,17 @@ impl SqliteMachine {
     /// Commits the transaction, then does what it has queued. Returns why the machine halts; `None` if it does not.
     fn commit(&mut self, mut batch: Batch) -> Result<Option<String>, MachineFault> {
         if self.core.options().failpoint.is_some() {
-            Failpoint::pass_commit();
+            Failpoint::check_commit();
         }
         if let Some(end) = self.reuse.commit() {
-            batch.ask_for(Body::EndReuse(end));
+            batch.propose_after_commit(Body::EndReuse(end));
         }
-        let Committed { completed, removed, states_left, halting } = self.core.commit(batch)?;
+        let PostCommitActions {
+            completed_modules: completed,
+            removed_modules: removed,
+            may_have_unneeded_states: states_left,
+            halting,
+        } = self.core.commit(batch)?;
         if states_left || !completed.is_empty() || !removed.is_empty() {
             self.core.publish_modules(catalog::digests(self.core.conn()?)?)?;
         }
@@ -448,7 +459,7 @@ impl SqliteMachine {
 }
 
 /// Fails unless the entry at `index` is the `expected` next one.
-fn check_next(index: Index, expected: Index) -> Result<(), MachineFault> {
+fn check_no_gap(index: Index, expected: Index) -> Result<(), MachineFault> {
     if index == expected {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! [`Run`]: entries that are applied one after the other, with the transaction that is open meanwhile.
+//! [`EntryRun`]: entries that are applied one after the other, with the transaction that is open meanwhile.
 
 use std::{mem, time::Instant};
 
@@ -11,21 +11,21 @@ use crate::core::batch::Batch;
 
 /// Entries to apply. After a batch, the part that an open transaction has applied is kept for the next batch.
 #[derive(Default)]
-pub(super) struct Run {
+pub(super) struct EntryRun {
     /// The open transaction.
     pub batch: Option<Batch>,
     /// The entries, in the order of the log.
     pub entries: Vec<Entry>,
     /// The outcomes of those that are applied.
     pub outcomes: Vec<Outcome>,
-    extent: Extent,
+    extent: TransactionExtent,
 }
 
-/// The part of a [`Run`] that its open transaction has applied. Replaced whole when a transaction begins.
+/// The part of a [`EntryRun`] that its open transaction has applied. Replaced whole when a transaction begins.
 #[derive(Default)]
-struct Extent {
+struct TransactionExtent {
     /// The position of the open transaction's first entry.
-    begun: usize,
+    first_position: usize,
     /// Size of the open transaction's entries and their replies, in bytes.
     bytes: usize,
     /// Whether the open transaction must be committed at the end of the batch, because it has an entry that is
@@ -33,42 +33,42 @@ struct Extent {
     must_commit: bool,
 }
 
-impl Extent {
+impl TransactionExtent {
     /// The extent of an empty transaction whose first entry will be at this position of the run.
-    fn at(begun: usize) -> Extent {
-        Extent { begun, ..Extent::default() }
+    fn starting_at(begun: usize) -> TransactionExtent {
+        TransactionExtent { first_position: begun, ..TransactionExtent::default() }
     }
 }
 
 /// The time that a batch may take.
-pub(super) struct Slice {
-    end: Option<Instant>,
+pub(super) struct TimeSlice {
+    deadline: Option<Instant>,
     /// The furthest position in the run at which an entry was begun. The deadline applies only beyond it, so that a
     /// batch never ends amid entries that are being applied again.
-    reached: usize,
+    furthest_position: usize,
 }
 
-impl Slice {
+impl TimeSlice {
     /// Creates the time limit of a batch. Its first entry, at this position, is always applied.
-    pub fn new(end: Option<Instant>, reached: usize) -> Slice {
-        Slice { end, reached }
+    pub fn new(end: Option<Instant>, reached: usize) -> TimeSlice {
+        TimeSlice { deadline: end, furthest_position: reached }
     }
 
     /// Whether the batch may end before all its entries are applied.
     pub fn is_limited(&self) -> bool {
-        self.end.is_some()
+        self.deadline.is_some()
     }
 }
 
-impl Run {
+impl EntryRun {
     /// The entry that is to be applied next; `None` if none is left. If the slice's deadline has passed, the entries
     /// without an outcome are dropped from the run, so that none is left.
-    pub fn next_entry(&mut self, slice: &mut Slice) -> Option<Entry> {
+    pub fn next_entry(&mut self, slice: &mut TimeSlice) -> Option<Entry> {
         let position = self.outcomes.len();
-        if position > slice.reached && slice.end.is_some_and(|end| end <= Instant::now()) {
+        if position > slice.furthest_position && slice.deadline.is_some_and(|end| end <= Instant::now()) {
             self.entries.truncate(position);
         }
-        slice.reached = slice.reached.max(position);
+        slice.furthest_position = slice.furthest_position.max(position);
         self.entries.get(position).cloned()
     }
 
@@ -87,27 +87,28 @@ impl Run {
     }
 
     /// Whether the open transaction is to be committed although more entries could join it.
-    pub fn is_complete(&self) -> bool {
-        self.extent.must_commit || CommitPolicy::is_full(self.outcomes.len() - self.extent.begun, self.extent.bytes)
+    pub fn should_commit(&self) -> bool {
+        self.extent.must_commit
+            || CommitPolicy::is_full(self.outcomes.len() - self.extent.first_position, self.extent.bytes)
     }
 
     /// The entries that the open transaction has applied, and their outcomes.
-    pub fn since_begin(&self) -> (&[Entry], &[Outcome]) {
-        let applied = self.extent.begun..self.outcomes.len();
+    pub fn transaction_entries(&self) -> (&[Entry], &[Outcome]) {
+        let applied = self.extent.first_position..self.outcomes.len();
         (self.entries.get(applied.clone()).unwrap_or_default(), self.outcomes.get(applied).unwrap_or_default())
     }
 
     /// Replaces the open transaction by `batch`, which is empty, and forgets the outcomes of the old one. Its entries
     /// are then applied again.
-    pub fn begin_again(&mut self, batch: Batch) {
+    pub fn restart_transaction(&mut self, batch: Batch) {
         self.batch = Some(batch);
-        self.outcomes.truncate(self.extent.begun);
-        self.extent = Extent::at(self.extent.begun);
+        self.outcomes.truncate(self.extent.first_position);
+        self.extent = TransactionExtent::starting_at(self.extent.first_position);
     }
 
     /// Takes the open transaction to be committed. The next entry begins another one.
-    pub fn end(&mut self) -> Option<Batch> {
-        self.extent = Extent::at(self.outcomes.len());
+    pub fn take_transaction(&mut self) -> Option<Batch> {
+        self.extent = TransactionExtent::starting_at(self.outcomes.len());
         self.batch.take()
     }
 
@@ -126,10 +127,10 @@ impl Run {
 
     /// Reduces the run to what the next batch needs: the open transaction, with its entries and their outcomes. `None`
     /// if no transaction is open.
-    pub fn left_open(mut self) -> Option<Run> {
+    pub fn into_open_transaction(mut self) -> Option<EntryRun> {
         self.batch.as_ref()?;
         self.entries.truncate(self.outcomes.len());
-        self.entries.drain(..mem::take(&mut self.extent.begun));
+        self.entries.drain(..mem::take(&mut self.extent.first_position));
         let applied = self.entries.len();
         self.outcomes.drain(..self.outcomes.len() - applied);
         Some(self)

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message as _;
 use rusqlite::Connection;
-use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_ports::{CallAbort, Cause, MachineFault, cause::Limit};
 use telegraft_proto::{
     internal::{SetEvents, StoredEvent, stored_event::Kind},
     v1::{OutgoingCall, RowChange, SqlValue, row_change, sql_value},
@@ -16,15 +16,15 @@ use telegraft_sqlite::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outpu
 use crate::{
     core::{Core, batch::Batch},
     state::{
-        calls::pending::bytes_of,
-        live::{WATCHED_TABLES_MAX, Window},
-        schema::sql,
+        calls::pending::logical_bytes,
+        live::{EventWindow, WATCHED_TABLES_MAX},
+        schema::host_sql,
     },
 };
 
 /// What is left to store of an entry that has succeeded.
 #[derive(Default)]
-pub(super) struct Produced {
+pub(super) struct EntryOutputs {
     pub events: Vec<StoredEvent>,
     pub calls: Vec<OutgoingCall>,
 }
@@ -33,9 +33,10 @@ impl Core {
     /// Takes the outputs of an entry that has succeeded so far. Stores its files and alarms within its savepoint, and
     /// returns its events and calls, which are stored after the savepoint. Rejects the entry if its alarms and calls do
     /// not fit into the limits. `origin` is that of the entry's command.
-    pub(super) fn take_outputs(&mut self, batch: &mut Batch, origin: u64) -> Result<Produced, Ended> {
-        let Some(Outputs { of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs() else {
-            return Ok(Produced::default());
+    pub(super) fn take_outputs(&mut self, batch: &mut Batch, origin: u64) -> Result<EntryOutputs, CallAbort> {
+        let Some(Outputs { guest_outputs: of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs()
+        else {
+            return Ok(EntryOutputs::default());
         };
         self.store_files(batch, &of_guest)?;
         // Calls and files have tables of their own. All other outputs need the tables for events and alarms.
@@ -44,7 +45,7 @@ impl Core {
             self.create_live_tables(batch)?;
         }
         let mut outputs = self.store_alarms(batch, of_guest, origin)?;
-        outputs.events.extend(changes(self.conn()?, rows, &unlisted)?);
+        outputs.events.extend(row_change_events(self.conn()?, rows, &unlisted)?);
         Ok(outputs)
     }
 
@@ -53,16 +54,16 @@ impl Core {
     pub(super) fn store_events(&mut self, batch: &mut Batch, events: Vec<StoredEvent>) -> Result<(), MachineFault> {
         let index = batch.meta().applied;
         let time_us = batch.meta().time_us;
-        let bytes_before = batch.now().live.bytes_used;
+        let bytes_before = batch.state().live.bytes_used;
         if !events.is_empty() {
-            let stored = batch.live_mut().append(self.conn()?, index, time_us, events)?;
-            self.announce(stored);
+            let stored = batch.live_mut().append_events(self.conn()?, index, time_us, events)?;
+            self.announce_events(stored);
         }
-        if batch.now().live.bytes_used > 0 {
-            let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().grown());
+        if batch.state().live.bytes_used > 0 {
+            let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().growth_bytes());
             let free_bytes = batch.limits().database_bytes.saturating_sub(data_bytes);
-            if batch.now().live.exceeds_window(time_us, free_bytes) {
-                batch.live_mut().trim(self.conn()?, time_us, free_bytes, bytes_before)?;
+            if batch.state().live.exceeds_window(time_us, free_bytes) {
+                batch.live_mut().trim_events(self.conn()?, time_us, free_bytes, bytes_before)?;
             }
         }
         Ok(())
@@ -70,7 +71,7 @@ impl Core {
 
     /// Sets and cancels the alarms among a guest's outputs, numbers its calls, and returns its events and calls.
     /// Rejects the entry if alarms and calls make the machine's data exceed its limit.
-    fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>, origin: u64) -> Result<Produced, Ended> {
+    fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>, origin: u64) -> Result<EntryOutputs, CallAbort> {
         let conn = self.conn()?;
         let mut events = Vec::new();
         let mut calls = Vec::new();
@@ -91,24 +92,24 @@ impl Core {
                 Output::CancelAlarm { name } => grown += batch.live_mut().remove_alarm(conn, &name)?,
                 Output::File { .. } => {}
                 Output::Call { encoded } => {
-                    grown += bytes_of(calls.push_mut(batch.calls_mut().admit(encoded, origin, &meta)?))
+                    grown += logical_bytes(calls.push_mut(batch.calls_mut().admit(encoded, origin, &meta)?))
                 }
             }
         }
         if grown > 0 {
             let max = batch.limits().database_bytes;
-            let total_growth = grown + self.database()?.effects().grown();
+            let total_growth = grown + self.database()?.effects().growth_bytes();
             if total_growth > 0 && batch.meta().data_bytes.saturating_add_signed(total_growth) > max {
                 return Err(Cause::LimitReached { limit: Limit::DatabaseBytes, max, actual: None }.into());
             }
         }
         batch.grow_data(grown);
-        Ok(Produced { events, calls })
+        Ok(EntryOutputs { events, calls })
     }
 
     /// Creates the tables for events and alarms, unless they exist.
     fn create_live_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
-        if !batch.now().live.has_tables {
+        if !batch.state().live.has_tables {
             batch.live_mut().create(self.conn()?)?;
             self.database_mut()?.host_schema_changed();
         }
@@ -117,14 +118,16 @@ impl Core {
 
     /// Changes the window and the watched tables. The host that proposes the entry refuses values that are not valid;
     /// here they are only kept within their bounds.
-    pub(super) fn set_events(&mut self, batch: &mut Batch, set: &SetEvents) -> Result<Bytes, Ended> {
+    pub(super) fn set_events(&mut self, batch: &mut Batch, set: &SetEvents) -> Result<Bytes, CallAbort> {
         self.create_live_tables(batch)?;
         let live = batch.live_mut();
         let or_unchanged = |requested: u64, before: u64| if requested == 0 { before } else { requested };
-        let Window { bytes, age_us } = live.window;
-        live.window =
-            Window { bytes: or_unchanged(set.events_bytes, bytes), age_us: or_unchanged(set.events_age_us, age_us) }
-                .effective();
+        let EventWindow { bytes, age_us } = live.window;
+        live.window = EventWindow {
+            bytes: or_unchanged(set.events_bytes, bytes),
+            age_us: or_unchanged(set.events_age_us, age_us),
+        }
+        .clamped();
         let mut watched = live.watched.as_deref().unwrap_or_default().to_vec();
         watched.retain(|table| !set.remove_tables.iter().any(|removed| removed.eq_ignore_ascii_case(table)));
         for table in set.add_tables.iter().filter(|table| can_be_watched(table)) {
@@ -147,7 +150,7 @@ pub fn can_be_watched(table: &str) -> bool {
 /// Turns the changed rows of watched tables into events. A table in `unlisted` gets one `Reset` event instead of an
 /// event for each row. So does a table whose column names would take the entry beyond [`COLUMNS_BYTES_MAX`], after the
 /// events that it has got so far.
-fn changes(
+fn row_change_events(
     conn: &Connection,
     rows: Vec<ChangedRow>,
     unlisted: &BTreeSet<String>,
@@ -168,7 +171,7 @@ fn changes(
             continue;
         }
         if !columns_by_table.contains_key(&table) {
-            columns_by_table.insert(table.clone(), columns(conn, &table)?);
+            columns_by_table.insert(table.clone(), column_names(conn, &table)?);
         }
         let columns = columns_by_table.get(&table).map(Vec::as_slice).unwrap_or_default();
         column_bytes += columns.iter().map(String::len).sum::<usize>();
@@ -182,8 +185,8 @@ fn changes(
             _ => Update,
         };
         let columns = columns.to_vec();
-        let old = values(old);
-        let new = values(new);
+        let old = row_values(old);
+        let new = row_values(new);
         events.push(event(RowChange { table, kind: kind.into(), columns, old, new }));
     }
     let reset = |table| event(RowChange { table, kind: Reset.into(), ..RowChange::default() });
@@ -194,14 +197,14 @@ fn changes(
 /// Maximum size of the columns' names in all changes of one entry, in bytes.
 const COLUMNS_BYTES_MAX: usize = 2 << 20;
 
-fn columns(conn: &Connection, table: &str) -> Result<Vec<String>, MachineFault> {
-    sql("the columns of a watched table", || {
+fn column_names(conn: &Connection, table: &str) -> Result<Vec<String>, MachineFault> {
+    host_sql("the columns of a watched table", || {
         let mut select = conn.prepare_cached("SELECT name FROM pragma_table_xinfo(?1) /* _telegraft_ */")?;
         select.query_map([table], |row| row.get(0))?.collect()
     })
 }
 
-fn values(row: Option<Vec<Value>>) -> Vec<SqlValue> {
+fn row_values(row: Option<Vec<Value>>) -> Vec<SqlValue> {
     row.into_iter().flatten().map(sql_value).collect()
 }
 

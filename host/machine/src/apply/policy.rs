@@ -20,7 +20,7 @@ impl CommitPolicy {
     const ENTRIES_MAX: usize = 8_192;
 
     /// The age limit without load, and under the highest.
-    const AGE: Duration = Duration::from_millis(250);
+    const AGE_MIN: Duration = Duration::from_millis(250);
     const AGE_MAX: Duration = Duration::from_secs(5);
     /// The age that each entry adds to the limit. So above 1,000 writes a second, only a size limit or
     /// [`Self::AGE_MAX`] ends a transaction.
@@ -41,7 +41,7 @@ impl CommitPolicy {
     #[must_use]
     pub fn age_max(entries: u64, transactions: u32) -> Duration {
         let own = Self::AGE_PER_ENTRY * u32::try_from(entries).unwrap_or(u32::MAX);
-        own.max(Self::AGE_PER_TRANSACTION * transactions).clamp(Self::AGE, Self::AGE_MAX)
+        own.max(Self::AGE_PER_TRANSACTION * transactions).clamp(Self::AGE_MIN, Self::AGE_MAX)
     }
 }
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_ports::{CallAbort, Cause, MachineFault};
 use telegraft_proto::{
     internal::{MoveMark, RunSql},
     v1::{ImportMark, ImportedRows, SqlValue, SqlValues, sql_value},
@@ -17,16 +17,16 @@ use crate::{
     core::{Core, batch::Batch},
     state::{
         detail::{Detail, Part, words},
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         marks,
     },
-    statement::{Ran, Statement},
+    statement::{Statement, StatementResult},
 };
 
 impl Core {
     /// Runs an operator's statement, or a batch of an import. The reply is an `ImportedRows`. A batch that does not
     /// begin at its import's mark is not run: its reply has the present mark, and `applied` is false.
-    pub(super) fn run_sql(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<Bytes, Ended> {
+    pub(super) fn run_sql(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<Bytes, CallAbort> {
         let conn = self.conn()?;
         let before = entry.mark.as_ref().map(|moved| marks::read(conn, &moved.table, &moved.id)).transpose()?.flatten();
         let position = before.as_ref().map_or(0, |mark| mark.position);
@@ -47,7 +47,7 @@ impl Core {
                 // The history does not quote the statement: it may contain data, which readers of the history may not
                 // see.
                 let detail = Detail(vec![words("rows that a statement has changed: "), Part::Count(changed)]);
-                history::add(self.conn()?, batch.meta(), Happened::RowsChanged, None, detail)?;
+                history::add(self.conn()?, batch.meta(), HistoryEvent::RowsChanged, None, detail)?;
                 None
             }
         };
@@ -55,9 +55,9 @@ impl Core {
     }
 
     /// Runs the entry's statement once for each row of its parameters. Returns the number of changed rows.
-    fn run_statement(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<u64, Ended> {
+    fn run_statement(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<u64, CallAbort> {
         let values = SqlValues::decode(entry.values.clone()).map_err(|_| Cause::MalformedEntry)?.values;
-        let values: Vec<Value> = values.into_iter().map(value_of).collect();
+        let values: Vec<Value> = values.into_iter().map(value_from_proto).collect();
         if !(values.len() as u64).is_multiple_of(entry.rows) {
             return Err(Cause::MalformedEntry.into());
         }
@@ -65,7 +65,7 @@ impl Core {
         let statement = Statement { sql: &entry.sql, rows: entry.rows, values: &values };
         let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
         let database = self.database_mut()?;
-        let Ran { changed, sql_steps } =
+        let StatementResult { changed, sql_steps } =
             if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) }?;
         if let Some(started_at) = started_at {
             self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: started_at.elapsed() });
@@ -87,13 +87,13 @@ impl Core {
         }
         if moved.from == 0 && moved.to > 0 {
             let detail = format!("into {} from {}", moved.table, moved.source);
-            history::add(self.conn()?, meta, Happened::Imported, None, detail)?;
+            history::add(self.conn()?, meta, HistoryEvent::Imported, None, detail)?;
         }
         Ok(mark)
     }
 }
 
-fn value_of(value: SqlValue) -> Value {
+fn value_from_proto(value: SqlValue) -> Value {
     match value.value {
         None => Value::Null,
         Some(sql_value::Value::Integer(integer)) => Value::Integer(integer),

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Cause, Code, Ended, MachineFault, Outcome, Rejection};
+use telegraft_ports::{CallAbort, Cause, Code, MachineFault, Outcome, Rejection};
 use telegraft_proto::{
     ON_RESULT,
     internal::{Activate, Call, Command, Delivery, Rollback, command::Body},
@@ -12,59 +12,59 @@ use telegraft_proto::{
 };
 use telegraft_raft::Entry;
 use telegraft_sqlite::{STATEMENT_BYTES_MAX, fault};
-use telegraft_wasm::{Ask, log_overflow};
+use telegraft_wasm::{GuestRequest, log_overflow};
 
 use super::{
-    entry::{Decoded, request},
+    entry::{DecodedEntry, session_request},
     machine::SqliteMachine,
-    reuse::audit::{Applied, Audit},
+    reuse::audit::{Audit, EntryResult},
 };
 use crate::{
     agree::chain::{self, hash_schema},
     core::{Core, batch::Batch},
     options::{engine_name, is_estimating_engine, is_first_bounded_engine},
     state::{
-        calls::{received::Mark, results::Unhandled},
-        history::{self, Happened},
+        calls::{received::StreamMark, results::UnhandledResult},
+        history::{self, HistoryEvent},
         receipts,
     },
 };
 
 /// What the machine has to do for an entry, given the state before it. It is determined before the entry's savepoint
 /// and completed after it, because the records of calls must change even if the module fails.
-enum Work<'a> {
+enum EntryWork<'a> {
     /// A client's write, with the id of its request if that has come through a route.
     Write(&'a Call, Option<&'a [u8]>),
     /// The next call of another machine's stream.
-    Delivery(&'a Delivery, Mark),
+    Delivery(&'a Delivery, StreamMark),
     /// A result, also encoded for its handler.
-    Result(Box<Unhandled>, Vec<u8>),
+    Result(Box<UnhandledResult>, Vec<u8>),
     /// A delivery or a repeated request for which the module does not run.
     Answered(Outcome),
     /// Any other entry.
     Other,
 }
 
-impl Work<'_> {
+impl EntryWork<'_> {
     /// The call of the module that this work consists of, which may run in a reused instance. `None` for other work.
-    fn ask<'a>(&'a self, command: &'a Command) -> Option<Ask<'a>> {
-        let write = |call: &'a Call| Ask::Apply {
+    fn module_call<'a>(&'a self, command: &'a Command) -> Option<GuestRequest<'a>> {
+        let write = |call: &'a Call| GuestRequest::Apply {
             method: &call.method,
             payload: &call.payload,
             caller: command.caller.as_ref(),
         };
         match self {
-            Work::Write(call, _) => Some(write(call)),
-            Work::Delivery(delivery, _) => delivery.call.as_ref().map(write),
-            Work::Result(_, payload) => Some(Ask::Apply { method: ON_RESULT, payload, caller: None }),
-            Work::Answered(_) | Work::Other => None,
+            EntryWork::Write(call, _) => Some(write(call)),
+            EntryWork::Delivery(delivery, _) => delivery.call.as_ref().map(write),
+            EntryWork::Result(_, payload) => Some(GuestRequest::Apply { method: ON_RESULT, payload, caller: None }),
+            EntryWork::Answered(_) | EntryWork::Other => None,
         }
     }
 }
 
 /// How the run of a write or of a handler has ended.
-struct Ran {
-    result: Result<Bytes, Ended>,
+struct CallRun {
+    result: Result<Bytes, CallAbort>,
     /// Whether the result comes from an instance that has run earlier entries.
     reused: bool,
     /// Whether the first instance that ran it was worn.
@@ -79,32 +79,32 @@ impl SqliteMachine {
         &mut self,
         batch: &mut Batch,
         entry: &Entry,
-        decoded: &Decoded,
+        decoded: &DecodedEntry,
         known_rejection: Option<&Rejection>,
-    ) -> Result<Applied, MachineFault> {
+    ) -> Result<EntryResult, MachineFault> {
         batch.begin_entry(entry.index);
         let command = match decoded {
-            Decoded::Nothing => return Ok(Applied::Done(Ok(Bytes::new()))),
-            Decoded::Malformed => return Ok(Applied::refused(Cause::MalformedEntry)),
-            Decoded::Command(command) => command,
+            DecodedEntry::Nothing => return Ok(EntryResult::Done(Ok(Bytes::new()))),
+            DecodedEntry::Malformed => return Ok(EntryResult::refused(Cause::MalformedEntry)),
+            DecodedEntry::Command(command) => command,
         };
-        batch.stamp(command.time_us, (command.entropy_high, command.entropy_low));
+        batch.set_time_and_entropy(command.time_us, (command.entropy_high, command.entropy_low));
         let Some(body) = &command.body else {
-            return Ok(Applied::refused(Cause::EmptyCommand));
+            return Ok(EntryResult::refused(Cause::EmptyCommand));
         };
-        let session = match request(command, body) {
+        let session = match session_request(command, body) {
             Ok(session) => session,
-            Err(refused) => return Ok(Applied::refused(refused)),
+            Err(refused) => return Ok(EntryResult::refused(refused)),
         };
         if let Some(request) = &session
-            && let Some(answer) = self.core.answer_before(entry.index, request)?
+            && let Some(answer) = self.core.remembered_answer(entry.index, request)?
         {
-            return Ok(Applied::Done(answer));
+            return Ok(EntryResult::Done(answer));
         }
         // The session does not remember this refusal, because the same request may come again under the machine's
         // present name, and must then run.
-        if command.epoch < batch.now().fence && body.is_by_name() {
-            return Ok(Applied::refused(Cause::Sealed));
+        if command.epoch < batch.state().fence && body.is_by_name() {
+            return Ok(EntryResult::refused(Cause::Sealed));
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
         self.core.database_mut()?.ignore_pages(command.origin != 0);
@@ -112,31 +112,32 @@ impl SqliteMachine {
         let work = self.core.begin_work(batch, command, body)?;
         let free_data_bytes = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(free_data_bytes).unwrap_or(i64::MAX));
-        if let Some(watched) = &batch.now().live.watched {
+        if let Some(watched) = &batch.state().live.watched {
             self.core.database()?.effects().watch(watched.clone());
         }
         let outcome = match (known_rejection, &work) {
             (Some(rejection), _) => Err(rejection.clone()),
-            (None, Work::Answered(outcome)) => outcome.clone(),
+            (None, EntryWork::Answered(outcome)) => outcome.clone(),
             _ if command.skipped => Err(self.core.skip(batch, body)?),
             _ => match self.run_in_savepoint(batch, command, body, &work)? {
-                Applied::Done(outcome) => outcome,
+                EntryResult::Done(outcome) => outcome,
                 aborted => return Ok(aborted),
             },
         };
         let outcome = self.core.end_work(batch, body, work, outcome)?;
         // Checkpoints and reports compare the effect digest, and are not part of it.
-        if !matches!(body, Body::Checkpoint(_) | Body::DigestReport(_)) && !self.core.is_undigested() {
+        if !matches!(body, Body::Checkpoint(_) | Body::DigestReport(_)) && !self.core.skips_effect_digest() {
             let database = self.core.database()?;
             let schema = |hasher: &mut blake3::Hasher| hash_schema(database.host(), hasher);
-            let effects = chain::digest(database.effects(), &batch.meta().effects, entry.index, &outcome, schema)
-                .map_err(|e| fault("cannot read the schema", e))?;
-            batch.extend_chain(effects);
+            let effects =
+                chain::extend_digest(database.effects(), &batch.meta().effects, entry.index, &outcome, schema)
+                    .map_err(|e| fault("cannot read the schema", e))?;
+            batch.set_effect_digest(effects);
         }
         if let Some(request) = &session {
-            self.core.remember(batch, request, &outcome)?;
+            self.core.remember_answer(batch, request, &outcome)?;
         }
-        Ok(Applied::Done(outcome))
+        Ok(EntryResult::Done(outcome))
     }
 
     /// Runs an entry in a savepoint. If it succeeds, the savepoint is released, and the entry's events and calls are
@@ -146,17 +147,17 @@ impl SqliteMachine {
         batch: &mut Batch,
         command: &Command,
         body: &Body,
-        work: &Work<'_>,
-    ) -> Result<Applied, MachineFault> {
+        work: &EntryWork<'_>,
+    ) -> Result<EntryResult, MachineFault> {
         let index = batch.meta().applied;
-        let before = batch.now().clone();
+        let before = batch.state().clone();
         self.core.execute("SAVEPOINT _telegraft_entry")?;
-        let Ran { result, reused, worn } = match work.ask(command) {
+        let CallRun { result, reused, worn } = match work.module_call(command) {
             Some(ask) => match self.run_call(batch, &ask)? {
                 ControlFlow::Break(aborted) => return Ok(aborted),
                 ControlFlow::Continue(run) => run,
             },
-            None => Ran { result: self.run_other(batch, command, body), reused: false, worn: false },
+            None => CallRun { result: self.run_other(batch, command, body), reused: false, worn: false },
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
         let result = result.and_then(|reply| {
@@ -168,34 +169,34 @@ impl SqliteMachine {
                 self.core.execute("RELEASE _telegraft_entry")?;
                 self.core.store_events(batch, outputs.events)?;
                 self.core.store_calls(batch, outputs.calls)?;
-                batch.grow_data(self.core.database()?.effects().grown());
-                Ok(Applied::Done(Ok(reply)))
+                batch.grow_data(self.core.database()?.effects().growth_bytes());
+                Ok(EntryResult::Done(Ok(reply)))
             }
             Err(ended) => {
-                let rejection = ended.rejected()?;
-                if self.core.undo()? {
+                let rejection = ended.into_rejection()?;
+                if self.core.undo_savepoint()? {
                     batch.undo_entry(before);
-                    Ok(Applied::Done(Err(rejection)))
+                    Ok(EntryResult::Done(Err(rejection)))
                 } else if reused {
-                    self.lost_by_reuse(index, rejection, worn)
+                    self.record_abort_by_reuse(index, rejection, worn)
                 } else {
-                    Ok(Applied::Lost(rejection))
+                    Ok(EntryResult::Aborted(rejection))
                 }
             }
         }
     }
 
     /// Runs an entry that is neither a write nor a result for a handler.
-    fn run_other(&mut self, batch: &mut Batch, command: &Command, body: &Body) -> Result<Bytes, Ended> {
+    fn run_other(&mut self, batch: &mut Batch, command: &Command, body: &Body) -> Result<Bytes, CallAbort> {
         let index = batch.meta().applied;
         if let Some(turn) = command.turn {
-            self.core.take_turn(turn)?;
+            self.core.check_revision_fence(turn)?;
         }
         match body {
             Body::Activate(Activate { step: Some(step), .. }) | Body::Rollback(Rollback { step: Some(step), .. }) => {
-                self.core.take_step(batch, step, body)
+                self.core.apply_rollout_step(batch, step, body)
             }
-            Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
+            Body::ModuleChunk(chunk) => self.core.apply_chunk(batch, index, chunk),
             Body::Activate(activate) => self.core.activate(batch, index, activate),
             Body::SetLimits(set) => self.core.set_limits(batch, set),
             Body::ChangeSettings(change) => self.core.change_settings(batch, change),
@@ -208,17 +209,19 @@ impl SqliteMachine {
             Body::EndReuse(end) => self.core.end_reuse(batch, end),
             // A replica that stands in for another engine ignores checkpoints: the digests of that engine's replicas
             // say nothing about its own.
-            Body::Checkpoint(_) | Body::DigestReport(_) if self.core.stands_in(batch.now(), index) => Ok(Bytes::new()),
-            Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
-            Body::DigestReport(report) => self.core.take_report(batch, report),
+            Body::Checkpoint(_) | Body::DigestReport(_) if self.core.stands_in(batch.state(), index) => {
+                Ok(Bytes::new())
+            }
+            Body::Checkpoint(checkpoint) => self.core.apply_checkpoint(batch, index, checkpoint),
+            Body::DigestReport(report) => self.core.apply_report(batch, report),
             Body::FireAlarm(_) => self.core.fire_alarm(batch),
             Body::ChangeAlarms(change) => self.core.change_alarms(batch, change),
             Body::SetEvents(set) => self.core.set_events(batch, set),
-            Body::Seal(seal) => self.core.seal(batch, seal.epoch).map(|()| Bytes::new()).map_err(Ended::Fault),
+            Body::Seal(seal) => self.core.seal(batch, seal.epoch).map(|()| Bytes::new()).map_err(CallAbort::Fault),
             Body::EndCalls(end) => self.core.end_calls(batch, end),
             Body::SetRoute(set) => self.core.set_route(batch, set),
             Body::AmendCalls(amend) => self.core.amend_calls(batch, amend, command.origin),
-            Body::Release(_) => self.core.release(batch, command.origin),
+            Body::Release(_) => self.core.release_calls(batch, command.origin),
             // `HandleResult` gets here only if no result is due. Calls and deliveries never get here.
             Body::HandleResult(_) | Body::Call(_) | Body::Delivery(_) => Ok(Bytes::new()),
         }
@@ -227,57 +230,61 @@ impl SqliteMachine {
     /// Runs a write or a handler of a result, in a reused instance if the activation allows that, and twice if the
     /// entry is [audited](super::reuse::audit). Returns `Break` if the first run of an audit has aborted the
     /// transaction.
-    fn run_call(&mut self, batch: &mut Batch, ask: &Ask<'_>) -> Result<ControlFlow<Applied, Ran>, MachineFault> {
+    fn run_call(
+        &mut self,
+        batch: &mut Batch,
+        ask: &GuestRequest<'_>,
+    ) -> Result<ControlFlow<EntryResult, CallRun>, MachineFault> {
         let index = batch.meta().applied;
         let mut reused = false;
         let mut worn = false;
         let result = match self.audit(batch, index, ask)? {
-            Audit::Lost { rejection, worn } => {
-                return self.lost_by_reuse(index, rejection, worn).map(ControlFlow::Break);
+            Audit::Aborted { rejection, worn } => {
+                return self.record_abort_by_reuse(index, rejection, worn).map(ControlFlow::Break);
             }
-            audit @ (Audit::None | Audit::Watched(_)) => {
-                let may_reuse = self.reuses(batch, index);
+            audit @ (Audit::NotAudited | Audit::FreshRanFirst(_)) => {
+                let may_reuse = self.may_reuse(batch, index);
                 reused = may_reuse && batch.has_instance();
-                let call = self.core.call(batch, ask, may_reuse);
+                let call = self.core.call_module(batch, ask, may_reuse);
                 worn = call.worn;
                 match call.answer {
-                    Err(Ended::Fault(fault)) => return Err(fault),
+                    Err(CallAbort::Fault(fault)) => return Err(fault),
                     // A reused instance that is worn or has died decides nothing, because that depends on its history.
                     // Its run is undone, and a fresh instance runs the entry.
-                    _ if (call.worn || call.died) && self.core.undo()? => {
+                    _ if (call.worn || call.died) && self.core.undo_savepoint()? => {
                         reused = false;
                         self.core.execute("SAVEPOINT _telegraft_entry")?;
-                        self.core.call(batch, ask, false).answer
+                        self.core.call_module(batch, ask, false).answer
                     }
                     result => {
-                        if let Audit::Watched(fresh_digest) = audit {
-                            self.compare(batch, index, fresh_digest, &result)?;
+                        if let Audit::FreshRanFirst(fresh_digest) = audit {
+                            self.compare_runs(batch, index, fresh_digest, &result)?;
                         }
                         result
                     }
                 }
             }
-            Audit::Ran(reused_digest) => {
+            Audit::ReusedRanFirst(reused_digest) => {
                 // The reused instance has had its run, and a fresh one now decides. If no instance is kept, asking for
                 // reuse also gives a fresh one, and keeps it for the next entries.
                 let keep = !batch.has_instance();
-                let result = self.core.call(batch, ask, keep).answer;
-                self.compare(batch, index, reused_digest, &result)?;
+                let result = self.core.call_module(batch, ask, keep).answer;
+                self.compare_runs(batch, index, reused_digest, &result)?;
                 result
             }
         };
-        Ok(ControlFlow::Continue(Ran { result, reused, worn }))
+        Ok(ControlFlow::Continue(CallRun { result, reused, worn }))
     }
 
     /// Rejects an entry after which rows refer to rows that do not exist.
-    fn check_references(&self) -> Result<(), Ended> {
+    fn check_references(&self) -> Result<(), CallAbort> {
         if self.core.database()?.violates_foreign_keys() { Err(Cause::DeferredForeignKey.into()) } else { Ok(()) }
     }
 }
 
 /// Says in the module's log where the entry's alarms and calls have exceeded a limit.
-fn log_refused_outputs(ended: &Ended) {
-    if let Ended::Rejected(rejection) = ended {
+fn log_refused_outputs(ended: &CallAbort) {
+    if let CallAbort::Rejected(rejection) = ended {
         log_overflow(&rejection.cause);
     }
 }
@@ -305,16 +312,16 @@ impl Core {
         batch: &mut Batch,
         command: &'a Command,
         body: &'a Body,
-    ) -> Result<Work<'a>, MachineFault> {
+    ) -> Result<EntryWork<'a>, MachineFault> {
         Ok(match body {
             Body::Call(call) => {
                 let route = command.caller.as_ref().and_then(|caller| caller.route.as_deref());
                 // A method that answers a route may be called only through that route. The host that took the write
                 // checks that too, but it may not have had this module yet.
                 if route.is_none()
-                    && batch.now().active.as_ref().is_some_and(|active| active.answers_route(&call.method))
+                    && batch.state().active.as_ref().is_some_and(|active| active.answers_route(&call.method))
                 {
-                    return Ok(Work::Answered(Err(Cause::Module {
+                    return Ok(EntryWork::Answered(Err(Cause::Module {
                         code: Code::InvalidArgument,
                         message: route::only_by_route(&call.method),
                     }
@@ -323,20 +330,20 @@ impl Core {
                 // A request through a route may have an id. If it was answered before, its receipt has the reply.
                 let id = route.filter(|id| !id.is_empty());
                 if let Some(id) = id
-                    && let Some(reply) = receipts::reply(self.conn()?, id)?
+                    && let Some(reply) = receipts::stored_reply(self.conn()?, id)?
                 {
-                    return Ok(Work::Answered(Ok(reply)));
+                    return Ok(EntryWork::Answered(Ok(reply)));
                 }
                 batch.count_command();
-                Work::Write(call, id)
+                EntryWork::Write(call, id)
             }
             Body::Delivery(delivery) => match self.begin_delivery(batch, delivery, command.epoch)? {
-                ControlFlow::Continue(mark) => Work::Delivery(delivery, mark),
-                ControlFlow::Break(outcome) => Work::Answered(outcome),
+                ControlFlow::Continue(mark) => EntryWork::Delivery(delivery, mark),
+                ControlFlow::Break(outcome) => EntryWork::Answered(outcome),
             },
-            _ => self.begin_result(batch, body)?.map_or(Work::Other, |result| {
+            _ => self.begin_result(batch, body)?.map_or(EntryWork::Other, |result| {
                 let payload = result.result().encode_to_vec();
-                Work::Result(Box::new(result), payload)
+                EntryWork::Result(Box::new(result), payload)
             }),
         })
     }
@@ -346,13 +353,13 @@ impl Core {
         &mut self,
         batch: &mut Batch,
         body: &Body,
-        work: Work<'_>,
+        work: EntryWork<'_>,
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
         match (work, &outcome, body) {
-            (Work::Result(result, _), ..) => return self.end_result(batch, *result, outcome),
-            (Work::Delivery(delivery, mark), ..) => self.end_delivery(batch, delivery, mark, &outcome)?,
-            (Work::Write(_, Some(id)), Ok(reply), _) => {
+            (EntryWork::Result(result, _), ..) => return self.end_result(batch, *result, outcome),
+            (EntryWork::Delivery(delivery, mark), ..) => self.end_delivery(batch, delivery, mark, &outcome)?,
+            (EntryWork::Write(_, Some(id)), Ok(reply), _) => {
                 if receipts::add(self.conn()?, id, batch.meta().time_us, reply)? {
                     self.database_mut()?.host_schema_changed();
                 }
@@ -375,7 +382,7 @@ impl Core {
         };
         let module = batch.active().map(|active| &active.record);
         let detail = format!("{what} that crashed the hosts");
-        history::add(self.conn()?, batch.meta(), Happened::EntrySkipped, module, detail)?;
+        history::add(self.conn()?, batch.meta(), HistoryEvent::EntrySkipped, module, detail)?;
         Ok(Cause::Skipped.into())
     }
 }

@@ -4,29 +4,29 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Ended, MachineFault, settings::fit};
+use telegraft_ports::{CallAbort, MachineFault, settings::fit_limits};
 use telegraft_proto::internal::{ChangeSettings, ChangedSettings, InheritSettings, Setting};
 use telegraft_sqlite::has_settings;
 
 use crate::{
     core::{Core, batch::Batch},
     state::{
-        history::{self, Happened},
-        schema::{SETTINGS_TABLES, sql},
-        settings::{self, Inherited, Source, Values},
+        history::{self, HistoryEvent},
+        schema::{SETTINGS_TABLES, host_sql},
+        settings::{self, InheritedVersion, Source, Values},
     },
 };
 
 impl Core {
     /// Changes the machine's own settings, unless they would be too many, which the reply then says. The host that
     /// proposes the entry has checked each setting.
-    pub(super) fn change_settings(&mut self, batch: &mut Batch, change: &ChangeSettings) -> Result<Bytes, Ended> {
+    pub(super) fn change_settings(&mut self, batch: &mut Batch, change: &ChangeSettings) -> Result<Bytes, CallAbort> {
         let before = settings::read(self.conn()?)?;
         let mut values = before.clone();
         values.retain(|(name, source), _| *source == Source::Prefix || !change.unset.contains(name));
-        put(&mut values, &change.set, Source::Own);
+        set_values(&mut values, &change.set, Source::Own);
         let own = values.iter().filter(|((_, source), _)| *source == Source::Own);
-        let are_too_many = !fit(own.map(|((name, _), value)| (name.as_str(), value.as_str())));
+        let are_too_many = !fit_limits(own.map(|((name, _), value)| (name.as_str(), value.as_str())));
         if !are_too_many && values != before {
             self.replace_settings(batch, &before, &values, "")?;
         }
@@ -35,8 +35,8 @@ impl Core {
 
     /// Replaces the settings that come from prefixes, and takes over the new limits of templates. Has no effect if the
     /// machine already has this version of the directory's settings, or a later one.
-    pub(super) fn inherit_settings(&mut self, batch: &mut Batch, entry: &InheritSettings) -> Result<Bytes, Ended> {
-        let previous = batch.now().inherited.clone();
+    pub(super) fn inherit_settings(&mut self, batch: &mut Batch, entry: &InheritSettings) -> Result<Bytes, CallAbort> {
+        let previous = batch.state().inherited.clone();
         if previous
             .as_ref()
             .is_some_and(|previous| previous.origin == entry.origin && previous.version >= entry.version)
@@ -55,7 +55,7 @@ impl Core {
                 _ => values.insert((name, source), value),
             };
         }
-        put(&mut values, &entry.settings, Source::Prefix);
+        set_values(&mut values, &entry.settings, Source::Prefix);
         let changed = self.replace_settings(batch, &before, &values, "by a prefix: ")?;
         if let Some(limits) = &entry.limits {
             let first_version = match &previous {
@@ -68,9 +68,9 @@ impl Core {
             };
             self.inherit_limits(batch, limits, first_version, &changed)?;
         }
-        let inherited = Inherited::of(entry);
+        let inherited = InheritedVersion::from_entry(entry);
         inherited.write(self.conn()?)?;
-        batch.inherit(inherited);
+        batch.set_inherited(inherited);
         Ok(Bytes::new())
     }
 
@@ -84,13 +84,13 @@ impl Core {
         cause: &str,
     ) -> Result<String, MachineFault> {
         let conn = self.conn()?;
-        if !sql("the settings", || has_settings(conn))? {
-            sql("the settings", || conn.execute_batch(SETTINGS_TABLES))?;
+        if !host_sql("the settings", || has_settings(conn))? {
+            host_sql("the settings", || conn.execute_batch(SETTINGS_TABLES))?;
             self.database_mut()?.host_schema_changed();
         }
         settings::write(self.conn()?, after)?;
-        let before = settings::seen(before);
-        let after = settings::seen(after);
+        let before = settings::effective(before);
+        let after = settings::effective(after);
         let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         let changed = names.into_iter().filter_map(|name| match (before.get(name), after.get(name)) {
             (Some((old, _)), Some((new, _))) if old == new => None,
@@ -104,7 +104,7 @@ impl Core {
         // A reused instance may remember a value.
         batch.discard_instance();
         let active = batch.active().map(|active| &active.record);
-        history::add(self.conn()?, batch.meta(), Happened::SettingsChanged, active, format!("{cause}{changed}"))?;
+        history::add(self.conn()?, batch.meta(), HistoryEvent::SettingsChanged, active, format!("{cause}{changed}"))?;
         Ok(changed)
     }
 }
@@ -115,7 +115,7 @@ fn has_same_group(one: &str, other: &str) -> bool {
 }
 
 /// Sets values. Each one removes the restored setting of its name, which must not reappear when the new value is unset.
-fn put(values: &mut Values, settings: &[Setting], source: Source) {
+fn set_values(values: &mut Values, settings: &[Setting], source: Source) {
     for Setting { name, value } in settings {
         values.remove(&(name.clone(), Source::Restored));
         values.insert((name.clone(), source), value.clone());

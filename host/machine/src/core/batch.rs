@@ -14,29 +14,29 @@ use crate::state::{
     calls::Calls,
     files::{EntryStamp, FileTotals},
     limits::Limits,
-    live::Live,
+    live::EventsAndAlarms,
     schema::{EffectDigest, Meta},
-    settings::Inherited,
+    settings::InheritedVersion,
 };
 
 /// The part of the machine's state that is kept in memory and changed by entries. An entry that is undone gets the
 /// earlier copy back.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Volatile {
+pub(crate) struct MemoryState {
     pub meta: Meta,
     pub active: Option<Arc<ActiveModule>>,
     /// `None` if no entry has set limits yet.
     pub limits: Option<Limits>,
     /// `None` if no prefix has given the machine settings yet.
-    pub inherited: Option<Arc<Inherited>>,
-    pub live: Live,
+    pub inherited: Option<Arc<InheritedVersion>>,
+    pub live: EventsAndAlarms,
     pub calls: Calls,
     pub files: FileTotals,
     /// See [`crate::state::fence`].
     pub fence: u64,
 }
 
-impl Volatile {
+impl MemoryState {
     /// The machine's limits, or the defaults before any are set.
     pub(crate) fn limits(&self) -> Limits {
         self.limits.unwrap_or(Limits::DEFAULT)
@@ -51,18 +51,18 @@ impl Volatile {
 /// The changes of the open transaction since the last commit, and the actions to run after its commit. Created at
 /// BEGIN; dropped whole if the transaction is rolled back.
 pub(crate) struct Batch {
-    pub(super) now: Volatile,
+    pub(super) state: MemoryState,
     /// The kept instance of a module whose activation allows reuse. It is dropped with a transaction that is rolled
     /// back, so it never remembers one.
     pub(super) instance: Option<Guest>,
     /// Modules that were completed, and are to be compiled ahead.
-    pub(super) completed: Vec<Digest>,
+    pub(super) completed_modules: Vec<Digest>,
     /// Modules that were removed, and that the compiler is to forget.
-    pub(super) removed: Vec<Digest>,
+    pub(super) removed_modules: Vec<Digest>,
     /// Encoded commands that are to be proposed.
-    pub(super) asked: Vec<Bytes>,
+    pub(super) proposals: Vec<Bytes>,
     /// Whether a warning was raised.
-    pub(super) alarmed: bool,
+    pub(super) has_new_warning: bool,
     /// The newest checkpoint at which this replica has the majority's digest, or 0.
     pub(super) verified: Index,
     /// The newest checkpoint at which replicas differ and no digest has a majority, or 0.
@@ -70,41 +70,41 @@ pub(crate) struct Batch {
     /// Why the machine must halt after the commit.
     pub(super) halting: Option<String>,
     /// Whether there may be a kept state that is not needed.
-    pub(super) states_left: bool,
+    pub(super) may_have_unneeded_states: bool,
 }
 
 impl Batch {
-    pub(super) fn new(now: Volatile, instance: Option<Guest>) -> Batch {
+    pub(super) fn new(now: MemoryState, instance: Option<Guest>) -> Batch {
         Batch {
-            now,
+            state: now,
             instance,
-            completed: Vec::new(),
-            removed: Vec::new(),
-            asked: Vec::new(),
-            alarmed: false,
+            completed_modules: Vec::new(),
+            removed_modules: Vec::new(),
+            proposals: Vec::new(),
+            has_new_warning: false,
             verified: 0,
             unsettled: 0,
             halting: None,
-            states_left: false,
+            may_have_unneeded_states: false,
         }
     }
 
     /// The in-memory state with all changes of the transaction so far.
-    pub(crate) fn now(&self) -> &Volatile {
-        &self.now
+    pub(crate) fn state(&self) -> &MemoryState {
+        &self.state
     }
 
     pub(crate) fn meta(&self) -> &Meta {
-        &self.now.meta
+        &self.state.meta
     }
 
     pub(crate) fn active(&self) -> Option<&Arc<ActiveModule>> {
-        self.now.active.as_ref()
+        self.state.active.as_ref()
     }
 
     /// The machine's limits.
     pub(crate) fn limits(&self) -> Limits {
-        self.now.limits()
+        self.state.limits()
     }
 }
 
@@ -112,65 +112,65 @@ impl Batch {
 impl Batch {
     /// Begins an entry. Its entropy is 0 until its command is [read](Batch::stamp).
     pub(crate) fn begin_entry(&mut self, index: Index) {
-        self.now.meta.applied = index;
-        self.now.meta.entropy = (0, 0);
+        self.state.meta.applied = index;
+        self.state.meta.entropy = (0, 0);
     }
 
     /// Sets the time and entropy that the entry's command carries. The machine's time never decreases.
-    pub(crate) fn stamp(&mut self, time_us: u64, entropy: (u64, u64)) {
-        self.now.meta.time_us = self.now.meta.time_us.max(time_us);
-        self.now.meta.entropy = entropy;
+    pub(crate) fn set_time_and_entropy(&mut self, time_us: u64, entropy: (u64, u64)) {
+        self.state.meta.time_us = self.state.meta.time_us.max(time_us);
+        self.state.meta.entropy = entropy;
     }
 
     /// Counts an entry that calls the module.
     pub(crate) fn count_command(&mut self) {
-        self.now.meta.commands += 1;
+        self.state.meta.commands += 1;
     }
 
     /// Adds the entry's growth, in logical bytes, to the size of the data. Called when its savepoint is released.
     pub(crate) fn grow_data(&mut self, grown: i64) {
-        self.now.meta.data_bytes = self.now.meta.data_bytes.saturating_add_signed(grown);
+        self.state.meta.data_bytes = self.state.meta.data_bytes.saturating_add_signed(grown);
     }
 
     /// Sets the size of the data, in logical bytes, after the guest's rows were replaced.
     pub(crate) fn replace_data(&mut self, data_bytes: u64) {
-        self.now.meta.data_bytes = data_bytes;
+        self.state.meta.data_bytes = data_bytes;
     }
 
     /// The state of events and alarms, whose methods change it together with its tables.
-    pub(crate) fn live_mut(&mut self) -> &mut Live {
-        &mut self.now.live
+    pub(crate) fn live_mut(&mut self) -> &mut EventsAndAlarms {
+        &mut self.state.live
     }
 
     /// Records which settings of prefixes the machine has from here on.
-    pub(crate) fn inherit(&mut self, inherited: Inherited) {
-        self.now.inherited = Some(Arc::new(inherited));
+    pub(crate) fn set_inherited(&mut self, inherited: InheritedVersion) {
+        self.state.inherited = Some(Arc::new(inherited));
     }
 
     /// The state of calls, whose methods change it together with its tables.
     pub(crate) fn calls_mut(&mut self) -> &mut Calls {
-        &mut self.now.calls
+        &mut self.state.calls
     }
 
     /// The index and the time of the entry.
     pub(crate) fn entry(&self) -> EntryStamp {
-        EntryStamp { index: self.now.meta.applied, time_us: self.now.meta.time_us }
+        EntryStamp { index: self.state.meta.applied, time_us: self.state.meta.time_us }
     }
 
     /// Replaces the totals of files after a change, and adds the growth of their rows to the size of the data.
-    pub(crate) fn count_files(&mut self, files: FileTotals) {
-        self.grow_data(files.grown_since(&self.now.files));
-        self.now.files = files;
+    pub(crate) fn set_file_totals(&mut self, files: FileTotals) {
+        self.grow_data(files.grown_since(&self.state.files));
+        self.state.files = files;
     }
 
     /// Returns to the values from `before` the entry, whose savepoint was undone.
-    pub(crate) fn undo_entry(&mut self, before: Volatile) {
-        self.now = before;
+    pub(crate) fn undo_entry(&mut self, before: MemoryState) {
+        self.state = before;
     }
 
     /// Sets the effect digest that includes this entry.
-    pub(crate) fn extend_chain(&mut self, effects: EffectDigest) {
-        self.now.meta.effects = effects;
+    pub(crate) fn set_effect_digest(&mut self, effects: EffectDigest) {
+        self.state.meta.effects = effects;
     }
 }
 
@@ -178,14 +178,14 @@ impl Batch {
 impl Batch {
     /// Sets the limits that hold from here on.
     pub(crate) fn set_limits(&mut self, limits: Limits) {
-        self.now.limits = Some(limits);
-        let active = self.now.active.as_ref().map(|active| Arc::new(active.with_limits(limits)));
+        self.state.limits = Some(limits);
+        let active = self.state.active.as_ref().map(|active| Arc::new(active.with_limits(limits)));
         self.replace_active(active);
     }
 
     /// Makes `active` the active module as of the entry at `index`.
     pub(crate) fn switch_to(&mut self, index: Index, active: ActiveModule) {
-        self.now.meta.activated = index;
+        self.state.meta.activated = index;
         self.replace_active(Some(Arc::new(active)));
     }
 
@@ -196,7 +196,7 @@ impl Batch {
 
     /// Replaces the active module. Discards the instance, which was made for the previous module and limits.
     fn replace_active(&mut self, active: Option<Arc<ActiveModule>>) {
-        self.now.active = active;
+        self.state.active = active;
         self.discard_instance();
     }
 
@@ -223,34 +223,34 @@ impl Batch {
 /// Actions to run after the commit.
 impl Batch {
     /// Queues a command to be proposed.
-    pub(crate) fn ask_for(&mut self, body: Body) {
-        self.asked.push(Command { body: Some(body), ..Command::default() }.encode_to_vec().into());
+    pub(crate) fn propose_after_commit(&mut self, body: Body) {
+        self.proposals.push(Command { body: Some(body), ..Command::default() }.encode_to_vec().into());
     }
 
     /// Queues a complete module to be compiled ahead.
     pub(crate) fn complete_module(&mut self, digest: Digest) {
-        self.completed.push(digest);
+        self.completed_modules.push(digest);
     }
 
     /// Queues a removed module to be forgotten by the compiler.
     pub(crate) fn remove_module(&mut self, digest: Digest) {
         // It cannot be compiled: its bytes are gone after the commit.
-        self.completed.retain(|completed| *completed != digest);
-        self.removed.push(digest);
+        self.completed_modules.retain(|completed| *completed != digest);
+        self.removed_modules.push(digest);
     }
 
     /// Queues the warnings to be published.
-    pub(crate) fn raise_alarm(&mut self) {
-        self.alarmed = true;
+    pub(crate) fn mark_new_warning(&mut self) {
+        self.has_new_warning = true;
     }
 
     /// Records that this replica has the majority's digest at a checkpoint.
-    pub(crate) fn verify(&mut self, checkpoint: Index) {
+    pub(crate) fn mark_verified(&mut self, checkpoint: Index) {
         self.verified = checkpoint;
     }
 
     /// Records that replicas differ at a checkpoint, and no digest has a majority.
-    pub(crate) fn unsettle(&mut self, checkpoint: Index) {
+    pub(crate) fn mark_unsettled(&mut self, checkpoint: Index) {
         self.unsettled = checkpoint;
     }
 
@@ -264,7 +264,7 @@ impl Batch {
     }
 
     /// Queues the removal of kept states that are not needed.
-    pub(crate) fn leave_kept_states(&mut self) {
-        self.states_left = true;
+    pub(crate) fn schedule_kept_state_cleanup(&mut self) {
+        self.may_have_unneeded_states = true;
     }
 }

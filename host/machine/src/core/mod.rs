@@ -3,9 +3,9 @@
 //! | struct | lives |
 //! |---|---|
 //! | [`Core`] | as long as the process |
-//! | [`Loaded`], within it | until a snapshot replaces the database |
-//! | [`Open`], within it | as long as the database is open: until a snapshot replaces it, or a fault |
-//! | [`Untold`], within it | as long as one batch of entries is applied |
+//! | [`LoadedState`], within it | until a snapshot replaces the database |
+//! | [`OpenDatabase`], within it | as long as the database is open: until a snapshot replaces it, or a fault |
+//! | [`PendingNotifications`], within it | as long as one batch of entries is applied |
 //! | [`Batch`] | as long as one SQLite transaction: dropped whole on rollback, consumed by commit |
 //!
 //! The result of a call is returned by value ([`crate::call`]). The fields are private: other files change them through
@@ -18,15 +18,15 @@ use std::{mem, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use rusqlite::{Connection, config::DbConfig};
-use telegraft_ports::{Digest, FaultKind, MachineFault, Outcome, WaitsFor};
+use telegraft_ports::{Digest, FaultKind, MachineFault, Outcome, WaitReason};
 use telegraft_raft::{
     Index, SnapshotMeta,
     defects::{self, Defect},
 };
-use telegraft_sqlite::{Database, EVERYTHING, REBUILD, database_lost, fault, files::file_fault};
+use telegraft_sqlite::{Database, EVERYTHING, REBUILD_ADVICE, database_lost, fault, files::file_fault};
 use telegraft_wasm::{Compiler, Guest};
 
-use self::batch::{Batch, Volatile};
+use self::batch::{Batch, MemoryState};
 use crate::{
     measure::Costs,
     options::MachineOptions,
@@ -34,13 +34,13 @@ use crate::{
         active::ActiveModule,
         connections::Connections,
         fence, history,
-        keeper::{Keeper, Keeping},
+        keeper::{PinGuard, StateKeeper},
         limits::Limits,
         live::events::{EntryEvents, EventRange},
         module_needs::ModuleNeeds,
-        published::{CallChange, Published},
+        published::{CallChange, PublishedState},
         schema,
-        sessions::{Request, Sessions},
+        sessions::{SessionRequest, Sessions},
     },
 };
 
@@ -48,18 +48,18 @@ use crate::{
 pub(crate) struct Core {
     compiler: Compiler,
     options: MachineOptions,
-    open: Open,
+    open_database: OpenDatabase,
     /// Ends the pins when it is dropped. That must happen after the database is closed, so this field must be declared
     /// after `open`.
-    keeping: Keeping,
-    loaded: Loaded,
+    pin_guard: PinGuard,
+    loaded: LoadedState,
     /// Encoded commands of committed transactions that are to be proposed.
     proposals: Vec<Bytes>,
-    untold: Untold,
+    notifications: PendingNotifications,
     costs: Costs,
     /// Whether the effect digest is left out. Only in benchmarks.
-    undigested: bool,
-    published: Arc<Published>,
+    skips_effect_digest: bool,
+    published: Arc<PublishedState>,
     /// The connections of readers.
     connections: Arc<Connections>,
     /// The fault after which the machine refuses all work, because its state in memory may differ from the file.
@@ -68,7 +68,7 @@ pub(crate) struct Core {
 
 /// What the listener is told at the end of the current batch of entries.
 #[derive(Default)]
-struct Untold {
+struct PendingNotifications {
     events: Vec<Arc<EntryEvents>>,
     calls: Vec<(Index, CallChange)>,
     /// The newest entry that has removed all events from the window, as a rollback to a kept state does; or 0.
@@ -77,7 +77,7 @@ struct Untold {
 
 /// The open database, and what must not outlive it. Empty while the machine is closed, and after a fault.
 #[derive(Default)]
-struct Open {
+struct OpenDatabase {
     /// `None` while it is lent to the guest for a call.
     database: Option<Box<Database>>,
     /// Between transactions, the kept instance of a module whose activation allows reuse.
@@ -86,16 +86,16 @@ struct Open {
     durable: Index,
 }
 
-impl Open {
-    fn new(database: Database) -> Open {
-        Open { database: Some(Box::new(database)), ..Open::default() }
+impl OpenDatabase {
+    fn new(database: Database) -> OpenDatabase {
+        OpenDatabase { database: Some(Box::new(database)), ..OpenDatabase::default() }
     }
 }
 
 /// The part of the machine's database that is kept in memory.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedState {
     /// The values as of the last commit.
-    pub committed: Volatile,
+    pub committed: MemoryState,
     pub sessions: Sessions,
     pub restored_from: Option<SnapshotMeta>,
     /// Why the machine is halted; `None` if it is running.
@@ -107,7 +107,7 @@ pub(crate) struct Loaded {
 pub(crate) struct Halt {
     pub why: String,
     /// What it waits for, if it can continue by itself.
-    pub waits_for: Option<WaitsFor>,
+    pub waits_for: Option<WaitReason>,
     /// The free disk space with which it would continue, in bytes; 0 if that is not what it lacks.
     pub needed_bytes: u64,
 }
@@ -120,13 +120,13 @@ impl From<String> for Halt {
 }
 
 /// Actions that are left to do after a commit.
-pub(crate) struct Committed {
+pub(crate) struct PostCommitActions {
     /// Modules that the transaction completed, to be compiled ahead.
-    pub completed: Vec<Digest>,
+    pub completed_modules: Vec<Digest>,
     /// Modules that the transaction removed, to be forgotten by the compiler.
-    pub removed: Vec<Digest>,
+    pub removed_modules: Vec<Digest>,
     /// Whether there may be kept states that are no longer needed.
-    pub states_left: bool,
+    pub may_have_unneeded_states: bool,
     /// Why the machine halts from here on; `None` if it does not.
     pub halting: Option<String>,
 }
@@ -135,11 +135,11 @@ pub(crate) struct Committed {
 pub(crate) struct CoreParts {
     pub compiler: Compiler,
     pub options: MachineOptions,
-    pub keeping: Keeping,
+    pub keeping: PinGuard,
     /// The writer's connection.
     pub database: Database,
-    pub loaded: Loaded,
-    pub published: Arc<Published>,
+    pub loaded: LoadedState,
+    pub published: Arc<PublishedState>,
     /// The connections of readers.
     pub connections: Arc<Connections>,
 }
@@ -148,19 +148,19 @@ pub(crate) struct CoreParts {
 impl Core {
     pub(crate) fn new(parts: CoreParts) -> Core {
         let CoreParts { compiler, options, keeping, database, loaded, published, connections } = parts;
-        published.inherit(loaded.committed.inherited.clone());
+        published.set_inherited(loaded.committed.inherited.clone());
         published.raise_fence(loaded.committed.fence);
-        published.count_files(loaded.committed.files);
+        published.set_file_totals(loaded.committed.files);
         Core {
             compiler,
             options,
-            keeping,
-            open: Open::new(database),
+            pin_guard: keeping,
+            open_database: OpenDatabase::new(database),
             loaded,
             proposals: Vec::new(),
-            untold: Untold::default(),
+            notifications: PendingNotifications::default(),
             costs: Costs::default(),
-            undigested: false,
+            skips_effect_digest: false,
             published,
             connections,
             fault: None,
@@ -169,25 +169,25 @@ impl Core {
 
     /// Takes the writer's connection out, so that the caller can close it and replace the database.
     pub(crate) fn give_up_database(&mut self) -> Result<Box<Database>, MachineFault> {
-        mem::take(&mut self.open).database.ok_or_else(database_lost)
+        mem::take(&mut self.open_database).database.ok_or_else(database_lost)
     }
 
     /// Continues with a database that replaces the old one, and publishes it.
-    pub(crate) fn replace_database(&mut self, database: Database, loaded: Loaded) -> Result<(), MachineFault> {
-        self.open = Open::new(database);
+    pub(crate) fn replace_database(&mut self, database: Database, loaded: LoadedState) -> Result<(), MachineFault> {
+        self.open_database = OpenDatabase::new(database);
         self.published.raise_fence(loaded.committed.fence);
-        self.published.inherit(loaded.committed.inherited.clone());
-        self.published.need_space(0);
-        self.published.count_files(loaded.committed.files);
+        self.published.set_inherited(loaded.committed.inherited.clone());
+        self.published.set_needed_bytes(0);
+        self.published.set_file_totals(loaded.committed.files);
         self.loaded = loaded;
-        self.tell_changes(self.committed());
-        self.publish_alarms()?;
+        self.notify_live_reads(self.committed());
+        self.publish_warnings()?;
         let committed = &self.loaded.committed;
         self.published.publish(&committed.meta, committed.active.as_ref());
         let index = committed.meta.applied;
-        self.tell(index, None);
+        self.notify_listeners(index, None);
         let (totals, is_full) = self.published.call_totals();
-        self.published.tell_calls(index, totals, is_full, vec![(index, CallChange::Replaced)]);
+        self.published.publish_calls(index, totals, is_full, vec![(index, CallChange::Replaced)]);
         Ok(())
     }
 }
@@ -197,9 +197,9 @@ impl Core {
     /// Closes the database and frees the sessions and the readers' connections, until [`Core::reopen`]. What takes
     /// little memory stays: the active module, the limits, and the published values.
     pub(crate) fn close(&mut self) -> Result<(), MachineFault> {
-        let Some(database) = std::mem::take(&mut self.open).database else { return Ok(()) };
+        let Some(database) = std::mem::take(&mut self.open_database).database else { return Ok(()) };
         self.loaded.sessions = Sessions::default();
-        self.connections.keep_none();
+        self.connections.disable_pooling();
         database.close()?;
         self.keeper().file().room().measure_wal();
         Ok(())
@@ -207,7 +207,7 @@ impl Core {
 
     /// Opens the database again, if it was closed.
     pub(crate) fn reopen(&mut self) -> Result<(), MachineFault> {
-        if self.open.database.is_some() {
+        if self.open_database.database.is_some() {
             return Ok(());
         }
         let path = self.connections.path();
@@ -215,20 +215,20 @@ impl Core {
         if let Err(error) = std::fs::metadata(path) {
             let is_gone = error.kind() == std::io::ErrorKind::NotFound;
             let fault = file_fault("find", path, error);
-            return Err(if is_gone { fault.of_kind(FaultKind::Damaged) } else { fault });
+            return Err(if is_gone { fault.with_kind(FaultKind::Damaged) } else { fault });
         }
         let database = Database::open_writer(path)?;
         let committed = &self.loaded.committed.meta;
         if schema::read_meta(database.host())? != *committed {
-            let changed = format!("{} was changed while this host had it closed: {REBUILD}", path.display());
-            return Err(MachineFault::new(changed).of_kind(FaultKind::Damaged));
+            let changed = format!("{} was changed while this host had it closed: {REBUILD_ADVICE}", path.display());
+            return Err(MachineFault::new(changed).with_kind(FaultKind::Damaged));
         }
         self.loaded.sessions = Sessions::load(database.host(), committed.applied)?;
-        if self.undigested {
-            database.effects().see_nothing();
+        if self.skips_effect_digest {
+            database.effects().disable();
         }
-        self.connections.keep_some();
-        self.open = Open::new(database);
+        self.connections.enable_pooling();
+        self.open_database = OpenDatabase::new(database);
         Ok(())
     }
 }
@@ -249,8 +249,8 @@ impl Core {
     }
 
     /// What owns the machine's pinned commits and kept states.
-    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
-        &self.keeping.0
+    pub(crate) fn keeper(&self) -> &Arc<StateKeeper> {
+        &self.pin_guard.0
     }
 
     /// The connections of readers.
@@ -258,8 +258,8 @@ impl Core {
         &self.connections
     }
 
-    /// The in-memory state as of the last commit. The open transaction's is [`Batch::now`].
-    pub(crate) fn committed(&self) -> &Volatile {
+    /// The in-memory state as of the last commit. The open transaction's is [`Batch::state`].
+    pub(crate) fn committed(&self) -> &MemoryState {
         &self.loaded.committed
     }
 
@@ -282,15 +282,15 @@ impl Core {
 
     /// What the machine waits for before it can continue by itself. `None` if it is running, or only an operator can
     /// help.
-    pub(crate) fn waits_for(&self) -> Option<WaitsFor> {
+    pub(crate) fn waits_for(&self) -> Option<WaitReason> {
         match &self.loaded.halted {
             Some(halt) => halt.waits_for.clone(),
-            None => self.belongs_to_another_engine(self.committed()).then_some(WaitsFor::Entry),
+            None => self.belongs_to_another_engine(self.committed()).then_some(WaitReason::Entry),
         }
     }
 
     /// Whether the active module runs on another engine than this host's.
-    pub(crate) fn belongs_to_another_engine(&self, now: &Volatile) -> bool {
+    pub(crate) fn belongs_to_another_engine(&self, now: &MemoryState) -> bool {
         now.active.as_ref().is_some_and(|active| active.record.engine != self.options.engine)
     }
 
@@ -301,7 +301,7 @@ impl Core {
 
     /// Halts the machine, so that it applies no further entry, and publishes how much disk space it needs, if any.
     pub(crate) fn halt(&mut self, halt: Halt) {
-        self.published.need_space(halt.needed_bytes);
+        self.published.set_needed_bytes(halt.needed_bytes);
         self.loaded.halted = Some(halt);
     }
 
@@ -311,54 +311,59 @@ impl Core {
     }
 
     /// Sets the applied index back to `to`, in memory only. For trials.
-    pub(crate) fn set_back(&mut self, to: Index) {
+    pub(crate) fn rewind_applied_index(&mut self, to: Index) {
         self.loaded.committed.meta.applied = to;
     }
 
     /// Publishes which modules the machine has, and the newest entry that removed some.
     pub(crate) fn publish_modules(&self, modules: Vec<Digest>) -> Result<(), MachineFault> {
-        self.published.list_modules(modules, ModuleNeeds::read(self.conn()?)?);
+        self.published.set_modules(modules, ModuleNeeds::read(self.conn()?)?);
         Ok(())
     }
 
-    /// Keeps the events of an entry for [`Core::tell`].
-    pub(crate) fn announce(&mut self, events: EntryEvents) {
-        self.untold.events.push(Arc::new(events));
+    /// Keeps the events of an entry for [`Core::notify_listeners`].
+    pub(crate) fn announce_events(&mut self, events: EntryEvents) {
+        self.notifications.events.push(Arc::new(events));
     }
 
-    /// Has [`Core::tell`] leave out the entries up to `index`. Subscribers then look for them in the database, and
+    /// Has [`Core::notify_listeners`] leave out the entries up to `index`. Subscribers then look for them in the database, and
     /// learn there that they have left the window.
     pub(crate) fn announce_gap(&mut self, index: Index) {
-        self.untold.gap = index;
+        self.notifications.gap = index;
     }
 
-    /// Queues a change of calls for [`Core::tell`]. Call this only when the entry's savepoint can no longer be undone,
+    /// Queues a change of calls for [`Core::notify_listeners`]. Call this only when the entry's savepoint can no longer be undone,
     /// because the queue forgets changes only with a whole transaction.
     pub(crate) fn announce_call(&mut self, batch: &Batch, change: CallChange) {
-        self.untold.calls.push((batch.meta().applied, change));
+        self.notifications.calls.push((batch.meta().applied, change));
     }
 
     /// Tells the listeners what the entries after the index `after` have done: their changed rows, calls and events.
     /// That includes the entries of the `open` transaction.
     ///
     /// A replay may have applied earlier entries again and queued their notifications a second time. Those are dropped.
-    pub(crate) fn tell(&mut self, after: Index, open: Option<&Batch>) {
-        let Untold { events, mut calls, gap } = mem::take(&mut self.untold);
-        let now = open.map_or(self.committed(), Batch::now);
-        self.tell_changes(now);
+    pub(crate) fn notify_listeners(&mut self, after: Index, open: Option<&Batch>) {
+        let PendingNotifications { events, mut calls, gap } = mem::take(&mut self.notifications);
+        let now = open.map_or(self.committed(), Batch::state);
+        self.notify_live_reads(now);
         let through = now.meta.applied;
         calls.retain(|(index, _)| *index > after && *index <= through);
-        self.published.tell_calls(through, now.calls.totals, now.meta.data_bytes > now.limits().database_bytes, calls);
+        self.published.publish_calls(
+            through,
+            now.calls.totals,
+            now.meta.data_bytes > now.limits().database_bytes,
+            calls,
+        );
         let after = gap.min(through).max(after);
         let mut range = EventRange { after, through, entries: events };
         range.entries.retain(|entry| entry.index > after && entry.index <= through);
-        self.published.tell(&range, now.live.alarms);
+        self.published.publish_events(&range, now.live.alarms);
     }
 
     /// Tells live reads what has changed up to the state `now`. Rows are only marked while somebody listens.
-    fn tell_changes(&self, now: &Volatile) {
+    fn notify_live_reads(&self, now: &MemoryState) {
         let listener = self.published.change_listener(now.meta.applied);
-        let database = self.open.database.as_deref();
+        let database = self.open_database.database.as_deref();
         let marks = database.and_then(|database| database.effects().take_marks(listener.is_some()));
         let has_same_module = now.active.as_ref().map(Arc::as_ptr) == self.active().map(Arc::as_ptr);
         let has_same_module_and_schema = has_same_module && !database.is_some_and(Database::has_changed_schema);
@@ -368,12 +373,12 @@ impl Core {
                 // The changed rows are unknown, or any read may have another result even with the same rows.
                 _ => vec![EVERYTHING],
             };
-            listener.hear(now.meta.applied, marks);
+            listener.on_changes(now.meta.applied, marks);
         }
     }
 
-    fn publish_alarms(&self) -> Result<(), MachineFault> {
-        self.published.alarm(history::alarms(self.conn()?)?);
+    fn publish_warnings(&self) -> Result<(), MachineFault> {
+        self.published.set_warnings(history::warnings(self.conn()?)?);
         Ok(())
     }
 }
@@ -381,7 +386,7 @@ impl Core {
 /// Faults.
 impl Core {
     /// Returns an error if there was a fault earlier.
-    pub(crate) fn sound(&self) -> Result<(), MachineFault> {
+    pub(crate) fn check_not_poisoned(&self) -> Result<(), MachineFault> {
         self.fault.clone().map_or(Ok(()), Err)
     }
 
@@ -390,7 +395,7 @@ impl Core {
     pub(crate) fn poison(&mut self, fault: &MachineFault) {
         let is_first = self.fault.replace(fault.clone()).is_none();
         // Dropping the database releases the file's lock and rolls back the open transaction.
-        let database = mem::take(&mut self.open).database;
+        let database = mem::take(&mut self.open_database).database;
         if is_first && fault.kind == FaultKind::NoSpace {
             self.wait_for_space(fault, database);
         }
@@ -406,17 +411,17 @@ impl Core {
         self.database_mut()?.begin()?;
         // Rows are marked only while somebody listens. This call turns that on for a listener that has come since the
         // last transaction.
-        self.tell_changes(self.committed());
-        Ok(Batch::new(self.loaded.committed.clone(), self.open.instance.take()))
+        self.notify_live_reads(self.committed());
+        Ok(Batch::new(self.loaded.committed.clone(), self.open_database.instance.take()))
     }
 
     /// Rolls back the open transaction and begins another one. The caller drops the old [`Batch`].
-    pub(crate) fn begin_again(&mut self) -> Result<Batch, MachineFault> {
+    pub(crate) fn restart_transaction(&mut self) -> Result<Batch, MachineFault> {
         self.database_mut()?.roll_back()?;
         let committed = self.loaded.committed.meta.applied;
         self.loaded.sessions.forget_from(committed + 1);
-        self.untold.events.retain(|entry| entry.index <= committed);
-        self.untold.calls.retain(|(index, _)| *index <= committed);
+        self.notifications.events.retain(|entry| entry.index <= committed);
+        self.notifications.calls.retain(|(index, _)| *index <= committed);
         self.begin()
     }
 
@@ -424,20 +429,30 @@ impl Core {
     pub(crate) fn make_durable(&mut self) -> Result<(), MachineFault> {
         self.reopen()?;
         self.database_mut()?.make_durable()?;
-        self.open.durable = self.committed().meta.applied;
+        self.open_database.durable = self.committed().meta.applied;
         Ok(())
     }
 
     /// Index up to which the state is known to survive a power loss.
     pub(crate) fn durable_index(&self) -> Index {
-        self.open.durable
+        self.open_database.durable
     }
 
     /// Commits the transaction, and publishes its state to readers.
-    pub(crate) fn commit(&mut self, batch: Batch) -> Result<Committed, MachineFault> {
-        let Batch { now, instance, completed, removed, asked, alarmed, verified, unsettled, halting, states_left } =
-            batch;
-        let conn = self.open.database.as_deref().ok_or_else(database_lost)?.host();
+    pub(crate) fn commit(&mut self, batch: Batch) -> Result<PostCommitActions, MachineFault> {
+        let Batch {
+            state: now,
+            instance,
+            completed_modules: completed,
+            removed_modules: removed,
+            proposals: asked,
+            has_new_warning: alarmed,
+            verified,
+            unsettled,
+            halting,
+            may_have_unneeded_states: states_left,
+        } = batch;
+        let conn = self.open_database.database.as_deref().ok_or_else(database_lost)?.host();
         self.loaded.sessions.prune(conn, now.meta.applied)?;
         if defects::active(Defect::AppliedIndexApart) {
             // The data and the applied index must be committed together, or a crash between them would apply entries
@@ -453,41 +468,46 @@ impl Core {
             now.calls.write(self.conn()?)?;
         }
         // Live reads must hear of the changes before any read can see them.
-        self.tell_changes(&now);
+        self.notify_live_reads(&now);
         self.database_mut()?.commit()?;
         if let Some(bytes) = self.options.checkpoint_bytes
             && self.database_mut()?.shorten_wal(bytes)?
         {
-            self.open.durable = now.meta.applied;
+            self.open_database.durable = now.meta.applied;
         }
         // A change of the engine is made durable at once. After a power loss the log could not rebuild this state,
         // because its entries need the old engine, which soon no host has.
         if self.loaded.committed.engine().is_some_and(|before| Some(before) != now.engine()) {
             self.database_mut()?.make_durable()?;
-            self.open.durable = now.meta.applied;
+            self.open_database.durable = now.meta.applied;
         }
         let states_left = states_left || now.meta.activated != self.loaded.committed.meta.activated;
         if now.inherited != self.loaded.committed.inherited {
-            self.published.inherit(now.inherited.clone());
+            self.published.set_inherited(now.inherited.clone());
         }
-        self.published.count_files(now.files);
+        self.published.set_file_totals(now.files);
         self.loaded.committed = now;
-        self.open.instance = instance;
+        self.open_database.instance = instance;
         if alarmed {
-            self.publish_alarms()?;
+            self.publish_warnings()?;
         }
-        self.published.verify(verified);
-        self.published.unsettle(unsettled);
+        self.published.mark_verified(verified);
+        self.published.mark_unsettled(unsettled);
         let committed = &self.loaded.committed;
         self.published.publish(&committed.meta, committed.active.as_ref());
         self.connections.end_writing();
         self.proposals.extend(asked);
-        Ok(Committed { completed, removed, states_left, halting })
+        Ok(PostCommitActions {
+            completed_modules: completed,
+            removed_modules: removed,
+            may_have_unneeded_states: states_left,
+            halting,
+        })
     }
 
     /// Turns the enforcement of foreign keys on or off. It is off only while a kept state is restored, table by table.
     /// Must be called outside a transaction.
-    pub(crate) fn bind_foreign_keys(&mut self, on: bool) -> Result<(), MachineFault> {
+    pub(crate) fn enforce_foreign_keys(&mut self, on: bool) -> Result<(), MachineFault> {
         let conn = self.conn()?;
         let config = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         let set = || {
@@ -502,7 +522,7 @@ impl Core {
     }
 
     /// Undoes the open entry and ends its savepoint. Returns false if SQLite has rolled back the whole transaction.
-    pub(crate) fn undo(&mut self) -> Result<bool, MachineFault> {
+    pub(crate) fn undo_savepoint(&mut self) -> Result<bool, MachineFault> {
         self.database()?.effects().forget();
         if self.conn()?.is_autocommit() {
             return Ok(false);
@@ -516,32 +536,36 @@ impl Core {
     /// Raises the fence. Readers learn of that before the commit, so none of them sees a later state with the old
     /// fence.
     pub(crate) fn seal(&self, batch: &mut Batch, epoch: u64) -> Result<(), MachineFault> {
-        if epoch > batch.now.fence {
+        if epoch > batch.state.fence {
             fence::write(self.conn()?, epoch)?;
-            batch.now.fence = epoch;
+            batch.state.fence = epoch;
             self.published.raise_fence(epoch);
         }
         Ok(())
     }
 
     /// The earlier answer to the same request, if it is still remembered at the entry `at`.
-    pub(crate) fn answer_before(&self, at: Index, request: &Request<'_>) -> Result<Option<Outcome>, MachineFault> {
+    pub(crate) fn remembered_answer(
+        &self,
+        at: Index,
+        request: &SessionRequest<'_>,
+    ) -> Result<Option<Outcome>, MachineFault> {
         self.loaded.sessions.answer(self.conn()?, at, self.options.session_entries, request)
     }
 
     /// The index of the entry that has first answered this request, if that is still remembered at the entry `at`.
-    pub(crate) fn first_of(&self, at: Index, request: &Request<'_>) -> Option<Index> {
-        self.loaded.sessions.first(at, self.options.session_entries, request)
+    pub(crate) fn first_entry_of_request(&self, at: Index, request: &SessionRequest<'_>) -> Option<Index> {
+        self.loaded.sessions.first_index_of(at, self.options.session_entries, request)
     }
 
     /// Remembers the answer to a request, in the open transaction.
-    pub(crate) fn remember(
+    pub(crate) fn remember_answer(
         &mut self,
         batch: &Batch,
-        request: &Request<'_>,
+        request: &SessionRequest<'_>,
         outcome: &Outcome,
     ) -> Result<(), MachineFault> {
-        let conn = self.open.database.as_deref().ok_or_else(database_lost)?.host();
+        let conn = self.open_database.database.as_deref().ok_or_else(database_lost)?.host();
         self.loaded.sessions.record(conn, batch.meta().applied, request, outcome, batch.limits().database_bytes)
     }
 }
@@ -549,26 +573,26 @@ impl Core {
 /// The database.
 impl Core {
     pub(crate) fn database(&self) -> Result<&Database, MachineFault> {
-        self.open.database.as_deref().ok_or_else(database_lost)
+        self.open_database.database.as_deref().ok_or_else(database_lost)
     }
 
     pub(crate) fn database_mut(&mut self) -> Result<&mut Database, MachineFault> {
-        self.open.database.as_deref_mut().ok_or_else(database_lost)
+        self.open_database.database.as_deref_mut().ok_or_else(database_lost)
     }
 
     /// See [`Database::wal_awaits_commit`].
     pub(crate) fn wal_awaits_commit(&self) -> bool {
-        self.open.database.as_deref().is_some_and(Database::wal_awaits_commit)
+        self.open_database.database.as_deref().is_some_and(Database::wal_awaits_commit)
     }
 
     /// Lends the database for a guest's call. [`Core::end_loan`] takes it back.
     pub(crate) fn lend_database(&mut self) -> Result<Box<Database>, MachineFault> {
-        self.open.database.take().ok_or_else(database_lost)
+        self.open_database.database.take().ok_or_else(database_lost)
     }
 
     /// Takes back the database that was lent. `None` means that the guest did not return it, which is a fault.
     pub(crate) fn end_loan(&mut self, database: Option<Box<Database>>) -> Result<&mut Database, MachineFault> {
-        self.open.database = database;
+        self.open_database.database = database;
         self.database_mut()
     }
 
@@ -592,15 +616,15 @@ impl Core {
     }
 
     /// Whether the effect digest is left out.
-    pub(crate) fn is_undigested(&self) -> bool {
-        self.undigested
+    pub(crate) fn skips_effect_digest(&self) -> bool {
+        self.skips_effect_digest
     }
 
     /// Stops computing the effect digest.
     pub(crate) fn leave_digest_out(&mut self) {
-        self.undigested = true;
-        if let Some(database) = &self.open.database {
-            database.effects().see_nothing();
+        self.skips_effect_digest = true;
+        if let Some(database) = &self.open_database.database {
+            database.effects().disable();
         }
     }
 }

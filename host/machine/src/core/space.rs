@@ -19,7 +19,7 @@ impl Core {
     /// Halts the machine after `fault` has found no room, and gives back the space of the transaction that is open on
     /// `database`.
     pub(super) fn wait_for_space(&mut self, fault: &MachineFault, database: Option<Box<Database>>) {
-        self.connections.keep_none();
+        self.connections.disable_pooling();
         // The states that are not written yet are continued when the machine is opened again.
         *self.keeper().is_retired.lock() = true;
         let undone = database.map_or(Ok(()), |database| on_large_stack(|| undo_and_close(*database)));
@@ -28,7 +28,7 @@ impl Core {
         {
             // The disk has another problem, so the machine does not wait, and `fault` stops the host.
             tracing::error!(error = %chain(&error), "a transaction without disk space cannot be undone");
-            self.published.need_space(0);
+            self.published.set_needed_bytes(0);
             return;
         }
         tracing::warn!(dir = %self.dir().display(), error = %chain(fault), "the disk has no room for a machine's writes");
@@ -100,7 +100,7 @@ impl Core {
         let is_empty = self.database_mut()?.shrink_wal(checkpoint_bytes)?;
         self.connections.end_writing();
         if is_empty {
-            self.open.durable = self.committed().meta.applied;
+            self.open_database.durable = self.committed().meta.applied;
         }
         self.keeper().file().room().measure_wal();
         Ok(())

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use telegraft_ports::{
-    Cause, Digest, Ended, FaultKind, MachineFault, Rejection,
+    CallAbort, Cause, Digest, FaultKind, MachineFault, Rejection,
     cause::{Flaw, Limit, Migration},
-    chain, chain_verbatim, cut,
+    chain, chain_verbatim, truncate_text,
 };
 use telegraft_proto::internal::{Activate, command::Body};
 use telegraft_raft::Index;
-use telegraft_wasm::{Ask, BadModule, describe};
+use telegraft_wasm::{BadModule, GuestRequest, describe};
 
 use super::{
     activations::{push_activation, set_newest_reuse},
@@ -18,7 +18,7 @@ use crate::{
     core::{Core, batch::Batch},
     state::{
         active::ActiveModule,
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         limits::{self, Limits},
     },
 };
@@ -26,11 +26,16 @@ use crate::{
 impl Core {
     /// Activates an uploaded module. Runs its `runs_init` if its name is new to the machine or its schema version has
     /// risen. Before `runs_init` runs, the state is kept for a rollback, unless this is the machine's first module.
-    pub(crate) fn activate(&mut self, batch: &mut Batch, index: Index, activate: &Activate) -> Result<Bytes, Ended> {
+    pub(crate) fn activate(
+        &mut self,
+        batch: &mut Batch,
+        index: Index,
+        activate: &Activate,
+    ) -> Result<Bytes, CallAbort> {
         if activate.only_first && batch.active().is_some() {
             return Ok(Bytes::new());
         }
-        let current = batch.now().active.clone();
+        let current = batch.state().active.clone();
         let is_already_active = current.as_ref().is_some_and(|current| current.record.digest.0 == *activate.digest);
         let at = current.as_ref().map_or(0, |current| current.record.activated_index);
         // Another activation has come in between. If that one has activated the same module, the request is fulfilled.
@@ -41,13 +46,13 @@ impl Core {
                 Err(Cause::ActivatedMeanwhile { at, expected }.into())
             };
         }
-        let limits = match (batch.now().limits, &activate.limits) {
+        let limits = match (batch.state().limits, &activate.limits) {
             (Some(limits), _) => limits,
             (None, Some(requested)) => Limits::from(requested).effective(),
             (None, None) => Limits::DEFAULT,
         };
         let engine = if activate.engine.is_empty() { &self.options().engine } else { &activate.engine }.to_owned();
-        let active = self.ready(index, &activate.digest, activate.reuse, engine, limits)?;
+        let active = self.load_for_activation(index, &activate.digest, activate.reuse, engine, limits)?;
         let record = &active.record;
         let conn = self.conn()?;
         let data_schema = catalog::schema_version(conn, &record.name)?;
@@ -75,9 +80,10 @@ impl Core {
         // Write the limits before `runs_init` runs, which may depend on them.
         limits::write(conn, &limits)?;
         if runs_init {
-            let limits = if activate.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
-            let answer = self.ask_fresh(batch, &active, &limits, &Ask::Init { from_schema: data_schema });
-            answer.map_err(|ended| within(ended, Migration::Init, &active.label))?;
+            let limits = if activate.limits_grow { limits.for_migration(batch.meta().data_bytes) } else { limits };
+            let answer =
+                self.call_fresh_instance(batch, &active, &limits, &GuestRequest::Init { from_schema: data_schema });
+            answer.map_err(|ended| in_migration(ended, Migration::Init, &active.label))?;
         }
         let conn = self.conn()?;
         catalog::set_schema_version(conn, &record.name, record.schema)?;
@@ -88,8 +94,9 @@ impl Core {
             push_activation(conn, record, data_schema, keeps_state, batch.meta().data_bytes, batch.meta().commands)?;
         }
         let rollout_remark = activate.step.map(|step| format!(", by rollout {}", step.rollout)).unwrap_or_default();
-        let detail = self.remove_obsolete(activate, init_said(data_schema, runs_init) + &rollout_remark)?;
-        history::add(conn, batch.meta(), Happened::Activated, Some(record), detail)?;
+        let detail =
+            self.remove_obsolete(activate, describe_schema_change(data_schema, runs_init) + &rollout_remark)?;
+        history::add(conn, batch.meta(), HistoryEvent::Activated, Some(record), detail)?;
         batch.set_limits(limits);
         self.switch_to(batch, index, active)?;
         Ok(Bytes::new())
@@ -97,14 +104,14 @@ impl Core {
 
     /// Loads and checks a module as it would be active from `index` on: its bytes must be here and within `limits`, and
     /// it must describe itself.
-    pub(crate) fn ready(
+    pub(crate) fn load_for_activation(
         &self,
         index: Index,
         digest: &[u8],
         reuse: bool,
         engine: String,
         limits: Limits,
-    ) -> Result<ActiveModule, Ended> {
+    ) -> Result<ActiveModule, CallAbort> {
         let digest = Digest::try_from(digest).map_err(|_| Cause::BadModuleDigest)?;
         let conn = self.conn()?;
         let Some(mut record) = catalog::module(conn, &digest)? else {
@@ -116,11 +123,14 @@ impl Core {
             let actual = Some(record.size);
             return Err(Cause::LimitReached { limit, max, actual }.into());
         }
-        let prepared =
-            self.compiler().prepare(&digest, || self.module_bytes(&digest))?.map_err(|bad| unusable(&digest, bad))?;
+        let prepared = self
+            .compiler()
+            .prepare(&digest, || self.module_bytes(&digest))?
+            .map_err(|bad| bad_module_error(&digest, bad))?;
         // From here on the module's own description counts. The name and version that came with its chunks were given
         // by the uploading host.
-        let (description, service) = describe(&prepared, limits.into())?.map_err(|bad| unusable(&digest, bad))?;
+        let (description, service) =
+            describe(&prepared, limits.into())?.map_err(|bad| bad_module_error(&digest, bad))?;
         record.name = description.name;
         record.version = description.version;
         record.schema = description.schema;
@@ -153,14 +163,14 @@ impl Core {
         rejection: &Rejection,
     ) -> Result<(), MachineFault> {
         let (what, digest) = match body {
-            Body::Activate(activate) if activate.returns => (Happened::RollbackRefused, &activate.digest),
-            Body::Activate(activate) => (Happened::ActivationRefused, &activate.digest),
-            Body::Rollback(rollback) => (Happened::RollbackRefused, &rollback.digest),
+            Body::Activate(activate) if activate.returns => (HistoryEvent::RollbackRefused, &activate.digest),
+            Body::Activate(activate) => (HistoryEvent::ActivationRefused, &activate.digest),
+            Body::Rollback(rollback) => (HistoryEvent::RollbackRefused, &rollback.digest),
             _ => return Ok(()),
         };
         self.note_refused_step(body)?;
         // The activation may have left a kept state.
-        batch.leave_kept_states();
+        batch.schedule_kept_state_cleanup();
         // A skipped entry has its line already.
         if rejection.cause == Cause::Skipped {
             return Ok(());
@@ -175,9 +185,9 @@ impl Core {
 }
 
 /// Wraps a rejection in one that says in which migration, of the module `label`, it happened. Faults pass unchanged.
-pub(super) fn within(ended: Ended, migration: Migration, label: &str) -> Ended {
+pub(super) fn in_migration(ended: CallAbort, migration: Migration, label: &str) -> CallAbort {
     match ended {
-        Ended::Rejected(Rejection { cause }) => {
+        CallAbort::Rejected(Rejection { cause }) => {
             Cause::MigrationFailed { migration, label: label.to_owned(), cause: Box::new(cause) }.into()
         }
         other => other,
@@ -185,7 +195,7 @@ pub(super) fn within(ended: Ended, migration: Migration, label: &str) -> Ended {
 }
 
 /// The history's text for an activation. `data_schema` is the schema version that the module's name had before.
-fn init_said(data_schema: Option<u32>, runs_init: bool) -> String {
+fn describe_schema_change(data_schema: Option<u32>, runs_init: bool) -> String {
     match (data_schema, runs_init) {
         (None, _) => "first activation of this name".to_owned(),
         (Some(data_schema), true) => format!("schema version risen from {data_schema}"),
@@ -200,11 +210,11 @@ const DETAILS_BYTES_MAX: usize = 2 << 10;
 /// Why a module cannot be activated. A defect of the module's bytes is a rejection, with the same text on every host.
 /// If the engine does not accept sound bytes, only this host is concerned (it is out of memory, for example): that is a
 /// fault, so that the host does not stay with the old module while the others switch.
-fn unusable(digest: &Digest, bad: BadModule) -> Ended {
+fn bad_module_error(digest: &Digest, bad: BadModule) -> CallAbort {
     let flaw = match &bad {
         BadModule::NotChecked(..) | BadModule::TooExpensive(_) => {
             let fault = MachineFault::new(format!("this host cannot run module {digest}"));
-            return fault.caused_by(bad).of_kind(FaultKind::Exhausted).into();
+            return fault.caused_by(bad).with_kind(FaultKind::Exhausted).into();
         }
         BadModule::Invalid(..) | BadModule::WrongTypes(..) => {
             tracing::warn!(%digest, bad = %chain(&bad), "a module cannot be activated");
@@ -219,6 +229,6 @@ fn unusable(digest: &Digest, bad: BadModule) -> Ended {
         BadModule::BadDescription(..) => Flaw::BadDescription,
         BadModule::TooLarge { .. } => Flaw::TooLarge,
     };
-    let details = cut(&chain_verbatim(&bad), DETAILS_BYTES_MAX).to_owned();
+    let details = truncate_text(&chain_verbatim(&bad), DETAILS_BYTES_MAX).to_owned();
     Cause::ModuleUnusable { digest: digest.to_string(), flaw, details }.into()
 }

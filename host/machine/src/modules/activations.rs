@@ -8,7 +8,7 @@ use crate::{
     core::Core,
     state::{
         record::ModuleRecord,
-        schema::{digest_at, sql},
+        schema::{digest_at, host_sql},
     },
 };
 
@@ -42,7 +42,7 @@ impl Core {
     /// Removes the kept states that are no longer needed. The database is made durable first: after a power loss it
     /// could otherwise be in an older state that needs one of them.
     pub(crate) fn remove_old_states(&mut self) -> Result<(), MachineFault> {
-        let wanted = kept(self.conn()?)?;
+        let wanted = kept_state_indexes(self.conn()?)?;
         if self.keeper().has_others(&wanted)? {
             self.database_mut()?.make_durable()?;
             self.keeper().remove_others(&wanted)?;
@@ -53,24 +53,24 @@ impl Core {
 
 /// The activations on the stack, the newest first: that of the active module, then one for each possible rollback.
 pub(super) fn activations(conn: &Connection) -> Result<Vec<Activation>, MachineFault> {
-    sql("the activations", || {
+    host_sql("the activations", || {
         let mut statement = conn.prepare_cached(
             "SELECT at, digest, reuse, kept, data_bytes, commands FROM _telegraft_activations ORDER BY at DESC",
         )?;
-        let rows = statement.query_map([], activation)?;
+        let rows = statement.query_map([], activation_from_row)?;
         rows.collect()
     })
 }
 
 /// Indexes of the activations whose states are kept.
-pub(crate) fn kept(conn: &Connection) -> Result<Vec<Index>, MachineFault> {
+pub(crate) fn kept_state_indexes(conn: &Connection) -> Result<Vec<Index>, MachineFault> {
     Ok(activations(conn)?.into_iter().filter(|activation| activation.kept).map(|activation| activation.at).collect())
 }
 
 /// Removes the `count` oldest activations from the stack. The activation that is then the oldest loses its kept state,
 /// even if `count` is 0, because there is no earlier module to return to with that state.
 pub(super) fn give_up_oldest(conn: &Connection, count: usize) -> Result<(), MachineFault> {
-    sql("the activations", || {
+    host_sql("the activations", || {
         conn.prepare_cached(
             "DELETE FROM _telegraft_activations WHERE at IN \
              (SELECT at FROM _telegraft_activations ORDER BY at LIMIT ?1)",
@@ -91,7 +91,7 @@ pub(super) fn give_up_oldest(conn: &Connection, count: usize) -> Result<(), Mach
 /// rollback does.
 pub(super) fn undo_later_than(conn: &Connection, target: &ModuleRecord) -> Result<bool, MachineFault> {
     let of_target = activations(conn)?.into_iter().find(|activation| activation.digest == target.digest);
-    sql("the activations", || {
+    host_sql("the activations", || {
         conn.prepare_cached(
             "DELETE FROM _telegraft_activations WHERE at >= \
              coalesce(?1 + 1, (SELECT min(at) FROM _telegraft_activations WHERE name = ?2 AND schema > ?3))",
@@ -103,14 +103,14 @@ pub(super) fn undo_later_than(conn: &Connection, target: &ModuleRecord) -> Resul
 
 /// The module that was active before the current one; `None` if there is none to roll back to.
 pub(crate) fn module_before(conn: &Connection) -> Result<Option<Digest>, MachineFault> {
-    sql("the activations", || {
+    host_sql("the activations", || {
         conn.prepare_cached("SELECT digest FROM _telegraft_activations ORDER BY at DESC LIMIT 1 OFFSET 1")?
             .query_row([], |row| digest_at(row, 0))
             .optional()
     })
 }
 
-fn activation(row: &Row<'_>) -> rusqlite::Result<Activation> {
+fn activation_from_row(row: &Row<'_>) -> rusqlite::Result<Activation> {
     Ok(Activation {
         at: row.get::<_, i64>(0)? as u64,
         digest: digest_at(row, 1)?,
@@ -123,7 +123,7 @@ fn activation(row: &Row<'_>) -> rusqlite::Result<Activation> {
 
 /// Sets whether the newest activation allows reuse of instances.
 pub(super) fn set_newest_reuse(conn: &Connection, reuse: bool) -> Result<(), MachineFault> {
-    sql("an activation", || {
+    host_sql("an activation", || {
         conn.prepare_cached(
             "UPDATE _telegraft_activations SET reuse = ?1 WHERE at = (SELECT max(at) FROM _telegraft_activations)",
         )?
@@ -143,7 +143,7 @@ pub(super) fn push_activation(
     data_bytes: u64,
     commands: u64,
 ) -> Result<(), MachineFault> {
-    sql("an activation", || {
+    host_sql("an activation", || {
         conn.prepare_cached("INSERT INTO _telegraft_activations VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)")?
             .execute(params![
                 record.activated_index as i64,

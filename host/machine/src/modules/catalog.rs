@@ -5,17 +5,17 @@
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use sha2::{Digest as _, Sha256};
-use telegraft_ports::{Cause, Digest, Ended, FaultKind, MachineFault, ModuleStore, cause::Limit, cut};
+use telegraft_ports::{CallAbort, Cause, Digest, FaultKind, MachineFault, ModuleStore, cause::Limit, truncate_text};
 use telegraft_proto::internal::{ModuleChunk, command::Body};
 use telegraft_raft::Index;
-use telegraft_sqlite::REBUILD;
+use telegraft_sqlite::REBUILD_ADVICE;
 
 use crate::{
     core::{Core, batch::Batch},
     state::{
         limits::MODULE_BYTES_MAX,
         record::ModuleRecord,
-        schema::{digest_at, sql},
+        schema::{digest_at, host_sql},
     },
 };
 
@@ -45,22 +45,22 @@ impl Core {
     }
 
     /// The module that this host must get before it can apply the next entry; `None` if there is none.
-    pub(crate) fn missing_for(&self, body: &Body) -> Result<Option<Digest>, MachineFault> {
+    pub(crate) fn missing_module_for(&self, body: &Body) -> Result<Option<Digest>, MachineFault> {
         match body {
             Body::ModuleChunk(ModuleChunk { digest, stored: true, .. }) => {
                 let Ok(digest) = Digest::try_from(&**digest) else { return Ok(None) };
                 let is_here = self.options().modules.as_ref().is_some_and(|modules| modules.has(&digest));
                 Ok(if is_here || module(self.conn()?, &digest)?.is_some() { None } else { Some(digest) })
             }
-            Body::Activate(activate) => self.lost(&activate.digest),
-            Body::Rollback(rollback) => self.lost(&rollback.digest),
+            Body::Activate(activate) => self.lost_module(&activate.digest),
+            Body::Rollback(rollback) => self.lost_module(&rollback.digest),
             _ => Ok(None),
         }
     }
 
     /// Returns the digest if the machine has this module, but this host has lost both its bytes and its compiled form,
     /// and must fetch it. Otherwise `None`.
-    pub(crate) fn lost(&self, digest: &[u8]) -> Result<Option<Digest>, MachineFault> {
+    pub(crate) fn lost_module(&self, digest: &[u8]) -> Result<Option<Digest>, MachineFault> {
         let (Ok(digest), Some(modules)) = (Digest::try_from(digest), &self.options().modules) else { return Ok(None) };
         if module(self.conn()?, &digest)?.is_none() {
             return Ok(None);
@@ -73,9 +73,9 @@ impl Core {
     }
 
     /// Applies the entry that uploads a chunk of a module.
-    pub(crate) fn take_chunk(&self, batch: &mut Batch, index: Index, chunk: &ModuleChunk) -> Result<Bytes, Ended> {
+    pub(crate) fn apply_chunk(&self, batch: &mut Batch, index: Index, chunk: &ModuleChunk) -> Result<Bytes, CallAbort> {
         let bytes_max = batch.limits().module_bytes;
-        if take_chunk(self.conn()?, index, bytes_max, chunk)?
+        if store_chunk(self.conn()?, index, bytes_max, chunk)?
             && let Ok(digest) = Digest::try_from(&*chunk.digest)
         {
             batch.complete_module(digest);
@@ -85,7 +85,7 @@ impl Core {
 }
 
 /// Stores a chunk of a module of at most `bytes_max` bytes. Returns true if it completed or renewed a module.
-fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk) -> Result<bool, Ended> {
+fn store_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk) -> Result<bool, CallAbort> {
     let digest = Digest::try_from(&*chunk.digest).map_err(|_| Cause::BadModuleDigest)?;
     if module(conn, &digest)?.is_some() {
         if chunk.renews {
@@ -101,13 +101,13 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
         let actual = Some(chunk.size);
         return Err(Cause::LimitReached { limit, max: bytes_max, actual }.into());
     }
-    if count(conn, "_telegraft_modules")? >= MODULES_MAX {
+    if count_rows(conn, "_telegraft_modules")? >= MODULES_MAX {
         return Err(Cause::TooManyModules { max: MODULES_MAX }.into());
     }
     // The cluster stores the module's bytes, so this one entry completes the module without carrying them.
     if chunk.stored {
         drop_upload(conn, &digest)?;
-        complete(conn, &digest, chunk, at)?;
+        complete_upload(conn, &digest, chunk, at)?;
         return Ok(true);
     }
     let len = chunk.data.len() as u64;
@@ -139,7 +139,7 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
     if end > chunk.size {
         return Err(Cause::UploadBeyondSize { end, size: chunk.size }.into());
     }
-    sql("a module's chunk", || {
+    host_sql("a module's chunk", || {
         conn.prepare_cached("INSERT INTO _telegraft_chunks VALUES (?1, ?2, ?3)")?.execute(params![
             digest.0.as_slice(),
             received as i64,
@@ -150,33 +150,33 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
         note_upload(conn, &digest, chunk.size, end, at)?;
         return Ok(false);
     }
-    if hash(conn, &digest)? != digest {
+    if hash_chunks(conn, &digest)? != digest {
         // The entry is undone, so the earlier chunks stay. If only this chunk was bad, a correct one completes them;
         // otherwise an upload from offset 0 replaces them.
         return Err(Cause::UploadDigestMismatch { digest: digest.to_string() }.into());
     }
-    complete(conn, &digest, chunk, at)?;
+    complete_upload(conn, &digest, chunk, at)?;
     Ok(true)
 }
 
 /// Lets a complete module count as uploaded by the entry `at`.
 fn renew(conn: &Connection, digest: &Digest, at: Index) -> Result<(), MachineFault> {
     let update = "UPDATE _telegraft_modules SET uploaded = ?2 WHERE digest = ?1";
-    sql("a module", || conn.execute(update, params![digest.0.as_slice(), at as i64])).map(drop)
+    host_sql("a module", || conn.execute(update, params![digest.0.as_slice(), at as i64])).map(drop)
 }
 
 /// Refuses a module name that is new to the machine, if there is no room for it.
-pub(crate) fn admit_name(conn: &Connection) -> Result<(), Ended> {
-    if count(conn, "_telegraft_layouts")? >= NAMES_MAX {
+pub(crate) fn admit_name(conn: &Connection) -> Result<(), CallAbort> {
+    if count_rows(conn, "_telegraft_layouts")? >= NAMES_MAX {
         return Err(Cause::TooManyNames { max: NAMES_MAX }.into());
     }
     Ok(())
 }
 
 /// The number of rows in one of the host's tables.
-fn count(conn: &Connection, table: &str) -> Result<u64, MachineFault> {
+fn count_rows(conn: &Connection, table: &str) -> Result<u64, MachineFault> {
     let select = format!("SELECT count(*) FROM {table}");
-    sql("the modules", || conn.query_row(&select, [], |row| row.get(0))).map(i64::unsigned_abs)
+    host_sql("the modules", || conn.query_row(&select, [], |row| row.get(0))).map(i64::unsigned_abs)
 }
 
 /// An unfinished upload.
@@ -190,7 +190,7 @@ struct Upload {
 
 /// The unfinished upload of a module; `None` if there is none.
 fn read_upload(conn: &Connection, digest: &Digest) -> Result<Option<Upload>, MachineFault> {
-    sql("an upload", || {
+    host_sql("an upload", || {
         conn.prepare_cached("SELECT size, received FROM _telegraft_uploads WHERE digest = ?1")?
             .query_row([digest.0.as_slice()], |row| {
                 Ok(Upload { size: row.get::<_, i64>(0)? as u64, received: row.get::<_, i64>(1)? as u64 })
@@ -201,7 +201,7 @@ fn read_upload(conn: &Connection, digest: &Digest) -> Result<Option<Upload>, Mac
 
 /// Records that `received` of a module's `size` bytes have arrived, as of the entry `at`.
 fn note_upload(conn: &Connection, digest: &Digest, size: u64, received: u64, at: Index) -> Result<(), MachineFault> {
-    sql("an upload", || {
+    host_sql("an upload", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_uploads VALUES (?1, ?2, ?3, ?4)")?.execute(params![
             digest.0.as_slice(),
             size as i64,
@@ -213,14 +213,14 @@ fn note_upload(conn: &Connection, digest: &Digest, size: u64, received: u64, at:
 }
 
 /// Adds the module whose last chunk has arrived.
-fn complete(conn: &Connection, digest: &Digest, last: &ModuleChunk, at: Index) -> Result<(), MachineFault> {
-    sql("a module", || {
+fn complete_upload(conn: &Connection, digest: &Digest, last: &ModuleChunk, at: Index) -> Result<(), MachineFault> {
+    host_sql("a module", || {
         conn.prepare_cached("DELETE FROM _telegraft_uploads WHERE digest = ?1")?.execute([digest.0.as_slice()])?;
         conn.prepare_cached("INSERT INTO _telegraft_modules VALUES (?1, ?2, ?3, ?4, ?5, ?6, 0, 0, '')")?.execute(
             params![
                 digest.0.as_slice(),
-                cut(&last.name, LABEL_BYTES_MAX),
-                cut(&last.version, LABEL_BYTES_MAX),
+                truncate_text(&last.name, LABEL_BYTES_MAX),
+                truncate_text(&last.version, LABEL_BYTES_MAX),
                 last.schema,
                 last.size as i64,
                 at as i64
@@ -231,8 +231,8 @@ fn complete(conn: &Connection, digest: &Digest, last: &ModuleChunk, at: Index) -
 }
 
 /// Drops the oldest uploads until there is room for one more.
-fn make_room(conn: &Connection) -> Result<(), Ended> {
-    let waiting = sql("the uploads", || {
+fn make_room(conn: &Connection) -> Result<(), CallAbort> {
+    let waiting = host_sql("the uploads", || {
         let mut statement = conn.prepare_cached("SELECT digest FROM _telegraft_uploads ORDER BY touched, digest")?;
         let rows = statement.query_map([], |row| digest_at(row, 0))?;
         rows.collect::<Result<Vec<_>, _>>()
@@ -242,8 +242,8 @@ fn make_room(conn: &Connection) -> Result<(), Ended> {
 }
 
 /// Removes an unfinished upload with its chunks.
-fn drop_upload(conn: &Connection, digest: &Digest) -> Result<(), Ended> {
-    sql("an upload", || {
+fn drop_upload(conn: &Connection, digest: &Digest) -> Result<(), CallAbort> {
+    host_sql("an upload", || {
         conn.prepare_cached("DELETE FROM _telegraft_uploads WHERE digest = ?1")?.execute([digest.0.as_slice()])?;
         conn.prepare_cached("DELETE FROM _telegraft_chunks WHERE digest = ?1")?.execute([digest.0.as_slice()])
     })?;
@@ -252,7 +252,7 @@ fn drop_upload(conn: &Connection, digest: &Digest) -> Result<(), Ended> {
 
 /// Calls `on` with each stored chunk of a module, in their order.
 fn each_chunk(conn: &Connection, digest: &Digest, mut on: impl FnMut(&[u8])) -> Result<(), MachineFault> {
-    sql("a module's chunks", || {
+    host_sql("a module's chunks", || {
         let mut statement =
             conn.prepare_cached("SELECT data FROM _telegraft_chunks WHERE digest = ?1 ORDER BY start")?;
         let mut rows = statement.query([digest.0.as_slice()])?;
@@ -263,7 +263,7 @@ fn each_chunk(conn: &Connection, digest: &Digest, mut on: impl FnMut(&[u8])) -> 
     })
 }
 
-fn hash(conn: &Connection, digest: &Digest) -> Result<Digest, MachineFault> {
+fn hash_chunks(conn: &Connection, digest: &Digest) -> Result<Digest, MachineFault> {
     let mut hasher = Sha256::new();
     each_chunk(conn, digest, |data| hasher.update(data))?;
     Ok(Digest(hasher.finalize().into()))
@@ -285,15 +285,15 @@ pub(crate) fn bytes(
     if Digest::of(&bytes) == *digest {
         Ok(bytes)
     } else {
-        let damaged = format!("the bytes of module {digest} in the database are damaged: {REBUILD}");
-        Err(MachineFault::new(damaged).of_kind(FaultKind::Damaged))
+        let damaged = format!("the bytes of module {digest} in the database are damaged: {REBUILD_ADVICE}");
+        Err(MachineFault::new(damaged).with_kind(FaultKind::Damaged))
     }
 }
 
-const RECORD: &str = "SELECT m.digest, name, version, schema, size, uploaded, activated, reuse, engine, \
+const SELECT_RECORD: &str = "SELECT m.digest, name, version, schema, size, uploaded, activated, reuse, engine, \
     EXISTS (SELECT 1 FROM _telegraft_active a WHERE a.digest = m.digest) FROM _telegraft_modules m";
 
-fn record(row: &Row<'_>) -> rusqlite::Result<ModuleRecord> {
+fn record_from_row(row: &Row<'_>) -> rusqlite::Result<ModuleRecord> {
     Ok(ModuleRecord {
         digest: digest_at(row, 0)?,
         name: row.get(1)?,
@@ -310,23 +310,25 @@ fn record(row: &Row<'_>) -> rusqlite::Result<ModuleRecord> {
 
 /// The record of a complete module; `None` if it is not known.
 pub(crate) fn module(conn: &Connection, digest: &Digest) -> Result<Option<ModuleRecord>, MachineFault> {
-    sql("a module", || {
-        conn.prepare_cached(&format!("{RECORD} WHERE digest = ?1"))?.query_row([digest.0.as_slice()], record).optional()
+    host_sql("a module", || {
+        conn.prepare_cached(&format!("{SELECT_RECORD} WHERE digest = ?1"))?
+            .query_row([digest.0.as_slice()], record_from_row)
+            .optional()
     })
 }
 
 /// The records of all complete modules, in the order in which they were completed.
 pub(crate) fn modules(conn: &Connection) -> Result<Vec<ModuleRecord>, MachineFault> {
-    sql("the modules", || {
-        let mut statement = conn.prepare_cached(&format!("{RECORD} ORDER BY uploaded, digest"))?;
-        let rows = statement.query_map([], record)?;
+    host_sql("the modules", || {
+        let mut statement = conn.prepare_cached(&format!("{SELECT_RECORD} ORDER BY uploaded, digest"))?;
+        let rows = statement.query_map([], record_from_row)?;
         rows.collect()
     })
 }
 
 /// The digests of all complete modules.
 pub(crate) fn digests(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
-    sql("the modules", || {
+    host_sql("the modules", || {
         let mut statement = conn.prepare_cached("SELECT digest FROM _telegraft_modules")?;
         let rows = statement.query_map([], |row| digest_at(row, 0))?;
         rows.collect()
@@ -335,7 +337,7 @@ pub(crate) fn digests(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
 
 /// Removes a complete module with its bytes.
 pub(super) fn remove(conn: &Connection, digest: &Digest) -> Result<(), MachineFault> {
-    sql("a module", || {
+    host_sql("a module", || {
         conn.prepare_cached("DELETE FROM _telegraft_modules WHERE digest = ?1")?.execute([digest.0.as_slice()])?;
         conn.prepare_cached("DELETE FROM _telegraft_chunks WHERE digest = ?1")?.execute([digest.0.as_slice()])
     })
@@ -344,7 +346,7 @@ pub(super) fn remove(conn: &Connection, digest: &Digest) -> Result<(), MachineFa
 
 /// The newest schema version of the module name; `None` if it is new to the machine.
 pub(crate) fn schema_version(conn: &Connection, name: &str) -> Result<Option<u32>, MachineFault> {
-    sql("a schema version", || {
+    host_sql("a schema version", || {
         conn.prepare_cached("SELECT schema FROM _telegraft_layouts WHERE name = ?1")?
             .query_row([name], |row| row.get(0))
             .optional()
@@ -353,7 +355,7 @@ pub(crate) fn schema_version(conn: &Connection, name: &str) -> Result<Option<u32
 
 /// The schema versions of all module names.
 pub(crate) fn schema_versions(conn: &Connection) -> Result<Vec<(String, u32)>, MachineFault> {
-    sql("the schema versions", || {
+    host_sql("the schema versions", || {
         let mut statement = conn.prepare_cached("SELECT name, schema FROM _telegraft_layouts ORDER BY name")?;
         let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
         rows.collect()
@@ -362,7 +364,7 @@ pub(crate) fn schema_versions(conn: &Connection) -> Result<Vec<(String, u32)>, M
 
 /// Sets the schema version of a module name.
 pub(crate) fn set_schema_version(conn: &Connection, name: &str, schema: u32) -> Result<(), MachineFault> {
-    sql("a schema version", || {
+    host_sql("a schema version", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_layouts VALUES (?1, ?2)")?.execute(params![name, schema])
     })
     .map(drop)
@@ -370,7 +372,7 @@ pub(crate) fn set_schema_version(conn: &Connection, name: &str, schema: u32) -> 
 
 /// Makes a module the active one: updates its record and the active row.
 pub(crate) fn activate(conn: &Connection, record: &ModuleRecord, service: &[u8]) -> Result<(), MachineFault> {
-    sql("an activation", || {
+    host_sql("an activation", || {
         conn.prepare_cached(
             "UPDATE _telegraft_modules SET name = ?2, version = ?3, schema = ?4, activated = ?5, reuse = ?6, engine = ?7 \
              WHERE digest = ?1",
@@ -392,7 +394,7 @@ pub(crate) fn activate(conn: &Connection, record: &ModuleRecord, service: &[u8])
 
 /// Records that the module's instances are no longer reused.
 pub(crate) fn end_reuse(conn: &Connection, digest: &Digest) -> Result<(), MachineFault> {
-    sql("a module", || {
+    host_sql("a module", || {
         conn.prepare_cached("UPDATE _telegraft_modules SET reuse = 0 WHERE digest = ?1")?.execute([digest.0.as_slice()])
     })
     .map(drop)
@@ -400,7 +402,7 @@ pub(crate) fn end_reuse(conn: &Connection, digest: &Digest) -> Result<(), Machin
 
 /// The row of the active module; `None` if no module is active.
 pub(crate) fn active(conn: &Connection) -> Result<Option<ActiveRow>, MachineFault> {
-    sql("the active module", || {
+    host_sql("the active module", || {
         conn.prepare_cached("SELECT digest, service FROM _telegraft_active")?
             .query_row([], |row| Ok(ActiveRow { digest: digest_at(row, 0)?, service: row.get(1)? }))
             .optional()

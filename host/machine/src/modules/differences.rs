@@ -8,18 +8,18 @@ use rusqlite::{
     config::DbConfig,
     types::{ToSqlOutput, ValueRef},
 };
-use telegraft_sqlite::{is_guests, is_without_rowid, quote};
+use telegraft_sqlite::{is_guest_error, is_without_rowid, quote};
 
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 /// A temporary name for the first value that a row stores beyond the columns of the kept definition.
-const SURPLUS: &str = "_telegraft_surplus";
+const PROBE_COLUMN: &str = "_telegraft_surplus";
 
-fn names(conn: &Connection, select: &str, table: &str) -> rusqlite::Result<Vec<String>> {
+fn query_texts(conn: &Connection, select: &str, table: &str) -> rusqlite::Result<Vec<String>> {
     conn.prepare(select)?.query_map([table], |row| row.get(0))?.collect()
 }
 
 fn all_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
-    names(conn, "SELECT name FROM pragma_table_xinfo(?1)", table)
+    query_texts(conn, "SELECT name FROM pragma_table_xinfo(?1)", table)
 }
 
 /// A name of the table's row id; `None` if it has no row ids, or columns hide all their names.
@@ -32,26 +32,26 @@ fn rowid_name(conn: &Connection, table: &str) -> rusqlite::Result<Option<&'stati
 /// The quoted columns that make up a row, after its row id if SQL can name that. An alias of the row id gets the same
 /// value.
 pub(super) fn written_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
-    let columns = names(conn, "SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table)?;
+    let columns = query_texts(conn, "SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table)?;
     let rowid = rowid_name(conn, table)?.map(quote);
     Ok(rowid.into_iter().chain(columns.iter().map(|name| quote(name))).collect())
 }
 
 /// A table that a rollback restores in place, by writing only the rows that differ, instead of dropping and refilling
 /// it.
-pub(super) struct Staying<'a> {
+pub(super) struct InPlaceTable<'a> {
     pub name: &'a str,
     /// Its definition in the kept state.
     sql: &'a str,
     /// Empty unless columns were added since the state was kept. Otherwise two definitions, each the kept one plus the
-    /// column [`SURPLUS`]: the first with the default 0, the second with the default 1. See [`Self::restore`].
+    /// column [`PROBE_COLUMN`]: the first with the default 0, the second with the default 1. See [`Self::restore`].
     probes: Vec<String>,
 }
 
-impl<'a> Staying<'a> {
+impl<'a> InPlaceTable<'a> {
     /// Compares a table's definition `sql` in the kept state with the one that it has `current_sql`. Returns `None` if
     /// they differ by more than added columns, or if SQL cannot name its rows.
-    pub(super) fn of(
+    pub(super) fn if_possible(
         kept: &Connection,
         name: &'a str,
         sql: &'a str,
@@ -60,12 +60,12 @@ impl<'a> Staying<'a> {
         if rowid_name(kept, name)?.is_none() && !is_without_rowid(kept, name)? {
             return Ok(None);
         }
-        let table = Staying { name, sql, probes: Vec::new() };
+        let table = InPlaceTable { name, sql, probes: Vec::new() };
         if sql == current_sql {
             return Ok(Some(table));
         }
         match table.with_probes(current_sql, all_columns(kept, name)?.len()) {
-            Err(error) if is_refusal(&error) => Ok(None),
+            Err(error) if is_deterministic_error(&error) => Ok(None),
             result => result,
         }
     }
@@ -80,7 +80,7 @@ impl<'a> Staying<'a> {
         empty.execute_batch(current_sql)?;
         let table = self.name;
         let alter = |how: String| empty.execute_batch(&format!("ALTER TABLE {} {how}", quote(table)));
-        let definition = || names(&empty, "SELECT sql FROM sqlite_schema WHERE name = ?1", table);
+        let definition = || query_texts(&empty, "SELECT sql FROM sqlite_schema WHERE name = ?1", table);
         for added in all_columns(&empty, table)?.iter().skip(kept_columns).rev() {
             // An index may use such a word, which means something else without the column.
             if ROWID_NAMES.iter().chain(&["true", "false"]).any(|word| word.eq_ignore_ascii_case(added)) {
@@ -92,9 +92,9 @@ impl<'a> Staying<'a> {
             return Ok(None);
         }
         for default in 0..2 {
-            alter(format!("ADD COLUMN {SURPLUS} ANY DEFAULT {default}"))?;
+            alter(format!("ADD COLUMN {PROBE_COLUMN} ANY DEFAULT {default}"))?;
             self.probes.extend(definition()?);
-            alter(format!("DROP COLUMN {SURPLUS}"))?;
+            alter(format!("DROP COLUMN {PROBE_COLUMN}"))?;
         }
         Ok(Some(self))
     }
@@ -112,13 +112,13 @@ impl<'a> Staying<'a> {
         // and 1, so the two probes find every such row. The rows are inserted again below.
         for (default, probe) in self.probes.iter().enumerate() {
             define(probe)?;
-            conn.execute_batch(&format!("DELETE FROM {table} WHERE {SURPLUS} IS NOT {default}"))?;
+            conn.execute_batch(&format!("DELETE FROM {table} WHERE {PROBE_COLUMN} IS NOT {default}"))?;
         }
         if !self.probes.is_empty() {
             define(self.sql)?;
         }
         let columns = written_columns(kept, self.name)?;
-        let key = self.key(kept, &columns)?;
+        let key = self.key_condition(kept, &columns)?;
         let list = columns.join(", ");
         let all = format!("SELECT {list} FROM {table} NOT INDEXED");
         // All deletions come first, so that no restored row meets its unique value in another one. A query's current
@@ -128,7 +128,7 @@ impl<'a> Staying<'a> {
         for_each_row(conn, &all, |row| {
             bind(&mut find, row)?;
             let is_kept = find.raw_query().next()?.map_or(Ok(false), |old| are_same(old, row, columns.len()))?;
-            if is_kept { Ok(()) } else { execute(&mut delete, row) }
+            if is_kept { Ok(()) } else { execute_with_row(&mut delete, row) }
         })?;
         let places = vec!["?"; columns.len()].join(", ");
         let mut find = conn.prepare(&format!("SELECT 1 FROM {table} WHERE {key}"))?;
@@ -136,12 +136,12 @@ impl<'a> Staying<'a> {
         for_each_row(kept, &all, |row| {
             bind(&mut find, row)?;
             let is_there = find.raw_query().next()?.is_some();
-            if is_there { Ok(()) } else { execute(&mut insert, row) }
+            if is_there { Ok(()) } else { execute_with_row(&mut insert, row) }
         })
     }
 
     /// The condition that finds one row, if the values of its `columns` are the parameters.
-    fn key(&self, kept: &Connection, columns: &[String]) -> rusqlite::Result<String> {
+    fn key_condition(&self, kept: &Connection, columns: &[String]) -> rusqlite::Result<String> {
         if let Some(rowid) = rowid_name(kept, self.name)? {
             return Ok(format!("{rowid} = ?1"));
         }
@@ -158,8 +158,8 @@ impl<'a> Staying<'a> {
 }
 
 /// Whether the statement itself is the cause of the error, so that every replica gets the same one.
-fn is_refusal(error: &rusqlite::Error) -> bool {
-    matches!(error, rusqlite::Error::SqlInputError { .. }) || error.sqlite_error_code().is_some_and(is_guests)
+fn is_deterministic_error(error: &rusqlite::Error) -> bool {
+    matches!(error, rusqlite::Error::SqlInputError { .. }) || error.sqlite_error_code().is_some_and(is_guest_error)
 }
 
 /// Lets `edit` write to `sqlite_schema` (<https://www.sqlite.org/lang_altertable.html#otheralter>).
@@ -212,7 +212,7 @@ fn bind(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
 }
 
 /// Runs a statement whose parameters are the first values of a row.
-pub(super) fn execute(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
+pub(super) fn execute_with_row(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
     bind(statement, row)?;
     statement.raw_execute().map(drop)
 }

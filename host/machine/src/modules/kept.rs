@@ -7,10 +7,10 @@
 use std::path::Path;
 
 use rusqlite::{Connection, OpenFlags, limits::Limit};
-use telegraft_ports::{Cause, Ended};
-use telegraft_sqlite::{SQL_BYTES_MAX, copy_offsets, fault, is_guests, quote};
+use telegraft_ports::{CallAbort, Cause};
+use telegraft_sqlite::{SQL_BYTES_MAX, copy_offsets, fault, is_guest_error, quote};
 
-use super::differences::{Staying, edit_schema, execute, for_each_row, written_columns};
+use super::differences::{InPlaceTable, edit_schema, execute_with_row, for_each_row, written_columns};
 
 /// SQLite's own maximum length of a statement's text, in bytes.
 pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
@@ -21,7 +21,7 @@ pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
 ///
 /// If a table's rows cannot be written again (a generated column cannot be computed), the cause is the guest's schema,
 /// the same on every replica, so it is a rejection.
-pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result<(), Ended> {
+pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool) -> Result<(), CallAbort> {
     let put_back = || -> rusqlite::Result<()> {
         // The constraints held when the rows were written. Those that depend on the time may not hold now.
         conn.pragma_update(None, "ignore_check_constraints", true)?;
@@ -31,17 +31,19 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
         let kept = Connection::open_with_flags(from, flags)?;
         // Otherwise each lookup would lock the file.
         kept.execute_batch("BEGIN")?;
-        let kept_objects = objects(&kept)?;
-        let present = objects(conn)?;
-        let staying = if compares { staying_tables(&kept, &kept_objects, &present)? } else { Vec::new() };
+        let kept_objects = schema_objects(&kept)?;
+        let present = schema_objects(conn)?;
+        let staying = if compares { in_place_tables(&kept, &kept_objects, &present)? } else { Vec::new() };
         // A table that is restored in place stays, with those of its indexes that are the same in both states.
-        let stays = |object: &Object| {
+        let stays = |object: &SchemaObject| {
             let is_same_index = || object.kind == "index" && kept_objects.contains(object) && present.contains(object);
             staying.iter().any(|table| table.name == object.table) && (object.kind == "table" || is_same_index())
         };
         drop_all(conn, &Vec::from_iter(present.iter().filter(|object| !stays(object))))?;
         staying.iter().try_for_each(|table| table.restore(&kept, conn))?;
-        for Object { name, sql, .. } in kept_objects.iter().filter(|object| object.kind == "table" && !stays(object)) {
+        for SchemaObject { name, sql, .. } in
+            kept_objects.iter().filter(|object| object.kind == "table" && !stays(object))
+        {
             conn.execute_batch(sql)?;
             copy_rows(&kept, conn, name)?;
         }
@@ -56,7 +58,7 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
         )?;
         // Create indexes, views and triggers after the rows: this is faster, and no trigger acts on restored rows.
         for kind in ["index", "view", "trigger"] {
-            for Object { sql, .. } in kept_objects.iter().filter(|object| object.kind == kind && !stays(object)) {
+            for SchemaObject { sql, .. } in kept_objects.iter().filter(|object| object.kind == kind && !stays(object)) {
                 conn.execute_batch(sql)?;
             }
         }
@@ -69,7 +71,7 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
         .and_then(|()| conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_MAX));
     match restored.and(settings_reset.map(drop)) {
         Ok(()) => Ok(()),
-        Err(error) if error.sqlite_error_code().is_some_and(is_guests) => {
+        Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => {
             Err(Cause::KeptStateRefused { details: error.to_string() }.into())
         }
         Err(error) => Err(fault("cannot restore the kept state", error).into()),
@@ -78,7 +80,7 @@ pub(crate) fn put_back(conn: &Connection, from: &Path, compares: bool) -> Result
 
 /// A table, index, view or trigger.
 #[derive(PartialEq)]
-pub(crate) struct Object {
+pub(crate) struct SchemaObject {
     pub kind: String,
     pub name: String,
     pub sql: String,
@@ -87,27 +89,27 @@ pub(crate) struct Object {
 }
 
 /// The definitions of the guest's schema, in the order in which they were made.
-pub(crate) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
+pub(crate) fn schema_objects(conn: &Connection) -> rusqlite::Result<Vec<SchemaObject>> {
     let mut statement = conn.prepare(
         "SELECT type, name, sql, tbl_name FROM sqlite_schema WHERE sql IS NOT NULL AND substr(name, 1, 7) <> 'sqlite_' \
          AND substr(name, 1, 11) <> '_telegraft_' AND substr(tbl_name, 1, 11) <> '_telegraft_' ORDER BY rowid",
     )?;
     let rows = statement.query_map([], |row| {
-        Ok(Object { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)?, table: row.get(3)? })
+        Ok(SchemaObject { kind: row.get(0)?, name: row.get(1)?, sql: row.get(2)?, table: row.get(3)? })
     })?;
     rows.collect()
 }
 
 /// The tables among the kept `objects` that can be restored in place.
-fn staying_tables<'a>(
+fn in_place_tables<'a>(
     kept: &Connection,
-    objects: &'a [Object],
-    present: &[Object],
-) -> rusqlite::Result<Vec<Staying<'a>>> {
+    objects: &'a [SchemaObject],
+    present: &[SchemaObject],
+) -> rusqlite::Result<Vec<InPlaceTable<'a>>> {
     let mut staying = Vec::new();
-    for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
+    for SchemaObject { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
         if let Some(now) = present.iter().find(|now| now.kind == "table" && now.name == *name) {
-            staying.extend(Staying::of(kept, name, sql, &now.sql)?);
+            staying.extend(InPlaceTable::if_possible(kept, name, sql, &now.sql)?);
         }
     }
     Ok(staying)
@@ -115,7 +117,7 @@ fn staying_tables<'a>(
 
 /// Gives the rows of `sqlite_schema` the order of `objects`. That order affects results: it decides between equally
 /// good indexes, and which foreign key acts first.
-fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
+fn put_in_order(conn: &Connection, objects: &[SchemaObject]) -> rusqlite::Result<()> {
     // A table is followed by the indexes of its constraints.
     let mut select = conn.prepare(
         "SELECT rowid FROM sqlite_schema WHERE (type = ?1 AND name = ?2) OR (?1 = 'table' AND tbl_name = ?2 AND sql IS NULL) \
@@ -123,7 +125,7 @@ fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
     )?;
     let mut to_end =
         conn.prepare("UPDATE sqlite_schema SET rowid = (SELECT max(rowid) + 1 FROM sqlite_schema) WHERE rowid = ?1")?;
-    for Object { kind, name, .. } in objects {
+    for SchemaObject { kind, name, .. } in objects {
         let rows: Vec<i64> = select.query_map([kind, name], |row| row.get(0))?.collect::<Result<_, _>>()?;
         rows.into_iter().try_for_each(|row| to_end.execute([row]).map(drop))?;
     }
@@ -131,7 +133,7 @@ fn put_in_order(conn: &Connection, objects: &[Object]) -> rusqlite::Result<()> {
 }
 
 /// Drops these objects, and clears the counters of AUTOINCREMENT.
-fn drop_all(conn: &Connection, objects: &[&Object]) -> rusqlite::Result<()> {
+fn drop_all(conn: &Connection, objects: &[&SchemaObject]) -> rusqlite::Result<()> {
     // Drop triggers and views first: they may name tables. An index may be gone with its table.
     for kind in ["trigger", "view", "table", "index"] {
         for object in objects.iter().filter(|object| object.kind == kind) {
@@ -179,5 +181,5 @@ pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusq
 /// Runs the statement `insert` in `to` for each row of the query `select` in `from`.
 fn copy_all(from: &Connection, to: &Connection, select: &str, insert: &str) -> rusqlite::Result<()> {
     let mut insert = to.prepare(insert)?;
-    for_each_row(from, select, |row| execute(&mut insert, row))
+    for_each_row(from, select, |row| execute_with_row(&mut insert, row))
 }

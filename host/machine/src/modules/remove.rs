@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use prost::Message;
 use rusqlite::Connection;
-use telegraft_ports::{Cause, Digest, Ended, MachineFault};
+use telegraft_ports::{CallAbort, Cause, Digest, MachineFault};
 use telegraft_proto::{
     internal::{Activate, Remove},
     v1::{RemovedModule, RemovedModules},
@@ -23,7 +23,7 @@ use crate::{
     core::{Core, batch::Batch},
     state::{
         detail::{Detail, Part, words},
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         record::ModuleRecord,
     },
 };
@@ -46,7 +46,7 @@ const RECENT_KEPT: usize = 31;
 const OBSOLETE_MAX: usize = 32;
 
 /// Modules and rollbacks that can be removed.
-pub(crate) struct Unneeded {
+pub(crate) struct RemovalPlan {
     /// The modules, the oldest upload first.
     modules: Vec<ModuleRecord>,
     /// The number of rollbacks to give up.
@@ -55,13 +55,17 @@ pub(crate) struct Unneeded {
 
 impl Core {
     /// Removes one module, or all that are not needed.
-    pub(crate) fn remove(&self, batch: &mut Batch, remove: &Remove) -> Result<Bytes, Ended> {
+    pub(crate) fn remove(&self, batch: &mut Batch, remove: &Remove) -> Result<Bytes, CallAbort> {
         let conn = self.conn()?;
-        let plan = if remove.digest.is_empty() { unneeded(conn, remove)? } else { one(conn, &remove.digest)? };
+        let plan = if remove.digest.is_empty() {
+            plan_removal(conn, remove)?
+        } else {
+            plan_single_removal(conn, &remove.digest)?
+        };
         let plan = plan.for_one_entry();
         if plan.rollbacks > 0 {
             activations::give_up_oldest(conn, plan.rollbacks)?;
-            batch.leave_kept_states();
+            batch.schedule_kept_state_cleanup();
         }
         for module in &plan.modules {
             catalog::remove(conn, &module.digest)?;
@@ -69,9 +73,9 @@ impl Core {
         }
         if plan.rollbacks > 0 || !plan.modules.is_empty() {
             let only = if let [module] = plan.modules.as_slice() { Some(module) } else { None };
-            history::add(conn, batch.meta(), Happened::ModulesRemoved, only, plan.detail())?;
+            history::add(conn, batch.meta(), HistoryEvent::ModulesRemoved, only, plan.detail())?;
         }
-        Ok(plan.answer().encode_to_vec().into())
+        Ok(plan.to_reply().encode_to_vec().into())
     }
 
     /// Removes the obsolete modules, if the activation asks for that. The activation must be on the stack already.
@@ -89,7 +93,7 @@ impl Core {
         others.retain(|module| module.digest.0 != *activate.digest);
         others.sort_by_key(|module| Reverse(module.activated_index));
         let recent_from = others.get(RECENT_KEPT - 1).map_or(0, |module| module.activated_index);
-        let mut plan = unneeded(conn, &Remove::default())?;
+        let mut plan = plan_removal(conn, &Remove::default())?;
         // Obsolete means: activated after its last upload, and before the recent ones.
         plan.modules.retain(|module| (module.uploaded_index..recent_from).contains(&module.activated_index));
         for module in plan.for_one_entry().modules.iter().take(OBSOLETE_MAX) {
@@ -102,7 +106,7 @@ impl Core {
 }
 
 /// Plans the removal of one module. Rejects it if the module is unknown or active, or if a rollback could return to it.
-fn one(conn: &Connection, digest: &[u8]) -> Result<Unneeded, Ended> {
+fn plan_single_removal(conn: &Connection, digest: &[u8]) -> Result<RemovalPlan, CallAbort> {
     let digest = Digest::try_from(digest).map_err(|_| Cause::BadModuleDigest)?;
     let Some(module) = catalog::module(conn, &digest)? else {
         return Err(Cause::RemoveUnknown { digest: digest.to_string() }.into());
@@ -116,11 +120,11 @@ fn one(conn: &Connection, digest: &[u8]) -> Result<Unneeded, Ended> {
     if let Some(rollbacks) = activations.iter().position(|activation| activation.digest == module.digest) {
         return Err(Cause::RemoveNeeded { label, digest, rollbacks: rollbacks as u64 }.into());
     }
-    Ok(Unneeded { modules: vec![module], rollbacks: 0 })
+    Ok(RemovalPlan { modules: vec![module], rollbacks: 0 })
 }
 
 /// All modules and rollbacks that `remove` allows to be removed, ignoring its digest.
-pub(crate) fn unneeded(conn: &Connection, remove: &Remove) -> Result<Unneeded, MachineFault> {
+pub(crate) fn plan_removal(conn: &Connection, remove: &Remove) -> Result<RemovalPlan, MachineFault> {
     let activations = activations::activations(conn)?;
     // The newest activation is that of the active module, so it is no rollback.
     let wanted = remove.rollbacks.map_or(usize::MAX, |rollbacks| (rollbacks as usize).saturating_add(1));
@@ -131,12 +135,12 @@ pub(crate) fn unneeded(conn: &Connection, remove: &Remove) -> Result<Unneeded, M
     let named = newest_first.filter(|module| remove.name.is_empty() || module.name == remove.name);
     let mut modules: Vec<_> = named.skip(remove.keep as usize).filter(|module| !is_needed(module)).collect();
     modules.reverse();
-    Ok(Unneeded { modules, rollbacks: given_up.len() })
+    Ok(RemovalPlan { modules, rollbacks: given_up.len() })
 }
 
-impl Unneeded {
+impl RemovalPlan {
     /// Limits the modules to those that one entry removes: at least one, if there is any.
-    fn for_one_entry(mut self) -> Unneeded {
+    fn for_one_entry(mut self) -> RemovalPlan {
         let mut bytes = 0;
         let fits = |module: &&ModuleRecord| {
             let room = bytes < BYTES_MAX;
@@ -149,7 +153,7 @@ impl Unneeded {
     }
 
     /// The answer to the operator.
-    pub(crate) fn answer(&self) -> RemovedModules {
+    pub(crate) fn to_reply(&self) -> RemovedModules {
         let removed = |module: &ModuleRecord| RemovedModule {
             digest: module.digest.to_string(),
             name: module.name.clone(),

@@ -2,17 +2,17 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Cause, Ended, cause::Migration};
+use telegraft_ports::{CallAbort, Cause, cause::Migration};
 use telegraft_proto::{internal::Activate, v1::RolledBack};
-use telegraft_wasm::Ask;
+use telegraft_wasm::GuestRequest;
 
-use super::{activate::within, activations, catalog};
+use super::{activate::in_migration, activations, catalog};
 use crate::{
     core::{Core, batch::Batch},
     state::{
         active::ActiveModule,
         detail::{Detail, Part, words},
-        history::{self, Happened},
+        history::{self, HistoryEvent},
     },
 };
 
@@ -27,16 +27,21 @@ impl Core {
         current: &ActiveModule,
         target: ActiveModule,
         data_schema: u32,
-    ) -> Result<Bytes, Ended> {
+    ) -> Result<Bytes, CallAbort> {
         let record = &target.record;
         let index = target.record.activated_index;
         let data = if data_schema == record.schema {
             "unchanged"
         } else if current.record.name == record.name && current.prepared.downgrades() {
             let limits = batch.limits();
-            let limits = if activate.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
-            let answer = self.ask_fresh(batch, current, &limits, &Ask::Downgrade { to_schema: record.schema });
-            answer.map_err(|ended| within(ended, Migration::Downgrade, &current.label))?;
+            let limits = if activate.limits_grow { limits.for_migration(batch.meta().data_bytes) } else { limits };
+            let answer = self.call_fresh_instance(
+                batch,
+                current,
+                &limits,
+                &GuestRequest::Downgrade { to_schema: record.schema },
+            );
+            answer.map_err(|ended| in_migration(ended, Migration::Downgrade, &current.label))?;
             catalog::set_schema_version(self.conn()?, &record.name, record.schema)?;
             "downgraded"
         } else {
@@ -54,7 +59,7 @@ impl Core {
         let from = Part::Digest(from_digest.clone());
         let mut detail = vec![words(format!("from {} ", current.label)), from, words(format!(": data {data}"))];
         detail.extend(activate.step.map(|step| words(format!(", by rollout {}", step.rollout))));
-        history::add(conn, batch.meta(), Happened::RolledBack, Some(record), Detail(detail))?;
+        history::add(conn, batch.meta(), HistoryEvent::RolledBack, Some(record), Detail(detail))?;
         self.switch_to(batch, index, target)?;
         Ok(RolledBack { index, from_digest, data: data.to_owned(), ..RolledBack::default() }.encode_to_vec().into())
     }

@@ -5,65 +5,70 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use telegraft_ports::{Cause, Digest, Ended, cause::Migration};
+use telegraft_ports::{CallAbort, Cause, Digest, cause::Migration};
 use telegraft_proto::{
     internal::{Rollback, rollback::Way},
     v1::RolledBack,
 };
 use telegraft_raft::Index;
 use telegraft_sqlite::Database;
-use telegraft_wasm::Ask;
+use telegraft_wasm::GuestRequest;
 
-use super::{activate::within, activations::Activation, catalog, kept};
+use super::{activate::in_migration, activations::Activation, catalog, kept};
 use crate::{
     core::{
         Core,
-        batch::{Batch, Volatile},
+        batch::{Batch, MemoryState},
     },
     state::{
         active::ActiveModule,
         detail::{Detail, Part, words},
         files::{self, FileTotals},
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         limits::Limits,
         marks,
         published::CallChange,
         receipts,
         record::ModuleRecord,
-        schema::sql,
+        schema::host_sql,
     },
 };
 
 /// The two activations of a rollback.
-pub(crate) struct Target {
+pub(crate) struct RollbackTarget {
     pub(crate) current: Arc<ActiveModule>,
     /// The newest activation, which is undone.
-    pub(crate) top: Activation,
+    pub(crate) undone: Activation,
     /// The activation to return to.
-    pub(crate) below: Activation,
+    pub(crate) previous: Activation,
 }
 
 impl Core {
     /// Makes the previously active module active again.
-    pub(crate) fn roll_back(&mut self, batch: &mut Batch, index: Index, rollback: &Rollback) -> Result<Bytes, Ended> {
-        let Target { current, top, below } = self.rollback_target(batch.now(), rollback)?;
+    pub(crate) fn roll_back(
+        &mut self,
+        batch: &mut Batch,
+        index: Index,
+        rollback: &Rollback,
+    ) -> Result<Bytes, CallAbort> {
+        let RollbackTarget { current, undone: top, previous: below } = self.rollback_target(batch.state(), rollback)?;
         let engine = if rollback.engine.is_empty() { &self.options().engine } else { &rollback.engine }.to_owned();
         let limits = batch.limits();
-        let active = self.ready(index, &rollback.digest, below.reuse, engine, limits)?;
+        let active = self.load_for_activation(index, &rollback.digest, below.reuse, engine, limits)?;
         let writes_since_activation = batch.meta().commands.saturating_sub(top.commands);
         let schema = catalog::schema_version(self.conn()?, &active.record.name)?;
         let (data, commands_lost) = if rollback.way() == Way::KeptState {
-            self.put_back(batch, &top, rollback.compares)?;
+            self.restore_kept_state(batch, &top, rollback.compares)?;
             ("kept-state", writes_since_activation)
         } else if schema == Some(active.record.schema) {
             ("unchanged", 0)
         } else {
-            let limits = if rollback.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
+            let limits = if rollback.limits_grow { limits.for_migration(batch.meta().data_bytes) } else { limits };
             self.downgrade(batch, &current, &active.record, &limits, &top)?;
             ("downgraded", 0)
         };
         let conn = self.conn()?;
-        sql("an activation", || {
+        host_sql("an activation", || {
             conn.prepare_cached("DELETE FROM _telegraft_activations WHERE at = ?1")?.execute([top.at as i64])
         })?;
         let from = Part::Digest(current.record.digest.to_string());
@@ -72,7 +77,7 @@ impl Core {
             detail.extend([words(", writes discarded: "), Part::Count(commands_lost)]);
         }
         detail.extend(rollback.step.map(|step| words(format!(", by rollout {}", step.rollout))));
-        history::add(conn, batch.meta(), Happened::RolledBack, Some(&active.record), Detail(detail))?;
+        history::add(conn, batch.meta(), HistoryEvent::RolledBack, Some(&active.record), Detail(detail))?;
         self.switch_to(batch, index, active)?;
         let reply = RolledBack {
             module: None,
@@ -86,14 +91,14 @@ impl Core {
 
     /// Checks a rollback against the state `now`, and returns the two activations that it concerns. The module to
     /// return to is not loaded or checked yet.
-    pub(crate) fn rollback_target(&self, now: &Volatile, rollback: &Rollback) -> Result<Target, Ended> {
+    pub(crate) fn rollback_target(&self, now: &MemoryState, rollback: &Rollback) -> Result<RollbackTarget, CallAbort> {
         let Some(current) = now.active.clone() else {
             return Err(Cause::RollbackNoModule.into());
         };
         if !rollback.from.is_empty() && rollback.from != current.record.digest.0.as_slice() {
             let active = current.label.to_string();
             let digest = current.record.digest.to_string();
-            return Err(Cause::RollbackFromAnother { active, digest, meant: named(&rollback.from) }.into());
+            return Err(Cause::RollbackFromAnother { active, digest, meant: describe_digest(&rollback.from) }.into());
         }
         let mut activations = self.activations()?.into_iter();
         let (Some(top), Some(below)) = (activations.next(), activations.next()) else {
@@ -107,7 +112,7 @@ impl Core {
         if rollback.way() == Way::KeptState && !top.kept {
             return Err(Cause::RollbackNothingKept { active: current.label.to_string(), at: top.at }.into());
         }
-        Ok(Target { current, top, below })
+        Ok(RollbackTarget { current, undone: top, previous: below })
     }
 
     /// Lets the `current` module migrate the data to the schema version of the module `to`. If it cannot, the rejection
@@ -119,7 +124,7 @@ impl Core {
         to: &ModuleRecord,
         limits: &Limits,
         top: &Activation,
-    ) -> Result<(), Ended> {
+    ) -> Result<(), CallAbort> {
         if current.record.name != to.name || !current.prepared.downgrades() {
             // The rejection describes the activation, which went from the older schema version to the current one.
             let from = to.schema;
@@ -134,30 +139,31 @@ impl Core {
             };
             return Err(cause.into());
         }
-        let answer = self.ask_fresh(batch, current, limits, &Ask::Downgrade { to_schema: to.schema });
-        answer.map_err(|ended| within(ended, Migration::Downgrade, &current.label))?;
+        let answer =
+            self.call_fresh_instance(batch, current, limits, &GuestRequest::Downgrade { to_schema: to.schema });
+        answer.map_err(|ended| in_migration(ended, Migration::Downgrade, &current.label))?;
         Ok(catalog::set_schema_version(self.conn()?, &to.name, to.schema)?)
     }
 
     /// Restores the state kept at the newest activation: the guest's data, alarms, calls and files, the marks of
     /// imports, and all schema versions.
-    fn put_back(&mut self, batch: &mut Batch, top: &Activation, compares: bool) -> Result<(), Ended> {
+    fn restore_kept_state(&mut self, batch: &mut Batch, top: &Activation, compares: bool) -> Result<(), CallAbort> {
         let opened = self.keeper().open(self.keeper().image(top.at)?)?;
         let database = self.database_mut()?;
         // This is called before the restore too, so that it has happened if the restore fails halfway.
         database.schema_replaced();
-        kept::put_back(database.host(), opened.path(), compares)?;
+        kept::restore_guest_data(database.host(), opened.path(), compares)?;
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
         let received_bytes = batch.calls_mut().replace_calls(self.conn()?, kept.host())?;
-        marks::put_back(self.conn()?, kept.host())?;
-        receipts::put_back(self.conn()?, kept.host())?;
-        let file_bytes = batch.now().files.grown_since(&FileTotals::read(kept.host())?);
+        marks::restore_from_kept_state(self.conn()?, kept.host())?;
+        receipts::restore_from_kept_state(self.conn()?, kept.host())?;
+        let file_bytes = batch.state().files.grown_since(&FileTotals::read(kept.host())?);
         kept.close()?;
         // The totals of files are not updated here, because they are read again at the end of every rollback.
-        if batch.now().files.has_tables {
-            files::put_back(self.conn()?, top.at, batch.entry())?;
+        if batch.state().files.has_tables {
+            files::restore_attachments(self.conn()?, top.at, batch.entry())?;
         }
         // All events are removed. They tell of writes that are now discarded, and a subscription that resumed would
         // follow the topics of the discarded state.
@@ -173,6 +179,6 @@ impl Core {
 }
 
 /// A digest in hexadecimal, as a rollback's entry names the module.
-fn named(digest: &[u8]) -> String {
+fn describe_digest(digest: &[u8]) -> String {
     Digest::try_from(digest).map_or_else(|_| "which is no digest".to_owned(), |digest| digest.to_string())
 }

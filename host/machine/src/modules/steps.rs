@@ -9,16 +9,16 @@
 use bytes::Bytes;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
-use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_ports::{CallAbort, Cause, MachineFault};
 use telegraft_proto::internal::{RevisionTurn, RolloutStep, TakenStep, command::Body, taken_step::Outcome};
 use telegraft_raft::Index;
 
 use crate::{
     core::{
         Core,
-        batch::{Batch, Volatile},
+        batch::{Batch, MemoryState},
     },
-    state::schema::{ROLLOUTS_TABLE, has_rollouts_table, sql},
+    state::schema::{ROLLOUTS_TABLE, has_rollouts_table, host_sql},
 };
 
 /// Number of rollouts whose rows are kept: more than the directory keeps of one prefix.
@@ -28,7 +28,7 @@ const REVISIONS_ROW: i64 = -1;
 
 /// What the machine knows of one rollout.
 #[derive(Clone, Copy, Default)]
-struct Row {
+struct RolloutRow {
     /// The turn of its last step, and that step's outcome.
     turn: u64,
     outcome: Outcome,
@@ -38,13 +38,13 @@ struct Row {
 
 /// What a step is to do.
 #[derive(Clone, Copy)]
-enum Plan {
+enum StepPlan {
     /// Only answer with this outcome. The step is late, repeated or outdated.
     Answer(Outcome),
     /// Store this row, which raises the fence, and leave the active module alone.
-    Note(Row),
+    Record(RolloutRow),
     /// Activate or roll back, and then store this row.
-    Switch(Row),
+    Switch(RolloutRow),
 }
 
 /// The rollout's step that an entry is, if it is one.
@@ -58,29 +58,34 @@ fn step_of(body: &Body) -> Option<&RolloutStep> {
 
 impl Core {
     /// Whether the next entry is a step that leaves the active module alone.
-    pub(crate) fn is_idle_step(&self, now: &Volatile, body: &Body) -> Result<bool, MachineFault> {
+    pub(crate) fn is_idle_step(&self, now: &MemoryState, body: &Body) -> Result<bool, MachineFault> {
         let Some(step) = step_of(body) else { return Ok(false) };
-        Ok(!matches!(self.plan(now, now.meta.applied + 1, step, body)?, Plan::Switch(_)))
+        Ok(!matches!(self.plan_step(now, now.meta.applied + 1, step, body)?, StepPlan::Switch(_)))
     }
 
     /// Applies an activation or a rollback that is a `step`.
-    pub(crate) fn take_step(&mut self, batch: &mut Batch, step: &RolloutStep, body: &Body) -> Result<Bytes, Ended> {
+    pub(crate) fn apply_rollout_step(
+        &mut self,
+        batch: &mut Batch,
+        step: &RolloutStep,
+        body: &Body,
+    ) -> Result<Bytes, CallAbort> {
         let index = batch.meta().applied;
-        let (row, reply) = match (self.plan(batch.now(), index, step, body)?, body) {
-            (Plan::Answer(outcome), _) => return Ok(answer(outcome, &[])),
-            (Plan::Switch(row), Body::Activate(activate)) => (row, self.activate(batch, index, activate)?),
-            (Plan::Switch(row), Body::Rollback(rollback)) => (row, self.roll_back(batch, index, rollback)?),
-            (Plan::Note(row) | Plan::Switch(row), _) => (row, Bytes::new()),
+        let (row, reply) = match (self.plan_step(batch.state(), index, step, body)?, body) {
+            (StepPlan::Answer(outcome), _) => return Ok(step_reply(outcome, &[])),
+            (StepPlan::Switch(row), Body::Activate(activate)) => (row, self.activate(batch, index, activate)?),
+            (StepPlan::Switch(row), Body::Rollback(rollback)) => (row, self.roll_back(batch, index, rollback)?),
+            (StepPlan::Record(row) | StepPlan::Switch(row), _) => (row, Bytes::new()),
         };
-        write(self.conn()?, step, row)?;
-        Ok(answer(row.outcome, &reply))
+        write_row(self.conn()?, step, row)?;
+        Ok(step_reply(row.outcome, &reply))
     }
 
     /// Rejects a revision's change of settings or limits if the machine has applied a later one. Otherwise raises the
     /// fence of revisions to `turn`, even if no value changes.
-    pub(crate) fn take_turn(&self, turn: RevisionTurn) -> Result<(), Ended> {
+    pub(crate) fn check_revision_fence(&self, turn: RevisionTurn) -> Result<(), CallAbort> {
         let conn = self.conn()?;
-        let changed_rows = sql("the turn of a revision", || {
+        let changed_rows = host_sql("the turn of a revision", || {
             if !has_rollouts_table(conn)? {
                 conn.execute_batch(ROLLOUTS_TABLE)?;
             }
@@ -97,64 +102,70 @@ impl Core {
     /// then gets the answer at once, so a migration that takes longer than its driver waits is not run again.
     pub(super) fn note_refused_step(&self, body: &Body) -> Result<(), MachineFault> {
         let Some(step) = step_of(body) else { return Ok(()) };
-        let (fence, stored) = read(self.conn()?, step)?;
+        let (fence, stored) = read_fence_and_row(self.conn()?, step)?;
         // An operator may skip any entry, also a late or a repeated step. Such a step must not change the row.
         if step.turn < fence || step.turn == stored.turn {
             return Ok(());
         }
-        write(self.conn()?, step, Row { turn: step.turn, outcome: Outcome::Refused, ..stored })
+        write_row(self.conn()?, step, RolloutRow { turn: step.turn, outcome: Outcome::Refused, ..stored })
     }
 
     /// Decides what a rollout's step, the entry `body` at `index`, has to do in the state `now`. Changes nothing.
-    fn plan(&self, now: &Volatile, index: Index, step: &RolloutStep, body: &Body) -> Result<Plan, MachineFault> {
-        let (fence, stored) = read(self.conn()?, step)?;
+    fn plan_step(
+        &self,
+        now: &MemoryState,
+        index: Index,
+        step: &RolloutStep,
+        body: &Body,
+    ) -> Result<StepPlan, MachineFault> {
+        let (fence, stored) = read_fence_and_row(self.conn()?, step)?;
         let active = now.active.as_ref().map(|active| &active.record);
         if step.turn < fence {
-            return Ok(Plan::Answer(Outcome::Late));
+            return Ok(StepPlan::Answer(Outcome::Late));
         }
         if step.turn == stored.turn {
-            return Ok(Plan::Answer(stored.outcome));
+            return Ok(StepPlan::Answer(stored.outcome));
         }
         // The driver has decided on this step when another activation was in effect.
         if step.activated != active.map_or(0, |record| record.activated_index) {
-            return Ok(Plan::Answer(Outcome::Outdated));
+            return Ok(StepPlan::Answer(Outcome::Outdated));
         }
         let is_active = |digest: &[u8]| active.is_some_and(|record| record.digest.0 == digest);
         // The position of the rollout's activation on the stack: 0 if it is the newest, and `None` if the rollout has
         // made none, or it is no longer on the stack.
         let depth = self.activations()?.iter().position(|activation| activation.at == stored.activation);
-        let row = |outcome| Row { turn: step.turn, outcome, ..stored };
+        let row = |outcome| RolloutRow { turn: step.turn, outcome, ..stored };
         Ok(match body {
             Body::Activate(activate) if !is_active(&activate.digest) => {
-                Plan::Switch(Row { activation: index, ..row(Outcome::Activated) })
+                StepPlan::Switch(RolloutRow { activation: index, ..row(Outcome::Activated) })
             }
             // The module is active already, but with another setting of reuse.
             Body::Activate(activate) if active.is_some_and(|record| record.reuse != activate.reuse) => {
-                Plan::Switch(row(Outcome::Activated))
+                StepPlan::Switch(row(Outcome::Activated))
             }
             // This rollout has activated the module in an earlier turn.
-            Body::Activate(_) if depth == Some(0) => Plan::Note(row(Outcome::Activated)),
+            Body::Activate(_) if depth == Some(0) => StepPlan::Record(row(Outcome::Activated)),
             Body::Rollback(rollback) if depth == Some(0) || (step.of_all && is_active(&rollback.from)) => {
-                Plan::Switch(row(Outcome::RolledBack))
+                StepPlan::Switch(row(Outcome::RolledBack))
             }
             // A later activation lies on top of the rollout's, and is left alone.
-            Body::Rollback(_) if depth.is_some() => Plan::Note(row(Outcome::Covered)),
-            Body::Rollback(_) if stored.outcome == Outcome::RolledBack => Plan::Note(row(Outcome::RolledBack)),
-            _ => Plan::Note(row(Outcome::Unchanged)),
+            Body::Rollback(_) if depth.is_some() => StepPlan::Record(row(Outcome::Covered)),
+            Body::Rollback(_) if stored.outcome == Outcome::RolledBack => StepPlan::Record(row(Outcome::RolledBack)),
+            _ => StepPlan::Record(row(Outcome::Unchanged)),
         })
     }
 }
 
 /// The reply to a step. It begins with the `reply` of the activation or the rollback, whose fields have other numbers.
-fn answer(outcome: Outcome, reply: &[u8]) -> Bytes {
+fn step_reply(outcome: Outcome, reply: &[u8]) -> Bytes {
     [reply, &TakenStep { outcome: outcome.into() }.encode_to_vec()].concat().into()
 }
 
 /// The fence for a step, and the row of its rollout.
-fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFault> {
-    sql("the rollouts", || {
+fn read_fence_and_row(conn: &Connection, step: &RolloutStep) -> Result<(u64, RolloutRow), MachineFault> {
+    host_sql("the rollouts", || {
         if !has_rollouts_table(conn)? {
-            return Ok((0, Row::default()));
+            return Ok((0, RolloutRow::default()));
         }
         let rollout = step.rollout.cast_signed();
         let origin = step.origin.cast_signed();
@@ -166,7 +177,7 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
         let known = conn
             .prepare_cached("SELECT turn, outcome, at FROM _telegraft_rollouts WHERE rollout = ?1 AND origin = ?2")?
             .query_row([rollout, origin], |row| {
-                Ok(Row {
+                Ok(RolloutRow {
                     turn: row.get::<_, i64>(0)?.cast_unsigned(),
                     outcome: Outcome::try_from(row.get::<_, i64>(1)? as i32).unwrap_or_default(),
                     activation: row.get::<_, i64>(2)?.cast_unsigned(),
@@ -179,8 +190,8 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
 
 /// Writes the row of a step's rollout, and removes old ones. Those of another origin are from before a recovery of the
 /// cluster.
-fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineFault> {
-    sql("the rollouts", || {
+fn write_row(conn: &Connection, step: &RolloutStep, row: RolloutRow) -> Result<(), MachineFault> {
+    host_sql("the rollouts", || {
         if !has_rollouts_table(conn)? {
             conn.execute_batch(ROLLOUTS_TABLE)?;
         }
@@ -198,5 +209,5 @@ fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineF
 
 /// Removes all rows from a state with which another log begins.
 pub(crate) fn forget_all(conn: &Connection) -> Result<(), MachineFault> {
-    sql("the rollouts", || conn.execute_batch("DROP TABLE IF EXISTS _telegraft_rollouts"))
+    host_sql("the rollouts", || conn.execute_batch("DROP TABLE IF EXISTS _telegraft_rollouts"))
 }

@@ -56,7 +56,7 @@ impl MachineReader {
             let calls = Calls::read(database.host())?;
             let mut sender =
                 Sender::new(meta.applied, own_from, calls.routes(database.host())?, calls.inherited_through);
-            calls.each_head(database.host(), |call| sender.add(call, now_us))?;
+            calls.for_each_pending(database.host(), |call| sender.add(call, now_us))?;
             Ok(sender)
         })
     }
@@ -89,13 +89,13 @@ impl MachineReader {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn fill(&self, slots: &mut [Slot]) -> Result<bool, MachineFault> {
+    pub fn fill_slots(&self, slots: &mut [Slot]) -> Result<bool, MachineFault> {
         self.read(|database, meta| {
             for slot in slots.iter_mut().filter(|slot| slot.call.is_none()) {
                 if slot.index > meta.applied {
                     return Ok(false);
                 }
-                slot.call = Calls::whole(database.host(), slot.id)?.map(Arc::new);
+                slot.call = Calls::read_with_body(database.host(), slot.id)?.map(Arc::new);
             }
             Ok(true)
         })
@@ -123,7 +123,7 @@ impl MachineReader {
                     list.next_page_token = last.to_string();
                     break;
                 }
-                bytes += list.calls.push_mut(Calls::listed(database.host(), id, state)?).encoded_len();
+                bytes += list.calls.push_mut(Calls::read_listed_call(database.host(), id, state)?).encoded_len();
                 last = id;
             }
             Ok(list)

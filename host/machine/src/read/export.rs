@@ -12,14 +12,14 @@ use telegraft_ports::{Cancellation, Digest, MachineFault};
 use telegraft_proto::v1::ExportedFile;
 use telegraft_rows::{Kind, Style, ValueRef, Writer};
 use telegraft_sqlite::{
-    Background, Database, Sink, SqlEnd, SqlLimits, StoreError, fault, files::file_fault, on_large_stack, quote,
+    BackgroundWork, Database, Sink, SqlEnd, SqlLimits, StoreError, fault, files::file_fault, on_large_stack, quote,
 };
 
 use super::{reader::MachineReader, select::SelectError};
 use crate::{
     modules::{
         catalog,
-        kept::{self, Object},
+        kept::{self, SchemaObject},
     },
     state::{
         limits::Limits,
@@ -71,7 +71,7 @@ impl MachineReader {
         cancellation: &Cancellation,
     ) -> Result<Option<Result<ExportedFile, SelectError>>, MachineFault> {
         let file = File::create_new(path).map_err(|error| file_fault("create", path, error))?;
-        let _priority = Background::begin();
+        let _priority = BackgroundWork::begin();
         let exported = on_large_stack(|| match what {
             Export::Database => self.export_database(path, cancellation).map(Ok),
             Export::Table(table, style) => {
@@ -103,17 +103,17 @@ impl MachineReader {
     ) -> Result<Result<ExportedFile, SelectError>, MachineFault> {
         let Destination { file, path } = destination;
         self.read(|database, meta| {
-            database.see_schema()?;
-            let kinds = schema::sql("a table's columns", || kinds(database.host(), table))?;
-            let mut sink = ToFile { file, path, style, kinds, writer: Err(io::ErrorKind::NotFound.into()), rows: 0 };
+            database.refresh_schema()?;
+            let kinds = schema::host_sql("a table's columns", || column_kinds(database.host(), table))?;
+            let mut sink = FileSink { file, path, style, kinds, writer: Err(io::ErrorKind::NotFound.into()), rows: 0 };
             database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
             let ended = database.stream(sql, &mut sink);
             database.leave_guest();
             if let Err(end) = ended {
-                return SelectError::of(end).map(Err);
+                return SelectError::from_sql_end(end).map(Err);
             }
             let finished = sink.writer.and_then(|writer| {
-                let guarded = writer.guarded();
+                let guarded = writer.guarded_count();
                 writer.into_inner().flush().map(|()| guarded)
             });
             let guarded = finished.map_err(|error| file_fault("write", path, error))?;
@@ -156,18 +156,18 @@ pub(crate) fn application_id(module: &str) -> i32 {
 }
 
 /// The kinds of a table's columns. None for a view, whose columns are known only by compiling it.
-fn kinds(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Kind>> {
+fn column_kinds(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Kind>> {
     let mut statement = conn.prepare(
         "SELECT c.type FROM sqlite_schema AS t CROSS JOIN pragma_table_xinfo(t.name) AS c \
          WHERE t.type = 'table' AND t.name = ?1 COLLATE NOCASE ORDER BY c.cid",
     )?;
-    statement.query_map([table], |row| Ok(Kind::of(&row.get::<_, String>(0)?)))?.collect()
+    statement.query_map([table], |row| Ok(Kind::from_declared_type(&row.get::<_, String>(0)?)))?.collect()
 }
 
 /// Opens the file of an exported database, in a transaction. It has a module's SQL functions, which definitions may
 /// use.
 fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Database> {
-    let mut copy = Database::open_aside(path)?;
+    let mut copy = Database::open_replacement(path)?;
     copy.interrupt_when(cancellation)?;
     let conn = copy.host();
     conn.pragma_update(None, "synchronous", "OFF")?;
@@ -182,10 +182,10 @@ fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Databa
 }
 
 /// Copies the module's tables and their counters. Returns all its definitions, and the number of rows.
-fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<Object>, u64)> {
-    let objects = kept::objects(from)?;
+fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<SchemaObject>, u64)> {
+    let objects = kept::schema_objects(from)?;
     let before = to.total_changes();
-    for Object { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
+    for SchemaObject { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
         to.execute_batch(sql)?;
         kept::copy_rows(from, to, name)?;
     }
@@ -197,7 +197,7 @@ fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<Obje
 }
 
 /// Writes the rows of a statement to a file.
-struct ToFile<'a> {
+struct FileSink<'a> {
     file: &'a File,
     path: &'a Path,
     style: Style,
@@ -207,7 +207,7 @@ struct ToFile<'a> {
     rows: u64,
 }
 
-impl Sink for ToFile<'_> {
+impl Sink for FileSink<'_> {
     fn begin(&mut self, statement: &Statement<'_>) {
         let kinds = self.kinds.iter().copied().chain(std::iter::repeat(Kind::Any));
         let columns: Vec<_> = statement.column_names().map(str::to_owned).zip(kinds).collect();

@@ -7,7 +7,7 @@ use telegraft_ports::MachineFault;
 use telegraft_sqlite::stored_files::{self, Linker, StoredFile};
 
 use super::reader::MachineReader;
-use crate::state::{files::FileTotals, schema::sql};
+use crate::state::{files::FileTotals, schema::host_sql};
 
 impl MachineReader {
     /// Sets what makes the links of reads. Only the first call has an effect.
@@ -42,7 +42,7 @@ impl MachineReader {
     fn read_files<T: Default>(&self, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T, MachineFault> {
         self.read(|database, _| {
             let conn = database.host();
-            sql("the files", || if stored_files::has_tables(conn)? { read(conn) } else { Ok(T::default()) })
+            host_sql("the files", || if stored_files::has_tables(conn)? { read(conn) } else { Ok(T::default()) })
         })
     }
 }

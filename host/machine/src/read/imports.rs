@@ -8,7 +8,7 @@ use super::reader::MachineReader;
 use crate::state::{
     limits::{self, Limits},
     marks,
-    schema::sql,
+    schema::host_sql,
 };
 
 const TABLE: &str = "
@@ -40,7 +40,7 @@ impl MachineReader {
             Ok(Orphans { table: row.get(0)?, parent: row.get(1)?, rows: row.get::<_, i64>(2)?.unsigned_abs() })
         };
         self.read(|database, _| {
-            sql("the foreign keys", || database.host().prepare(ORPHANS)?.query_map([table], one)?.collect())
+            host_sql("the foreign keys", || database.host().prepare(ORPHANS)?.query_map([table], one)?.collect())
         })
     }
 
@@ -52,7 +52,9 @@ impl MachineReader {
     pub fn import_progress(&self, table: &str, id: &str) -> Result<Option<ImportProgress>, MachineFault> {
         self.read(|database, _| {
             let conn = database.host();
-            let Some(described) = sql("the columns of a table", || describe(conn, table))? else { return Ok(None) };
+            let Some(described) = host_sql("the columns of a table", || describe_table(conn, table))? else {
+                return Ok(None);
+            };
             let mark = marks::read(conn, &table.to_ascii_lowercase(), id)?;
             let value_bytes_max = limits::read(conn)?.unwrap_or(Limits::DEFAULT).value_bytes;
             Ok(Some(ImportProgress { mark, value_bytes_max, ..described }))
@@ -60,7 +62,7 @@ impl MachineReader {
     }
 }
 
-fn describe(conn: &Connection, table: &str) -> rusqlite::Result<Option<ImportProgress>> {
+fn describe_table(conn: &Connection, table: &str) -> rusqlite::Result<Option<ImportProgress>> {
     let found = conn.query_row(TABLE, [table], |row| Ok((row.get(0)?, row.get(1)?))).optional()?;
     let Some((table, definition)): Option<(String, String)> = found else { return Ok(None) };
     let mut select = conn.prepare(COLUMNS)?;

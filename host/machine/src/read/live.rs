@@ -6,11 +6,11 @@ use telegraft_raft::Index;
 
 use super::{
     reader::MachineReader,
-    subscription::{Position, Rewound, Subscription},
+    subscription::{Position, RewoundSubscription, Subscription},
 };
 use crate::state::{
     live::{
-        AlarmSummary, Live,
+        AlarmSummary, EventsAndAlarms,
         alarms::AlarmKey,
         events::{self, EventRange},
     },
@@ -42,9 +42,9 @@ impl MachineReader {
     /// The outer error is a failure of the host.
     pub fn events(&self, after: Index, bytes_max: usize) -> Result<Result<EventRange, OutsideWindow>, MachineFault> {
         self.read(|database, meta| {
-            let live = Live::read(database.host())?;
-            if after < live.removed {
-                return Ok(Err(OutsideWindow { oldest: Position::end_of(live.removed) }));
+            let live = EventsAndAlarms::read(database.host())?;
+            if after < live.removed_through {
+                return Ok(Err(OutsideWindow { oldest: Position::end_of(live.removed_through) }));
             }
             if !live.has_tables {
                 return Ok(Ok(EventRange { after, through: meta.applied.max(after), entries: Vec::new() }));
@@ -61,9 +61,9 @@ impl MachineReader {
     /// Only for failures of the host.
     pub fn events_since(&self, time_us: u64, latest: Index) -> Result<Index, MachineFault> {
         self.read(|database, _| {
-            let live = Live::read(database.host())?;
+            let live = EventsAndAlarms::read(database.host())?;
             let before = if live.has_tables { events::last_before(database.host(), time_us)? } else { 0 };
-            Ok(before.min(latest).max(live.removed))
+            Ok(before.min(latest).max(live.removed_through))
         })
     }
 
@@ -78,7 +78,7 @@ impl MachineReader {
         selected: Subscription,
         to: Position,
         cancellation: &Cancellation,
-    ) -> Result<Option<Result<Rewound, OutsideWindow>>, MachineFault> {
+    ) -> Result<Option<Result<RewoundSubscription, OutsideWindow>>, MachineFault> {
         let mut after = to.complete_through();
         let last = selected.position().index;
         let mut rewind = selected.clone().rewind(to);
@@ -93,12 +93,12 @@ impl MachineReader {
             if range.through == after {
                 return Err(MachineFault::new(format!("the state at index {last}, which a read has seen, is gone")));
             }
-            range.entries.iter().for_each(|entry| rewind.see(entry));
+            range.entries.iter().for_each(|entry| rewind.observe(entry));
             after = range.through;
         }
         match rewind.may_skip_to() {
             Some(recheck) => self.rewind(selected, recheck, cancellation),
-            None => Ok(Some(Ok(rewind.end()))),
+            None => Ok(Some(Ok(rewind.finish()))),
         }
     }
 
@@ -107,8 +107,8 @@ impl MachineReader {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn live(&self) -> Result<(Index, Live), MachineFault> {
-        self.read(|database, meta| Ok((meta.applied, Live::read(database.host())?)))
+    pub fn live(&self) -> Result<(Index, EventsAndAlarms), MachineFault> {
+        self.read(|database, meta| Ok((meta.applied, EventsAndAlarms::read(database.host())?)))
     }
 
     /// A summary of the alarms as of the newest applied entry, even if readers cannot see that yet. Cheap.
@@ -129,7 +129,7 @@ impl MachineReader {
         limit: usize,
     ) -> Result<(Index, AlarmSummary, Vec<Alarm>), MachineFault> {
         self.read(|database, meta| {
-            let live = Live::read(database.host())?;
+            let live = EventsAndAlarms::read(database.host())?;
             Ok((meta.applied, live.alarms, live.list_alarms(database.host(), after, limit)?))
         })
     }

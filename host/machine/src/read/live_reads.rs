@@ -25,8 +25,8 @@ use telegraft_sqlite::{EVERYTHING, Mark};
 
 pub use super::live_table::LiveDigest;
 use super::{
-    live_table::{Known, RunRecord, Table, measure, name_of},
-    reader::{MachineReader, Moment},
+    live_table::{LaneTable, ResultComparison, RunRecord, digest_and_size, read_name},
+    reader::{MachineReader, ReadSession},
     short::Read,
 };
 use crate::state::published::ChangeListener;
@@ -34,14 +34,14 @@ use crate::state::published::ChangeListener;
 /// Maximum size of the results that a client gets at once, in bytes.
 pub const LIVE_BYTES_MAX: usize = 32 << 20;
 /// Number of marks that wait for a turn, above which all reads run again instead.
-const WAITING_MAX: usize = 16_384;
+const PENDING_MARKS_MAX: usize = 16_384;
 /// Time after which a turn takes no further client, so that other reads get the thread, and the next clients a newer
 /// state.
-const SLICE: Duration = Duration::from_millis(10);
+const TURN_TIME_SLICE: Duration = Duration::from_millis(10);
 /// A client whose reads together take longer than this moves to the slow lane.
-const SLOW: Duration = Duration::from_millis(25);
+const SLOW_THRESHOLD: Duration = Duration::from_millis(25);
 /// A client whose reads together take less than this moves back to the quick lane. The gap keeps it from flapping.
-const QUICK: Duration = Duration::from_millis(15);
+const QUICK_THRESHOLD: Duration = Duration::from_millis(15);
 /// A generous estimate of the time of a SQL step, in nanoseconds.
 const STEP_NS: u64 = 200;
 
@@ -94,24 +94,24 @@ type Reply = Box<dyn FnOnce(Result<LiveUpdate, LiveEnd>) + Send>;
 
 /// The changes that a lane's table may not reflect yet.
 #[derive(Default)]
-struct Heard {
+struct PendingChanges {
     /// For each mark of changed rows: the newest entry that has it, and when the mark was first heard of.
     marks: HashMap<Mark, (Index, Instant)>,
     /// The newest entry whose marks are no longer held here. A read must not run in a state older than this, because no
     /// mark would have it run again afterwards.
-    dropped: Index,
+    dropped_through: Index,
     /// Whether marks are kept at all. The slow lane is mostly empty, and does not listen while it is.
     is_listening: bool,
 }
 
-impl Heard {
+impl PendingChanges {
     /// Takes the marks of entries up to `through`. Returns whether it has kept them.
     fn add(&mut self, through: Index, marks: &[Mark], now: Instant) -> bool {
         if !self.is_listening {
-            self.dropped = self.dropped.max(through);
+            self.dropped_through = self.dropped_through.max(through);
             return false;
         }
-        let marks: &[Mark] = if self.marks.len() + marks.len() > WAITING_MAX { &[EVERYTHING] } else { marks };
+        let marks: &[Mark] = if self.marks.len() + marks.len() > PENDING_MARKS_MAX { &[EVERYTHING] } else { marks };
         for mark in marks {
             let (newest, _) = self.marks.entry(*mark).or_insert((through, now));
             *newest = through.max(*newest);
@@ -121,12 +121,12 @@ impl Heard {
 }
 
 /// The state of one turn: one pass over the due clients of a lane, in one state of the machine.
-struct Turn<'t> {
+struct LiveTurn<'t> {
     lane: LiveLane,
     clock: &'t mut dyn FnMut() -> Duration,
     work: LiveWork,
     /// The time of its longest run.
-    longest: Duration,
+    longest_run: Duration,
 }
 
 /// What one run of a read has produced.
@@ -138,9 +138,9 @@ struct RunResult {
     time: Duration,
 }
 
-impl Turn<'_> {
+impl LiveTurn<'_> {
     /// Runs a read, and measures it.
-    fn run(&mut self, moment: &mut Moment<'_>, read: &Read) -> Result<RunResult, LiveEnd> {
+    fn run(&mut self, moment: &mut ReadSession<'_>, read: &Read) -> Result<RunResult, LiveEnd> {
         let started_at = (self.clock)();
         let (_, steps_before) = moment.shared_statements();
         let (outcome, marks) = moment.run(read).map_err(LiveEnd::Fault)?.ok_or(LiveEnd::Canceled)?;
@@ -148,8 +148,8 @@ impl Turn<'_> {
         let (shared_statements, steps) = moment.shared_statements();
         // A read is not quick merely because an earlier run has paid for a slow statement that they share. In the other
         // lane it would have to run that statement itself, so the estimated time that it has saved counts too.
-        let saved = Duration::from_nanos((steps - steps_before).saturating_mul(STEP_NS)).min(self.longest);
-        self.longest = self.longest.max(time);
+        let saved = Duration::from_nanos((steps - steps_before).saturating_mul(STEP_NS)).min(self.longest_run);
+        self.longest_run = self.longest_run.max(time);
         self.work = LiveWork { runs: self.work.runs + 1, shared_statements };
         Ok(RunResult { outcome, marks, time: time.max(saved) })
     }
@@ -159,19 +159,19 @@ impl Turn<'_> {
 pub struct LiveReads {
     reader: MachineReader,
     wake: Box<dyn Fn(LiveLane) + Send + Sync>,
-    heard: [Mutex<Heard>; 2],
-    tables: Mutex<[Table<Reply>; 2]>,
+    pending_changes: [Mutex<PendingChanges>; 2],
+    tables: Mutex<[LaneTable<Reply>; 2]>,
     next_client: AtomicU64,
-    is_untidy: AtomicBool,
+    needs_tidy: AtomicBool,
     /// Each is held during a turn of its lane. A turn that was canceled may still be running when the next one is due.
-    turns: [Mutex<()>; 2],
+    turn_locks: [Mutex<()>; 2],
 }
 
 impl ChangeListener for LiveReads {
-    fn hear(&self, through: Index, marks: Vec<Mark>) {
+    fn on_changes(&self, through: Index, marks: Vec<Mark>) {
         let now = Instant::now();
         for lane in [LiveLane::Quick, LiveLane::Slow] {
-            if self.heard[lane as usize].lock().add(through, &marks, now) {
+            if self.pending_changes[lane as usize].lock().add(through, &marks, now) {
                 (self.wake)(lane);
             }
         }
@@ -187,51 +187,60 @@ impl MachineReader {
 }
 
 impl LiveReads {
-    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever [`Self::needed`] may have
+    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever [`Self::index_for_next_turn`] may have
     /// changed.
     pub fn new(reader: MachineReader, wake: impl Fn(LiveLane) + Send + Sync + 'static) -> Arc<Self> {
-        let heard = [true, false].map(|is_listening| Mutex::new(Heard { is_listening, ..Heard::default() }));
+        let heard =
+            [true, false].map(|is_listening| Mutex::new(PendingChanges { is_listening, ..PendingChanges::default() }));
         let (tables, next_client, is_untidy, turns) = Default::default();
-        let live_reads = Arc::new(Self { reader, wake: Box::new(wake), heard, tables, next_client, is_untidy, turns });
+        let live_reads = Arc::new(Self {
+            reader,
+            wake: Box::new(wake),
+            pending_changes: heard,
+            tables,
+            next_client,
+            needs_tidy: is_untidy,
+            turn_locks: turns,
+        });
         let listening_after = live_reads.reader.listen_to_changes(&live_reads);
-        for heard in &live_reads.heard {
+        for heard in &live_reads.pending_changes {
             let mut heard = heard.lock();
-            heard.dropped = heard.dropped.max(listening_after);
+            heard.dropped_through = heard.dropped_through.max(listening_after);
         }
         live_reads
     }
 
-    fn table(&self, lane: LiveLane) -> MappedMutexGuard<'_, Table<Reply>> {
+    fn table(&self, lane: LiveLane) -> MappedMutexGuard<'_, LaneTable<Reply>> {
         MutexGuard::map(self.tables.lock(), |tables| &mut tables[lane as usize])
     }
 
     /// Adds a client whose results must be of at least this `index`, and returns its number. Each read comes with the
     /// digest of the result that the client already has, if any.
-    pub fn add(&self, reads: Vec<(Read, Option<LiveDigest>)>, index: Index) -> u64 {
-        let named: Vec<_> = reads.into_iter().map(|(read, known)| (name_of(&read), read, known)).collect();
+    pub fn add_client(&self, reads: Vec<(Read, Option<LiveDigest>)>, index: Index) -> u64 {
+        let named: Vec<_> = reads.into_iter().map(|(read, known)| (read_name(&read), read, known)).collect();
         let id = self.next_client.fetch_add(1, Relaxed);
         // A web page comes back as a new client whenever it adds a read, so it starts in the lane that its reads are
         // known to need.
-        let is_slow = self.table(LiveLane::Slow).time_of(named.iter().map(|(name, ..)| *name)) > SLOW;
+        let is_slow = self.table(LiveLane::Slow).total_run_time(named.iter().map(|(name, ..)| *name)) > SLOW_THRESHOLD;
         self.table(if is_slow { LiveLane::Slow } else { LiveLane::Quick }).add(id, named, index);
         id
     }
 
     /// Removes a client.
-    pub fn remove(&self, client: u64) {
+    pub fn remove_client(&self, client: u64) {
         for table in self.tables.lock().iter_mut() {
             table.remove(client);
         }
-        self.is_untidy.store(true, Relaxed);
+        self.needs_tidy.store(true, Relaxed);
     }
 
     /// Asks for the client's next update: a turn calls `reply` as soon as one of the client's results differs. The
     /// first request of a client is answered even if none differs.
-    pub fn ask(&self, client: u64, reply: impl FnOnce(Result<LiveUpdate, LiveEnd>) + Send + 'static) {
+    pub fn request_update(&self, client: u64, reply: impl FnOnce(Result<LiveUpdate, LiveEnd>) + Send + 'static) {
         let mut tables = self.tables.lock();
         let is_slow = tables[LiveLane::Slow as usize].clients.contains_key(&client);
         let lane = if is_slow { LiveLane::Slow } else { LiveLane::Quick };
-        if tables[lane as usize].ask(client, Box::new(reply)) {
+        if tables[lane as usize].set_reply(client, Box::new(reply)) {
             drop(tables);
             (self.wake)(lane);
         }
@@ -239,11 +248,11 @@ impl LiveReads {
 
     /// Number of different reads. One that both lanes have counts twice.
     pub fn count(&self) -> usize {
-        self.tables.lock().iter().map(Table::len).sum()
+        self.tables.lock().iter().map(LaneTable::len).sum()
     }
 
     /// Frees what no client has needed since the last call, and has links renewed. Call it about every second, and
-    /// never during [`Self::needed`].
+    /// never during [`Self::index_for_next_turn`].
     pub fn tidy(&self) {
         let period = self.link_period();
         for lane in [LiveLane::Quick, LiveLane::Slow] {
@@ -251,16 +260,16 @@ impl LiveReads {
                 (self.wake)(lane);
             }
         }
-        if self.is_untidy.swap(false, Relaxed) {
+        if self.needs_tidy.swap(false, Relaxed) {
             for table in self.tables.lock().iter_mut() {
-                self.is_untidy.fetch_or(table.tidy(), Relaxed);
+                self.needs_tidy.fetch_or(table.tidy(), Relaxed);
             }
         }
         // The slow lane stops keeping marks when it has no reads. That is safe between turns, because only a turn adds
         // runs, and it turns listening on first.
-        if let Some(_no_turn) = self.turns[LiveLane::Slow as usize].try_lock() {
+        if let Some(_no_turn) = self.turn_locks[LiveLane::Slow as usize].try_lock() {
             let reads = self.table(LiveLane::Slow).len();
-            self.heard[LiveLane::Slow as usize].lock().is_listening &= reads > 0;
+            self.pending_changes[LiveLane::Slow as usize].lock().is_listening &= reads > 0;
         }
     }
 
@@ -272,12 +281,12 @@ impl LiveReads {
     }
 
     /// The entry that readers must see for the next turn of a lane; `None` if no client is due there.
-    pub fn needed(&self, lane: LiveLane) -> Option<Index> {
+    pub fn index_for_next_turn(&self, lane: LiveLane) -> Option<Index> {
         // The changes are taken only while no turn is running. A running turn would miss those that are dropped here,
         // for the runs that it has yet to record.
-        let dropped = match self.turns[lane as usize].try_lock() {
+        let dropped = match self.turn_locks[lane as usize].try_lock() {
             Some(_no_turn) => self.take_changes(lane, Index::MAX),
-            None => self.heard[lane as usize].lock().dropped,
+            None => self.pending_changes[lane as usize].lock().dropped_through,
         };
         let table = self.table(lane);
         Some(table.clients.get(table.due.front()?).map_or(dropped, |client| client.index.max(dropped)))
@@ -285,25 +294,25 @@ impl LiveReads {
 
     /// Passes the pending changes to a lane's table, which marks the affected reads as outdated. Changes by entries
     /// after `index` also stay pending, because the reads that are about to run in the state at `index` will not
-    /// reflect them. Returns [`Heard::dropped`].
+    /// reflect them. Returns [`PendingChanges::dropped_through`].
     fn take_changes(&self, lane: LiveLane, index: Index) -> Index {
-        let mut heard = self.heard[lane as usize].lock();
+        let mut heard = self.pending_changes[lane as usize].lock();
         let now = Instant::now();
         let marks = mem::take(&mut heard.marks);
         for (&mark, &(through, _)) in &marks {
             if through > index {
                 heard.marks.insert(mark, (through, now));
             } else {
-                heard.dropped = heard.dropped.max(through);
+                heard.dropped_through = heard.dropped_through.max(through);
             }
         }
-        let dropped = heard.dropped;
+        let dropped = heard.dropped_through;
         drop(heard);
         let period = self.link_period();
         let mut table = self.table(lane);
         table.renew_links(period, now);
         for (mark, (through, heard_at)) in marks {
-            table.change(mark, through, heard_at);
+            table.invalidate(mark, through, heard_at);
         }
         dropped
     }
@@ -314,16 +323,16 @@ impl LiveReads {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn turn(
+    pub fn run_turn(
         &self,
         lane: LiveLane,
         cancellation: &Cancellation,
         mut clock: impl FnMut() -> Duration,
     ) -> Result<LiveWork, MachineFault> {
-        let turn_guard = self.turns[lane as usize].lock();
-        self.heard[lane as usize].lock().is_listening = true;
-        let mut turn = Turn { lane, clock: &mut clock, work: LiveWork::default(), longest: Duration::ZERO };
-        let served = self.reader.at_one_moment(cancellation, |moment| {
+        let turn_guard = self.turn_locks[lane as usize].lock();
+        self.pending_changes[lane as usize].lock().is_listening = true;
+        let mut turn = LiveTurn { lane, clock: &mut clock, work: LiveWork::default(), longest_run: Duration::ZERO };
+        let served = self.reader.with_read_session(cancellation, |moment| {
             // This state is older than a change whose marks are gone, so no read may run in it.
             if self.take_changes(lane, moment.index()) > moment.index() {
                 return Ok(());
@@ -334,13 +343,13 @@ impl LiveReads {
             while self.serve_next(moment, &mut turn)?
                 && !moment.is_over
                 && !cancellation.is_canceled()
-                && (turn.clock)() < started_at + turn.longest + SLICE
+                && (turn.clock)() < started_at + turn.longest_run + TURN_TIME_SLICE
             {}
             Ok(())
         });
         drop(turn_guard);
-        self.is_untidy.store(true, Relaxed);
-        // The caller of a canceled turn may be gone, and `needed` has not looked at the changes while the turn ran. So
+        self.needs_tidy.store(true, Relaxed);
+        // The caller of a canceled turn may be gone, and `index_for_next_turn` has not looked at the changes while the turn ran. So
         // the lane is woken again.
         if cancellation.is_canceled() {
             (self.wake)(lane);
@@ -362,7 +371,7 @@ impl LiveReads {
     }
 
     /// Serves the client that has waited longest. Returns whether the turn can continue with another client.
-    fn serve_next(&self, moment: &mut Moment<'_>, turn: &mut Turn<'_>) -> Result<bool, MachineFault> {
+    fn serve_next(&self, moment: &mut ReadSession<'_>, turn: &mut LiveTurn<'_>) -> Result<bool, MachineFault> {
         let lane = turn.lane;
         let mut table = self.table(lane);
         let Some(id) = table.due.pop_front() else { return Ok(false) };
@@ -376,8 +385,8 @@ impl LiveReads {
             self.change_lane(id, lane);
             return Ok(true);
         }
-        let begins_late = turn.longest > SLICE;
-        let update = if needs_newer_state { Ok(None) } else { self.differences(moment, &reads, turn) };
+        let begins_late = turn.longest_run > TURN_TIME_SLICE;
+        let update = if needs_newer_state { Ok(None) } else { self.changed_results(moment, &reads, turn) };
         let update = match update {
             // Another client has used up the turn's time. This one is not to blame, and begins the next turn.
             Err(LiveEnd::Canceled) if begins_late => Ok(None),
@@ -402,7 +411,7 @@ impl LiveReads {
         update: Result<Option<LiveUpdate>, LiveEnd>,
     ) -> Result<bool, MachineFault> {
         let table = &mut *self.table(lane);
-        let time = table.time_of(reads.iter().map(|(name, _)| *name));
+        let time = table.total_run_time(reads.iter().map(|(name, _)| *name));
         // A fault is reported both to the client and to the caller of the turn.
         let can_continue = if let Err(LiveEnd::Fault(fault)) = &update { Err(fault.clone()) } else { Ok(true) };
         // The client may have been removed while its reads ran.
@@ -416,7 +425,7 @@ impl LiveReads {
             results.iter().for_each(|(place, digest, _)| client.reads[*place].1 = Some(*digest));
             client.index = *index;
             client.is_behind = false;
-            client.is_misplaced = if lane == LiveLane::Quick { time > SLOW } else { time < QUICK };
+            client.is_misplaced = if lane == LiveLane::Quick { time > SLOW_THRESHOLD } else { time < QUICK_THRESHOLD };
             *delay = client.since.elapsed();
             is_news = mem::take(&mut client.is_new) || !results.is_empty();
         }
@@ -428,25 +437,25 @@ impl LiveReads {
     }
 
     /// Finds the results that differ from those that a client has, and runs the reads for which no valid result is
-    /// cached. `reads` are as in `Client::reads`. `None` if a read is no longer in the table, because the client has
+    /// cached. `reads` are as in `Client::key_read_by`. `None` if a read is no longer in the table, because the client has
     /// left the lane.
-    fn differences(
+    fn changed_results(
         &self,
-        moment: &mut Moment<'_>,
+        moment: &mut ReadSession<'_>,
         reads: &[(LiveDigest, Option<LiveDigest>)],
-        turn: &mut Turn<'_>,
+        turn: &mut LiveTurn<'_>,
     ) -> Result<Option<LiveUpdate>, LiveEnd> {
         let mut update = LiveUpdate { index: moment.index(), ..LiveUpdate::default() };
         for (place, &(name, known)) in reads.iter().enumerate() {
             let compared = self.table(turn.lane).compare(name, known);
             let (digest, bytes, outcome) = match compared {
                 None => return Ok(None),
-                Some(Known::Same) => continue,
-                Some(Known::Other { digest, bytes, outcome }) => (digest, bytes, outcome),
-                Some(Known::Nothing(_)) if moment.is_over => return Err(LiveEnd::Interrupted),
-                Some(Known::Nothing(read)) => {
+                Some(ResultComparison::Same) => continue,
+                Some(ResultComparison::Changed { digest, bytes, outcome }) => (digest, bytes, outcome),
+                Some(ResultComparison::MustRun(_)) if moment.is_over => return Err(LiveEnd::Interrupted),
+                Some(ResultComparison::MustRun(read)) => {
                     let RunResult { outcome, marks, time } = turn.run(moment, &read)?;
-                    let (digest, bytes) = measure(&outcome);
+                    let (digest, bytes) = digest_and_size(&outcome);
                     let run = RunRecord { index: update.index, marks, time, digest, bytes };
                     self.table(turn.lane).record(name, run, &outcome);
                     (digest, bytes, outcome)

@@ -10,7 +10,7 @@ use std::{
 use prost::Message as _;
 use telegraft_ports::{
     Outcome,
-    memory::{HOST, Held, Holder},
+    memory::{HOST, Holder, MemoryReservation},
 };
 use telegraft_raft::Index;
 use telegraft_sqlite::{Mark, mark_of_links};
@@ -25,27 +25,27 @@ pub type LiveDigest = [u8; 16];
 const LINGERING_BYTES_MAX: usize = 1 << 10;
 
 /// A read that clients share.
-struct Shared {
+struct SharedRead {
     read: Arc<Read>,
     clients: BTreeSet<u64>,
     /// The read's newest run; `None` if the read must run.
-    run: Option<Run>,
-    /// Whether nothing has happened to it since the last [`Table::tidy`].
+    run: Option<CachedRun>,
+    /// Whether nothing has happened to it since the last [`LaneTable::tidy`].
     is_idle: bool,
 }
 
 /// The newest run of a read, whose result still holds.
-struct Run {
+struct CachedRun {
     index: Index,
     marks: Vec<Mark>,
     time: Duration,
     digest: LiveDigest,
     /// The result with its size in bytes and its share of the host's memory. It is kept only for a moment, for the
     /// read's other clients.
-    outcome: Option<(Outcome, usize, Held)>,
+    outcome: Option<(Outcome, usize, MemoryReservation)>,
 }
 
-/// What [`Table::record`] is told about a run of a read.
+/// What [`LaneTable::record`] is told about a run of a read.
 pub(super) struct RunRecord {
     /// The index of the state in which the read has run.
     pub index: Index,
@@ -77,18 +77,18 @@ pub(super) struct Client<R> {
 }
 
 /// What is known of a read's present result.
-pub(super) enum Known {
+pub(super) enum ResultComparison {
     /// It is the one that the client has.
     Same,
     /// It is another one, and is cached. `bytes` is its size.
-    Other { digest: LiveDigest, bytes: usize, outcome: Outcome },
+    Changed { digest: LiveDigest, bytes: usize, outcome: Outcome },
     /// The read must run.
-    Nothing(Arc<Read>),
+    MustRun(Arc<Read>),
 }
 
 /// The live reads and the clients of one lane. `R` is the callback that gets a client's results.
-pub(super) struct Table<R> {
-    reads: HashMap<LiveDigest, Shared>,
+pub(super) struct LaneTable<R> {
+    reads: HashMap<LiveDigest, SharedRead>,
     /// The marks of all runs.
     marks: BTreeSet<(Mark, LiveDigest)>,
     pub clients: BTreeMap<u64, Client<R>>,
@@ -98,7 +98,7 @@ pub(super) struct Table<R> {
     pub link_period: Option<u64>,
 }
 
-impl<R> Default for Table<R> {
+impl<R> Default for LaneTable<R> {
     fn default() -> Self {
         let (reads, marks, clients, due) = Default::default();
         Self { reads, marks, clients, due, link_period: None }
@@ -106,12 +106,12 @@ impl<R> Default for Table<R> {
 }
 
 /// The digest that identifies a read: equal for the same method, request and caller, so that clients share the read.
-pub(super) fn name_of(Read { method, payload, caller }: &Read) -> LiveDigest {
+pub(super) fn read_name(Read { method, payload, caller }: &Read) -> LiveDigest {
     call_hash(&[method.as_bytes(), payload, &caller.as_ref().map(|caller| caller.encode_to_vec()).unwrap_or_default()])
 }
 
 /// The digest of a result, and its size in bytes.
-pub(super) fn measure(outcome: &Outcome) -> (LiveDigest, usize) {
+pub(super) fn digest_and_size(outcome: &Outcome) -> (LiveDigest, usize) {
     let (kind, content) = match outcome {
         Ok(reply) => (0, Cow::Borrowed(&reply[..])),
         Err(rejection) => (1, rejection.cause.encode().into()),
@@ -122,7 +122,7 @@ pub(super) fn measure(outcome: &Outcome) -> (LiveDigest, usize) {
     (digest, content.len())
 }
 
-impl<R> Table<R> {
+impl<R> LaneTable<R> {
     /// Number of different reads.
     pub fn len(&self) -> usize {
         self.reads.len()
@@ -143,7 +143,7 @@ impl<R> Table<R> {
 
     /// Adds the client `id` to those of a read, and adds the read if it is new.
     fn join(&mut self, id: u64, name: LiveDigest, read: Arc<Read>) {
-        let new = || Shared { read, clients: BTreeSet::new(), run: None, is_idle: false };
+        let new = || SharedRead { read, clients: BTreeSet::new(), run: None, is_idle: false };
         self.reads.entry(name).or_insert_with(new).clients.insert(id);
     }
 
@@ -161,7 +161,7 @@ impl<R> Table<R> {
     }
 
     /// How long the runs of these reads took, as far as their results still hold.
-    pub fn time_of(&self, names: impl Iterator<Item = LiveDigest>) -> Duration {
+    pub fn total_run_time(&self, names: impl Iterator<Item = LiveDigest>) -> Duration {
         names.filter_map(|name| self.reads.get(&name)?.run.as_ref()).map(|run| run.time).sum()
     }
 
@@ -181,7 +181,7 @@ impl<R> Table<R> {
     }
 
     /// Records that a client waits for results. Returns whether it is due.
-    pub fn ask(&mut self, id: u64, reply: R) -> bool {
+    pub fn set_reply(&mut self, id: u64, reply: R) -> bool {
         let Some(client) = self.clients.get_mut(&id) else { return false };
         let is_due = client.reply.replace(reply).is_none() && client.is_behind;
         if is_due {
@@ -193,7 +193,7 @@ impl<R> Table<R> {
 
     /// Handles a change of the rows with this `mark` by entries up to `through`, which was heard of at `since`. Forgets
     /// the runs that have used such rows in an earlier state, and makes the clients of those reads due.
-    pub fn change(&mut self, mark: Mark, through: Index, since: Instant) {
+    pub fn invalidate(&mut self, mark: Mark, through: Index, since: Instant) {
         let having = self.marks.range((mark, [0; 16])..=(mark, [u8::MAX; 16])).map(|(_, name)| *name);
         let is_older = |name: &LiveDigest| {
             self.reads.get(name).and_then(|shared| shared.run.as_ref()).is_some_and(|run| run.index < through)
@@ -214,7 +214,7 @@ impl<R> Table<R> {
     /// Has the reads with links run again, if this is another period. No turn may be running them.
     pub fn renew_links(&mut self, period: Option<u64>, now: Instant) {
         if std::mem::replace(&mut self.link_period, period) != period {
-            self.change(mark_of_links(), Index::MAX, now);
+            self.invalidate(mark_of_links(), Index::MAX, now);
         }
     }
 
@@ -227,14 +227,14 @@ impl<R> Table<R> {
     }
 
     /// Compares a read's result with the one whose digest a client has; `None` if no client has the read.
-    pub fn compare(&self, name: LiveDigest, known: Option<LiveDigest>) -> Option<Known> {
+    pub fn compare(&self, name: LiveDigest, known: Option<LiveDigest>) -> Option<ResultComparison> {
         let shared = self.reads.get(&name)?;
         Some(match &shared.run {
-            Some(run) if Some(run.digest) == known => Known::Same,
-            Some(Run { digest, outcome: Some((outcome, bytes, _)), .. }) => {
-                Known::Other { digest: *digest, bytes: *bytes, outcome: outcome.clone() }
+            Some(run) if Some(run.digest) == known => ResultComparison::Same,
+            Some(CachedRun { digest, outcome: Some((outcome, bytes, _)), .. }) => {
+                ResultComparison::Changed { digest: *digest, bytes: *bytes, outcome: outcome.clone() }
             }
-            _ => Known::Nothing(shared.read.clone()),
+            _ => ResultComparison::MustRun(shared.read.clone()),
         })
     }
 
@@ -244,8 +244,9 @@ impl<R> Table<R> {
         self.forget_run(name);
         let Some(shared) = self.reads.get_mut(&name) else { return };
         self.marks.extend(marks.iter().map(|mark| (*mark, name)));
-        let held = HOST.cache(Holder::Subscribers, bytes as u64);
-        shared.run = Some(Run { index, marks, time, digest, outcome: held.map(|held| (outcome.clone(), bytes, held)) });
+        let held = HOST.reserve_for_cache(Holder::Subscribers, bytes as u64);
+        shared.run =
+            Some(CachedRun { index, marks, time, digest, outcome: held.map(|held| (outcome.clone(), bytes, held)) });
         shared.is_idle = false;
     }
 
@@ -253,7 +254,7 @@ impl<R> Table<R> {
     /// [`Self::tidy`], many new clients would fill the heap with them, and the allocator keeps that memory.
     pub fn drop_own_results(&mut self, client: u64, names: impl Iterator<Item = LiveDigest>) {
         for name in names {
-            let Some(Shared { clients, run: Some(run), .. }) = self.reads.get_mut(&name) else { continue };
+            let Some(SharedRead { clients, run: Some(run), .. }) = self.reads.get_mut(&name) else { continue };
             if clients.iter().all(|other| *other == client) {
                 run.outcome = None;
             }

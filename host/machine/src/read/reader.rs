@@ -16,7 +16,7 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Mark, database_lost, on_large_stack, stored_files};
-use telegraft_wasm::{Ask, Compiler};
+use telegraft_wasm::{Compiler, GuestRequest};
 
 use super::short::{Read, ReadAnswer, ShortReads};
 use crate::{
@@ -25,13 +25,13 @@ use crate::{
     modules::{activations, catalog, remove},
     options::MachineOptions,
     state::{
-        active::{ActiveModule, other_engine},
+        active::{ActiveModule, engine_mismatch},
         calls::{CallTotals, Calls},
-        connections::{Connections, Taken, View},
+        connections::{ConnectionLease, Connections, View},
         history::{self, HistoryRecord},
-        keeper::SPACE_LEFT_BYTES,
+        keeper::SPACE_MARGIN_BYTES,
         limits::{self, Limits},
-        published::Published,
+        published::PublishedState,
         receipts,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE, Meta, context},
@@ -39,7 +39,7 @@ use crate::{
 };
 
 /// How long a read waits for a committed activation to be published, which normally takes a moment.
-const PUBLICATION_WAIT: Duration = Duration::from_secs(10);
+const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A machine's limits, and the size of its data, in one state.
 #[derive(Clone, Copy, Debug)]
@@ -56,13 +56,13 @@ pub struct LimitsAndUsage {
 /// time, and the others wait.
 #[derive(Clone)]
 pub struct MachineReader {
-    inner: Opaque<Inner>,
+    inner: Opaque<ReaderInner>,
 }
 
-struct Inner {
+struct ReaderInner {
     compiler: Compiler,
     options: MachineOptions,
-    published: Arc<Published>,
+    published: Arc<PublishedState>,
     connections: Arc<Connections>,
     /// The reads that wait for the writer. The writing half owns the queue, so waiting reads are declined when it is
     /// dropped.
@@ -74,10 +74,10 @@ impl MachineReader {
         compiler: Compiler,
         options: MachineOptions,
         connections: Arc<Connections>,
-        published: Arc<Published>,
+        published: Arc<PublishedState>,
         short_reads: Weak<Mutex<ShortReads>>,
     ) -> Self {
-        MachineReader { inner: Opaque::new(Inner { compiler, options, published, connections, short_reads }) }
+        MachineReader { inner: Opaque::new(ReaderInner { compiler, options, published, connections, short_reads }) }
     }
 
     /// Whether a read is worth an [offer](MachineReader::offer). Cheap.
@@ -89,7 +89,7 @@ impl MachineReader {
     /// Offers a read to the writing half, which sees all applied entries without a commit. A later
     /// [`answer_reads`](telegraft_ports::Machine::answer_reads) calls `answer` if the read is short, and drops it
     /// otherwise. Dropping the read cancels it.
-    pub fn offer(&self, read: &Arc<Read>, answer: ReadAnswer) {
+    pub fn offer_short_read(&self, read: &Arc<Read>, answer: ReadAnswer) {
         if let Some(reads) = self.inner.short_reads.upgrade() {
             reads.lock().push(read, answer);
         }
@@ -201,7 +201,7 @@ impl MachineReader {
     /// Only for failures of the host.
     pub fn lacks_kept_state(&self) -> Result<bool, MachineFault> {
         let kept_at = self.read(|database, meta| {
-            Ok(activations::kept(database.host())?.contains(&meta.activated).then_some(meta.activated))
+            Ok(activations::kept_state_indexes(database.host())?.contains(&meta.activated).then_some(meta.activated))
         })?;
         Ok(kept_at.is_some_and(|at| self.connections().kept_state(at).is_err()))
     }
@@ -219,8 +219,8 @@ impl MachineReader {
             return Ok(0);
         }
         let pinned = self.connections().pin()?;
-        let room = room.saturating_sub(SPACE_LEFT_BYTES);
-        Ok(self.connections().keeper().bytes_to_keep(&pinned, self.options(), room)?.saturating_add(SPACE_LEFT_BYTES))
+        let room = room.saturating_sub(SPACE_MARGIN_BYTES);
+        Ok(self.connections().keeper().bytes_to_keep(&pinned, self.options(), room)?.saturating_add(SPACE_MARGIN_BYTES))
     }
 
     /// About how many bytes of the database the next snapshot must read; `None` for all. Cheap.
@@ -237,7 +237,7 @@ impl MachineReader {
     ///
     /// Only for failures of the host.
     pub fn unneeded_modules(&self, remove: &Remove) -> Result<RemovedModules, MachineFault> {
-        self.read(|database, _| remove::unneeded(database.host(), remove).map(|found| found.answer()))
+        self.read(|database, _| remove::plan_removal(database.host(), remove).map(|found| found.to_reply()))
     }
 
     /// The newest `limit` lines of the machine's history, the newest first.
@@ -284,11 +284,16 @@ impl MachineReader {
 
     /// The newest warnings, the newest first. Cheap.
     #[must_use]
-    pub fn alarms(&self) -> Vec<String> {
-        self.connections().keeper().warning().into_iter().chain(self.inner.published.alarms().iter().cloned()).collect()
+    pub fn warnings(&self) -> Vec<String> {
+        self.connections()
+            .keeper()
+            .warning()
+            .into_iter()
+            .chain(self.inner.published.warnings().iter().cloned())
+            .collect()
     }
 
-    pub(super) fn published(&self) -> &Published {
+    pub(super) fn published(&self) -> &PublishedState {
         &self.inner.published
     }
 
@@ -319,12 +324,12 @@ impl MachineReader {
 
     /// Whether the machine's database is to be replaced, and waits for long reads to end.
     #[must_use]
-    pub fn is_in_the_way(&self) -> bool {
-        self.inner.connections.is_awaited()
+    pub fn is_replacement_waiting(&self) -> bool {
+        self.inner.connections.is_writer_waiting()
     }
 
     /// Checks that this machine could continue with the state in `database`. Compiles its active module.
-    pub(crate) fn check(&self, database: &Database) -> Result<(), MachineFault> {
+    pub(crate) fn check_can_load(&self, database: &Database) -> Result<(), MachineFault> {
         load(&self.inner.compiler, self.options().modules.as_deref(), database).map(drop)
     }
 
@@ -335,11 +340,11 @@ impl MachineReader {
     ) -> Result<T, MachineFault> {
         let connections = &*self.inner.connections;
         let _entered = connections.enter();
-        let Taken { mut database, view, since } = connections.take()?;
-        let meta = view.map_or_else(|| begin(&database), |view| Ok(view.meta))?;
+        let ConnectionLease { mut database, view, taken_in: since } = connections.take()?;
+        let meta = view.map_or_else(|| begin_read(&database), |view| Ok(view.meta))?;
         let result = on(&mut database, meta)?;
         database.end_read()?;
-        connections.give_back(Taken { database, view: None, since })?;
+        connections.give_back(ConnectionLease { database, view: None, taken_in: since })?;
         Ok(result)
     }
 }
@@ -350,11 +355,15 @@ impl MachineReader {
 /// # Errors
 ///
 /// If it could not.
-pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Path) -> Result<u32, MachineFault> {
+pub fn check_restored_folder(
+    compiler: &Compiler,
+    modules: &dyn ModuleStore,
+    folder: &Path,
+) -> Result<u32, MachineFault> {
     let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
     load(compiler, Some(modules), &database)?;
     let conn = database.host();
-    let level = schema::sql("the tables", || {
+    let level = schema::host_sql("the tables", || {
         let has_level_10_tables =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
         Ok(if receipts::has_deliveries(conn)? || stored_files::has_tables(conn)? {
@@ -382,7 +391,7 @@ pub fn calls_in_folder(folder: &Path) -> Result<CallTotals, MachineFault> {
 }
 
 /// Begins a read transaction, and returns the index and the other values as of which it reads.
-fn begin(database: &Database) -> Result<Meta, MachineFault> {
+fn begin_read(database: &Database) -> Result<Meta, MachineFault> {
     database.begin_read()?;
     schema::read_meta(database.host())
 }
@@ -397,21 +406,21 @@ impl Queries for MachineReader {
     ) -> Result<Option<(Index, Outcome)>, MachineFault> {
         let inner = &*self.inner;
         if let Some(failpoint) = &inner.options.failpoint {
-            failpoint.pass(payload)?;
+            failpoint.check_payload(payload)?;
         }
         let Some(_slot) = inner.compiler.query_slot(cancellation) else {
             return Ok(None);
         };
         let _entered = inner.connections.enter();
-        let answer = on_large_stack(|| inner.answer(&Ask::Query { method, payload, caller }, cancellation))?;
+        let answer = on_large_stack(|| inner.answer(&GuestRequest::Query { method, payload, caller }, cancellation))?;
         // The outcome of a canceled read depends on when it was canceled, not on the module.
         Ok(if answer.is_some() && cancellation.is_canceled() { None } else { answer })
     }
 }
 
 /// One read transaction, in which several reads run in the same state. They share the results of equal statements.
-pub(super) struct Moment<'r> {
-    inner: &'r Inner,
+pub(super) struct ReadSession<'r> {
+    inner: &'r ReaderInner,
     database: Option<Box<Database>>,
     view: View,
     cancellation: &'r Cancellation,
@@ -419,7 +428,7 @@ pub(super) struct Moment<'r> {
     pub is_over: bool,
 }
 
-impl Moment<'_> {
+impl ReadSession<'_> {
     /// The newest entry of the state.
     pub(super) fn index(&self) -> Index {
         self.view.meta.applied
@@ -440,8 +449,8 @@ impl Moment<'_> {
         if let Some(kept) = self.view.instance.take() {
             self.inner.compiler.give_back(kept);
         }
-        database.begin_noting();
-        let read = Ask::Query { method, payload, caller: caller.as_ref() };
+        database.begin_tracking_reads();
+        let read = GuestRequest::Query { method, payload, caller: caller.as_ref() };
         // A method that answers a route may be called only through that route. That is checked for each run, because
         // the read may have become live before the module had this method.
         let lacks_route = caller.as_ref().is_none_or(|caller| caller.route.is_none())
@@ -449,10 +458,10 @@ impl Moment<'_> {
         let (database, outcome) = if lacks_route {
             (database, Err(Cause::Module { code: Code::InvalidArgument, message: route::only_by_route(method) }.into()))
         } else {
-            self.inner.outcome(database, &mut self.view, &read, self.cancellation)?
+            self.inner.read_in_view(database, &mut self.view, &read, self.cancellation)?
         };
         let database = self.database.insert(database);
-        let marks = database.end_noting();
+        let marks = database.end_tracking_reads();
         // A statement that has run out of memory ends the transaction.
         self.is_over = database.host().is_autocommit();
         Ok((!self.cancellation.is_canceled()).then_some((outcome, marks)))
@@ -461,60 +470,67 @@ impl Moment<'_> {
 
 impl MachineReader {
     /// Calls `on` with the newest state that readers see, unless that is canceled first.
-    pub(super) fn at_one_moment(
+    pub(super) fn with_read_session(
         &self,
         cancellation: &Cancellation,
-        on: impl FnOnce(&mut Moment<'_>) -> Result<(), MachineFault>,
+        on: impl FnOnce(&mut ReadSession<'_>) -> Result<(), MachineFault>,
     ) -> Result<(), MachineFault> {
         let inner = &*self.inner;
         let Some(_slot) = inner.compiler.query_slot(cancellation) else { return Ok(()) };
         let _entered = inner.connections.enter();
         on_large_stack(|| {
-            let Taken { mut database, mut view, since } = inner.connections.take()?;
+            let ConnectionLease { mut database, mut view, taken_in: since } = inner.connections.take()?;
             if view.is_none() {
                 view = inner.begin_view(&mut database, cancellation)?;
             }
             let Some(view) = view else { return Ok(()) };
             database.begin_sharing();
-            let mut moment = Moment { inner, database: Some(database), view, cancellation, is_over: false };
+            let mut moment = ReadSession { inner, database: Some(database), view, cancellation, is_over: false };
             on(&mut moment)?;
             let mut database = moment.database.ok_or_else(database_lost)?;
             database.end_sharing();
-            inner.connections.give_back(Taken { database, view: Some(moment.view), since })
+            inner.connections.give_back(ConnectionLease { database, view: Some(moment.view), taken_in: since })
         })
     }
 }
 
-impl Inner {
+impl ReaderInner {
     /// Answers a read; `None` if it was canceled before it began. After an error the connection is not used again.
-    fn answer(&self, read: &Ask<'_>, cancellation: &Cancellation) -> Result<Option<(Index, Outcome)>, MachineFault> {
-        let Taken { mut database, view, since } = self.connections.take()?;
+    fn answer(
+        &self,
+        read: &GuestRequest<'_>,
+        cancellation: &Cancellation,
+    ) -> Result<Option<(Index, Outcome)>, MachineFault> {
+        let ConnectionLease { mut database, view, taken_in: since } = self.connections.take()?;
         let view = match view {
             Some(view) => Some(view),
             None => self.begin_view(&mut database, cancellation)?,
         };
         let Some(mut view) = view else {
-            return self.connections.give_back(Taken { database, view: None, since }).map(|()| None);
+            return self
+                .connections
+                .give_back(ConnectionLease { database, view: None, taken_in: since })
+                .map(|()| None);
         };
-        let (database, outcome) = self.outcome(database, &mut view, read, cancellation)?;
+        let (database, outcome) = self.read_in_view(database, &mut view, read, cancellation)?;
         let index = view.meta.applied;
-        self.connections.give_back(Taken { database, view: Some(view), since })?;
+        self.connections.give_back(ConnectionLease { database, view: Some(view), taken_in: since })?;
         Ok(Some((index, outcome)))
     }
 
     /// Has the view's module answer a read, unless there is none, or it belongs to another engine. The guest needs to
     /// own the connection during the call, so `database` is passed in and returned.
-    fn outcome(
+    fn read_in_view(
         &self,
         database: Box<Database>,
         view: &mut View,
-        read: &Ask<'_>,
+        read: &GuestRequest<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
         let Some(active) = view.active.clone() else { return Ok((database, Err(Cause::NoModuleActive.into()))) };
-        match other_engine(&active.record, &self.options.engine) {
+        match engine_mismatch(&active.record, &self.options.engine) {
             Some(rejection) => Ok((database, Err(rejection))),
-            None => self.ask(&active, database, view, read, cancellation),
+            None => self.call_guest(&active, database, view, read, cancellation),
         }
     }
 
@@ -523,15 +539,15 @@ impl Inner {
     fn begin_view(&self, database: &mut Database, cancellation: &Cancellation) -> Result<Option<View>, MachineFault> {
         let started_at = Instant::now();
         while !cancellation.is_canceled() {
-            let meta = begin(database)?;
-            database.see_schema()?;
+            let meta = begin_read(database)?;
+            database.refresh_schema()?;
             let active = self.published.active();
             if active.as_ref().map_or(0, |active| active.record.activated_index) == meta.activated {
                 return Ok(Some(View { meta, active, instance: None }));
             }
             // The activation is committed but not yet published: try again.
             database.end_read()?;
-            if started_at.elapsed() > PUBLICATION_WAIT {
+            if started_at.elapsed() > PUBLICATION_TIMEOUT {
                 return Err(MachineFault::new(format!(
                     "the module activated at index {} was not published to readers",
                     meta.activated
@@ -544,25 +560,25 @@ impl Inner {
 
     /// Runs a read in the view's kept instance, or in a fresh one. If a kept instance dies or is worn, its outcome may
     /// depend on its earlier reads, so the read runs again in a fresh instance, as an entry would.
-    fn ask(
+    fn call_guest(
         &self,
         active: &ActiveModule,
         mut database: Box<Database>,
         view: &mut View,
-        read: &Ask<'_>,
+        read: &GuestRequest<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
         let context = context(&view.meta);
         if let Some(linker) = self.published.linker() {
-            database.link_with(linker);
+            database.set_linker(linker);
         }
         loop {
             let kept = view.instance.take();
-            let fresh = || active.fresh(&self.compiler);
+            let fresh = || active.fresh_instance(&self.compiler);
             let was_kept = kept.is_some();
             let mut guest = match kept.map_or_else(fresh, Ok) {
                 Ok(guest) => guest,
-                Err(ended) => return Ok((database, Err(ended.rejected()?))),
+                Err(ended) => return Ok((database, Err(ended.into_rejection()?))),
             };
             database.enter_query(&active.limits.into(), &context.stamp(), cancellation);
             let (returned, answer) = guest.ask(database, context, read);
@@ -570,12 +586,13 @@ impl Inner {
             database.leave_guest();
             let outcome = match answer {
                 Ok(reply) => Ok(reply),
-                Err(ended) => Err(ended.rejected()?),
+                Err(ended) => Err(ended.into_rejection()?),
             };
-            let is_sound = !guest.is_dead() && !guest.is_worn();
+            let is_sound = !guest.is_dead() && !guest.was_near_limits();
             // The instance of a live read is not kept. Live reads need a fresh instance each time, and an instance that
             // was kept cannot be restored to a fresh one.
-            if is_sound && active.reuse && !database.is_noting() && self.compiler.may_keep_for_reads(&mut guest) {
+            if is_sound && active.reuse && !database.is_tracking_reads() && self.compiler.may_keep_for_reads(&mut guest)
+            {
                 view.instance = Some(guest);
             } else {
                 self.compiler.give_back(guest);
@@ -621,7 +638,7 @@ mod tests {
             let data = Command { body: Some(body), ..Default::default() }.encode_to_vec().into();
             machine.apply(&[Entry { term: 1, index, kind: EntryKind::Normal, data }]).unwrap()[0].as_ref().unwrap();
         }
-        let late = Arc::new(Published::default());
+        let late = Arc::new(PublishedState::default());
         let connections = Arc::new(Connections::new(reader.connections().keeper().clone(), 1));
         let waiting =
             MachineReader::new(compiler, MachineOptions::default(), connections, Arc::clone(&late), Weak::new());

@@ -28,7 +28,7 @@ UNION ALL SELECT name, NULL, sql FROM sqlite_schema WHERE type = 'view'";
 
 /// The result of a statement.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Selected {
+pub struct SelectResult {
     /// The first rows.
     pub rows: Rows,
     /// Whether these are all rows. If not, more of them would exceed a limit.
@@ -52,7 +52,7 @@ pub enum SelectError {
 }
 
 /// The index of the state that a statement has read, and its result.
-pub type SelectAnswer = (Index, Result<Selected, SelectError>);
+pub type SelectAnswer = (Index, Result<SelectResult, SelectError>);
 
 impl MachineReader {
     /// Runs one statement on the newest applied state. Returns the index of that state, or `None` if the read was
@@ -64,13 +64,13 @@ impl MachineReader {
     pub fn select(&self, sql: &str, cancellation: &Cancellation) -> Result<Option<SelectAnswer>, MachineFault> {
         let run = || {
             self.read(|database, meta| {
-                database.see_schema()?;
+                database.refresh_schema()?;
                 database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
                 let selected = database.first_rows(sql);
                 database.leave_guest();
                 let selected = match selected {
-                    Ok((rows, complete)) => Ok(Selected { rows, complete }),
-                    Err(end) => Err(SelectError::of(end)?),
+                    Ok((rows, complete)) => Ok(SelectResult { rows, complete }),
+                    Err(end) => Err(SelectError::from_sql_end(end)?),
                 };
                 Ok((meta.applied, selected))
             })
@@ -85,7 +85,7 @@ impl MachineReader {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn columns(&self) -> Result<(Index, Selected), MachineFault> {
+    pub fn columns(&self) -> Result<(Index, SelectResult), MachineFault> {
         self.read(|database, meta| {
             let mut values = Vec::new();
             let mut bytes = 0;
@@ -106,7 +106,7 @@ impl MachineReader {
             };
             read().map_err(|e| fault("cannot read the schema", e))?;
             let columns = ["table", "column", "definition"].map(str::to_owned).into();
-            Ok((meta.applied, Selected { rows: Rows { columns, values }, complete }))
+            Ok((meta.applied, SelectResult { rows: Rows { columns, values }, complete }))
         })
     }
 }
@@ -117,13 +117,13 @@ fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
 
 impl SelectError {
     /// Classifies the end of a statement.
-    pub(super) fn of(end: SqlEnd) -> Result<SelectError, MachineFault> {
+    pub(super) fn from_sql_end(end: SqlEnd) -> Result<SelectError, MachineFault> {
         Ok(match end {
             SqlEnd::Guest(StoreError::Denied(why)) => SelectError::Denied(why),
             SqlEnd::Guest(StoreError::Invalid(why) | StoreError::TooLarge(why) | StoreError::Constraint(why)) => {
                 SelectError::Invalid(why)
             }
-            SqlEnd::Ended(ended) => match ended.rejected()?.cause {
+            SqlEnd::Ended(ended) => match ended.into_rejection()?.cause {
                 Cause::LimitReached { limit: Limit::SqlSteps, max, .. } => SelectError::TooMuchWork(max),
                 other => SelectError::Invalid(other.to_string()),
             },

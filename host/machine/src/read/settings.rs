@@ -6,7 +6,7 @@ use telegraft_ports::MachineFault;
 use telegraft_raft::Index;
 
 use super::reader::MachineReader;
-use crate::state::settings::{self, Inherited, Settings};
+use crate::state::settings::{self, InheritedVersion, Settings};
 
 impl MachineReader {
     /// The settings that the module sees, and the index at which they hold.
@@ -15,12 +15,12 @@ impl MachineReader {
     ///
     /// Only for failures of the host.
     pub fn settings(&self) -> Result<(Index, Settings), MachineFault> {
-        self.read(|database, meta| Ok((meta.applied, settings::seen(&settings::read(database.host())?))))
+        self.read(|database, meta| Ok((meta.applied, settings::effective(&settings::read(database.host())?))))
     }
 
     /// What the machine has last taken from prefixes, in the state that readers see. Cheap.
     #[must_use]
-    pub fn inherited(&self) -> Option<Arc<Inherited>> {
+    pub fn inherited(&self) -> Option<Arc<InheritedVersion>> {
         self.published().inherited()
     }
 }

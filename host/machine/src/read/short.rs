@@ -33,7 +33,7 @@ const TURN_MIN: Duration = Duration::from_millis(1);
 /// The longest time for which the writer may do only one kind of work. If a batch of entries takes longer, reads should
 /// not wait for the next batch. If reads exceed their share by more, they should run in parallel on read threads. In
 /// both cases, short reads are paused.
-const STRETCH_MAX: Duration = Duration::from_millis(50);
+const BUSY_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// A call of a module's read method.
 #[derive(Clone, Debug, PartialEq)]
@@ -55,20 +55,20 @@ pub(crate) struct ShortReads {
     /// A read is gone with its caller.
     waiting: VecDeque<(Weak<Read>, ReadAnswer)>,
     /// The methods that were long, each with the time at which it is tried again.
-    long: BTreeMap<String, Instant>,
+    long_methods: BTreeMap<String, Instant>,
     paused_until: Option<Instant>,
     /// The time at which the writer will have had as much time for entries as it has spent on reads. Each turn of reads
     /// moves it by twice the turn's duration.
-    even_at: Option<Instant>,
+    balanced_at: Option<Instant>,
     /// How long the batch of entries since the last turn of reads took.
-    batch: Duration,
+    last_batch_time: Duration,
 }
 
 impl ShortReads {
     /// Whether a read is worth trying.
     pub(crate) fn admits(&self, read: &Read, now: Instant) -> bool {
         read.payload.len() <= PAYLOAD_BYTES_MAX
-            && self.paused_until.iter().chain(self.long.get(&read.method)).all(|until| *until <= now)
+            && self.paused_until.iter().chain(self.long_methods.get(&read.method)).all(|until| *until <= now)
     }
 
     /// Adds a read, if there is room.
@@ -92,33 +92,33 @@ impl ShortReads {
     }
 
     /// Records that a read of this method was abandoned.
-    pub(crate) fn was_long(&mut self, method: &str, now: Instant) {
-        self.long.retain(|_, until| *until > now);
-        if self.long.len() < LONG_METHODS_MAX {
-            self.long.insert(method.to_owned(), now + PAUSE);
+    pub(crate) fn record_long_read(&mut self, method: &str, now: Instant) {
+        self.long_methods.retain(|_, until| *until > now);
+        if self.long_methods.len() < LONG_METHODS_MAX {
+            self.long_methods.insert(method.to_owned(), now + PAUSE);
         } else {
             self.pause(now);
         }
     }
 
     /// Records a batch of entries.
-    pub(crate) fn applied(&mut self, started_at: Instant, now: Instant) {
-        self.batch = now - started_at;
-        if self.batch > STRETCH_MAX {
+    pub(crate) fn record_batch(&mut self, started_at: Instant, now: Instant) {
+        self.last_batch_time = now - started_at;
+        if self.last_batch_time > BUSY_TIME_MAX {
             self.pause(now);
         }
     }
 
     /// Begins a turn of reads, and returns the time after which no further one may begin.
     pub(crate) fn begin_turn(&mut self, now: Instant) -> Instant {
-        now + mem::take(&mut self.batch).max(TURN_MIN)
+        now + mem::take(&mut self.last_batch_time).max(TURN_MIN)
     }
 
     /// Records a turn of reads. Pauses short reads if they have had too much more than half of the writer's time.
     pub(crate) fn end_turn(&mut self, started_at: Instant, now: Instant) {
-        let even_at = self.even_at.map_or(started_at, |even_at| even_at.max(started_at)) + 2 * (now - started_at);
-        self.even_at = Some(even_at);
-        if even_at > now + STRETCH_MAX {
+        let even_at = self.balanced_at.map_or(started_at, |even_at| even_at.max(started_at)) + 2 * (now - started_at);
+        self.balanced_at = Some(even_at);
+        if even_at > now + BUSY_TIME_MAX {
             self.pause(even_at);
         }
     }
@@ -142,11 +142,11 @@ mod tests {
     fn a_long_method_is_tried_again_after_a_pause() {
         let mut reads = ShortReads::default();
         let now = Instant::now();
-        reads.was_long("a", now);
+        reads.record_long_read("a", now);
         assert!(!reads.admits(&read("a"), now) && reads.admits(&read("b"), now));
         assert!(reads.admits(&read("a"), now + PAUSE));
-        (0..1_000).for_each(|number| reads.was_long(&number.to_string(), now));
-        assert!(reads.long.len() == LONG_METHODS_MAX && !reads.admits(&read("b"), now));
+        (0..1_000).for_each(|number| reads.record_long_read(&number.to_string(), now));
+        assert!(reads.long_methods.len() == LONG_METHODS_MAX && !reads.admits(&read("b"), now));
     }
 
     #[test]
@@ -167,10 +167,10 @@ mod tests {
     fn a_turn_is_as_long_as_the_batch_before_it_unless_that_was_slow() {
         let mut reads = ShortReads::default();
         let now = Instant::now();
-        reads.applied(now, now + 5 * MS);
+        reads.record_batch(now, now + 5 * MS);
         assert_eq!([reads.begin_turn(now), reads.begin_turn(now)], [now + 5 * MS, now + TURN_MIN]);
         assert!(reads.admits(&read("a"), now));
-        reads.applied(now, now + 2 * STRETCH_MAX);
+        reads.record_batch(now, now + 2 * BUSY_TIME_MAX);
         assert!(!reads.admits(&read("a"), now + PAUSE));
     }
 

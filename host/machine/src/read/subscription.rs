@@ -71,7 +71,7 @@ pub struct Subscription {
     selected_at: Option<Index>,
     /// The beginning of all topics of that module's method.
     scope: String,
-    needs_check: bool,
+    needs_recheck: bool,
 }
 
 impl Subscription {
@@ -85,7 +85,7 @@ impl Subscription {
             prefixes,
             selected_at: None,
             scope: String::new(),
-            needs_check: false,
+            needs_recheck: false,
         }
     }
 
@@ -100,7 +100,7 @@ impl Subscription {
             prefixes: selection.prefixes.into_iter().map(within).collect(),
             selected_at: Some(index),
             scope: format!("{method}/"),
-            needs_check: false,
+            needs_recheck: false,
         }
     }
 
@@ -131,12 +131,12 @@ impl Subscription {
     /// Moves to the end of an entry, and calls `deliver` for each of its events that the subscriber gets. The caller
     /// must pass all entries in which a selected topic has an event, in their order. Those before the position are
     /// ignored. Returns whether the selected topics have changed.
-    pub fn take<'e>(&mut self, entry: &'e EntryEvents, mut deliver: impl FnMut(Position, &'e StoredEvent)) -> bool {
-        if self.needs_check {
+    pub fn advance<'e>(&mut self, entry: &'e EntryEvents, mut deliver: impl FnMut(Position, &'e StoredEvent)) -> bool {
+        if self.needs_recheck {
             return false;
         }
         let mut has_changed = false;
-        for (position, event) in after(entry, self.position) {
+        for (position, event) in events_after(entry, self.position) {
             match event.kind() {
                 _ if !self.selects(&event.topic) => {}
                 Kind::Message => deliver(position, event),
@@ -145,7 +145,7 @@ impl Subscription {
                     // already reflects it.
                     if self.selected_at.is_some_and(|at| at < entry.index) {
                         self.position = position;
-                        self.needs_check = true;
+                        self.needs_recheck = true;
                         return true;
                     }
                 }
@@ -154,13 +154,13 @@ impl Subscription {
                 Kind::Follow | Kind::Unfollow => {}
             }
         }
-        self.pass(entry.index);
+        self.skip_to(entry.index);
         has_changed
     }
 
     /// Moves to the end of an entry, up to which no selected topic has had a further event.
-    pub fn pass(&mut self, through: Index) {
-        if !self.needs_check {
+    pub fn skip_to(&mut self, through: Index) {
+        if !self.needs_recheck {
             self.position = self.position.max(Position::end_of(through));
         }
     }
@@ -168,8 +168,8 @@ impl Subscription {
     /// Whether the module has asked for the topics to be selected again. Then this subscription stays at its position,
     /// and the caller must replace it by a new one from there.
     #[must_use]
-    pub fn needs_check(&self) -> bool {
-        self.needs_check
+    pub fn needs_recheck(&self) -> bool {
+        self.needs_recheck
     }
 
     /// Begins to move back to an earlier position.
@@ -179,14 +179,14 @@ impl Subscription {
 }
 
 /// The events of an entry after a position.
-fn after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position, &StoredEvent)> {
+fn events_after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position, &StoredEvent)> {
     let numbered = (0..).zip(&entry.events).map(|(number, event)| (Position { index: entry.index, number }, event));
     numbered.filter(move |(position, _)| *position > after)
 }
 
 /// A subscription that was moved back to an earlier position.
 #[derive(Debug)]
-pub struct Rewound {
+pub struct RewoundSubscription {
     subscription: Subscription,
     /// The position of the method's last recheck between the two positions, if any of the method's messages come before
     /// it. The topics before that recheck are unknown, because no event says how a recheck has changed a selection. The
@@ -195,7 +195,7 @@ pub struct Rewound {
     unknown_before: Option<Position>,
 }
 
-impl Rewound {
+impl RewoundSubscription {
     /// Returns the subscription, if its topics at the earlier position are known. `replaced` is the subscription that
     /// [needs a check](Subscription::needs_check) at that position, and that this one replaces; it is `None` if a
     /// subscriber resumes.
@@ -203,7 +203,7 @@ impl Rewound {
     /// # Errors
     ///
     /// Returns the oldest position at which the topics are known.
-    pub fn known(self, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
+    pub fn into_verified(self, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
         let Self { subscription: new, unknown_before } = self;
         let Some(recheck) = unknown_before else { return Ok(new) };
         // All rechecks of one entry see the same state.
@@ -215,7 +215,7 @@ impl Rewound {
 
     /// The subscription, on the assumption that only `follow` and `unfollow` have changed its topics.
     #[must_use]
-    pub fn assumed(self) -> Subscription {
+    pub fn into_unverified(self) -> Subscription {
         self.subscription
     }
 }
@@ -236,10 +236,10 @@ pub(crate) struct Rewind {
 impl Rewind {
     /// Looks at the next entry after the earlier position, and undoes its `follow` and `unfollow` events in the
     /// selection. Entries must be passed in their order.
-    pub(crate) fn see(&mut self, entry: &EntryEvents) {
+    pub(crate) fn observe(&mut self, entry: &EntryEvents) {
         let until = self.subscription.position;
         let selection = &mut self.subscription;
-        for (position, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
+        for (position, event) in events_after(entry, self.to).filter(|(position, _)| *position <= until) {
             match event.kind() {
                 _ if !event.topic.starts_with(&selection.scope) => {}
                 Kind::Message => self.has_messages = true,
@@ -262,8 +262,8 @@ impl Rewind {
         self.recheck.and_then(|(position, follows_messages)| (!follows_messages).then_some(position))
     }
 
-    pub(crate) fn end(self) -> Rewound {
+    pub(crate) fn finish(self) -> RewoundSubscription {
         let unknown_before = self.recheck.map(|(position, _)| position);
-        Rewound { subscription: Subscription { position: self.to, ..self.subscription }, unknown_before }
+        RewoundSubscription { subscription: Subscription { position: self.to, ..self.subscription }, unknown_before }
     }
 }

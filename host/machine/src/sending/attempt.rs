@@ -24,7 +24,7 @@ pub enum Attempt {
 impl Attempt {
     /// The failure of an attempt that has got this status, and was asked for a pause of so many microseconds, or 0.
     #[must_use]
-    pub fn answered(status: u32, retry_after_us: u64) -> String {
+    pub fn describe_status(status: u32, retry_after_us: u64) -> String {
         match retry_after_us / 1_000_000 {
             0 => format!("the server has answered with the status {status}"),
             seconds => format!("the server has answered with the status {status}, and a Retry-After of {seconds} s"),

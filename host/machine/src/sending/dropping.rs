@@ -12,13 +12,13 @@ use telegraft_proto::{
 };
 
 use super::{
-    results::{FailureCode, encoded},
+    results::{FailureCode, encode_result},
     shipment::Shipment,
 };
 
 /// The machine that has the name.
 #[derive(Clone, Copy, Debug)]
-pub struct Holder {
+pub struct NameHolder {
     /// Its group.
     pub group: u64,
     /// When it got the name, in microseconds since the Unix epoch.
@@ -42,30 +42,30 @@ impl Shipment {
     /// exists.
     pub fn drop_step(
         &self,
-        holder: Result<Option<Holder>, (FailureCode, String)>,
+        holder: Result<Option<NameHolder>, (FailureCode, String)>,
         exists: impl Fn(u64) -> bool,
     ) -> DropStep {
         let first = self.slots.first().map_or(0, |slot| slot.id);
         let routed_group = self.route.receiver;
         let name = &self.name;
         let may_be_sent = self.is_inherited || (routed_group != 0 && first <= self.sent_through);
-        let fail = |code: FailureCode, why: String| DropStep::End(self.ended(code.failure(why, may_be_sent)));
+        let fail = |code: FailureCode, why: String| DropStep::End(self.reply_with(code.failure(why, may_be_sent)));
         let spare = |why: &str| fail(FailureCode::Aborted, format!("the machine {name} is not dropped: {why}"));
-        let is_newer = |holder: Holder| holder.named_us > self.asked_us();
+        let is_newer = |holder: NameHolder| holder.named_us > self.first_call_time_us();
         match holder {
             Err((code, why)) => fail(code, why),
             _ if self.is_inherited => spare("the drop is from before a restore or a rollback of its sender"),
             // An earlier attempt may have been sent, and the machine that it was meant for is gone: the drop has
             // succeeded.
             Ok(holder) if may_be_sent && !exists(routed_group) && holder.is_none_or(is_newer) => {
-                DropStep::End(self.dropped())
+                DropStep::End(self.dropped_reply())
             }
             Ok(None) => fail(FailureCode::NotFound, format!("there is no machine {name}")),
             Ok(Some(holder)) if is_newer(holder) => spare("it got its name after the write that drops it"),
             Ok(Some(holder)) if holder.group == routed_group => DropStep::Drop(routed_group),
             Ok(Some(_)) if may_be_sent => spare("the drop may have been meant for an earlier machine of that name"),
             // The group is first recorded in the sender's log, so that no repetition can drop another machine.
-            Ok(Some(Holder { group: receiver, .. })) => {
+            Ok(Some(NameHolder { group: receiver, .. })) => {
                 let generation = self.route.generation + 1;
                 DropStep::Route(SetRoute { stream: self.stream, generation, receiver, first, doubted_through: 0 })
             }
@@ -74,12 +74,12 @@ impl Shipment {
 
     /// The reply to a drop that has succeeded.
     #[must_use]
-    pub fn dropped(&self) -> DeliverReply {
-        self.ended(Outcome::Reply(Bytes::new()))
+    pub fn dropped_reply(&self) -> DeliverReply {
+        self.reply_with(Outcome::Reply(Bytes::new()))
     }
 
-    fn ended(&self, outcome: Outcome) -> DeliverReply {
-        let results = self.slots.first().map(|slot| encoded(slot.id, outcome)).into_iter().collect();
+    fn reply_with(&self, outcome: Outcome) -> DeliverReply {
+        let results = self.slots.first().map(|slot| encode_result(slot.id, outcome)).into_iter().collect();
         DeliverReply { results, ..DeliverReply::default() }
     }
 }
@@ -113,7 +113,7 @@ mod tests {
 
     /// The step while the group 8 is the only one, and has had the name since `named_us`.
     fn step(shipment: &Shipment, named_us: Option<u64>) -> String {
-        match shipment.drop_step(Ok(named_us.map(|named_us| Holder { group: 8, named_us })), |group| group == 8) {
+        match shipment.drop_step(Ok(named_us.map(|named_us| NameHolder { group: 8, named_us })), |group| group == 8) {
             DropStep::Route(route) => format!("route to {}", route.receiver),
             DropStep::Drop(group) => format!("drop {group}"),
             DropStep::End(reply) => match CallResult::decode(reply.results[0].clone()).unwrap().outcome {

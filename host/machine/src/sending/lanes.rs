@@ -11,11 +11,11 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 
 use super::{
-    results::{Results, encoded},
-    retries::Pauses,
-    shipment::{SHIPMENT_CALLS_MAX, Shipment, Shipped},
+    ready_queue::ReadyQueue,
+    results::{ResultQueue, encode_result},
+    retries::RetryPauses,
+    shipment::{SHIPMENT_CALLS_MAX, Shipment, ShipmentOutcome},
     slot::Slot,
-    turns::Turns,
 };
 use crate::state::calls::{pending::is_drop, routes::Route};
 
@@ -24,11 +24,11 @@ const IN_FLIGHT_MAX: usize = 64;
 /// Size of the requests above which a shipment gets no more calls, in bytes.
 const SHIPMENT_BYTES_MAX: u64 = 1 << 20;
 /// The pauses after shipments that have had no effect.
-const PAUSES: Pauses = Pauses { first_ms: 10, max_ms: 1_000 };
+const PAUSES: RetryPauses = RetryPauses { first_ms: 10, max_ms: 1_000 };
 
 /// A pending call.
 #[derive(Clone, Copy, Debug)]
-struct Queued {
+struct QueuedCall {
     stream: u64,
     index: Index,
     bytes: u64,
@@ -36,7 +36,7 @@ struct Queued {
     is_drop: bool,
 }
 
-impl Queued {
+impl QueuedCall {
     /// Whether the call may be sent before the result of an earlier one is applied. The receiver keeps the order only
     /// within a stream, and never sees a drop.
     fn may_follow(&self, earlier: &Self) -> bool {
@@ -48,9 +48,9 @@ impl Queued {
 #[derive(Debug, Default)]
 struct Lane {
     /// The calls that have a result, which waits for its entry in the sender's log. By their numbers.
-    answered: BTreeMap<u64, Queued>,
+    answered: BTreeMap<u64, QueuedCall>,
     /// The later calls, which have no result yet. By their numbers.
-    waiting: BTreeMap<u64, Queued>,
+    waiting: BTreeMap<u64, QueuedCall>,
     /// The newest call that any leader may have sent.
     sent_through: u64,
     /// The stream and the generation of a route by which none of the waiting calls is applied.
@@ -73,7 +73,7 @@ impl Lane {
     }
 
     /// Moves a waiting call to the answered ones, and queues its result to be proposed.
-    fn answer(&mut self, id: u64, ended: EndedCall, results: &mut Results) {
+    fn record_result(&mut self, id: u64, ended: EndedCall, results: &mut ResultQueue) {
         if let Some(queued) = self.waiting.remove(&id) {
             results.push(ended, queued.has_handler);
             self.answered.insert(id, queued);
@@ -82,12 +82,12 @@ impl Lane {
 
     /// Records the results in a receiver's reply. Returns the receiver's reason if the reply has neither a result nor
     /// closes the route; otherwise `None`.
-    fn take_reply(&mut self, shipment: &Shipment, reply: DeliverReply, results: &mut Results) -> Option<String> {
+    fn take_reply(&mut self, shipment: &Shipment, reply: DeliverReply, results: &mut ResultQueue) -> Option<String> {
         let has_effect = reply.closed || !reply.results.is_empty();
         self.sent_through = self.sent_through.max(shipment.slots.last().map_or(0, |slot| slot.id));
         for result in reply.results {
             let id = CallResult::decode(result.clone()).map_or(0, |result| result.id);
-            self.answer(id, EndedCall { result, lacks_route: false, receiver: reply.receiver }, results);
+            self.record_result(id, EndedCall { result, lacks_route: false, receiver: reply.receiver }, results);
         }
         if reply.closed {
             self.closed = Some((shipment.stream, shipment.route.generation));
@@ -106,7 +106,7 @@ pub(super) struct Lanes {
     /// The calls up to this one may have been sent in a history that this machine does not have.
     inherited_through: u64,
     in_flight: usize,
-    turns: Turns,
+    turns: ReadyQueue,
 }
 
 impl Lanes {
@@ -117,7 +117,7 @@ impl Lanes {
             routes,
             inherited_through,
             in_flight: 0,
-            turns: Turns::default(),
+            turns: ReadyQueue::default(),
         }
     }
 
@@ -131,7 +131,7 @@ impl Lanes {
         let has_handler = !call.handler.is_empty();
         lane.waiting.insert(
             call.id,
-            Queued {
+            QueuedCall {
                 stream: write.stream,
                 index: call.index,
                 bytes: call.body_bytes,
@@ -142,7 +142,7 @@ impl Lanes {
         if is_foreign {
             lane.sent_through = call.id;
         }
-        self.plan(&name, now_us);
+        self.reschedule(&name, now_us);
         self.names.insert(call.id, name);
     }
 
@@ -152,12 +152,12 @@ impl Lanes {
         if let Some(lane) = self.lanes.get_mut(&name) {
             lane.answered.remove(&id).or_else(|| lane.waiting.remove(&id));
         }
-        self.plan(&name, now_us);
+        self.reschedule(&name, now_us);
     }
 
     /// Records a stream's new route. The machine ignores failures for lack of a route once there is one, so the lane's
     /// answered calls wait again.
-    pub fn route(&mut self, stream: u64, route: Route, now_us: u64) {
+    pub fn set_route(&mut self, stream: u64, route: Route, now_us: u64) {
         self.routes.insert(stream, route);
         let is_concerned =
             |lane: &Lane| lane.answered.first_key_value().is_some_and(|(_, first)| first.stream == stream);
@@ -166,19 +166,19 @@ impl Lanes {
             name.clone()
         });
         if let Some(name) = lane_name {
-            self.plan(&name, now_us);
+            self.reschedule(&name, now_us);
         }
     }
 
     /// Ends the pauses of lanes. `id` selects the lane of one call, or all lanes if it is 0. `destination` selects the
     /// lane of one name, or all if it is empty.
-    pub fn hurry(&mut self, id: u64, destination: &str, now_us: u64) {
+    pub fn retry_now(&mut self, id: u64, destination: &str, now_us: u64) {
         let is_selected = |name: &&Arc<str>| {
             (destination.is_empty() || ***name == *destination) && (id == 0 || self.names.get(&id) == Some(*name))
         };
         for name in self.lanes.keys().filter(is_selected).cloned().collect::<Vec<_>>() {
             self.lanes.entry(name.clone()).or_default().not_before_us = 0;
-            self.plan(&name, now_us);
+            self.reschedule(&name, now_us);
         }
     }
 
@@ -189,7 +189,7 @@ impl Lanes {
 
     /// Begins a shipment of the lane that has been ready longest; `None` if no lane is ready. The slots have only the
     /// calls' numbers: the caller fills them.
-    pub fn next(&mut self, now_us: u64) -> Option<Shipment> {
+    pub fn next_shipment(&mut self, now_us: u64) -> Option<Shipment> {
         self.next_us()?;
         let name = self.turns.pop(now_us)?;
         let lane = self.lanes.get_mut(&name)?;
@@ -225,23 +225,33 @@ impl Lanes {
 
     /// Records how a shipment has ended, and adds the results that it has brought to `results`. If it has had no
     /// effect, its lane pauses, for longer each time.
-    pub fn shipped(&mut self, shipment: &Shipment, shipped: Shipped, results: &mut Results, now_us: u64) {
+    pub fn finish_shipment(
+        &mut self,
+        shipment: &Shipment,
+        shipped: ShipmentOutcome,
+        results: &mut ResultQueue,
+        now_us: u64,
+    ) {
         let Some(lane) = self.lanes.get_mut(&shipment.name).filter(|lane| lane.shipping.is_some()) else { return };
         lane.shipping = None;
         self.in_flight -= 1;
         let has_other_route = self.routes.get(&shipment.stream).is_some_and(|route| *route != shipment.route);
         let failure = match shipped {
-            Shipped::Sent(reply) => lane.take_reply(shipment, reply, results),
+            ShipmentOutcome::Sent(reply) => lane.take_reply(shipment, reply, results),
             // The route has changed since the shipment began. That is progress, and the calls take the new route at
             // once.
             _ if has_other_route => None,
-            Shipped::Routed => Some("the results of earlier calls are not applied yet".to_owned()),
-            Shipped::Postponed(why) => Some(why),
-            Shipped::Refused(code, why) => {
+            ShipmentOutcome::Routed => Some("the results of earlier calls are not applied yet".to_owned()),
+            ShipmentOutcome::Postponed(why) => Some(why),
+            ShipmentOutcome::Refused(code, why) => {
                 for &Slot { id, .. } in &shipment.slots {
-                    lane.answer(
+                    lane.record_result(
                         id,
-                        EndedCall { result: encoded(id, code.failure(&why, false)), lacks_route: true, receiver: 0 },
+                        EndedCall {
+                            result: encode_result(id, code.failure(&why, false)),
+                            lacks_route: true,
+                            receiver: 0,
+                        },
                         results,
                     );
                 }
@@ -260,12 +270,12 @@ impl Lanes {
                 lane.failure = why;
             }
         }
-        self.plan(&shipment.name, now_us);
+        self.reschedule(&shipment.name, now_us);
     }
 
     /// After a change of a lane, updates its place in the queue of ready lanes, and removes the lane if it has nothing
     /// left.
-    fn plan(&mut self, name: &Arc<str>, now_us: u64) {
+    fn reschedule(&mut self, name: &Arc<str>, now_us: u64) {
         let Some(lane) = self.lanes.get(name) else { return };
         self.turns.set(name, lane.ready_us(), now_us);
         if lane.waiting.is_empty() && lane.answered.is_empty() && lane.shipping.is_none() {

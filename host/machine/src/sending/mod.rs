@@ -25,10 +25,10 @@
 pub(crate) mod attempt;
 pub(crate) mod dropping;
 pub(crate) mod lanes;
+mod ready_queue;
 pub(crate) mod requests;
 pub(crate) mod results;
 pub(crate) mod retries;
 pub(crate) mod sender;
 pub(crate) mod shipment;
 pub(crate) mod slot;
-mod turns;

@@ -17,10 +17,10 @@ use telegraft_raft::Index;
 
 use super::{
     attempt::Attempt,
-    results::{FailureCode, Results, encoded},
-    retries::Retries,
+    ready_queue::ReadyQueue,
+    results::{FailureCode, ResultQueue, encode_result},
+    retries::RetryState,
     slot::Slot,
-    turns::Turns,
 };
 
 /// Maximum number of a machine's requests that are in flight, and of those with one destination.
@@ -37,30 +37,32 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 const STEPS_MAX: usize = 256;
 
 /// The header that the host adds to a response if an earlier attempt of its request may have arrived.
-pub const REPEATED: &str = "telegraft-repeated";
+pub const REPEATED_HEADER: &str = "telegraft-repeated";
 
 /// A pending call.
 #[derive(Debug)]
-struct Waiting {
+struct PendingRequest {
     destination: Arc<str>,
     index: Index,
     has_handler: bool,
     body_bytes: u64,
-    retries: Retries,
+    retries: RetryState,
     failure: Option<Arc<str>>,
     due_us: u64,
 }
 
-impl Waiting {
+impl PendingRequest {
     /// Counts an attempt, and returns the call's outcome if that was the last one. Returns `None` if the call is
     /// retried, at the time that `due_us` then has.
-    fn judge(&mut self, attempt: Attempt, now_us: u64) -> Option<Outcome> {
+    fn record_attempt(&mut self, attempt: Attempt, now_us: u64) -> Option<Outcome> {
         let is_repeated = self.retries.may_have_arrived;
-        let due_us = self.retries.next_us(&attempt, now_us);
+        let due_us = self.retries.record_attempt(&attempt, now_us);
         let (code, why) = match attempt {
-            Attempt::Responded(response, _) if due_us.is_none() => return Some(self.responded(response, is_repeated)),
+            Attempt::Responded(response, _) if due_us.is_none() => {
+                return Some(self.response_outcome(response, is_repeated));
+            }
             Attempt::Responded(response, retry_after_us) => {
-                (FailureCode::Unavailable, Attempt::answered(response.status, retry_after_us))
+                (FailureCode::Unavailable, Attempt::describe_status(response.status, retry_after_us))
             }
             Attempt::Refused(why) => (FailureCode::PermissionDenied, why),
             Attempt::Postponed(why) | Attempt::NotConnected(why) | Attempt::Broken(why) => {
@@ -76,19 +78,19 @@ impl Waiting {
     }
 
     /// The outcome for a final response. Without a handler, only its status is kept. Otherwise it has the header
-    /// [`REPEATED`] exactly if an earlier attempt may have arrived, whatever the server has sent.
-    fn responded(&self, mut response: HttpResponse, is_repeated: bool) -> Outcome {
+    /// [`REPEATED_HEADER`] exactly if an earlier attempt may have arrived, whatever the server has sent.
+    fn response_outcome(&self, mut response: HttpResponse, is_repeated: bool) -> Outcome {
         if !self.has_handler {
             return Outcome::Response(HttpResponse { status: response.status, ..HttpResponse::default() });
         }
-        response.headers.retain(|header| header.name != REPEATED);
+        response.headers.retain(|header| header.name != REPEATED_HEADER);
         response
             .headers
-            .extend(is_repeated.then(|| HttpHeader { name: REPEATED.to_owned(), value: "true".to_owned() }));
+            .extend(is_repeated.then(|| HttpHeader { name: REPEATED_HEADER.to_owned(), value: "true".to_owned() }));
         Outcome::Response(response)
     }
 
-    fn expired(&self) -> Outcome {
+    fn expired_outcome(&self) -> Outcome {
         let last = self.failure.as_ref().map(|why| format!("; before that, {why}")).unwrap_or_default();
         FailureCode::DeadlineExceeded
             .failure(format!("the time for attempts has passed{last}"), self.retries.may_have_arrived)
@@ -102,7 +104,7 @@ struct Destination {
     due: BTreeSet<(u64, u64)>,
     in_flight: usize,
     /// Number of failed connections in a row.
-    unconnected: u32,
+    connection_failures: u32,
     /// If it is down: when a connection has last failed, and why.
     down: Option<(u64, Arc<str>)>,
     /// When the newest attempt has begun.
@@ -137,13 +139,13 @@ impl Destination {
         self.response_bytes = bytes.max(self.response_bytes / 2);
         match attempt {
             Attempt::NotConnected(why) => {
-                self.unconnected = self.unconnected.saturating_add(1);
-                self.down = (self.unconnected >= DOWN_AFTER).then(|| (now_us, why.as_str().into()));
+                self.connection_failures = self.connection_failures.saturating_add(1);
+                self.down = (self.connection_failures >= DOWN_AFTER).then(|| (now_us, why.as_str().into()));
             }
             // Nothing was sent, so the attempt does not count as a probe of a server that is down.
             Attempt::Refused(_) | Attempt::Postponed(_) => self.tried_us = 0,
             _ => {
-                self.unconnected = 0;
+                self.connection_failures = 0;
                 self.down = None;
             }
         }
@@ -153,11 +155,11 @@ impl Destination {
 /// The pending HTTP calls of a machine.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    calls: BTreeMap<u64, Waiting>,
+    calls: BTreeMap<u64, PendingRequest>,
     destinations: BTreeMap<Arc<str>, Destination>,
     /// The destinations of the attempts that are under way, by their calls, which may have ended meanwhile.
     in_flight: BTreeMap<u64, Arc<str>>,
-    turns: Turns,
+    turns: ReadyQueue,
 }
 
 impl Requests {
@@ -166,12 +168,12 @@ impl Requests {
         let name = call.destination();
         let name =
             self.destinations.get_key_value(&*name).map_or_else(|| name.as_str().into(), |(known, _)| known.clone());
-        let waiting = Waiting {
+        let waiting = PendingRequest {
             destination: name.clone(),
             index: call.index,
             has_handler: !call.handler.is_empty(),
             body_bytes: call.body_bytes,
-            retries: Retries::of_call(request, call.time_us, is_foreign),
+            retries: RetryState::of_call(request, call.time_us, is_foreign),
             failure: None,
             due_us: now_us,
         };
@@ -180,7 +182,7 @@ impl Requests {
         let response_bytes = if is_foreign { RESPONSE_BYTES_MAX } else { 0 };
         let new = || Destination { response_bytes, ..Destination::default() };
         self.destinations.entry(name.clone()).or_insert_with(new).due.insert((now_us, call.id));
-        self.plan(&name, now_us);
+        self.reschedule(&name, now_us);
     }
 
     /// Forgets a call that is no longer pending. An attempt that is under way is not canceled.
@@ -189,12 +191,12 @@ impl Requests {
         if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.remove(&(waiting.due_us, id));
         }
-        self.plan(&waiting.destination, now_us);
+        self.reschedule(&waiting.destination, now_us);
     }
 
     /// Makes waiting calls due now. `id` selects one call, or all if it is 0. `destination_name` selects the calls of
     /// one destination, or all if it is empty.
-    pub fn hurry(&mut self, id: u64, destination_name: &str, now_us: u64) {
+    pub fn retry_now(&mut self, id: u64, destination_name: &str, now_us: u64) {
         let mut names = BTreeSet::new();
         for (id, waiting) in self.calls.range_mut(id..=if id == 0 { u64::MAX } else { id }) {
             if (destination_name.is_empty() || *waiting.destination == *destination_name)
@@ -207,7 +209,7 @@ impl Requests {
                 names.insert(waiting.destination.clone());
             }
         }
-        names.iter().for_each(|name| self.plan(name, now_us));
+        names.iter().for_each(|name| self.reschedule(name, now_us));
     }
 
     /// When a destination may be ready; `None` if none will be, or too many requests are in flight.
@@ -216,12 +218,12 @@ impl Requests {
     }
 
     /// Begins an attempt of the next call, and returns its destination too. Calls that end without one go to `results`.
-    pub fn next(&mut self, results: &mut Results, now_us: u64) -> Option<(Slot, Arc<str>)> {
+    pub fn next_request(&mut self, results: &mut ResultQueue, now_us: u64) -> Option<(Slot, Arc<str>)> {
         for _ in 0..STEPS_MAX {
             self.next_us()?;
             let name = self.turns.pop(now_us)?;
-            let slot = self.step(&name, results, now_us);
-            self.plan(&name, now_us);
+            let slot = self.start_or_fail_next(&name, results, now_us);
+            self.reschedule(&name, now_us);
             if let Some(slot) = slot {
                 return Some((slot, name));
             }
@@ -231,14 +233,14 @@ impl Requests {
 
     /// Deals with a destination's earliest call. Returns its slot if an attempt is to be made. Returns `None` if the
     /// call has expired, or has shared the failure of a server that is down.
-    fn step(&mut self, name: &Arc<str>, results: &mut Results, now_us: u64) -> Option<Slot> {
+    fn start_or_fail_next(&mut self, name: &Arc<str>, results: &mut ResultQueue, now_us: u64) -> Option<Slot> {
         let destination = self.destinations.get_mut(name)?;
         let (due_us, id) = destination.due.pop_first()?;
         let waiting = self.calls.get_mut(&id)?;
         let outcome = if now_us > waiting.retries.give_up_us {
-            Some(waiting.expired())
+            Some(waiting.expired_outcome())
         } else if let Some(why) = destination.shared_failure(due_us) {
-            waiting.judge(Attempt::NotConnected(why.as_ref().to_owned()), now_us)
+            waiting.record_attempt(Attempt::NotConnected(why.as_ref().to_owned()), now_us)
         } else {
             destination.in_flight += 1;
             destination.tried_us = now_us;
@@ -251,22 +253,22 @@ impl Requests {
 
     /// Records how an attempt has ended. The call either ends, with its result in `results`, or waits for its next
     /// attempt.
-    pub fn attempted(&mut self, id: u64, attempt: Attempt, results: &mut Results, now_us: u64) {
+    pub fn finish_attempt(&mut self, id: u64, attempt: Attempt, results: &mut ResultQueue, now_us: u64) {
         let Some(name) = self.in_flight.remove(&id) else { return };
         if let Some(destination) = self.destinations.get_mut(&name) {
             destination.observe(&attempt, now_us);
         }
-        let outcome = self.calls.get_mut(&id).and_then(|waiting| waiting.judge(attempt, now_us));
+        let outcome = self.calls.get_mut(&id).and_then(|waiting| waiting.record_attempt(attempt, now_us));
         self.conclude(id, outcome, results);
-        self.plan(&name, now_us);
+        self.reschedule(&name, now_us);
     }
 
     /// Settles a call that is neither queued nor in flight. With an outcome, the call ends, and its result goes to
     /// `results`. Without one, it is queued for its next attempt.
-    fn conclude(&mut self, id: u64, outcome: Option<Outcome>, results: &mut Results) {
+    fn conclude(&mut self, id: u64, outcome: Option<Outcome>, results: &mut ResultQueue) {
         let Some(waiting) = self.calls.get(&id) else { return };
         if let Some(outcome) = outcome {
-            results.push(EndedCall { result: encoded(id, outcome), ..EndedCall::default() }, waiting.has_handler);
+            results.push(EndedCall { result: encode_result(id, outcome), ..EndedCall::default() }, waiting.has_handler);
             self.calls.remove(&id);
         } else if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.insert((waiting.due_us, id));
@@ -275,7 +277,7 @@ impl Requests {
 
     /// After a change of a destination, updates its place in the queue of ready ones, and removes it if it has nothing
     /// left.
-    fn plan(&mut self, name: &Arc<str>, now_us: u64) {
+    fn reschedule(&mut self, name: &Arc<str>, now_us: u64) {
         let Some(destination) = self.destinations.get(name) else { return };
         self.turns.set(name, destination.ready_us(), now_us);
         if destination.due.is_empty() && destination.in_flight == 0 {

@@ -43,13 +43,13 @@ impl FailureCode {
 }
 
 /// A result as entries and hosts exchange it.
-pub(super) fn encoded(id: u64, outcome: Outcome) -> Bytes {
+pub(super) fn encode_result(id: u64, outcome: Outcome) -> Bytes {
     CallResult { id, outcome: Some(outcome), ..CallResult::default() }.encode_to_vec().into()
 }
 
 /// The entries that are to be proposed.
 #[derive(Debug, Default)]
-pub(super) struct Results {
+pub(super) struct ResultQueue {
     entries: VecDeque<EndCalls>,
     /// The size of the newest entry, if more calls without a handler may join it.
     open_bytes: Option<usize>,
@@ -59,11 +59,11 @@ pub(super) struct Results {
     not_before_us: u64,
 }
 
-fn bytes_of(entry: &EndCalls) -> usize {
+fn entry_bytes(entry: &EndCalls) -> usize {
     entry.calls.iter().map(|call| call.result.len()).sum()
 }
 
-impl Results {
+impl ResultQueue {
     /// Queues a result. One with a handler gets an entry of its own, in which the handler runs. The others join the
     /// newest entry while that has room.
     pub fn push(&mut self, ended: EndedCall, has_handler: bool) {
@@ -107,7 +107,7 @@ impl Results {
             && bytes < ROUND_BYTES_MAX
             && let Some(entry) = self.entries.pop_front()
         {
-            bytes += bytes_of(&entry);
+            bytes += entry_bytes(&entry);
             round.push(entry);
         }
         self.bytes -= bytes;
@@ -119,17 +119,17 @@ impl Results {
     }
 
     /// Ends the pause after entries that were not applied.
-    pub fn hurry(&mut self) {
+    pub fn retry_now(&mut self) {
         self.not_before_us = 0;
     }
 
     /// Ends the proposal that [`Self::take`] began. The `unapplied` entries are queued again at the front, after a
     /// pause.
-    pub fn proposed(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
+    pub fn finish_proposal(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
         self.proposed_bytes = None;
         self.not_before_us = if unapplied.is_empty() { 0 } else { now_us.saturating_add(PAUSE_US) };
         for entry in unapplied.into_iter().rev() {
-            self.bytes += bytes_of(&entry);
+            self.bytes += entry_bytes(&entry);
             self.entries.push_front(entry);
         }
     }

@@ -1,12 +1,12 @@
-//! The one policy for repeating what a machine sends. [`Retries`] decides after each attempt of a module's HTTP call or
-//! of a webhook's request. Calls of other machines never end by a failure, so they need only its [`Pauses`].
+//! The one policy for repeating what a machine sends. [`RetryState`] decides after each attempt of a module's HTTP call or
+//! of a webhook's request. Calls of other machines never end by a failure, so they need only its [`RetryPauses`].
 
 use telegraft_proto::v1::OutgoingRequest;
 
 use super::attempt::Attempt;
 
 /// The statuses that are always retried.
-const RETRIED: [u32; 6] = [408, 429, 500, 502, 503, 504];
+const RETRIED_STATUSES: [u32; 6] = [408, 429, 500, 502, 503, 504];
 /// The status of a repetition whose first request is still running (draft-ietf-httpapi-idempotency-key-header).
 const CONFLICT: u32 = 409;
 /// For how long after the first such status it is taken to mean that, in microseconds. Later, it counts as a conflict
@@ -17,14 +17,14 @@ const POSTPONED_US: u64 = 1_000_000;
 
 /// Each pause is twice as long as the one before, up to a maximum. A server may ask for a longer one.
 #[derive(Clone, Copy, Debug)]
-pub struct Pauses {
+pub struct RetryPauses {
     /// The pause after the first failure, in milliseconds.
     pub first_ms: u32,
     /// The longest one.
     pub max_ms: u32,
 }
 
-impl Pauses {
+impl RetryPauses {
     /// The pause after a failure that follows `earlier_failures` others, in microseconds. It is at least
     /// `retry_after_us`, for which the server has asked.
     #[must_use]
@@ -36,8 +36,8 @@ impl Pauses {
 
 /// The attempts of one request so far, and the rules for further ones. Times are in microseconds since the Unix epoch.
 #[derive(Clone, Debug)]
-pub struct Retries {
-    pauses: Pauses,
+pub struct RetryState {
+    pauses: RetryPauses,
     /// 0 if there is no maximum.
     attempts_max: u32,
     /// The time from which no attempt begins.
@@ -56,7 +56,7 @@ pub struct Retries {
     may_be_running: bool,
 }
 
-impl Retries {
+impl RetryState {
     /// Those of a module's request that was made at `time_us`. With `is_foreign`, another leader may have sent it.
     pub(super) fn of_call(request: &OutgoingRequest, time_us: u64, is_foreign: bool) -> Self {
         Self {
@@ -65,13 +65,13 @@ impl Retries {
             statuses: Some(request.statuses.as_slice().into()),
             may_have_arrived: is_foreign,
             may_be_running: is_foreign,
-            ..Self::until_accepted(Pauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms })
+            ..Self::until_accepted(RetryPauses { first_ms: request.first_pause_ms, max_ms: request.pause_max_ms })
         }
     }
 
     /// Those of a request that is repeated until it gets a status from 200 to 299.
     #[must_use]
-    pub fn until_accepted(pauses: Pauses) -> Self {
+    pub fn until_accepted(pauses: RetryPauses) -> Self {
         Self {
             pauses,
             attempts_max: 0,
@@ -87,7 +87,7 @@ impl Retries {
 
     /// Counts an attempt that has ended at `now_us`. Returns when the next one is due; `None` if there is no further
     /// one, because the response or the failure is final, or the attempts or the time are used up.
-    pub fn next_us(&mut self, attempt: &Attempt, now_us: u64) -> Option<u64> {
+    pub fn record_attempt(&mut self, attempt: &Attempt, now_us: u64) -> Option<u64> {
         let is_repeated = self.may_have_arrived;
         self.may_have_arrived |=
             !matches!(attempt, Attempt::Refused(_) | Attempt::Postponed(_) | Attempt::NotConnected(_));
@@ -102,7 +102,7 @@ impl Retries {
             // These failures are final for a module's call. A request that is repeated until it is accepted goes on.
             Attempt::Refused(_) | Attempt::TooLarge(_) if self.statuses.is_some() => return None,
             Attempt::Responded(response, retry_after_us) => {
-                let is_retried = self.retries(response.status)
+                let is_retried = self.is_retried_status(response.status)
                     || (response.status == CONFLICT && is_repeated && self.count_conflict(now_us));
                 is_retried.then_some(*retry_after_us)?
             }
@@ -117,9 +117,9 @@ impl Retries {
     }
 
     /// Whether a response with this status is always followed by another attempt.
-    fn retries(&self, status: u32) -> bool {
+    fn is_retried_status(&self, status: u32) -> bool {
         match &self.statuses {
-            Some(further) => RETRIED.contains(&status) || further.contains(&status),
+            Some(further) => RETRIED_STATUSES.contains(&status) || further.contains(&status),
             None => !(200..300).contains(&status),
         }
     }

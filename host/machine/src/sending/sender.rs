@@ -13,15 +13,15 @@ use super::{
     attempt::Attempt,
     lanes::Lanes,
     requests::Requests,
-    results::Results,
-    shipment::{Shipment, Shipped},
+    results::ResultQueue,
+    shipment::{Shipment, ShipmentOutcome},
     slot::Slot,
 };
 use crate::state::{calls::routes::Route, published::CallChange};
 
 /// Size of the newest calls that are kept in memory, in bytes. They can be sent before the machine commits its
 /// transaction.
-const AT_HAND_BYTES_MAX: usize = 4 << 20;
+const CACHED_BYTES_MAX: usize = 4 << 20;
 /// What such a call counts in addition to its encoding.
 const CALL_BYTES: usize = 256;
 /// A step back of the clock above which all pauses end, in microseconds. They would otherwise be that much longer.
@@ -30,11 +30,11 @@ const STEP_BACK_MAX_US: u64 = 1_000_000;
 /// What a driver is to do. It may do many tasks at once, and must report the end of each.
 #[derive(Debug)]
 pub enum Task {
-    /// Make one attempt of an HTTP call with this destination, and report to [`Sender::attempted`].
+    /// Make one attempt of an HTTP call with this destination, and report to [`Sender::finish_request`].
     Request(Slot, Arc<str>),
-    /// Take the next [step](Shipment::step) with calls of a machine, and report to [`Sender::shipped`].
+    /// Take the next [step](Shipment::step) with calls of a machine, and report to [`Sender::finish_shipment`].
     Ship(Shipment),
-    /// Propose these entries in the machine's log, and report to [`Sender::proposed`].
+    /// Propose these entries in the machine's log, and report to [`Sender::finish_proposal`].
     Propose(Vec<EndCalls>),
 }
 
@@ -42,17 +42,17 @@ pub enum Task {
 #[derive(Debug)]
 pub struct Sender {
     /// The applied index of the state from which the sender was built. Changes up to it are included already.
-    begun: Index,
+    start_index: Index,
     /// The first entry whose calls nobody else can have sent.
     own_from: Index,
     requests: Requests,
     lanes: Lanes,
-    results: Results,
-    at_hand: BTreeMap<u64, Arc<OutgoingCall>>,
-    at_hand_bytes: usize,
+    results: ResultQueue,
+    cached_calls: BTreeMap<u64, Arc<OutgoingCall>>,
+    cached_bytes: usize,
     is_paused: bool,
     /// The newest time that it was given.
-    seen_us: u64,
+    last_clock_us: u64,
 }
 
 impl Sender {
@@ -64,15 +64,15 @@ impl Sender {
     ) -> Self {
         let (requests, results, at_hand) = Default::default();
         Self {
-            begun: start_index,
+            start_index,
             own_from,
             requests,
             lanes: Lanes::new(routes, inherited_through),
             results,
-            at_hand,
-            at_hand_bytes: 0,
+            cached_calls: at_hand,
+            cached_bytes: 0,
             is_paused: false,
-            seen_us: 0,
+            last_clock_us: 0,
         }
     }
 
@@ -93,27 +93,27 @@ impl Sender {
         match change {
             // The state from which this sender was built includes the change. That holds for a replacement too: a new
             // sender that began at that index would take the calls of earlier leaders for its own.
-            _ if index <= self.begun => {}
+            _ if index <= self.start_index => {}
             CallChange::Replaced => return false,
             CallChange::Made(call) => {
                 self.add(&call, now_us);
-                self.at_hand_bytes += CALL_BYTES + call.encoded_len();
-                self.at_hand.insert(call.id, call);
-                while self.at_hand_bytes > AT_HAND_BYTES_MAX
-                    && let Some(oldest) = self.at_hand.keys().next().copied()
+                self.cached_bytes += CALL_BYTES + call.encoded_len();
+                self.cached_calls.insert(call.id, call);
+                while self.cached_bytes > CACHED_BYTES_MAX
+                    && let Some(oldest) = self.cached_calls.keys().next().copied()
                 {
-                    self.put_away(oldest);
+                    self.evict(oldest);
                 }
             }
             CallChange::Ended(id) => {
-                self.put_away(id);
+                self.evict(id);
                 self.requests.remove(id, now_us);
                 self.lanes.remove(id, now_us);
             }
-            CallChange::Routed(stream, route) => self.lanes.route(stream, route, now_us),
-            CallChange::Hurried(id, destination) => {
-                self.requests.hurry(id, &destination, now_us);
-                self.lanes.hurry(id, &destination, now_us);
+            CallChange::Routed(stream, route) => self.lanes.set_route(stream, route, now_us),
+            CallChange::RetryRequested(id, destination) => {
+                self.requests.retry_now(id, &destination, now_us);
+                self.lanes.retry_now(id, &destination, now_us);
             }
             CallChange::Released => {}
         }
@@ -121,8 +121,8 @@ impl Sender {
     }
 
     /// Removes a call from the cache of the newest calls.
-    fn put_away(&mut self, id: u64) {
-        self.at_hand_bytes -= self.at_hand.remove(&id).map_or(0, |call| CALL_BYTES + call.encoded_len());
+    fn evict(&mut self, id: u64) {
+        self.cached_bytes -= self.cached_calls.remove(&id).map_or(0, |call| CALL_BYTES + call.encoded_len());
     }
 
     /// While it is paused, it sends nothing, and only has results proposed.
@@ -137,10 +137,10 @@ impl Sender {
     /// The next task. If there is none, ask again after any other method, or at [`Self::next_us`].
     pub fn next_task(&mut self, now_us: u64) -> Option<Task> {
         // If the clock was set back, all pauses end, because they would otherwise last that much longer.
-        if std::mem::replace(&mut self.seen_us, now_us).saturating_sub(now_us) > STEP_BACK_MAX_US {
-            self.requests.hurry(0, "", now_us);
-            self.lanes.hurry(0, "", now_us);
-            self.results.hurry();
+        if std::mem::replace(&mut self.last_clock_us, now_us).saturating_sub(now_us) > STEP_BACK_MAX_US {
+            self.requests.retry_now(0, "", now_us);
+            self.lanes.retry_now(0, "", now_us);
+            self.results.retry_now();
         }
         // Results come first, because a lane may be waiting until they are applied.
         if let Some(entries) = self.results.take(now_us) {
@@ -149,12 +149,12 @@ impl Sender {
         if !self.may_send() {
             return None;
         }
-        let fill_from_cache = |slot: &mut Slot| slot.call = self.at_hand.get(&slot.id).cloned();
-        if let Some(mut shipment) = self.lanes.next(now_us) {
+        let fill_from_cache = |slot: &mut Slot| slot.call = self.cached_calls.get(&slot.id).cloned();
+        if let Some(mut shipment) = self.lanes.next_shipment(now_us) {
             shipment.slots.iter_mut().for_each(fill_from_cache);
             return Some(Task::Ship(shipment));
         }
-        let (mut slot, destination) = self.requests.next(&mut self.results, now_us)?;
+        let (mut slot, destination) = self.requests.next_request(&mut self.results, now_us)?;
         fill_from_cache(&mut slot);
         Some(Task::Request(slot, destination))
     }
@@ -167,18 +167,18 @@ impl Sender {
     }
 
     /// Reports the end of a [`Task::Request`].
-    pub fn attempted(&mut self, id: u64, attempt: Attempt, now_us: u64) {
-        self.requests.attempted(id, attempt, &mut self.results, now_us);
+    pub fn finish_request(&mut self, id: u64, attempt: Attempt, now_us: u64) {
+        self.requests.finish_attempt(id, attempt, &mut self.results, now_us);
     }
 
     /// Reports the end of a [`Task::Ship`], after the changes that the machine has told so far.
-    pub fn shipped(&mut self, shipment: &Shipment, shipped: Shipped, now_us: u64) {
-        self.lanes.shipped(shipment, shipped, &mut self.results, now_us);
+    pub fn finish_shipment(&mut self, shipment: &Shipment, shipped: ShipmentOutcome, now_us: u64) {
+        self.lanes.finish_shipment(shipment, shipped, &mut self.results, now_us);
     }
 
     /// Reports the end of a [`Task::Propose`]. `unapplied` has the entries that are not known to be applied.
-    pub fn proposed(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
-        self.results.proposed(unapplied, now_us);
+    pub fn finish_proposal(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
+        self.results.finish_proposal(unapplied, now_us);
     }
 
     /// The size of a pending request's body, in bytes.
@@ -195,8 +195,8 @@ impl Sender {
 
     /// Drops its copies of the newest calls, which are then read when they are sent.
     pub fn forget_bodies(&mut self) {
-        self.at_hand.clear();
-        self.at_hand_bytes = 0;
+        self.cached_calls.clear();
+        self.cached_bytes = 0;
     }
 
     /// What it has tried with a pending call.

@@ -18,7 +18,7 @@ use telegraft_proto::{
 };
 
 use super::{
-    results::{FailureCode, encoded},
+    results::{FailureCode, encode_result},
     slot::Slot,
 };
 use crate::state::calls::{received::REPLY_BYTES_MAX, routes::Route};
@@ -80,7 +80,7 @@ pub enum Step {
 
 /// How a step has ended.
 #[derive(Clone, Debug)]
-pub enum Shipped {
+pub enum ShipmentOutcome {
     /// A request was sent, and this is the reply. If there was none, it only says why.
     Sent(DeliverReply),
     /// The entry of a route was applied.
@@ -138,7 +138,7 @@ impl Shipment {
 
     /// The time of the write that has made the first call, after the slots were filled.
     #[must_use]
-    pub fn asked_us(&self) -> u64 {
+    pub fn first_call_time_us(&self) -> u64 {
         self.slots.first().and_then(|slot| slot.call.as_ref()).map_or(0, |call| call.time_us)
     }
 
@@ -181,7 +181,7 @@ pub fn command_of(request: &DeliverRequest, delivery: &Delivery) -> Command {
 
 /// The rejection of a delivery's entry.
 #[derive(Clone, Debug)]
-pub struct Declined {
+pub struct DeliveryRejection {
     /// The [name](Cause::name) of its cause.
     pub cause: String,
     /// Its gRPC code.
@@ -190,7 +190,7 @@ pub struct Declined {
     pub message: String,
 }
 
-impl From<Rejection> for Declined {
+impl From<Rejection> for DeliveryRejection {
     fn from(rejection: Rejection) -> Self {
         Self { cause: rejection.cause.name().to_owned(), code: rejection.code() as u32, message: rejection.message() }
     }
@@ -199,7 +199,11 @@ impl From<Rejection> for Declined {
 /// Adds the outcome of the next delivery's entry to a reply. Returns false if the receiver has not applied the
 /// delivery, and may get it again: then the reply only says why, and the outcomes of further deliveries must not be
 /// added.
-pub fn answer(reply: &mut DeliverReply, delivery: &Delivery, outcome: Result<Bytes, Declined>) -> bool {
+pub fn add_outcome_to_reply(
+    reply: &mut DeliverReply,
+    delivery: &Delivery,
+    outcome: Result<Bytes, DeliveryRejection>,
+) -> bool {
     let outcome = match outcome {
         Ok(_) if !delivery.has_handler => Outcome::Reply(Bytes::new()),
         Ok(bytes) if bytes.len() <= REPLY_BYTES_MAX => Outcome::Reply(bytes),
@@ -210,7 +214,7 @@ pub fn answer(reply: &mut DeliverReply, delivery: &Delivery, outcome: Result<Byt
             );
             FailureCode::DataLoss.failure(why, true)
         }
-        Err(Declined { cause, code, message }) => {
+        Err(DeliveryRejection { cause, code, message }) => {
             let is = |other: Cause| cause == other.name();
             if is(Cause::RouteClosed) || is(Cause::OutOfTurn) || is(Cause::Sealed) {
                 reply.closed = is(Cause::RouteClosed);
@@ -220,6 +224,6 @@ pub fn answer(reply: &mut DeliverReply, delivery: &Delivery, outcome: Result<Byt
             Outcome::Failure(CallError { code, message, may_have_arrived: is(Cause::OutcomeNotKept) })
         }
     };
-    reply.results.push(encoded(delivery.id, outcome));
+    reply.results.push(encode_result(delivery.id, outcome));
     true
 }

@@ -12,6 +12,6 @@ pub struct Slot {
     pub id: u64,
     /// The entry that has made it.
     pub index: Index,
-    /// The call. If it is `None`, [`MachineReader::fill`](crate::MachineReader::fill) must read it.
+    /// The call. If it is `None`, [`MachineReader::fill_slots`](crate::MachineReader::fill_slots) must read it.
     pub call: Option<Arc<OutgoingCall>>,
 }

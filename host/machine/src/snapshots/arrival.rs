@@ -19,9 +19,11 @@ use telegraft_sqlite::{
     files::{file_fault, sync_dir},
     on_large_stack,
 };
-use telegraft_states::{Bundle, Effort, Plain, Store};
+use telegraft_states::{Bundle, FileImage, IoThrottle, Store};
 
-use super::files::{BUNDLE, SnapshotFolder, checked, file_digest, is_a_state, list_in, remove_folder};
+use super::files::{
+    BUNDLE, SnapshotFolder, file_digest, is_database_name, open_checked, remove_folder, state_list_path,
+};
 use crate::{
     read::reader::MachineReader,
     state::{kept_files, schema::DATABASE_FILE},
@@ -47,7 +49,7 @@ impl SnapshotFolder {
     /// The path for a file of a snapshot that another host sends; `None` if no snapshot can have a file of this name.
     #[must_use]
     pub fn incoming(&self, name: &str) -> Option<PathBuf> {
-        (name == BUNDLE || is_a_state(name)).then(|| self.machine.join(INCOMING_FOLDER).join(name))
+        (name == BUNDLE || is_database_name(name)).then(|| self.machine.join(INCOMING_FOLDER).join(name))
     }
 
     /// Removes all files that another host has sent, except `wanted`.
@@ -92,20 +94,20 @@ impl SnapshotFolder {
         let folder = self.machine.join(ARRIVED_FOLDER).join(info.index.to_string());
         fs::create_dir_all(&folder).map_err(|e| file_fault("make the folder", &folder, e))?;
         let database = folder.join(DATABASE_FILE);
-        let list = list_in(&folder, 0);
+        let list = state_list_path(&folder, 0);
         let unpack = || {
             for (SnapshotFile { name, .. }, from) in info.files.iter().zip(files) {
                 match &**name {
-                    BUNDLE => Bundle::unpack(from, self.store(), |label| list_in(&folder, label))?,
+                    BUNDLE => Bundle::unpack(from, self.store(), |label| state_list_path(&folder, label))?,
                     name => fs::rename(from, folder.join(name)).map_err(|e| file_fault("rename", from, e))?,
                 }
             }
             if info.files.iter().all(|file| file.name != DATABASE_FILE) {
-                let mut effort = Effort::at_once().leaving(live.options().reserve_bytes);
-                Plain::write(&*self.store().open(&list)?, &database, &mut effort)?;
+                let mut effort = IoThrottle::unthrottled().with_disk_reserve(live.options().reserve_bytes);
+                FileImage::write(&*self.store().open(&list)?, &database, &mut effort)?;
             }
-            let database = checked(&database, info.index)?;
-            live.check(&database)?;
+            let database = open_checked(&database, info.index)?;
+            live.check_can_load(&database)?;
             database.close()
         };
         on_large_stack(unpack).inspect_err(|_| {
@@ -121,7 +123,7 @@ pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFau
     for entry in entries.flatten() {
         if entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|at: Index| at <= through) {
             remove_folder(&entry.path())?;
-            Store::of(dir).note_garbage();
+            Store::for_machine(dir).note_garbage();
         }
     }
     Ok(())
@@ -131,9 +133,9 @@ pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFau
 /// `dir`.
 pub(super) fn move_arrived(dir: &Path, index: Index, database: &Path) -> Result<(), MachineFault> {
     let arrived = dir.join(ARRIVED_FOLDER).join(index.to_string());
-    let store = Store::of(dir);
+    let store = Store::for_machine(dir);
     let from = arrived.join(DATABASE_FILE);
-    let list = list_in(&arrived, 0);
+    let list = state_list_path(&arrived, 0);
     fs::rename(&from, database).map_err(|e| file_fault("rename", &from, e))?;
     kept_files::complete_in(&arrived)?.iter().try_for_each(|(_, file)| kept_files::move_to(&store, file, dir))?;
     if list.exists() {

@@ -43,7 +43,7 @@ fn paths_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The numbers of the folders that have a database or its WAL, in their order.
-fn numbers(machine: &Path) -> Vec<u64> {
+fn occupied_folder_numbers(machine: &Path) -> Vec<u64> {
     let number =
         |path: &PathBuf| -> Option<u64> { path.file_name()?.to_str()?.strip_prefix(LATER_PREFIX)?.parse().ok() };
     let mut numbers: Vec<u64> = paths_in(&machine.join(DAMAGED_FOLDER)).iter().filter_map(number).chain([0]).collect();
@@ -60,7 +60,7 @@ fn numbers(machine: &Path) -> Vec<u64> {
 pub(super) fn move_database(machine: &Path, store: &Store) -> Result<(), MachineFault> {
     let database = machine.join(DATABASE_FILE);
     let wal = with_suffix(&database, "-wal");
-    let last = numbers(machine).pop();
+    let last = occupied_folder_numbers(machine).pop();
     let lacks_wal = |number: u64| !with_suffix(&folder_of(machine, number).join(DATABASE_FILE), "-wal").exists();
     let folder = match last {
         // The host was killed after it had moved the database itself.
@@ -76,7 +76,7 @@ pub(super) fn move_database(machine: &Path, store: &Store) -> Result<(), Machine
         sync_dir(machine)?;
         let place = |file: &Path| folder.join(file.file_name().unwrap_or_default());
         for (_, kept) in kept_files::complete_in(machine)? {
-            match store.moving(|| fs::hard_link(&kept, place(&kept))) {
+            match store.while_moving_lists(|| fs::hard_link(&kept, place(&kept))) {
                 Err(error) if !matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
                     return Err(file_fault("link", &kept, error));
                 }
@@ -94,7 +94,7 @@ pub(super) fn move_database(machine: &Path, store: &Store) -> Result<(), Machine
 
 /// Removes the databases that are neither the first nor among the newest. Only after a rebuild has succeeded.
 pub(super) fn remove_surplus(machine: &Path) -> Result<(), MachineFault> {
-    for number in numbers(machine).into_iter().filter(|number| *number > 0).rev().skip(LATER_KEPT) {
+    for number in occupied_folder_numbers(machine).into_iter().filter(|number| *number > 0).rev().skip(LATER_KEPT) {
         let folder = folder_of(machine, number);
         fs::remove_dir_all(&folder).map_err(|e| file_fault("remove", &folder, e))?;
     }

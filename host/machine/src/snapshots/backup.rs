@@ -30,13 +30,13 @@ use telegraft_sqlite::{
     files::{file_fault, sync_dir},
     on_large_stack,
 };
-use telegraft_states::{Blank, Effort, Image, check_space};
+use telegraft_states::{Image, IoThrottle, SanitizedImage, check_space};
 
 use super::{
-    beside::mark,
     compact::copy_for_backup,
-    files::{checked, is_a_state},
-    images::{Images, unless_lost},
+    files::{is_database_name, open_checked},
+    images::{MachineImages, skip_if_damaged},
+    staged::mark_restored_from,
 };
 use crate::{
     modules::catalog,
@@ -46,7 +46,7 @@ use crate::{
         calls::{Calls, ledger::exchanges_calls},
         detail::Part,
         fence, history, kept_files, limits,
-        live::Live,
+        live::EventsAndAlarms,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE},
     },
@@ -107,7 +107,7 @@ pub struct BackupInfo {
 /// What a backup says about where it comes from. The fields are those of [`BackupInfo`].
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs, reason = "`BackupInfo` has them")]
-pub struct Label<'a> {
+pub struct BackupLabel<'a> {
     pub cluster: &'a str,
     pub machine: &'a str,
     pub origin: &'a str,
@@ -115,7 +115,7 @@ pub struct Label<'a> {
     pub held: bool,
 }
 
-impl<'a> Label<'a> {
+impl<'a> BackupLabel<'a> {
     /// A label with only the names of the cluster and the machine.
     #[must_use]
     pub fn new(cluster: &'a str, machine: &'a str) -> Self {
@@ -154,16 +154,16 @@ pub struct BackupLine {
 }
 
 /// Collects the summary of a state for a backup's description.
-fn describe(
+fn summarize_state(
     conn: &Connection,
     meta: &schema::Meta,
     active: Option<&ModuleRecord>,
 ) -> Result<BackupState, MachineFault> {
     let count = |table: &str| {
         let sql = format!("SELECT count(*) FROM {table}");
-        schema::sql(table, || conn.query_row(&sql, [], |row| row.get(0))).map(i64::unsigned_abs)
+        schema::host_sql(table, || conn.query_row(&sql, [], |row| row.get(0))).map(i64::unsigned_abs)
     };
-    let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits::named(&limits));
+    let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits::named_values(&limits));
     let limits = limits.filter_map(|(name, value)| match value {
         Part::Count(value) | Part::Bytes(value) => Some((name.to_owned(), value)),
         Part::Words(_) | Part::Digest(_) => None,
@@ -216,11 +216,11 @@ pub struct BackupFile {
 /// # Errors
 ///
 /// If the state cannot be copied, or the backup cannot be written.
-pub fn back_up_marked(
+pub fn back_up(
     live: &MachineReader,
     folder: &Path,
     reserve_bytes: u64,
-    label: Label<'_>,
+    label: BackupLabel<'_>,
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
@@ -235,7 +235,7 @@ pub fn back_up_marked(
     write_archive(live, contents, label, to, &mut |name, to| {
         let path = folder.join(name);
         let mut content = File::open(&path).map_err(|e| file_fault("read", &path, e))?;
-        io::copy(&mut content, to).map(drop).map_err(not_written)
+        io::copy(&mut content, to).map(drop).map_err(write_fault)
     })
 }
 
@@ -247,30 +247,32 @@ pub fn back_up_marked(
 /// If the database cannot be read, or the backup cannot be written.
 pub fn back_up_images(
     live: &MachineReader,
-    Images { index, database, kept }: Images,
-    label: Label<'_>,
+    MachineImages { index, database, kept }: MachineImages,
+    label: BackupLabel<'_>,
     to: impl Write,
-    effort: &mut Effort<'_>,
+    effort: &mut IoThrottle<'_>,
 ) -> Result<BackupInfo, MachineFault> {
     let keeper = live.connections().keeper();
-    let mut states = vec![(DATABASE_FILE.to_owned(), Some(blank(live, database.clone(), effort)?))];
+    let mut states = vec![(DATABASE_FILE.to_owned(), Some(with_free_space_zeroed(live, database.clone(), effort)?))];
     for (at, image) in kept {
-        let read = image.map(|image| keeper.check_index(at, image.clone()).and_then(|()| blank(live, image, effort)));
-        states.push((kept_files::name(at), unless_lost(live, at, read.transpose())?.flatten()));
+        let read = image.map(|image| {
+            keeper.check_index(at, image.clone()).and_then(|()| with_free_space_zeroed(live, image, effort))
+        });
+        states.push((kept_files::name(at), skip_if_damaged(live, at, read.transpose())?.flatten()));
     }
     let mut write = |name: &str, to: &mut dyn Write| {
         let Some((_, Some(image))) = states.iter().find(|(known, _)| known == name) else {
-            return to.write_all(kept_files::LOST).map_err(not_written);
+            return to.write_all(kept_files::LOST).map_err(write_fault);
         };
         (0..image.chunks()).try_for_each(|number| {
             let chunk = image.chunk(number)?;
-            to.write_all(&chunk).map_err(not_written)?;
-            effort.has_read(chunk.len())
+            to.write_all(&chunk).map_err(write_fault)?;
+            effort.record_read(chunk.len())
         })
     };
     let mut files = Vec::new();
     for (name, image) in &states {
-        let mut hashing = Hashing { to: io::sink(), hasher: Sha256::new() };
+        let mut hashing = HashingWriter { to: io::sink(), hasher: Sha256::new() };
         write(name, &mut hashing)?;
         let bytes = image.as_ref().map_or(kept_files::LOST.len() as u64, Image::bytes);
         let sha256 = Digest(hashing.hasher.finalize().into()).to_string();
@@ -281,7 +283,11 @@ pub fn back_up_images(
 }
 
 /// The image with zeros in place of its free space, so that a backup does not have the bytes of deleted rows.
-fn blank(live: &MachineReader, image: Arc<dyn Image>, effort: &mut Effort<'_>) -> Result<Blank, MachineFault> {
+fn with_free_space_zeroed(
+    live: &MachineReader,
+    image: Arc<dyn Image>,
+    effort: &mut IoThrottle<'_>,
+) -> Result<SanitizedImage, MachineFault> {
     let opened = live.connections().keeper().open(image.clone())?;
     let roots = on_large_stack(|| {
         let database = Database::open_reader(opened.path())?;
@@ -289,7 +295,7 @@ fn blank(live: &MachineReader, image: Arc<dyn Image>, effort: &mut Effort<'_>) -
         let roots = roots.and_then(|mut all| all.query_map([], |row| row.get(0))?.collect::<Result<Vec<u32>, _>>());
         roots.map_err(|e| fault("cannot list the tables of a database", e))
     })?;
-    Blank::new(image, &roots, effort)
+    SanitizedImage::new(image, &roots, effort)
 }
 
 /// Writes the content of the database with this name.
@@ -309,12 +315,12 @@ struct ArchiveContents<'a> {
 fn write_archive(
     live: &MachineReader,
     contents: ArchiveContents<'_>,
-    label: Label<'_>,
+    label: BackupLabel<'_>,
     to: impl Write,
     write_state: &mut WriteState<'_>,
 ) -> Result<BackupInfo, MachineFault> {
     let ArchiveContents { database, index, mut files } = contents;
-    let Label { cluster, machine, origin, possibly_old, held } = label;
+    let BackupLabel { cluster, machine, origin, possibly_old, held } = label;
     // The modules are listed from the copy, because the live machine may have others by now.
     let copy = Database::open_reader(database)?;
     let modules = catalog::modules(copy.host())?;
@@ -334,7 +340,7 @@ fn write_archive(
         module: active.map(|record| format!("{} {}", record.name, record.version)).unwrap_or_default(),
         files,
         // If the summary cannot be read, the data is still worth saving.
-        state: describe(copy.host(), &meta, active).ok(),
+        state: summarize_state(copy.host(), &meta, active).ok(),
         possibly_old,
         origin: origin.to_owned(),
         exchanges_calls: exchanges_calls(copy.host()).ok(),
@@ -342,23 +348,23 @@ fn write_archive(
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
     let mut archive = tar::Builder::new(to);
-    append(&mut archive, INFO_ENTRY, text.len() as u64, &*text).map_err(not_written)?;
-    for file in info.files.iter().filter(|file| is_a_state(&file.name)) {
-        append(&mut archive, &file.name, file.bytes, io::empty()).map_err(not_written)?;
+    append(&mut archive, INFO_ENTRY, text.len() as u64, &*text).map_err(write_fault)?;
+    for file in info.files.iter().filter(|file| is_database_name(&file.name)) {
+        append(&mut archive, &file.name, file.bytes, io::empty()).map_err(write_fault)?;
         write_state(&file.name, archive.get_mut())?;
         let padding = vec![0; (file.bytes.next_multiple_of(BLOCK) - file.bytes) as usize];
-        archive.get_mut().write_all(&padding).map_err(not_written)?;
+        archive.get_mut().write_all(&padding).map_err(write_fault)?;
     }
     for ModuleRecord { digest, size, .. } in &modules {
         let bytes = catalog::bytes(copy.host(), live.options().modules.as_deref(), digest)?;
-        append(&mut archive, &module_entry(digest), *size, &*bytes).map_err(not_written)?;
+        append(&mut archive, &module_entry(digest), *size, &*bytes).map_err(write_fault)?;
     }
     copy.close()?;
-    archive.into_inner().and_then(|mut to| to.flush()).map_err(not_written)?;
+    archive.into_inner().and_then(|mut to| to.flush()).map_err(write_fault)?;
     Ok(info)
 }
 
-fn not_written(error: io::Error) -> MachineFault {
+fn write_fault(error: io::Error) -> MachineFault {
     MachineFault::new("the backup cannot be written").caused_by(error)
 }
 
@@ -406,11 +412,11 @@ pub enum BadBackup {
 /// If it is not a backup, or one of a later version.
 pub fn inspect(backup: impl Read) -> Result<BackupInfo, BadBackup> {
     let mut archive = tar::Archive::new(backup);
-    info_of(archive.entries()?.raw(true).next())
+    parse_info(archive.entries()?.raw(true).next())
 }
 
 /// Parses the first entry of an archive as a backup's description, and checks its format.
-fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<BackupInfo, BadBackup> {
+fn parse_info<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<BackupInfo, BadBackup> {
     let entry = match first {
         Some(Ok(entry)) => entry,
         Some(Err(error)) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
@@ -445,7 +451,7 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
     let mut archive = tar::Archive::new(backup);
     // Only plain entries: others could be expanded to any size.
     let mut entries = archive.entries()?.raw(true);
-    let info = info_of(entries.next())?;
+    let info = parse_info(entries.next())?;
     let mut expected: BTreeMap<&str, &BackupFile> = info.files.iter().map(|file| (&*file.name, file)).collect();
     if let Some((to, reserve_bytes)) = to {
         check_space(to, info.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)), reserve_bytes)?;
@@ -454,7 +460,7 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
     for entry in entries {
         let mut entry = entry?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let Some(file) = expected.remove(&*name).filter(|file| is_known(&file.name)) else {
+        let Some(file) = expected.remove(&*name).filter(|file| is_allowed_name(&file.name)) else {
             return Err(BadBackup::Damaged(format!("it has an entry {name:?}, which is not in its description")));
         };
         if !entry.header().entry_type().is_file() || entry.size() != file.bytes {
@@ -467,7 +473,7 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
             Some((to, _)) => Box::new(File::create_new(to.join(&name))?),
             None => Box::new(io::sink()),
         };
-        let mut hashing = Hashing { to: out, hasher: Sha256::new() };
+        let mut hashing = HashingWriter { to: out, hasher: Sha256::new() };
         io::copy(&mut entry, &mut hashing)?;
         if Digest(hashing.hasher.finalize().into()).to_string() != file.sha256 {
             return Err(BadBackup::Damaged(format!("{name} has another SHA-256 than in the description")));
@@ -481,8 +487,8 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
 
 /// Whether a backup may have an entry of this name. The names become paths, and whoever made the file chose them, so no
 /// others are accepted.
-fn is_known(name: &str) -> bool {
-    is_a_state(name) || module_of(name).is_some()
+fn is_allowed_name(name: &str) -> bool {
+    is_database_name(name) || module_of(name).is_some()
 }
 
 /// The name of a module's entry in a backup, which is also its path in the folder of an unpacked backup.
@@ -497,12 +503,12 @@ fn module_of(name: &str) -> Option<Digest> {
 }
 
 /// Hashes what is written.
-struct Hashing<W> {
+struct HashingWriter<W> {
     to: W,
     hasher: Sha256,
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.to.write(bytes)?;
         self.hasher.update(bytes.get(..written).unwrap_or_default());
@@ -521,13 +527,13 @@ impl<W: Write> Write for Hashing<W> {
 /// # Errors
 ///
 /// If the database is not a machine's, or cannot be written.
-pub fn found(
+pub fn bootstrap_from_backup(
     folder: &Path,
     info: &BackupInfo,
     founder: NodeId,
     after: Index,
 ) -> Result<Vec<(Digest, PathBuf)>, MachineFault> {
-    on_large_stack(|| found_database(folder, info, founder, after.max(info.index)))?;
+    on_large_stack(|| bootstrap_database(folder, info, founder, after.max(info.index)))?;
     for BackupFile { name, .. } in &info.files {
         let path = folder.join(name);
         File::open(&path).and_then(|file| file.sync_all()).map_err(|e| file_fault("sync", &path, e))?;
@@ -537,7 +543,7 @@ pub fn found(
     Ok(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, folder.join(&file.name)))).collect())
 }
 
-/// Replaces the origin of the newest release by `mark`, in a state that [`found`] has prepared. The next release
+/// Replaces the origin of the newest release by `mark`, in a state that [`bootstrap_from_backup`] has prepared. The next release
 /// replaces the mark.
 ///
 /// # Errors
@@ -546,7 +552,7 @@ pub fn found(
 pub fn mark_unreleased(folder: &Path, mark: u64) -> Result<(), MachineFault> {
     let path = folder.join(DATABASE_FILE);
     on_large_stack(|| {
-        let database = Database::open_aside(&path).map_err(|e| fault("cannot open a restored state", e))?;
+        let database = Database::open_replacement(&path).map_err(|e| fault("cannot open a restored state", e))?;
         let mut calls = Calls::read(database.host())?;
         calls.totals.released_origin = mark;
         if calls.has_tables { calls.write(database.host()) } else { calls.create(database.host()) }?;
@@ -556,9 +562,9 @@ pub fn mark_unreleased(folder: &Path, mark: u64) -> Result<(), MachineFault> {
 }
 
 /// Checks the backup's database, and turns it into the first state of a new log that continues after `index`.
-fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
+fn bootstrap_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
     let refuse = |why: &str| MachineFault::new(format!("the backup's database is refused: {why}"));
-    let database = checked(&folder.join(DATABASE_FILE), info.index)?;
+    let database = open_checked(&folder.join(DATABASE_FILE), info.index)?;
     let conn = database.host();
     if !schema::has_own_tables(conn).map_err(|e| refuse("it cannot be read").caused_by(e))? {
         return Err(refuse("it has other tables of the host than this version"));
@@ -568,13 +574,13 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
     }
     // The new machine's log begins after this entry.
     let conf_state = ConfState { voters: vec![founder], ..ConfState::default() };
-    mark(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
+    mark_restored_from(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
     fence::remove(conn)?;
     crate::modules::steps::forget_all(conn)?;
     if index > info.index {
         // A subscriber with a position among the skipped indexes has had events that are undone, and must read the
         // state again.
-        let mut live = Live::read(conn)?;
+        let mut live = EventsAndAlarms::read(conn)?;
         if !live.has_tables {
             live.create(conn)?;
         }

@@ -7,17 +7,17 @@ use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::Index;
 use telegraft_sqlite::files::remove_database;
-use telegraft_states::{Effort, Image as _, State};
+use telegraft_states::{Image as _, IoThrottle, State};
 
 use super::{
     files::SnapshotFolder,
-    images::{indexes_of, is_still_kept},
+    images::{applied_and_kept_indexes, is_still_kept},
 };
 use crate::{read::reader::MachineReader, state::kept_files};
 
 /// What the check of a part has found.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct CheckedPart {
+pub struct ScrubReport {
     /// Number of chunks in the largest of the databases.
     pub chunks: usize,
     /// Number of damaged chunks that were written again from a sound copy.
@@ -39,7 +39,7 @@ enum Owner {
 
 /// The states of a machine.
 #[derive(Default)]
-struct Stored {
+struct StoredStates {
     states: Vec<Arc<State>>,
     /// One for each of those.
     owners: Vec<Owner>,
@@ -47,7 +47,7 @@ struct Stored {
     damaged: Vec<Owner>,
 }
 
-impl Stored {
+impl StoredStates {
     /// Adds the states that were `opened` for an owner, or records the owner as damaged. Other faults are returned.
     fn add(&mut self, owner: Owner, opened: Result<Vec<Arc<State>>, MachineFault>) -> Result<(), MachineFault> {
         match opened {
@@ -70,17 +70,18 @@ impl SnapshotFolder {
     /// # Errors
     ///
     /// If a file cannot be read; with [`FaultKind::Damaged`] if the live database is damaged.
-    pub fn check(
+    pub fn scrub(
         &self,
         live: &MachineReader,
         chunks: Range<usize>,
         stop: &dyn Fn() -> bool,
-    ) -> Result<CheckedPart, MachineFault> {
+    ) -> Result<ScrubReport, MachineFault> {
         let pinned = live.connections().pin()?;
         let folder = self.machine.display();
-        live.connections().keeper().wait()?;
-        let Stored { states, owners, mut damaged } = self.stored(live, &indexes_of(&pinned)?.1)?;
-        let checked = self.store().check(&states, Some(&pinned), chunks, &mut Effort::in_background(0, stop))?;
+        live.connections().keeper().wait_until_written()?;
+        let StoredStates { states, owners, mut damaged } =
+            self.open_stored_states(live, &applied_and_kept_indexes(&pinned)?.1)?;
+        let checked = self.store().scrub(&states, Some(&pinned), chunks, &mut IoThrottle::in_background(0, stop))?;
         if live.is_retired() {
             return Err(MachineFault::new("the machine has stopped"));
         }
@@ -105,7 +106,7 @@ impl SnapshotFolder {
             }
         }
         let chunks = states.iter().map(|state| state.chunks()).fold(pinned.chunks(), usize::max);
-        Ok(CheckedPart { chunks, mended: checked.mended, needs_snapshot })
+        Ok(ScrubReport { chunks, mended: checked.mended, needs_snapshot })
     }
 
     /// Whether a machine whose log begins at `first_index` has a snapshot to be rebuilt from. Mends the snapshots
@@ -118,13 +119,13 @@ impl SnapshotFolder {
         // A database that cannot be pinned is too damaged to read.
         let pinned = live.and_then(|live| live.connections().pin().ok());
         self.mend(pinned.as_deref())?;
-        Ok(self.usable(first_index)?.is_some())
+        Ok(self.oldest_usable(first_index)?.is_some())
     }
 
     /// Opens the kept states of the activations `kept_at`, and the states of all snapshots. Any of them may be removed
     /// meanwhile, and one that cannot be opened counts only if it should still exist.
-    fn stored(&self, live: &MachineReader, kept_at: &[Index]) -> Result<Stored, MachineFault> {
-        let mut stored = Stored::default();
+    fn open_stored_states(&self, live: &MachineReader, kept_at: &[Index]) -> Result<StoredStates, MachineFault> {
+        let mut stored = StoredStates::default();
         let snapshots = self.list()?;
         for &at in kept_at {
             let path = kept_files::in_either_form(kept_files::path(&self.machine, at));

@@ -117,12 +117,12 @@ pub struct ClusterWriter<W> {
     logs: usize,
     /// The beginning of a machine's backup, until its description is complete, which tells its size.
     head: Vec<u8>,
-    current: Option<Current>,
+    current: Option<CurrentEntry>,
 }
 
 /// The entry of a machine that is being written.
 #[derive(Debug)]
-struct Current {
+struct CurrentEntry {
     info: BackupInfo,
     bytes: u64,
     written: u64,
@@ -175,7 +175,7 @@ impl<W: Write> ClusterWriter<W> {
         let bytes = total_blocks.saturating_mul(BLOCK as u64);
         self.entries += 1;
         self.write_header(&machine_entry(self.entries), bytes)?;
-        self.current = Some(Current { info, bytes, written: 0, hasher: Sha256::new() });
+        self.current = Some(CurrentEntry { info, bytes, written: 0, hasher: Sha256::new() });
         self.write_part(&head)
     }
 
@@ -185,7 +185,8 @@ impl<W: Write> ClusterWriter<W> {
     ///
     /// If it has another size than it describes.
     pub fn end_machine(&mut self, replicas: u32) -> io::Result<(BackupInfo, SavedMachine)> {
-        let Some(Current { info, bytes, hasher, .. }) = self.current.take().filter(|it| it.written == it.bytes) else {
+        let Some(CurrentEntry { info, bytes, hasher, .. }) = self.current.take().filter(|it| it.written == it.bytes)
+        else {
             return Err(io::Error::other("the host's answer has another size than it describes"));
         };
         self.sums += &sum_line(Digest(hasher.finalize().into()), &machine_entry(self.entries));
@@ -258,7 +259,7 @@ pub fn is_cluster_backup(beginning: &[u8]) -> bool {
 /// The first problem that was found.
 pub fn inspect_cluster_backup(backup: impl Read + Seek) -> Result<ClusterInfo, BadBackup> {
     let mut archive = tar::Archive::new(backup);
-    let info = walk(archive.entries_with_seek()?, false)?;
+    let info = read_entries(archive.entries_with_seek()?, false)?;
     check_end(archive.into_inner()).map(|()| info)
 }
 
@@ -269,7 +270,7 @@ pub fn inspect_cluster_backup(backup: impl Read + Seek) -> Result<ClusterInfo, B
 /// The first problem that was found.
 pub fn verify_cluster_backup(backup: impl Read) -> Result<ClusterInfo, BadBackup> {
     let mut archive = tar::Archive::new(backup);
-    let info = walk(archive.entries()?, true)?;
+    let info = read_entries(archive.entries()?, true)?;
     check_end(archive.into_inner()).map(|()| info)
 }
 
@@ -286,7 +287,7 @@ fn damaged(why: impl Into<String>) -> BadBackup {
 
 /// Reads the entries of a cluster's backup in their order, checks that they fit its contents and its sums, and returns
 /// the contents with the positions of the entries. Only with `verify` are the large entries read and hashed.
-fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterInfo, BadBackup> {
+fn read_entries<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterInfo, BadBackup> {
     // Only plain entries: others could be expanded to any size.
     let mut entries = entries.raw(true);
     let mut next = || match entries.next() {
@@ -297,7 +298,7 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
         // The error of a damaged header would quote from it.
         _ => Err(damaged("an entry is missing or unreadable: is the file complete?")),
     };
-    let first = text_of(next()?, FIRST_ENTRY)?;
+    let first = read_small_entry(next()?, FIRST_ENTRY)?;
     let format =
         serde_json::from_slice::<Version>(&first).map_err(|error| BadBackup::Malformed(FIRST_ENTRY, error))?.format;
     if !(FORMAT..=FORMAT_WITH_LOGS).contains(&format) {
@@ -324,12 +325,12 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
             log_places.push(Some(place));
             verify.then(|| digest_of(entry)).transpose()?
         } else {
-            break text_of(entry, CONTENTS_ENTRY)?;
+            break read_small_entry(entry, CONTENTS_ENTRY)?;
         };
         sums.push((name, digest));
     };
     sums.push((CONTENTS_ENTRY.to_owned(), Some(Digest::of(&contents))));
-    check_sums(&text_of(next()?, SUMS_ENTRY)?, &sums)?;
+    check_sums(&read_small_entry(next()?, SUMS_ENTRY)?, &sums)?;
     if entries.next().is_some() {
         return Err(damaged("its end is wrong: is the file complete?"));
     }
@@ -353,7 +354,7 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
 
 /// The SHA-256 of an entry.
 fn digest_of<R: Read>(entry: tar::Entry<'_, R>) -> Result<Digest, BadBackup> {
-    let mut hashed = Hashed { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
+    let mut hashed = HashingReader { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
     io::copy(&mut hashed, &mut io::sink())?;
     Ok(Digest(hashed.hasher.finalize().into()))
 }
@@ -365,7 +366,7 @@ struct Version {
 }
 
 /// The content of a small entry, which must have this name.
-fn text_of<R: Read>(mut entry: tar::Entry<'_, R>, name: &str) -> Result<Vec<u8>, BadBackup> {
+fn read_small_entry<R: Read>(mut entry: tar::Entry<'_, R>, name: &str) -> Result<Vec<u8>, BadBackup> {
     if &*entry.path_bytes() != name.as_bytes() || entry.size() > INFO_BYTES_MAX {
         return Err(damaged(format!("{name} or a machine before it is missing")));
     }
@@ -381,7 +382,7 @@ fn text_of<R: Read>(mut entry: tar::Entry<'_, R>, name: &str) -> Result<Vec<u8>,
 /// Checks a machine's backup, and returns the SHA-256 of all its bytes.
 fn verify_machine<R: Read>(entry: tar::Entry<'_, R>, name: &str) -> Result<Digest, BadBackup> {
     let size = entry.size();
-    let mut hashed = Hashed { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
+    let mut hashed = HashingReader { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
     match read_backup(&mut hashed, None) {
         Ok(_) => drop(io::copy(&mut hashed, &mut io::sink())?),
         Err(_) if hashed.has_ended && hashed.bytes < size => {
@@ -414,14 +415,14 @@ fn check_sums(text: &[u8], sums: &[(String, Option<Digest>)]) -> Result<(), BadB
 }
 
 /// Hashes and counts what is read.
-struct Hashed<R> {
+struct HashingReader<R> {
     from: R,
     hasher: Sha256,
     bytes: u64,
     has_ended: bool,
 }
 
-impl<R: Read> Read for Hashed<R> {
+impl<R: Read> Read for HashingReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.from.read(to)?;
         self.hasher.update(to.get(..read).unwrap_or_default());

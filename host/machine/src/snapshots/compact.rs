@@ -6,12 +6,12 @@ use std::{path::Path, sync::Arc};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::SnapshotFile;
 use telegraft_raft::Index;
-use telegraft_sqlite::{Compacted, Database, compact, fault};
-use telegraft_states::{Effort, Image, Plain, check_space};
+use telegraft_sqlite::{CompactionOutcome, Database, compact, fault};
+use telegraft_states::{FileImage, Image, IoThrottle, check_space};
 
 use super::{
-    files::all_described,
-    images::{indexes_of, unless_lost},
+    files::sync_and_describe_all,
+    images::{applied_and_kept_indexes, skip_if_damaged},
 };
 use crate::{
     read::reader::MachineReader,
@@ -25,7 +25,7 @@ pub(crate) fn copy_image(
     to: &Path,
     reserve_bytes: u64,
     stop: &dyn Fn() -> bool,
-) -> Result<Compacted, MachineFault> {
+) -> Result<CompactionOutcome, MachineFault> {
     let from = live.connections().keeper().open(image)?;
     let database = Database::open_reader(from.path())?;
     let pragma = |name| database.host().pragma_query_value(None, name, |row| row.get::<_, i64>(0));
@@ -47,25 +47,25 @@ pub(super) fn copy_for_backup(
 ) -> Result<Option<(Index, Vec<SnapshotFile>)>, MachineFault> {
     // The closure returns false if the copy was stopped.
     let copy = |image: Arc<dyn Image>, to: &Path| match copy_image(live, image.clone(), to, reserve_bytes, stop)? {
-        Compacted::Impossible(why) => {
+        CompactionOutcome::Impossible(why) => {
             // Such a backup is better than none.
             tracing::warn!(
                 why,
                 "a database is backed up with its free space, which may have the bytes of deleted rows"
             );
-            Plain::write(&*image, to, &mut Effort::in_background(reserve_bytes, stop)).map(|()| true)
+            FileImage::write(&*image, to, &mut IoThrottle::in_background(reserve_bytes, stop)).map(|()| true)
         }
-        ended => Ok(ended == Compacted::Done),
+        ended => Ok(ended == CompactionOutcome::Done),
     };
     let pinned = live.connections().pin()?;
-    let (index, kept_at) = indexes_of(&pinned)?;
+    let (index, kept_at) = applied_and_kept_indexes(&pinned)?;
     let copied = copy(pinned.clone(), &to.join(DATABASE_FILE));
     if pinned.has_ended() || !copied? {
         return Ok(None);
     }
     drop(pinned);
     for &at in &kept_at {
-        match unless_lost(live, at, live.connections().kept_state(at))?
+        match skip_if_damaged(live, at, live.connections().kept_state(at))?
             .map(|image| copy(image, &kept_files::path(to, at)))
             .transpose()?
         {
@@ -74,5 +74,5 @@ pub(super) fn copy_for_backup(
             None => kept_files::mark_lost(to, at)?,
         }
     }
-    Ok(Some((index, all_described(to, &kept_at)?)))
+    Ok(Some((index, sync_and_describe_all(to, &kept_at)?)))
 }

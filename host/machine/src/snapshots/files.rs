@@ -8,7 +8,7 @@
 //! | `info` | a [`SnapshotInfo`]: written last and removed first, so a snapshot without it is incomplete |
 //!
 //! That description names the files as [another host gets them](super::arrival): all states together are one, a
-//! [`Bundle`]. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`in_files`]).
+//! [`Bundle`]. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`encode_snapshot_info`]).
 
 use std::{
     fs::{self, File},
@@ -25,10 +25,10 @@ use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Background, Database,
+    BackgroundWork, Database,
     files::{file_fault, sync_dir},
 };
-use telegraft_states::{Bundle, EXTENSION, Effort, Image, Pinned, Plain, State, Store, check_space};
+use telegraft_states::{Bundle, EXTENSION, FileImage, Image, IoThrottle, PinnedCommit, State, Store, check_space};
 
 use super::aside::{self, DAMAGED_FOLDER};
 use crate::state::{
@@ -40,7 +40,7 @@ use crate::state::{
 /// index.
 pub const BUNDLE: &str = "states";
 /// The beginning of a Raft snapshot's data if the state is in files.
-const IN_FILES: &[u8; 8] = b"TGFILES1";
+const FILES_MAGIC: &[u8; 8] = b"TGFILES1";
 
 /// Folder of a machine's snapshots, in the machine's folder.
 const SNAPSHOTS_FOLDER: &str = "snapshots";
@@ -54,16 +54,16 @@ const DIGEST_STEP_BYTES: usize = 256 << 10;
 
 /// The data of a Raft snapshot whose state is in these files.
 #[must_use]
-pub fn in_files(info: &SnapshotInfo) -> Bytes {
-    let mut data = BytesMut::from(&IN_FILES[..]);
+pub fn encode_snapshot_info(info: &SnapshotInfo) -> Bytes {
+    let mut data = BytesMut::from(&FILES_MAGIC[..]);
     data.extend_from_slice(&info.encode_to_vec());
     data.freeze()
 }
 
 /// The files that a Raft snapshot's data describes; `None` for other data, such as the directory's state.
 #[must_use]
-pub fn files_of(data: &Bytes) -> Option<SnapshotInfo> {
-    SnapshotInfo::decode(data.strip_prefix(IN_FILES)?).ok()
+pub fn decode_snapshot_info(data: &Bytes) -> Option<SnapshotInfo> {
+    SnapshotInfo::decode(data.strip_prefix(FILES_MAGIC)?).ok()
 }
 
 /// The snapshots of one machine on this host. Cheap to clone.
@@ -78,8 +78,8 @@ pub struct SnapshotFolder {
 impl SnapshotFolder {
     /// The snapshots of the machine in the folder `machine`.
     #[must_use]
-    pub fn of(machine: &Path) -> SnapshotFolder {
-        SnapshotFolder { machine: machine.to_owned(), store: Store::of(machine), reserve_bytes: 0 }
+    pub fn new(machine: &Path) -> SnapshotFolder {
+        SnapshotFolder { machine: machine.to_owned(), store: Store::for_machine(machine), reserve_bytes: 0 }
     }
 
     /// The same snapshots, whose [rebuild](Self::rebuild) leaves so much disk space free for the log.
@@ -204,7 +204,7 @@ impl SnapshotFolder {
     pub fn open(&self, index: Index, name: &str) -> Result<Arc<dyn Image>, MachineFault> {
         match name {
             BUNDLE => Ok(Arc::new(Bundle::new(&self.states_in(&self.folder_at(index))?))),
-            name if is_a_state(name) => Ok(Arc::new(Plain::open(&self.folder_at(index).join(name))?)),
+            name if is_database_name(name) => Ok(Arc::new(FileImage::open(&self.folder_at(index).join(name))?)),
             _ => Err(MachineFault::new("no snapshot has a file of this name")),
         }
     }
@@ -260,18 +260,18 @@ impl SnapshotFolder {
         self.set_database_aside()?;
         // The space is checked before the snapshots are read, because the host repeats a failed rebuild every few
         // seconds.
-        if let Some(needed_bytes) = self.unmet_need_of_rebuild(first_index)? {
+        if let Some(needed_bytes) = self.space_needed_for_rebuild(first_index)? {
             let message = format!(
                 "rebuilding the machine's data needs {} MiB of free disk space. Nothing is lost: make room, and the rebuild \
                  continues by itself; see docs/operating/repair/full-disk.md",
                 needed_bytes.div_ceil(1 << 20)
             );
-            return Err(MachineFault::new(message).of_kind(FaultKind::NoSpace));
+            return Err(MachineFault::new(message).with_kind(FaultKind::NoSpace));
         }
         self.mend(None)?;
         // Applying the log again brings back old pages, whose chunks may be the damaged ones.
-        self.store.begin_anew()?;
-        let Some(info) = self.usable(first_index)? else { return Ok(None) };
+        self.store.stop_sharing_chunks()?;
+        let Some(info) = self.oldest_usable(first_index)? else { return Ok(None) };
         self.install(&info)?;
         aside::remove_surplus(&self.machine)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
@@ -283,7 +283,7 @@ impl SnapshotFolder {
     /// # Errors
     ///
     /// If the snapshots cannot be listed, or the disk does not say what is free.
-    pub fn unmet_need_of_rebuild(&self, first_index: Index) -> Result<Option<u64>, MachineFault> {
+    pub fn space_needed_for_rebuild(&self, first_index: Index) -> Result<Option<u64>, MachineFault> {
         let snapshots = self.list()?.into_iter().filter(|info| first_index > 1 && info.index + 1 >= first_index);
         let Some(database_bytes) = snapshots.map(|info| info.database_bytes).min() else { return Ok(None) };
         match self.check_space(database_bytes, self.reserve_bytes) {
@@ -304,7 +304,7 @@ impl SnapshotFolder {
     /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set
     /// aside, and the other snapshots and kept states. What remains damaged is found when a snapshot is
     /// [chosen](SnapshotFolder::usable).
-    pub(super) fn mend(&self, live: Option<&Pinned>) -> Result<(), MachineFault> {
+    pub(super) fn mend(&self, live: Option<&PinnedCommit>) -> Result<(), MachineFault> {
         let snapshots = self.list()?;
         let states: Vec<_> = snapshots.iter().flat_map(|info| self.states_of(info).unwrap_or_default()).collect();
         if states.is_empty() {
@@ -312,7 +312,7 @@ impl SnapshotFolder {
         }
         let folder = self.machine.display();
         let databases = aside::closed_databases(&self.machine, &self.folder());
-        match self.store.check_with(&states, live, &databases, 0..usize::MAX, &mut Effort::at_once()) {
+        match self.store.scrub_with(&states, live, &databases, 0..usize::MAX, &mut IoThrottle::unthrottled()) {
             Ok(checked) if checked.mended == 0 => {}
             Ok(checked) => {
                 tracing::error!(%folder, mended = checked.mended, "chunks of snapshots were damaged: check this disk");
@@ -337,7 +337,7 @@ impl SnapshotFolder {
     /// # Errors
     ///
     /// If the folder cannot be read.
-    pub fn usable(&self, first_index: Index) -> Result<Option<SnapshotInfo>, MachineFault> {
+    pub fn oldest_usable(&self, first_index: Index) -> Result<Option<SnapshotInfo>, MachineFault> {
         let mut usable = self.list()?.into_iter().filter(|info| first_index > 1 && info.index + 1 >= first_index);
         Ok(usable.find(|info| self.is_undamaged(info)))
     }
@@ -352,7 +352,8 @@ impl SnapshotFolder {
         let damaged = self.machine.join(DAMAGED_FOLDER);
         let to = damaged.join(index.to_string());
         remove_folder(&to)?;
-        let moved = fs::create_dir_all(&damaged).and_then(|()| self.store.moving(|| fs::rename(&from, &to)));
+        let moved =
+            fs::create_dir_all(&damaged).and_then(|()| self.store.while_moving_lists(|| fs::rename(&from, &to)));
         moved.map_err(|e| file_fault("move", &from, e))?;
         sync_dir(&self.folder())
     }
@@ -360,20 +361,20 @@ impl SnapshotFolder {
     /// Whether all of a snapshot can be read and is unchanged.
     #[must_use]
     pub fn is_undamaged(&self, info: &SnapshotInfo) -> bool {
-        self.passes(info, |states| {
-            Ok(self.store.check(states, None, 0..usize::MAX, &mut Effort::at_once())?.damaged.is_empty())
+        self.check_files(info, |states| {
+            Ok(self.store.scrub(states, None, 0..usize::MAX, &mut IoThrottle::unthrottled())?.damaged.is_empty())
         })
     }
 
     /// The same, without the chunks of its states. Each of these is checked when it is read.
     #[must_use]
     pub fn can_be_opened(&self, info: &SnapshotInfo) -> bool {
-        self.passes(info, |_| Ok(true))
+        self.check_files(info, |_| Ok(true))
     }
 
     /// Whether all files of a snapshot are sound: its whole databases have their digests, and its states pass `check`.
     /// Logs the first file that is not.
-    fn passes(&self, info: &SnapshotInfo, check: impl Fn(&[Arc<State>]) -> Result<bool, MachineFault>) -> bool {
+    fn check_files(&self, info: &SnapshotInfo, check: impl Fn(&[Arc<State>]) -> Result<bool, MachineFault>) -> bool {
         let folder = self.folder_at(info.index);
         info.files.iter().all(|file| {
             let is_same = match &*file.name {
@@ -393,7 +394,7 @@ impl SnapshotFolder {
         let Some(file) = info.files.iter().find(|file| file.name == BUNDLE) else { return Ok(Vec::new()) };
         let states = self.states_in(&self.folder_at(info.index))?;
         if Bundle::describe(&states).0 != *file.sha256 {
-            return Err(MachineFault::new("one of a snapshot's states is missing").of_kind(FaultKind::Damaged));
+            return Err(MachineFault::new("one of a snapshot's states is missing").with_kind(FaultKind::Damaged));
         }
         Ok(states.into_iter().map(|(_, state)| state).collect())
     }
@@ -407,21 +408,21 @@ impl SnapshotFolder {
         for (_, file) in kept_files::complete_in(&from)? {
             kept_files::move_to(&self.store, &self.link(&file, &new)?, &self.machine)?;
         }
-        if list_in(&from, 0).exists() {
-            self.store.continue_from(&self.link(&list_in(&from, 0), &new)?)?;
+        if state_list_path(&from, 0).exists() {
+            self.store.continue_from(&self.link(&state_list_path(&from, 0), &new)?)?;
         }
         remove_folder(&new)?;
         // The database comes last. After a crash before that, it is still missing, so the rebuild begins again.
         sync_dir(&self.machine)?;
         let database = kept_files::open(&self.store, &from.join(DATABASE_FILE))?;
-        let mut effort = Effort::at_once().leaving(self.reserve_bytes);
-        Plain::write(&*database, &self.machine.join(DATABASE_FILE), &mut effort)
+        let mut effort = IoThrottle::unthrottled().with_disk_reserve(self.reserve_bytes);
+        FileImage::write(&*database, &self.machine.join(DATABASE_FILE), &mut effort)
     }
 
     /// Links a state into another folder, and returns its path there.
     pub(super) fn link(&self, file: &Path, folder: &Path) -> Result<PathBuf, MachineFault> {
         let to = folder.join(file.file_name().unwrap_or_default());
-        match self.store.moving(|| fs::hard_link(file, &to)) {
+        match self.store.while_moving_lists(|| fs::hard_link(file, &to)) {
             Ok(()) => Ok(to),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Err(kept_files::damaged(file, "it is missing")),
             Err(error) => Err(file_fault("link", file, error)),
@@ -430,25 +431,25 @@ impl SnapshotFolder {
 }
 
 /// The path of the list with a label, in a snapshot's folder.
-pub(super) fn list_in(folder: &Path, label: Index) -> PathBuf {
+pub(super) fn state_list_path(folder: &Path, label: Index) -> PathBuf {
     let plain = if label == 0 { folder.join(DATABASE_FILE) } else { kept_files::path(folder, label) };
     plain.with_extension(EXTENSION)
 }
 
 /// Syncs and describes the whole databases in `folder`: the machine's, and these kept states.
-pub(super) fn all_described(folder: &Path, kept_at: &[Index]) -> Result<Vec<SnapshotFile>, MachineFault> {
+pub(super) fn sync_and_describe_all(folder: &Path, kept_at: &[Index]) -> Result<Vec<SnapshotFile>, MachineFault> {
     let names = [DATABASE_FILE.to_owned()].into_iter().chain(kept_at.iter().map(|at| kept_files::name(*at)));
     let names = names.filter(|name| !folder.join(name).with_extension(EXTENSION).exists());
-    let files = names.map(|name| described(folder, &name)).collect::<Result<_, _>>()?;
+    let files = names.map(|name| sync_and_describe(folder, &name)).collect::<Result<_, _>>()?;
     sync_dir(folder).map(|()| files)
 }
 
 /// Opens the database of a snapshot, and checks that it is a machine's state at this index.
-pub(super) fn checked(path: &Path, index: Index) -> Result<Database, MachineFault> {
+pub(super) fn open_checked(path: &Path, index: Index) -> Result<Database, MachineFault> {
     let refused = || MachineFault::new(format!("the snapshot at index {index} is refused: it is not a valid snapshot"));
     let bytes = fs::metadata(path).map_err(|e| file_fault("read the size of", path, e))?.len();
     // With its journal in memory, so that it leaves no other file.
-    let database = Database::open_aside(path).map_err(|e| refused().caused_by(e))?;
+    let database = Database::open_replacement(path).map_err(|e| refused().caused_by(e))?;
     schema::check(&database, bytes)
         .map_err(|e| refused().caused_by(e))?
         .map_err(|unsound| refused().caused_by(unsound))?;
@@ -482,7 +483,7 @@ fn digest_in_steps(path: &Path, mut pause: impl FnMut()) -> Result<[u8; 32], Mac
 }
 
 /// Syncs and describes a file.
-fn described(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
+fn sync_and_describe(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
     let path = folder.join(name);
     let size = || {
         let file = File::open(&path)?;
@@ -490,14 +491,14 @@ fn described(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
         io::Result::Ok(file.metadata()?.len())
     };
     let bytes = size().map_err(|e| file_fault("sync", &path, e))?;
-    let mut background = Background::begin();
+    let mut background = BackgroundWork::begin();
     let sha256 = Bytes::copy_from_slice(&digest_in_steps(&path, || background.pause())?);
     Ok(SnapshotFile { name: name.to_owned(), bytes, sha256 })
 }
 
 /// Whether a snapshot or a backup may have a whole database of this name. The names come from other hosts and become
 /// paths, so no others are accepted.
-pub(super) fn is_a_state(name: &str) -> bool {
+pub(super) fn is_database_name(name: &str) -> bool {
     name == DATABASE_FILE || kept_files::index_of(name).is_some()
 }
 
@@ -515,7 +516,7 @@ mod tests {
     #[test]
     fn a_snapshot_is_no_longer_listed_once_one_of_its_files_is_removed() {
         let machine = tempfile::tempdir().unwrap();
-        let snapshots = SnapshotFolder::of(machine.path());
+        let snapshots = SnapshotFolder::new(machine.path());
         // The order in which a folder's files are removed depends on the file system, and on their names.
         for index in 1..=5 {
             let folder = snapshots.folder().join(index.to_string());
@@ -538,7 +539,7 @@ mod tests {
     #[test]
     fn the_database_stays_until_all_untrusted_snapshots_are_set_aside() {
         let machine = tempfile::tempdir().unwrap();
-        let snapshots = SnapshotFolder::of(machine.path());
+        let snapshots = SnapshotFolder::new(machine.path());
         fs::write(machine.path().join(DATABASE_FILE), "halted").unwrap();
         for index in [10, 20, 30] {
             fs::create_dir_all(snapshots.folder().join(index.to_string())).unwrap();

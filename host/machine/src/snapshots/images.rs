@@ -1,10 +1,10 @@
-//! [`Images`]: a machine's whole state at one index, without a copy. Trials and backups read it.
+//! [`MachineImages`]: a machine's whole state at one index, without a copy. Trials and backups read it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_raft::Index;
-use telegraft_states::{Effort, Image, Pinned};
+use telegraft_states::{Image, IoThrottle, PinnedCommit};
 
 use super::files::SnapshotFolder;
 use crate::{
@@ -18,7 +18,7 @@ use crate::{
 
 /// The databases of a machine. They stay readable while entries are applied and snapshots are removed.
 #[derive(Clone)]
-pub struct Images {
+pub struct MachineImages {
     /// The applied index.
     pub index: Index,
     /// The machine's database.
@@ -27,39 +27,39 @@ pub struct Images {
     pub kept: BTreeMap<Index, Option<Arc<dyn Image>>>,
 }
 
-impl Images {
+impl MachineImages {
     /// The newest commit of a machine. Its WAL grows until the result is dropped, and reads fail if its database is
     /// replaced.
     ///
     /// # Errors
     ///
     /// If the state cannot be read, or was rolled back in this moment.
-    pub fn pinned(live: &MachineReader) -> Result<Images, MachineFault> {
-        Images::with(live, live.connections().pin()?)
+    pub fn pinned(live: &MachineReader) -> Result<MachineImages, MachineFault> {
+        MachineImages::from_pinned(live, live.connections().pin()?)
     }
 
-    /// Like [`Images::pinned`], for long work. First stores what has changed since the last state, as a snapshot does,
+    /// Like [`MachineImages::pinned`], for long work. First stores what has changed since the last state, as a snapshot does,
     /// so the WAL does not grow, and replacing the database does no harm. Below feature level 12, it is the same as
     /// `pinned`.
     ///
     /// # Errors
     ///
     /// Also if the state cannot be written.
-    pub fn stored(live: &MachineReader, effort: &mut Effort<'_>) -> Result<Images, MachineFault> {
+    pub fn stored(live: &MachineReader, effort: &mut IoThrottle<'_>) -> Result<MachineImages, MachineFault> {
         let keeper = live.connections().keeper();
-        keeper.wait()?;
+        keeper.wait_until_written()?;
         let pinned = live.connections().pin()?;
-        let mut images = Images::with(live, pinned.clone())?;
+        let mut images = MachineImages::from_pinned(live, pinned.clone())?;
         if live.options().shares_chunks() {
             images.database = keeper.store().take(&pinned, None, effort)?;
         }
         Ok(images)
     }
 
-    fn with(live: &MachineReader, pinned: Arc<Pinned>) -> Result<Images, MachineFault> {
-        let (index, kept_at) = indexes_of(&pinned)?;
-        let kept = |at| Ok((at, unless_lost(live, at, live.connections().keeper().image(at))?));
-        Ok(Images {
+    fn from_pinned(live: &MachineReader, pinned: Arc<PinnedCommit>) -> Result<MachineImages, MachineFault> {
+        let (index, kept_at) = applied_and_kept_indexes(&pinned)?;
+        let kept = |at| Ok((at, skip_if_damaged(live, at, live.connections().keeper().image(at))?));
+        Ok(MachineImages {
             index,
             database: pinned,
             kept: kept_at.into_iter().map(kept).collect::<Result<_, MachineFault>>()?,
@@ -71,29 +71,31 @@ impl Images {
     /// # Errors
     ///
     /// If it cannot be read.
-    pub fn of_snapshot(snapshots: &SnapshotFolder, index: Index) -> Result<Images, MachineFault> {
+    pub fn of_snapshot(snapshots: &SnapshotFolder, index: Index) -> Result<MachineImages, MachineFault> {
         let folder = snapshots.folder_at(index);
         let store = snapshots.store();
         let database = kept_files::open(store, &folder.join(DATABASE_FILE))?;
         let kept = |(at, _)| (at, kept_files::open(store, &kept_files::path(&folder, at)).ok());
-        Ok(Images { index, database, kept: kept_files::complete_in(&folder)?.into_iter().map(kept).collect() })
+        Ok(MachineImages { index, database, kept: kept_files::complete_in(&folder)?.into_iter().map(kept).collect() })
     }
 }
 
 /// The applied index of a commit, and the activations whose states it keeps, the newest first.
-pub(crate) fn indexes_of(pinned: &Pinned) -> Result<(Index, Vec<Index>), MachineFault> {
-    pinned.query(|database| Ok((schema::read_meta(database.host())?.applied, activations::kept(database.host())?)))
+pub(crate) fn applied_and_kept_indexes(pinned: &PinnedCommit) -> Result<(Index, Vec<Index>), MachineFault> {
+    pinned.query(|database| {
+        Ok((schema::read_meta(database.host())?.applied, activations::kept_state_indexes(database.host())?))
+    })
 }
 
 /// Whether the machine still keeps the state of this activation.
 pub(super) fn is_still_kept(live: &MachineReader, at: Index) -> Result<bool, MachineFault> {
-    Ok(!live.is_retired() && live.read(|database, _| activations::kept(database.host()))?.contains(&at))
+    Ok(!live.is_retired() && live.read(|database, _| activations::kept_state_indexes(database.host()))?.contains(&at))
 }
 
 /// Judges the result of reading the kept state of the activation `at`. Returns `None` if that state is damaged, because
 /// the data is still worth saving without it. If the machine no longer keeps the state, the error tells the caller to
 /// try again.
-pub(super) fn unless_lost<T>(
+pub(super) fn skip_if_damaged<T>(
     live: &MachineReader,
     at: Index,
     read: Result<T, MachineFault>,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use telegraft_ports::MachineFault;
 use telegraft_states::{
-    Effort, State, Store,
+    IoThrottle, State, Store,
     chunk::{ChunkCopy, ChunkId},
 };
 
@@ -19,7 +19,7 @@ impl SnapshotFolder {
     ///
     /// If a file cannot be read, or `stop` returns true.
     pub fn missing_chunks(&self, stop: &dyn Fn() -> bool) -> Result<BTreeSet<ChunkId>, MachineFault> {
-        Store::damaged_chunks(&self.snapshot_states()?, &Effort::in_background(0, stop))
+        Store::damaged_chunks(&self.snapshot_states()?, &IoThrottle::in_background(0, stop))
     }
 
     /// The content of each of these chunks, which another host lacks, if any of the machine's files has it.

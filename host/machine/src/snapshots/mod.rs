@@ -3,7 +3,6 @@
 pub(crate) mod arrival;
 mod aside;
 pub mod backup;
-pub(crate) mod beside;
 pub(crate) mod check;
 pub mod cluster_backup;
 pub(crate) mod compact;
@@ -12,4 +11,5 @@ pub(crate) mod images;
 mod missing;
 pub(crate) mod restore;
 pub mod segment;
+pub(crate) mod staged;
 mod take;

@@ -19,16 +19,16 @@ use telegraft_raft::Snapshot;
 use telegraft_sqlite::{Database, files};
 
 use crate::{
-    core::{Core, Loaded},
+    core::{Core, LoadedState},
     load::load,
     modules::catalog,
-    snapshots::beside::Beside,
+    snapshots::staged::StagedDatabase,
     state::schema,
 };
 
 /// The steps of a restoration, each named for what is done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum RestoreStep {
     /// The new state is written beside the old one.
     Written,
     /// The old state is complete in its own file, and its WAL is empty.
@@ -46,35 +46,35 @@ impl Core {
     pub(crate) fn restore(
         &mut self,
         snapshot: &Snapshot,
-        mut watch: impl FnMut(Step, &Path),
+        mut watch: impl FnMut(RestoreStep, &Path),
     ) -> Result<(), MachineFault> {
-        self.sound()?;
+        self.check_not_poisoned()?;
         if snapshot.meta.index <= self.committed().meta.applied {
             return Ok(());
         }
         self.reopen()?;
         self.keeper().finish()?;
-        let (staged, loaded) = Beside::write(self.dir(), snapshot, |database| {
+        let (staged, loaded) = StagedDatabase::write(self.dir(), snapshot, |database| {
             load(self.compiler(), self.options().modules.as_deref(), database)
         })?;
-        watch(Step::Written, self.dir());
-        self.replace(staged, loaded, watch).inspect_err(|fault| self.poison(fault))?;
+        watch(RestoreStep::Written, self.dir());
+        self.swap_database(staged, loaded, watch).inspect_err(|fault| self.poison(fault))?;
         tracing::info!(index = snapshot.meta.index, term = snapshot.meta.term, "state restored from a snapshot");
         Ok(())
     }
 
     /// Steps 2 to 5 of a restoration.
-    fn replace(
+    fn swap_database(
         &mut self,
-        staged: Beside,
-        loaded: Loaded,
-        mut watch: impl FnMut(Step, &Path),
+        staged: StagedDatabase,
+        loaded: LoadedState,
+        mut watch: impl FnMut(RestoreStep, &Path),
     ) -> Result<(), MachineFault> {
         let connections = Arc::clone(self.connections());
-        let _alone = connections.keep_out();
+        let _alone = connections.lock_out_readers();
         let mut old = self.give_up_database()?;
         old.empty_wal()?;
-        watch(Step::Checkpointed, self.dir());
+        watch(RestoreStep::Checkpointed, self.dir());
         old.close()?;
         let path = connections.path();
         if ["-wal", "-shm"].iter().any(|suffix| files::with_suffix(path, suffix).exists()) {
@@ -85,9 +85,9 @@ impl Core {
             )));
         }
         files::sync_dir(self.dir())?;
-        watch(Step::Closed, self.dir());
+        watch(RestoreStep::Closed, self.dir());
         staged.install(path)?;
-        watch(Step::Installed, self.dir());
+        watch(RestoreStep::Installed, self.dir());
         let database = Database::open_writer(path)?;
         let meta = schema::read_meta(database.host())?;
         if meta != loaded.committed.meta {
@@ -96,7 +96,7 @@ impl Core {
                 loaded.committed.meta.applied, meta.applied
             )));
         }
-        watch(Step::Opened, self.dir());
+        watch(RestoreStep::Opened, self.dir());
         self.replace_database(database, loaded)?;
         self.remove_old_states()?;
         self.publish_modules(catalog::digests(self.conn()?)?)
@@ -115,12 +115,12 @@ mod tests {
         kv,
     };
     use telegraft_raft::{Entry, EntryKind, Index, SnapshotMeta};
-    use telegraft_states::{Effort, Plain};
+    use telegraft_states::{FileImage, IoThrottle};
     use telegraft_wasm::{Compiler, CompilerOptions};
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{MachineReader, SnapshotFolder, in_files, open};
+    use crate::{MachineReader, SnapshotFolder, encode_snapshot_info, open};
 
     fn entry(index: Index, body: Body) -> Entry {
         let command = Command { time_us: index, body: Some(body), ..Command::default() };
@@ -169,14 +169,14 @@ mod tests {
         let (mut source, source_reader) = open(compiler.clone(), folders[0].path()).unwrap();
         source.apply(&entries[..300]).unwrap();
         let meta = SnapshotMeta { index: 300, term: 3, ..SnapshotMeta::default() };
-        let taken = SnapshotFolder::of(folders[0].path());
+        let taken = SnapshotFolder::new(folders[0].path());
         let info = taken.take(&source_reader, 0).unwrap().unwrap();
-        let snapshot = Snapshot { meta: meta.clone(), data: in_files(&info) };
+        let snapshot = Snapshot { meta: meta.clone(), data: encode_snapshot_info(&info) };
         let send = |to: &Path, reader: &MachineReader| {
             let file = to.join("sent");
             let sent = taken.open(info.index, &info.files[0].name).unwrap();
-            Plain::write(&*sent, &file, &mut Effort::at_once()).unwrap();
-            SnapshotFolder::of(to).accept(reader, &info, &[file]).unwrap();
+            FileImage::write(&*sent, &file, &mut IoThrottle::unthrottled()).unwrap();
+            SnapshotFolder::new(to).accept(reader, &info, &[file]).unwrap();
         };
         let new = digest(&source_reader);
 
@@ -191,22 +191,31 @@ mod tests {
         let mut crashes = Vec::new();
         machine.restore_watched(&snapshot, |step, dir| crashes.push((step, copy(dir)))).unwrap();
         assert_eq!(digest(&reader), new);
-        let steps: Vec<Step> = crashes.iter().map(|(step, _)| *step).collect();
-        assert_eq!(steps, [Step::Written, Step::Checkpointed, Step::Closed, Step::Installed, Step::Opened]);
+        let steps: Vec<RestoreStep> = crashes.iter().map(|(step, _)| *step).collect();
+        assert_eq!(
+            steps,
+            [
+                RestoreStep::Written,
+                RestoreStep::Checkpointed,
+                RestoreStep::Closed,
+                RestoreStep::Installed,
+                RestoreStep::Opened
+            ]
+        );
 
         source.apply(&entries[300..]).unwrap();
         let end = digest(&source_reader);
         for (step, folder) in crashes {
             let files = |suffix: &str| folder.path().join(format!("machine.db{suffix}")).exists();
-            if step == Step::Checkpointed {
+            if step == RestoreStep::Checkpointed {
                 assert_eq!(fs::metadata(folder.path().join("machine.db-wal")).unwrap().len(), 0);
             }
-            if matches!(step, Step::Closed | Step::Installed) {
+            if matches!(step, RestoreStep::Closed | RestoreStep::Installed) {
                 // No WAL exists while either of the two files can have the name after a power loss.
                 assert!(!files("-wal") && !files("-shm"), "{step:?}");
             }
             let (mut machine, reader) = open(compiler.clone(), folder.path()).unwrap();
-            let installed = matches!(step, Step::Installed | Step::Opened);
+            let installed = matches!(step, RestoreStep::Installed | RestoreStep::Opened);
             let (expected, from) = if installed { (&new, Some(meta.clone())) } else { (&old, None) };
             assert_eq!(digest(&reader), *expected, "{step:?}");
             assert_eq!(machine.restored_from(), from, "{step:?}");

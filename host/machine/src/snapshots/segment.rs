@@ -95,7 +95,7 @@ impl Segment {
         let mut bytes = 0;
         for entry in entries {
             let command = command_of(entry);
-            if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decoded(&command).body
+            if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decode_command(&command).body
                 && let Ok(digest) = Digest::try_from(&*digest)
                 && let Some(module) = module(&digest)?
             {
@@ -228,7 +228,7 @@ impl Segment {
     pub fn last_with_effects(&self, among: RangeInclusive<Index>) -> Option<Index> {
         among.rev().find(|index| {
             let command = index.checked_sub(self.first).and_then(|at| self.commands.get(at as usize));
-            let body = command.and_then(|command| decoded(command).body);
+            let body = command.and_then(|command| decode_command(command).body);
             !matches!(body, None | Some(Body::Checkpoint(_) | Body::DigestReport(_)))
         })
     }
@@ -246,7 +246,7 @@ impl Segment {
     }
 
     fn commands(&self) -> impl Iterator<Item = (Index, Command)> {
-        self.indexes().zip(self.commands.iter().map(decoded))
+        self.indexes().zip(self.commands.iter().map(decode_command))
     }
 }
 
@@ -255,7 +255,7 @@ fn command_of(entry: Entry) -> Bytes {
 }
 
 /// The command in an entry. A malformed one has no effect and no time.
-fn decoded(command: &Bytes) -> Command {
+fn decode_command(command: &Bytes) -> Command {
     Command::decode(command.clone()).unwrap_or_default()
 }
 

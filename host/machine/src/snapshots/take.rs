@@ -7,11 +7,11 @@ use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_sqlite::files::file_fault;
-use telegraft_states::{Bundle, Effort, Image as _, Plain, State};
+use telegraft_states::{Bundle, FileImage, Image as _, IoThrottle, State};
 
 use super::{
-    files::{BUNDLE, SnapshotFolder, all_described, list_in, remove_folder},
-    images::{indexes_of, is_still_kept},
+    files::{BUNDLE, SnapshotFolder, remove_folder, state_list_path, sync_and_describe_all},
+    images::{applied_and_kept_indexes, is_still_kept},
 };
 use crate::{
     read::reader::MachineReader,
@@ -66,8 +66,12 @@ impl SnapshotFolder {
         let new = self.folder().join(NEW_FOLDER);
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
-        let filled =
-            self.fill(live, &new, if_damaged, &mut Effort::in_background(reserve_bytes, &|| live.is_retired()));
+        let filled = self.write_snapshot_files(
+            live,
+            &new,
+            if_damaged,
+            &mut IoThrottle::in_background(reserve_bytes, &|| live.is_retired()),
+        );
         let Ok(Some(info)) = filled else {
             // If the removal fails, the next attempt removes the folder.
             let _ = remove_folder(&new);
@@ -75,32 +79,32 @@ impl SnapshotFolder {
         };
         self.remove(info.index)?;
         self.store()
-            .moving(|| fs::rename(&new, self.folder_at(info.index)))
+            .while_moving_lists(|| fs::rename(&new, self.folder_at(info.index)))
             .map_err(|e| file_fault("rename", &new, e))?;
         Ok(Some(info))
     }
 
     /// Writes and syncs the files of a snapshot in the empty folder `to`. `None` if it must be tried again, as for
     /// [`SnapshotFolder::take`].
-    fn fill(
+    fn write_snapshot_files(
         &self,
         live: &MachineReader,
         to: &Path,
         if_damaged: DamagedKept,
-        effort: &mut Effort<'_>,
+        effort: &mut IoThrottle<'_>,
     ) -> Result<Option<SnapshotInfo>, MachineFault> {
         let keeper = live.connections().keeper();
         // The unwritten kept states are stored first. What has changed is known only relative to an earlier commit, so
         // states must be stored in their order.
-        keeper.wait()?;
+        keeper.wait_until_written()?;
         let pinned = live.connections().pin()?;
         let mut write = || {
             let state = if live.options().shares_chunks() {
-                Some(self.store().take(&pinned, Some(&list_in(to, 0)), effort)?)
+                Some(self.store().take(&pinned, Some(&state_list_path(to, 0)), effort)?)
             } else {
-                Plain::write(&*pinned, &to.join(DATABASE_FILE), effort).map(|()| None)?
+                FileImage::write(&*pinned, &to.join(DATABASE_FILE), effort).map(|()| None)?
             };
-            Ok::<_, MachineFault>((indexes_of(&pinned)?, state))
+            Ok::<_, MachineFault>((applied_and_kept_indexes(&pinned)?, state))
         };
         let ((index, kept_at), mut newer) = match write() {
             Err(_) if pinned.has_ended() => return Ok(None),
@@ -108,7 +112,7 @@ impl SnapshotFolder {
         };
         drop(pinned);
         let database_bytes = newer.as_ref().map_or(0, |state| state.bytes());
-        keeper.wait()?;
+        keeper.wait_until_written()?;
         let mut lost = None;
         for &at in &kept_at {
             match self.add_kept(live, at, to, &mut newer, effort) {
@@ -124,7 +128,7 @@ impl SnapshotFolder {
         *keeper.lost.lock() = lost;
         drop(newer);
         let states = self.states_in(to)?;
-        let mut files = all_described(to, &kept_at)?;
+        let mut files = sync_and_describe_all(to, &kept_at)?;
         if !states.is_empty() {
             let (id, bytes) = Bundle::describe(&states);
             files.insert(0, SnapshotFile { name: BUNDLE.to_owned(), bytes, sha256: Bytes::copy_from_slice(&id) });
@@ -141,15 +145,15 @@ impl SnapshotFolder {
         at: Index,
         to: &Path,
         newer: &mut Option<Arc<State>>,
-        effort: &mut Effort<'_>,
+        effort: &mut IoThrottle<'_>,
     ) -> Result<(), MachineFault> {
         let keeper = live.connections().keeper();
         let plain = kept_files::path(&self.machine, at);
         if plain.exists() && !kept_files::is_lost(&plain) {
             // The whole database is checked first, because the new hashes of its chunks would hide any damage.
-            let image = keeper.checked(at)?;
+            let image = keeper.verified_image(at)?;
             if let Some(newer) = newer {
-                *newer = self.store().add(&*image, newer, &list_in(&self.machine, at), effort)?;
+                *newer = self.store().add(&*image, newer, &state_list_path(&self.machine, at), effort)?;
                 match fs::remove_file(&plain) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         return Err(file_fault("remove", &plain, error));

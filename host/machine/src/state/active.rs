@@ -2,8 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-use telegraft_ports::{Cause, Ended, Rejection};
-use telegraft_wasm::{Compiler, Guest, Prepared, Service, label};
+use telegraft_ports::{CallAbort, Cause, Rejection};
+use telegraft_wasm::{Compiler, Guest, PreparedModule, Service, label};
 
 use super::{limits::Limits, record::ModuleRecord};
 
@@ -28,12 +28,17 @@ pub struct ActiveModule {
     pub limits: Limits,
     /// The service that the module declares.
     pub service: Arc<Service>,
-    pub(crate) prepared: Prepared,
+    pub(crate) prepared: PreparedModule,
     pub(crate) label: Arc<str>,
 }
 
 impl ActiveModule {
-    pub(crate) fn new(record: ModuleRecord, limits: Limits, service: Arc<Service>, prepared: Prepared) -> ActiveModule {
+    pub(crate) fn new(
+        record: ModuleRecord,
+        limits: Limits,
+        service: Arc<Service>,
+        prepared: PreparedModule,
+    ) -> ActiveModule {
         ActiveModule {
             reuse: reuses(&record, &limits),
             limits,
@@ -45,7 +50,7 @@ impl ActiveModule {
     }
 
     /// A fresh instance. Give it back to the compiler after the call.
-    pub(crate) fn fresh(&self, compiler: &Compiler) -> Result<Guest, Ended> {
+    pub(crate) fn fresh_instance(&self, compiler: &Compiler) -> Result<Guest, CallAbort> {
         compiler.fresh(&self.prepared, self.limits.into(), Arc::clone(&self.label))
     }
 
@@ -90,7 +95,7 @@ impl fmt::Debug for ActiveModule {
 
 /// The rejection for calls of a module that was activated for another engine than `own`; `None` if the engine is the
 /// same.
-pub(crate) fn other_engine(record: &ModuleRecord, own: &str) -> Option<Rejection> {
+pub(crate) fn engine_mismatch(record: &ModuleRecord, own: &str) -> Option<Rejection> {
     (record.engine != own).then(|| {
         let label = format!("{} {}", record.name, record.version);
         Cause::OtherEngine { label, engine: record.engine.clone(), own: own.to_owned() }.into()

@@ -17,12 +17,12 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use telegraft_ports::{MachineFault, anchor::FolderId};
 use telegraft_raft::Index;
 use telegraft_sqlite::Database;
-use telegraft_states::{EXTENSION, Effort, Image, Pinned};
+use telegraft_states::{EXTENSION, Image, IoThrottle, PinnedCommit};
 use telegraft_wasm::Guest;
 
 use super::{
     active::ActiveModule,
-    keeper::Keeper,
+    keeper::StateKeeper,
     kept_files,
     schema::{DATABASE_FILE, Meta},
 };
@@ -36,20 +36,20 @@ pub(crate) struct View {
 }
 
 /// A connection that a read has taken.
-pub(crate) struct Taken {
+pub(crate) struct ConnectionLease {
     pub database: Box<Database>,
     pub view: Option<View>,
     /// The period in which the connection was taken. Its view is kept only if that period still lasts.
-    pub since: Quiet,
+    pub taken_in: QuietPeriod,
 }
 
 /// Identifies a period between two transactions of the writer, by the number of commits before it. Holds `None` while
 /// the writer has a transaction.
 #[derive(Clone, Copy)]
-pub(crate) struct Quiet(Option<u64>);
+pub(crate) struct QuietPeriod(Option<u64>);
 
 #[derive(Default)]
-struct Idle {
+struct IdleConnections {
     /// The one that was used last is at the end.
     connections: Vec<(Box<Database>, Option<View>)>,
     /// Number of the writer's commits.
@@ -57,9 +57,9 @@ struct Idle {
     is_writing: bool,
 }
 
-impl Idle {
-    fn quiet(&self) -> Quiet {
-        Quiet((!self.is_writing).then_some(self.commits))
+impl IdleConnections {
+    fn quiet_period(&self) -> QuietPeriod {
+        QuietPeriod((!self.is_writing).then_some(self.commits))
     }
 }
 
@@ -68,22 +68,22 @@ pub(crate) struct Connections {
     path: PathBuf,
     /// The folder in which the writer has opened the database; `None` if the disk did not tell.
     writers_folder: Option<FolderId>,
-    keeper: Arc<Keeper>,
+    keeper: Arc<StateKeeper>,
     /// Locked for reading by each read while it has a connection.
     gate: RwLock<()>,
-    idle: Mutex<Idle>,
+    idle: Mutex<IdleConnections>,
     idle_max: usize,
     /// Whether none are kept open: the machine is closed.
     closed: AtomicBool,
     /// Whether the writing half waits for long reads to end.
-    waits: AtomicBool,
+    is_writer_waiting: AtomicBool,
 }
 
 impl Connections {
     /// Keeps up to `idle_max` idle connections to the keeper's database.
-    pub(crate) fn new(keeper: Arc<Keeper>, idle_max: usize) -> Self {
+    pub(crate) fn new(keeper: Arc<StateKeeper>, idle_max: usize) -> Self {
         let (gate, idle, closed, waits) = Default::default();
-        let writers_folder = FolderId::at(keeper.dir()).ok();
+        let writers_folder = FolderId::at_path(keeper.dir()).ok();
         Connections {
             path: keeper.dir().join(DATABASE_FILE),
             writers_folder,
@@ -92,7 +92,7 @@ impl Connections {
             idle,
             idle_max,
             closed,
-            waits,
+            is_writer_waiting: waits,
         }
     }
 
@@ -101,12 +101,12 @@ impl Connections {
         &self.path
     }
 
-    pub(crate) fn keeper(&self) -> &Arc<Keeper> {
+    pub(crate) fn keeper(&self) -> &Arc<StateKeeper> {
         &self.keeper
     }
 
     /// Pins the newest commit, until the database is replaced.
-    pub(crate) fn pin(&self) -> Result<Arc<Pinned>, MachineFault> {
+    pub(crate) fn pin(&self) -> Result<Arc<PinnedCommit>, MachineFault> {
         let _entered = self.enter();
         self.keeper.pin()
     }
@@ -114,28 +114,28 @@ impl Connections {
     /// The state before the activation at `at`, after checking all of it. If the check fails, tries to repair the
     /// state's chunks from the live database, and checks again.
     pub(crate) fn kept_state(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
-        self.keeper.checked(at).or_else(|fault| {
+        self.keeper.verified_image(at).or_else(|fault| {
             let store = self.keeper.store();
             let state =
                 store.open(&kept_files::path(self.keeper.dir(), at).with_extension(EXTENSION)).map_err(|_| fault)?;
-            store.check(&[state], Some(&*self.pin()?), 0..usize::MAX, &mut Effort::in_background(0, &|| false))?;
-            self.keeper.checked(at)
+            store.scrub(&[state], Some(&*self.pin()?), 0..usize::MAX, &mut IoThrottle::in_background(0, &|| false))?;
+            self.keeper.verified_image(at)
         })
     }
 
     /// Waits for running reads, closes all connections and pins, and blocks new reads while the guard lives.
-    pub(crate) fn keep_out(&self) -> RwLockWriteGuard<'_, ()> {
-        self.waits.store(true, Relaxed);
+    pub(crate) fn lock_out_readers(&self) -> RwLockWriteGuard<'_, ()> {
+        self.is_writer_waiting.store(true, Relaxed);
         let alone = self.gate.write();
-        self.waits.store(false, Relaxed);
+        self.is_writer_waiting.store(false, Relaxed);
         self.keeper.end_pins();
         self.idle().connections.clear();
         alone
     }
 
-    /// Like [`Self::keep_out`], but asks no read to end, and ends no pin. Returns `None` if the running reads take
+    /// Like [`Self::lock_out_readers`], but asks no read to end, and ends no pin. Returns `None` if the running reads take
     /// longer than `timeout`, or if a commit is pinned.
-    pub(crate) fn try_keep_out(&self, timeout: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
+    pub(crate) fn try_lock_out_readers(&self, timeout: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
         let guard = self.gate.try_write_for(timeout)?;
         if self.keeper.has_pins() {
             return None;
@@ -145,18 +145,18 @@ impl Connections {
     }
 
     /// Whether the writing half waits for all reads to end.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.waits.load(Relaxed)
+    pub(crate) fn is_writer_waiting(&self) -> bool {
+        self.is_writer_waiting.load(Relaxed)
     }
 
     /// Closes the idle connections, and each other one after its read.
-    pub(crate) fn keep_none(&self) {
+    pub(crate) fn disable_pooling(&self) {
         self.closed.store(true, Relaxed);
         self.idle().connections.clear();
     }
 
     /// Keeps idle connections open from here on.
-    pub(crate) fn keep_some(&self) {
+    pub(crate) fn enable_pooling(&self) {
         self.closed.store(false, Relaxed);
     }
 
@@ -180,16 +180,16 @@ impl Connections {
     }
 
     /// Takes an idle connection, or opens a new one.
-    pub(crate) fn take(&self) -> Result<Taken, MachineFault> {
+    pub(crate) fn take(&self) -> Result<ConnectionLease, MachineFault> {
         let (found, since) = {
             let mut idle = self.idle();
-            (idle.connections.pop(), idle.quiet())
+            (idle.connections.pop(), idle.quiet_period())
         };
         let (database, view) = match found {
             Some(found) => found,
             None => (Box::new(self.open()?), None),
         };
-        Ok(Taken { database, view, since })
+        Ok(ConnectionLease { database, view, taken_in: since })
     }
 
     /// Opens a connection to the writer's database. Fails if another folder has taken the place of the machine's
@@ -207,7 +207,7 @@ impl Connections {
     /// opened the database.
     fn check_folder(&self) -> Result<(), MachineFault> {
         let folder = self.keeper.dir();
-        match (self.writers_folder, FolderId::at(folder)) {
+        match (self.writers_folder, FolderId::at_path(folder)) {
             (Some(of_writer), Ok(reached)) if reached != of_writer => Err(MachineFault::new(format!(
                 "another folder has taken the place of {} while the machine was running: put its own folder back; see \
                  docs/operating/repair/wrong-disk.md",
@@ -219,7 +219,10 @@ impl Connections {
 
     /// Returns a connection, for the next read, if the host's budget has room for it.
     /// Ends its view, unless nothing was written since it was taken.
-    pub(crate) fn give_back(&self, Taken { mut database, mut view, since }: Taken) -> Result<(), MachineFault> {
+    pub(crate) fn give_back(
+        &self,
+        ConnectionLease { mut database, mut view, taken_in: since }: ConnectionLease,
+    ) -> Result<(), MachineFault> {
         if !database.may_idle() {
             return Ok(());
         }
@@ -228,7 +231,7 @@ impl Connections {
             view = None;
         }
         let mut idle = self.idle();
-        if view.is_some() && (since.0.is_none() || since.0 != idle.quiet().0) {
+        if view.is_some() && (since.0.is_none() || since.0 != idle.quiet_period().0) {
             drop(idle);
             view = None;
             database.end_read()?;
@@ -240,7 +243,7 @@ impl Connections {
         Ok(())
     }
 
-    fn idle(&self) -> MutexGuard<'_, Idle> {
+    fn idle(&self) -> MutexGuard<'_, IdleConnections> {
         self.idle.lock()
     }
 }

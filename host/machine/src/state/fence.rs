@@ -7,11 +7,11 @@
 use rusqlite::Connection;
 use telegraft_ports::MachineFault;
 
-use super::schema::{FENCE_TABLE, has_fence_table, sql};
+use super::schema::{FENCE_TABLE, has_fence_table, host_sql};
 
 /// Reads the fence; 0 if the machine was never sealed.
 pub(crate) fn read(conn: &Connection) -> Result<u64, MachineFault> {
-    sql("the fence", || {
+    host_sql("the fence", || {
         if !has_fence_table(conn)? {
             return Ok(0);
         }
@@ -21,7 +21,7 @@ pub(crate) fn read(conn: &Connection) -> Result<u64, MachineFault> {
 
 /// Sets the fence.
 pub(crate) fn write(conn: &Connection, epoch: u64) -> Result<(), MachineFault> {
-    sql("the fence", || {
+    host_sql("the fence", || {
         if !has_fence_table(conn)? {
             conn.execute_batch(FENCE_TABLE)?;
         }
@@ -31,5 +31,5 @@ pub(crate) fn write(conn: &Connection, epoch: u64) -> Result<(), MachineFault> {
 
 /// Removes the fence from a state with which another log begins.
 pub(crate) fn remove(conn: &Connection) -> Result<(), MachineFault> {
-    sql("the fence", || conn.execute_batch("DROP TABLE IF EXISTS _telegraft_fence"))
+    host_sql("the fence", || conn.execute_batch("DROP TABLE IF EXISTS _telegraft_fence"))
 }

@@ -5,7 +5,7 @@ use telegraft_ports::MachineFault;
 use telegraft_raft::Index;
 use telegraft_sqlite::stored_files::{self, FileState, StoredFile};
 
-use super::schema::sql;
+use super::schema::host_sql;
 
 /// What the row of a file counts for the machine's data, in any state. Decides results.
 pub(crate) const ROW_BYTES: u64 = 512;
@@ -28,7 +28,7 @@ impl EntryStamp {
 
     /// The row of `file` in another state, with this stamp.
     pub(crate) fn move_file(self, file: StoredFile, state: FileState) -> StoredFile {
-        file.moved(state, self.index, self.time_us)
+        file.with_state(state, self.index, self.time_us)
     }
 }
 
@@ -44,7 +44,7 @@ pub struct FileTotals {
 
 impl FileTotals {
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
-        sql("the totals of files", || {
+        host_sql("the totals of files", || {
             if !stored_files::has_tables(conn)? {
                 return Ok(Self::default());
             }
@@ -91,14 +91,14 @@ impl FileTotals {
 
 /// For a rollback to the state kept at the activation `at`: attaches exactly the files that were attached before that
 /// activation. No row is removed, because the rows are the only record of which stored bytes exist.
-pub(crate) fn put_back(conn: &Connection, at: Index, entry: EntryStamp) -> Result<(), MachineFault> {
+pub(crate) fn restore_attachments(conn: &Connection, at: Index, entry: EntryStamp) -> Result<(), MachineFault> {
     move_all(conn, FileState::Attached, FileState::Deleted, entry, |file| file.attached_index >= at)?;
     move_all(conn, FileState::Kept, FileState::Attached, entry, |file| file.was_attached_before(&[at]))
 }
 
 /// Deletes the files that no state of the activations `kept` needs. They get the time of `entry`, because a backup from
 /// before it can still be rolled back.
-pub(crate) fn release(conn: &Connection, kept: &[Index], entry: EntryStamp) -> Result<(), MachineFault> {
+pub(crate) fn delete_unneeded(conn: &Connection, kept: &[Index], entry: EntryStamp) -> Result<(), MachineFault> {
     move_all(conn, FileState::Kept, FileState::Deleted, entry, |file| !file.was_attached_before(kept))
 }
 
@@ -110,7 +110,7 @@ fn move_all(
     entry: EntryStamp,
     moves: impl Fn(&StoredFile) -> bool,
 ) -> Result<(), MachineFault> {
-    sql("the files", || {
+    host_sql("the files", || {
         let mut page = stored_files::list(conn, from, 0, "", PAGE_ROWS)?;
         while let Some(last) = page.last() {
             let next = stored_files::list(conn, from, last.time_us, &last.id, PAGE_ROWS)?;

@@ -1,26 +1,26 @@
 //! The history of a machine, for operators: one line for each entry that changed its module or limits, was refused such
 //! a change, changed rows without the module, or raised a warning.
-//! It is replicated, and keeps the newest [`KEPT`] lines.
+//! It is replicated, and keeps the newest [`HISTORY_LINES_MAX`] lines.
 
 use rusqlite::{Connection, params};
-use telegraft_ports::{Digest, MachineFault, cut};
+use telegraft_ports::{Digest, MachineFault, truncate_text};
 use telegraft_raft::Index;
 
 use super::{
     detail::Detail,
     record::ModuleRecord,
-    schema::{Meta, sql},
+    schema::{Meta, host_sql},
 };
 
 /// Maximum number of lines that are kept.
-pub const KEPT: u64 = 1_000;
+pub const HISTORY_LINES_MAX: u64 = 1_000;
 
 /// Maximum bytes of a line's text. The text of a refusal may quote names that a module has chosen.
 const DETAIL_BYTES_MAX: usize = 4 << 10;
 
 /// The event that a line reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happened {
+pub enum HistoryEvent {
     /// A module was activated.
     Activated,
     /// An activation was refused.
@@ -49,33 +49,33 @@ pub enum Happened {
     Imported,
 }
 
-impl Happened {
+impl HistoryEvent {
     /// The event's name in the table.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
-            Happened::Activated => "activated",
-            Happened::ActivationRefused => "activation-refused",
-            Happened::RolledBack => "rolled-back",
-            Happened::RollbackRefused => "rollback-refused",
-            Happened::ModulesRemoved => "modules-removed",
-            Happened::EngineChanged => "engine-changed",
-            Happened::EntrySkipped => "entry-skipped",
-            Happened::LimitsSet => "limits-set",
-            Happened::SettingsChanged => "settings-changed",
-            Happened::ReuseEnded => "reuse-ended",
-            Happened::ReplicasDiffer => "replicas-differ",
-            Happened::RowsChanged => "rows-changed",
-            Happened::Imported => "imported",
+            HistoryEvent::Activated => "activated",
+            HistoryEvent::ActivationRefused => "activation-refused",
+            HistoryEvent::RolledBack => "rolled-back",
+            HistoryEvent::RollbackRefused => "rollback-refused",
+            HistoryEvent::ModulesRemoved => "modules-removed",
+            HistoryEvent::EngineChanged => "engine-changed",
+            HistoryEvent::EntrySkipped => "entry-skipped",
+            HistoryEvent::LimitsSet => "limits-set",
+            HistoryEvent::SettingsChanged => "settings-changed",
+            HistoryEvent::ReuseEnded => "reuse-ended",
+            HistoryEvent::ReplicasDiffer => "replicas-differ",
+            HistoryEvent::RowsChanged => "rows-changed",
+            HistoryEvent::Imported => "imported",
         }
     }
 }
 
 /// The events that are warnings.
-const ALARMS: [Happened; 2] = [Happened::ReuseEnded, Happened::ReplicasDiffer];
+const WARNING_EVENTS: [HistoryEvent; 2] = [HistoryEvent::ReuseEnded, HistoryEvent::ReplicasDiffer];
 
 /// Maximum number of warnings that are shown.
-const ALARMS_SHOWN: usize = 16;
+const WARNINGS_MAX: usize = 16;
 
 /// A line of a machine's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +84,7 @@ pub struct HistoryRecord {
     pub index: Index,
     /// Time of the entry, microseconds since the Unix epoch.
     pub time_us: u64,
-    /// The name of the event, one of [`Happened`].
+    /// The name of the event, one of [`HistoryEvent`].
     pub what: String,
     /// The module concerned, if one is.
     pub digest: Option<Digest>,
@@ -106,12 +106,12 @@ pub struct HistoryRecord {
 pub(crate) fn add(
     conn: &Connection,
     meta: &Meta,
-    what: Happened,
+    what: HistoryEvent,
     module: Option<&ModuleRecord>,
     detail: impl Into<Detail>,
 ) -> Result<(), MachineFault> {
     let detail = detail.into().write();
-    sql("the history", || {
+    host_sql("the history", || {
         conn.prepare_cached(
             "INSERT OR REPLACE INTO _telegraft_history VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)",
         )?
@@ -124,21 +124,21 @@ pub(crate) fn add(
             module.map_or("", |m| &m.version),
             module.map_or(0, |m| m.schema),
             module.map_or("", |m| &m.engine),
-            cut(&detail, DETAIL_BYTES_MAX),
+            truncate_text(&detail, DETAIL_BYTES_MAX),
             meta.commands as i64,
         ])?;
         conn.prepare_cached(
             "DELETE FROM _telegraft_history WHERE at <= \
              (SELECT at FROM _telegraft_history ORDER BY at DESC LIMIT 1 OFFSET ?1)",
         )?
-        .execute([KEPT as i64])
+        .execute([HISTORY_LINES_MAX as i64])
     })
     .map(drop)
 }
 
 /// The newest `limit` lines, the newest first.
 pub(crate) fn newest(conn: &Connection, limit: usize) -> Result<Vec<HistoryRecord>, MachineFault> {
-    sql("the history", || {
+    host_sql("the history", || {
         let mut statement = conn.prepare_cached(
             "SELECT at, time_us, what, digest, name, version, schema, engine, detail, commands FROM _telegraft_history \
              ORDER BY at DESC LIMIT ?1",
@@ -164,18 +164,20 @@ pub(crate) fn newest(conn: &Connection, limit: usize) -> Result<Vec<HistoryRecor
 /// The newest entry that may have removed modules; 0 if there is none. If the history has lost lines, that is at least
 /// the entry of its oldest one.
 pub(crate) fn modules_removed(conn: &Connection) -> Result<Index, MachineFault> {
-    sql("the history", || {
+    host_sql("the history", || {
         let newest = "SELECT coalesce(max(at) FILTER (WHERE what = ?1), CASE WHEN count(*) >= ?2 THEN min(at) END, 0) \
              FROM _telegraft_history";
-        conn.query_row(newest, params![Happened::ModulesRemoved.as_str(), KEPT as i64], |row| row.get::<_, i64>(0))
-            .map(|at| at as u64)
+        conn.query_row(newest, params![HistoryEvent::ModulesRemoved.as_str(), HISTORY_LINES_MAX as i64], |row| {
+            row.get::<_, i64>(0)
+        })
+        .map(|at| at as u64)
     })
 }
 
 /// The newest warnings, the newest first.
-pub(crate) fn alarms(conn: &Connection) -> Result<Vec<String>, MachineFault> {
-    let is_alarm = |record: &HistoryRecord| ALARMS.iter().any(|alarm| alarm.as_str() == record.what);
-    let records = newest(conn, KEPT as usize)?;
-    let alarms = records.iter().filter(|record| is_alarm(record)).take(ALARMS_SHOWN);
+pub(crate) fn warnings(conn: &Connection) -> Result<Vec<String>, MachineFault> {
+    let is_alarm = |record: &HistoryRecord| WARNING_EVENTS.iter().any(|alarm| alarm.as_str() == record.what);
+    let records = newest(conn, HISTORY_LINES_MAX as usize)?;
+    let alarms = records.iter().filter(|record| is_alarm(record)).take(WARNINGS_MAX);
     Ok(alarms.map(|record| format!("index {}: {}", record.index, record.detail)).collect())
 }

@@ -1,4 +1,4 @@
-//! [`Keeper`] owns a machine's earlier states: its pinned commits, and the states that are kept for rollbacks.
+//! [`StateKeeper`] owns a machine's earlier states: its pinned commits, and the states that are kept for rollbacks.
 //!
 //! An activation does not wait until its state is written. It pins the last commit, and syncs that commit's position to
 //! a [file](kept_files). A queued job then takes the state, and removes the file. The pin keeps all later commits in
@@ -18,21 +18,21 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Background, Database, Position, checksums, fault,
+    BackgroundWork, Database, WalPosition, checksums, fault,
     files::{file_fault, remove_database, sync_dir},
     on_large_stack,
 };
-use telegraft_states::{EXTENSION, Effort, Image, Opened, Pinned, Plain, Store, Watched, fork};
+use telegraft_states::{EXTENSION, FileImage, Image, IoThrottle, OpenedImage, PinnedCommit, Store, WatchedFile, fork};
 
 use super::{
     kept_files::{self, PINNED},
-    queue::Queue,
+    queue::JobQueue,
     schema::{self, DATABASE_FILE},
 };
 use crate::options::MachineOptions;
 
 /// Bytes that must stay free in addition to a kept state, for what the activation and the log write meanwhile.
-pub(crate) const SPACE_LEFT_BYTES: u64 = 32 << 20;
+pub(crate) const SPACE_MARGIN_BYTES: u64 = 32 << 20;
 /// Folder of the paths at which SQLite reads earlier states.
 const OPENED_FOLDER: &str = "opened";
 /// Pause before another attempt to write a state, unless the last one took longer.
@@ -48,15 +48,15 @@ const SMALL_THREADS_MAX: usize = 4;
 const SMALL_BYTES: u64 = 4 << 20;
 
 /// Has one valid job for each machine with unwritten states.
-static QUEUE: Queue = Queue::new("tg-keep", THREADS_MAX);
+static QUEUE: JobQueue = JobQueue::new("tg-keep", THREADS_MAX);
 
 /// Owns one machine's pinned commits, and writes and finds the states that it keeps for rollbacks.
-pub(crate) struct Keeper {
+pub(crate) struct StateKeeper {
     dir: PathBuf,
-    file: Arc<Watched>,
+    file: Arc<WatchedFile>,
     store: Arc<Store>,
-    pins: Mutex<Vec<Weak<Pinned>>>,
-    unwritten: Mutex<Unwritten>,
+    pins: Mutex<Vec<Weak<PinnedCommit>>>,
+    unwritten: Mutex<UnwrittenStates>,
     changed: Condvar,
     /// A kept state that the last snapshot had to give up.
     pub lost: Mutex<Option<Index>>,
@@ -68,56 +68,56 @@ pub(crate) struct Keeper {
 
 /// The kept states that are only pinned yet.
 #[derive(Default)]
-struct Unwritten {
-    states: BTreeMap<Index, Arc<Pinned>>,
+struct UnwrittenStates {
+    states: BTreeMap<Index, Arc<PinnedCommit>>,
     /// The number of the newest job in [`QUEUE`]. Earlier ones do nothing.
     job: u64,
     /// Bytes of the disk that must stay free.
-    left: u64,
+    reserve_bytes: u64,
     /// The state that a thread is writing.
     writing: Option<Index>,
     /// Why the last attempt at the first state has failed.
     failure: Option<MachineFault>,
     /// When that thread has last ended a step.
-    stepped: Option<Instant>,
+    last_progress_at: Option<Instant>,
 }
 
 /// Ends a machine's pins when it is dropped. It must be dropped after the writer's connection. When the last connection
 /// closes, SQLite copies the WAL into the database, over the unwritten states, unless that connection is read-only, as
 /// a pin's is.
-pub(crate) struct Keeping(pub Arc<Keeper>);
+pub(crate) struct PinGuard(pub Arc<StateKeeper>);
 
-impl Drop for Keeping {
+impl Drop for PinGuard {
     fn drop(&mut self) {
         self.0.end_pins();
     }
 }
 
 /// Opening, and pins.
-impl Keeper {
+impl StateKeeper {
     /// The keeper of the machine in `dir`, which is created if it is missing.
-    pub(crate) fn new(dir: &Path) -> Result<Arc<Keeper>, MachineFault> {
+    pub(crate) fn new(dir: &Path) -> Result<Arc<StateKeeper>, MachineFault> {
         fs::create_dir_all(dir).map_err(|e| file_fault("make the folder", dir, e))?;
         // What a crash has left there has no data.
         let _ = fs::remove_dir_all(dir.join(OPENED_FOLDER));
-        Ok(Keeper::with(dir, Watched::new(&dir.join(DATABASE_FILE))?, BTreeMap::new()))
+        Ok(StateKeeper::from_parts(dir, WatchedFile::new(&dir.join(DATABASE_FILE))?, BTreeMap::new()))
     }
 
     /// The keeper of a trial's machine, whose database in `dir` is an overlay over `base`.
-    pub(crate) fn over(
+    pub(crate) fn for_overlay(
         dir: &Path,
         base: Arc<dyn Image>,
         kept: BTreeMap<Index, Arc<dyn Image>>,
-    ) -> Result<Arc<Keeper>, MachineFault> {
-        Ok(Keeper::with(dir, Watched::over(&dir.join(DATABASE_FILE), base)?, kept))
+    ) -> Result<Arc<StateKeeper>, MachineFault> {
+        Ok(StateKeeper::from_parts(dir, WatchedFile::create_overlay(&dir.join(DATABASE_FILE), base)?, kept))
     }
 
-    fn with(dir: &Path, file: Arc<Watched>, forks: BTreeMap<Index, Arc<dyn Image>>) -> Arc<Keeper> {
+    fn from_parts(dir: &Path, file: Arc<WatchedFile>, forks: BTreeMap<Index, Arc<dyn Image>>) -> Arc<StateKeeper> {
         let (pins, unwritten, changed, lost, is_retired) = Default::default();
-        Arc::new(Keeper {
+        Arc::new(StateKeeper {
             dir: dir.to_owned(),
             file,
-            store: Store::of(dir),
+            store: Store::for_machine(dir),
             pins,
             unwritten,
             changed,
@@ -131,7 +131,7 @@ impl Keeper {
         &self.dir
     }
 
-    pub(crate) fn file(&self) -> &Watched {
+    pub(crate) fn file(&self) -> &WatchedFile {
         &self.file
     }
 
@@ -140,12 +140,12 @@ impl Keeper {
     }
 
     /// Pins the newest commit. The database must not be replaced during this call.
-    pub(crate) fn pin(&self) -> Result<Arc<Pinned>, MachineFault> {
-        Pinned::newest(&self.file).map(|pinned| self.register(pinned))
+    pub(crate) fn pin(&self) -> Result<Arc<PinnedCommit>, MachineFault> {
+        PinnedCommit::newest(&self.file).map(|pinned| self.register(pinned))
     }
 
     /// Remembers a pin, so that [`Self::end_pins`] can end it.
-    fn register(&self, pinned: Pinned) -> Arc<Pinned> {
+    fn register(&self, pinned: PinnedCommit) -> Arc<PinnedCommit> {
         let pinned = Arc::new(pinned);
         let mut pins = self.pins.lock();
         pins.retain(|pin| pin.strong_count() > 0);
@@ -169,13 +169,13 @@ impl Keeper {
 }
 
 /// Writing kept states.
-impl Keeper {
+impl StateKeeper {
     /// An upper bound on the disk space that keeping the commit `pinned` takes, in bytes. That is the database's size.
     /// Only if this exceeds `room`, and states share chunks, is the tighter bound computed from the chunks that have
     /// changed. A trial's overlay needs no space.
     pub(crate) fn bytes_to_keep(
         &self,
-        pinned: &Pinned,
+        pinned: &PinnedCommit,
         options: &MachineOptions,
         room: u64,
     ) -> Result<u64, MachineFault> {
@@ -203,15 +203,15 @@ impl Keeper {
             let path = kept_files::path(&self.dir, at);
             // A trial's overlay writes no files for its kept states.
             if self.file.base().is_some() {
-                self.forks.lock().insert(at, fork(&pinned, &mut Effort::at_once())?);
+                self.forks.lock().insert(at, fork(&pinned, &mut IoThrottle::unthrottled())?);
                 return Ok(());
             }
             kept_files::remove(&self.dir, at)?;
             if !options.shares_chunks() {
-                return Plain::write(&*pinned, &path, &mut Effort::at_once());
+                return FileImage::write(&*pinned, &path, &mut IoThrottle::unthrottled());
             }
             if options.host.is_none() || (pinned.bytes() <= SMALL_BYTES && QUEUE.busy_threads() >= SMALL_THREADS_MAX) {
-                return self.write(at, &pinned, &mut Effort::at_once());
+                return self.write(at, &pinned, &mut IoThrottle::unthrottled());
             }
             // The position is durable before the activation goes on, so that the state can be pinned again after a
             // crash.
@@ -229,7 +229,7 @@ impl Keeper {
         keep().map_err(|failed| {
             let what =
                 format!("the state before the activation at index {at} cannot be kept in {}", self.dir.display());
-            MachineFault::new(what).of_kind(failed.kind).caused_by(failed)
+            MachineFault::new(what).with_kind(failed.kind).caused_by(failed)
         })
     }
 
@@ -240,7 +240,7 @@ impl Keeper {
         for (at, path) in files.filter(|(_, path)| path.extension().is_some_and(|extension| extension == PINNED)) {
             match self.pin_again(at, &path)? {
                 Some(pinned) if options.host.is_some() => self.write_later(at, pinned, options)?,
-                Some(pinned) => self.write(at, &pinned, &mut Effort::at_once())?,
+                Some(pinned) => self.write(at, &pinned, &mut IoThrottle::unthrottled())?,
                 None => remove_database(&path)?,
             }
         }
@@ -249,14 +249,14 @@ impl Keeper {
 
     /// Pins the state before the activation at `at` again, from the position in the file `path`. `None` if the state is
     /// written already, or is lost, or if a power loss has undone its activation.
-    fn pin_again(&self, at: Index, path: &Path) -> Result<Option<Arc<Pinned>>, MachineFault> {
-        let position = Position::decode(&fs::read(path).map_err(|e| file_fault("read", path, e))?);
+    fn pin_again(&self, at: Index, path: &Path) -> Result<Option<Arc<PinnedCommit>>, MachineFault> {
+        let position = WalPosition::decode(&fs::read(path).map_err(|e| file_fault("read", path, e))?);
         let is_written = kept_files::in_either_form(kept_files::path(&self.dir, at)).exists();
         let Some(position) = position else { return Ok(None) };
         if is_written || !self.file.path().exists() {
             return Ok(None);
         }
-        let Some(pinned) = Pinned::again(&self.file, position)?.map(|pinned| self.register(pinned)) else {
+        let Some(pinned) = PinnedCommit::again(&self.file, position)?.map(|pinned| self.register(pinned)) else {
             return Ok(None);
         };
         if pinned.query(|database| schema::read_meta(database.host()))?.applied < at {
@@ -269,7 +269,7 @@ impl Keeper {
     }
 
     /// Stores a pinned commit as the kept state of the activation `at`, and removes the file with its position.
-    fn write(&self, at: Index, pinned: &Pinned, effort: &mut Effort<'_>) -> Result<(), MachineFault> {
+    fn write(&self, at: Index, pinned: &PinnedCommit, effort: &mut IoThrottle<'_>) -> Result<(), MachineFault> {
         let path = kept_files::path(&self.dir, at);
         self.store.take(pinned, Some(&path.with_extension(EXTENSION)), effort)?;
         remove_database(&path.with_extension(PINNED))
@@ -279,25 +279,26 @@ impl Keeper {
     fn write_later(
         self: &Arc<Self>,
         at: Index,
-        pinned: Arc<Pinned>,
+        pinned: Arc<PinnedCommit>,
         options: &MachineOptions,
     ) -> Result<(), MachineFault> {
         // The state may use most of the reserve: until it is written, the WAL only grows.
-        let reserve_bytes = options.host.as_ref().map_or(0, |host| host.left_by_trials() / 4).max(SPACE_LEFT_BYTES / 2);
+        let reserve_bytes =
+            options.host.as_ref().map_or(0, |host| host.trial_reserve_bytes() / 4).max(SPACE_MARGIN_BYTES / 2);
         let keeper = Arc::downgrade(self);
         let mut unwritten = self.unwritten.lock();
         let job = unwritten.job + 1;
         unwritten.states.insert(at, pinned);
-        unwritten.left = reserve_bytes;
-        let no_thread = |e| MachineFault::new("no thread can be started").of_kind(FaultKind::Exhausted).caused_by(e);
-        QUEUE.add(move || keeper.upgrade()?.take_turn(job)).map_err(no_thread)?;
+        unwritten.reserve_bytes = reserve_bytes;
+        let no_thread = |e| MachineFault::new("no thread can be started").with_kind(FaultKind::Exhausted).caused_by(e);
+        QUEUE.add(move || keeper.upgrade()?.run_job(job)).map_err(no_thread)?;
         unwritten.job = job;
         Ok(())
     }
 
     /// Runs the queue's job with the number `job`, unless a newer job has replaced it. Returns the pause before the job
     /// must run again; `None` if no states are left for it.
-    fn take_turn(&self, job: u64) -> Option<Duration> {
+    fn run_job(&self, job: u64) -> Option<Duration> {
         let started_at = Instant::now();
         let mut unwritten = self.unwritten.lock();
         if unwritten.job != job {
@@ -308,16 +309,16 @@ impl Keeper {
     }
 
     /// Writes states until none is left or one fails, unless another thread is doing so.
-    fn write_all(&self, unwritten: &mut MutexGuard<'_, Unwritten>) {
+    fn write_all(&self, unwritten: &mut MutexGuard<'_, UnwrittenStates>) {
         while unwritten.writing.is_none()
             && let Some((at, pinned)) = unwritten.states.first_key_value().map(|(at, pinned)| (*at, pinned.clone()))
         {
-            let reserve_bytes = unwritten.left;
+            let reserve_bytes = unwritten.reserve_bytes;
             let stop = || {
-                self.unwritten.lock().stepped = Some(Instant::now());
+                self.unwritten.lock().last_progress_at = Some(Instant::now());
                 pinned.has_ended()
             };
-            let write = || self.write(at, &pinned, &mut Effort::in_background(reserve_bytes, &stop));
+            let write = || self.write(at, &pinned, &mut IoThrottle::in_background(reserve_bytes, &stop));
             unwritten.writing = Some(at);
             // A state whose pin has ended is no longer wanted, so its failure does not count.
             let failure = match MutexGuard::unlocked(unwritten, write) {
@@ -325,7 +326,7 @@ impl Keeper {
                 _ => None,
             };
             unwritten.writing = None;
-            unwritten.stepped = None;
+            unwritten.last_progress_at = None;
             self.changed.notify_all();
             if let Some(fault) = &failure {
                 tracing::warn!(dir = %self.dir.display(), at, error = %chain(fault), "a state cannot be kept for a rollback yet");
@@ -354,13 +355,13 @@ impl Keeper {
 
     /// Before the database is replaced: waits for the unwritten states, and gives up those that cannot be written.
     pub(crate) fn finish(&self) -> Result<(), MachineFault> {
-        self.wait().or_else(|_| self.unwritten.lock().states.keys().try_for_each(|at| self.give_up(*at)))
+        self.wait_until_written().or_else(|_| self.unwritten.lock().states.keys().try_for_each(|at| self.give_up(*at)))
     }
 
     /// Why a state cannot be written, or which one is lost, for operators. Never waits for the disk.
     pub(crate) fn warning(&self) -> Option<String> {
         let unwritten = self.unwritten.try_lock()?;
-        let is_stalled = unwritten.stepped.is_some_and(|at| at.elapsed() > STEP_TIME_MAX);
+        let is_stalled = unwritten.last_progress_at.is_some_and(|at| at.elapsed() > STEP_TIME_MAX);
         let failure = unwritten.failure.as_ref().map(|fault| chain(fault));
         let Some(why) = failure.or(is_stalled.then(|| "the disk does not answer".to_owned())) else {
             return self.lost.lock().map(|at| {
@@ -372,7 +373,7 @@ impl Keeper {
 
     /// Waits until all kept states have their files, or one cannot be written. Writes those that are only queued, so it
     /// never waits for other machines.
-    pub(crate) fn wait(&self) -> Result<(), MachineFault> {
+    pub(crate) fn wait_until_written(&self) -> Result<(), MachineFault> {
         let mut unwritten = self.unwritten.lock();
         self.changed.wait_while(&mut unwritten, |unwritten| unwritten.writing.is_some() && unwritten.failure.is_none());
         if unwritten.failure.is_none() {
@@ -403,7 +404,7 @@ impl Keeper {
 }
 
 /// Reading kept states. One that is missing or lost counts as damaged.
-impl Keeper {
+impl StateKeeper {
     /// The state before the activation at `at`.
     pub(crate) fn image(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
         let pinned = self.unwritten.lock().states.get(&at).map(|pinned| pinned.clone() as Arc<dyn Image>);
@@ -412,8 +413,8 @@ impl Keeper {
     }
 
     /// Gives an image a path for SQLite.
-    pub(crate) fn open(&self, image: Arc<dyn Image>) -> Result<Opened, MachineFault> {
-        Opened::new(image, &self.dir.join(OPENED_FOLDER))
+    pub(crate) fn open(&self, image: Arc<dyn Image>) -> Result<OpenedImage, MachineFault> {
+        OpenedImage::new(image, &self.dir.join(OPENED_FOLDER))
     }
 
     /// Checks that an image is the state before the activation at `at`. Reads all of it only if it is small.
@@ -432,15 +433,15 @@ impl Keeper {
         })
     }
 
-    /// Like [`Keeper::image`], after reading all of it in the background.
-    pub(crate) fn checked(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
+    /// Like [`StateKeeper::image`], after reading all of it in the background.
+    pub(crate) fn verified_image(&self, at: Index) -> Result<Arc<dyn Image>, MachineFault> {
         let image = self.image(at)?;
         let plain = kept_files::path(&self.dir, at);
         if let Ok(file) = File::open(&plain) {
             check_pages(file, &plain)?;
         } else {
-            let mut effort = Effort::in_background(0, &|| false);
-            (0..image.chunks()).try_for_each(|number| effort.has_read(image.chunk(number)?.len()))?;
+            let mut effort = IoThrottle::in_background(0, &|| false);
+            (0..image.chunks()).try_for_each(|number| effort.record_read(image.chunk(number)?.len()))?;
         }
         self.check_index(at, image.clone()).map(|()| image)
     }
@@ -448,8 +449,8 @@ impl Keeper {
 
 /// Checks each page of a whole database.
 fn check_pages(file: File, path: &Path) -> Result<(), MachineFault> {
-    let mut background = Background::begin();
-    match checksums::first_damaged(file, || background.pause()) {
+    let mut background = BackgroundWork::begin();
+    match checksums::first_damaged_page(file, || background.pause()) {
         Ok(None) => Ok(()),
         Ok(Some(page)) => {
             Err(kept_files::damaged(path, &format!("page {page} is missing or does not fit its checksum")))

@@ -15,7 +15,7 @@ use std::{
 use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::files::{file_fault, remove_database};
-use telegraft_states::{EXTENSION, Image, Plain, Store};
+use telegraft_states::{EXTENSION, FileImage, Image, Store};
 
 const PREFIX: &str = "kept-";
 pub(crate) const PLAIN: &str = "db";
@@ -51,7 +51,7 @@ pub(crate) fn is_list(path: &Path) -> bool {
 
 /// Opens the file at `plain`, or the state that has replaced it.
 pub(crate) fn open(store: &Arc<Store>, plain: &Path) -> Result<Arc<dyn Image>, MachineFault> {
-    match Plain::open(plain) {
+    match FileImage::open(plain) {
         Err(fault) if fault.kind == FaultKind::Damaged => Ok(store.open(&plain.with_extension(EXTENSION))?),
         _ if is_lost(plain) => Err(damaged(plain, "it is lost")),
         opened => Ok(Arc::new(opened?)),
@@ -76,7 +76,7 @@ pub(crate) fn complete_in(dir: &Path) -> Result<Vec<(Index, PathBuf)>, MachineFa
 /// Moves a kept state into `dir`, where it replaces the one in the other form too.
 pub(crate) fn move_to(store: &Store, file: &Path, dir: &Path) -> Result<(), MachineFault> {
     let to = dir.join(file.file_name().unwrap_or_default());
-    store.moving(|| fs::rename(file, &to)).map_err(|e| file_fault("rename", file, e))?;
+    store.while_moving_lists(|| fs::rename(file, &to)).map_err(|e| file_fault("rename", file, e))?;
     remove_database(&to.with_extension(if is_list(file) { PLAIN } else { EXTENSION }))
         .inspect(|()| store.note_garbage())
 }
@@ -102,5 +102,5 @@ pub(crate) fn mark_lost(dir: &Path, at: Index) -> Result<(), MachineFault> {
 
 /// The fault of a kept state's file.
 pub(crate) fn damaged(path: &Path, why: &str) -> MachineFault {
-    MachineFault::new(format!("the kept state {} is damaged: {why}", path.display())).of_kind(FaultKind::Damaged)
+    MachineFault::new(format!("the kept state {} is damaged: {why}", path.display())).with_kind(FaultKind::Damaged)
 }

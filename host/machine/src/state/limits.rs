@@ -4,10 +4,10 @@ use rusqlite::{Connection, OptionalExtension};
 use telegraft_ports::MachineFault;
 pub(crate) use telegraft_ports::limits::{Limits, MIGRATION_UNIT_BYTES, MODULE_BYTES_MAX};
 
-use super::{detail::Part, schema::sql};
+use super::{detail::Part, schema::host_sql};
 
 /// The names and values of all fields, in their order.
-pub(crate) fn named(limits: &Limits) -> [(&'static str, Part); 9] {
+pub(crate) fn named_values(limits: &Limits) -> [(&'static str, Part); 9] {
     let Limits {
         fuel,
         memory_bytes,
@@ -34,7 +34,7 @@ pub(crate) fn named(limits: &Limits) -> [(&'static str, Part); 9] {
 
 /// Reads the machine's limits; `None` before they are set.
 pub(crate) fn read(conn: &Connection) -> Result<Option<Limits>, MachineFault> {
-    sql("the limits", || {
+    host_sql("the limits", || {
         conn.prepare_cached(
             "SELECT fuel, memory_bytes, sql_steps, rows, result_bytes, reply_bytes, value_bytes, database_bytes, \
              module_bytes FROM _telegraft_limits",
@@ -70,7 +70,7 @@ pub(crate) fn write(conn: &Connection, limits: &Limits) -> Result<(), MachineFau
         limits.database_bytes,
         limits.module_bytes,
     ];
-    sql("the limits", || {
+    host_sql("the limits", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_limits VALUES (1, ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)")?
             .execute(values.map(|value| value as i64))
     })
@@ -88,7 +88,7 @@ mod tests {
         let message = internal::Limits::from(Limits::MAX);
         assert_eq!(Limits::from(&message), Limits::MAX);
         let shown = format!("{message:?}");
-        for (name, value) in named(&Limits::MAX) {
+        for (name, value) in named_values(&Limits::MAX) {
             assert!(shown.contains(&format!("{name}: {value}")), "{name}");
         }
     }

@@ -5,7 +5,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use telegraft_ports::MachineFault;
 use telegraft_proto::v1::ImportMark;
 
-use super::schema::{MARKS_TABLE, has_marks_table, sql};
+use super::schema::{MARKS_TABLE, has_marks_table, host_sql};
 
 /// Maximum number of marks. The one that has not changed for the longest time makes room. Decides results.
 const MARKS_MAX: i64 = 1_000;
@@ -14,16 +14,16 @@ const COLUMNS: &str = "position, state, changed, at, time_us";
 
 /// The mark of an import into a table, whose name is in lowercase.
 pub(crate) fn read(conn: &Connection, table: &str, id: &str) -> Result<Option<ImportMark>, MachineFault> {
-    sql("the mark of an import", || {
+    host_sql("the mark of an import", || {
         if !has_marks_table(conn)? {
             return Ok(None);
         }
         let select = format!("SELECT {COLUMNS} FROM _telegraft_marks WHERE target = ?1 AND id = ?2");
-        conn.prepare_cached(&select)?.query_row([table, id], mark_of).optional()
+        conn.prepare_cached(&select)?.query_row([table, id], mark_from_row).optional()
     })
 }
 
-fn mark_of(row: &Row<'_>) -> rusqlite::Result<ImportMark> {
+fn mark_from_row(row: &Row<'_>) -> rusqlite::Result<ImportMark> {
     let number = |column| row.get::<_, i64>(column).map(i64::cast_unsigned);
     let state = row.get::<_, Vec<u8>>(1)?.into();
     Ok(ImportMark { position: number(0)?, state, changed: number(2)?, index: number(3)?, time_us: number(4)? })
@@ -31,7 +31,7 @@ fn mark_of(row: &Row<'_>) -> rusqlite::Result<ImportMark> {
 
 /// Sets a mark. Returns whether the table of marks was created for it.
 pub(crate) fn write(conn: &Connection, table: &str, id: &str, mark: &ImportMark) -> Result<bool, MachineFault> {
-    sql("the mark of an import", || {
+    host_sql("the mark of an import", || {
         let is_first = !has_marks_table(conn)?;
         if is_first {
             conn.execute_batch(MARKS_TABLE)?;
@@ -54,8 +54,8 @@ fn insert(conn: &Connection, table: &str, id: &str, mark: &ImportMark) -> rusqli
 }
 
 /// Replaces all marks by those of a kept state, whose rows the machine has again.
-pub(crate) fn put_back(conn: &Connection, kept: &Connection) -> Result<(), MachineFault> {
-    sql("the marks of imports", || {
+pub(crate) fn restore_from_kept_state(conn: &Connection, kept: &Connection) -> Result<(), MachineFault> {
+    host_sql("the marks of imports", || {
         if has_marks_table(conn)? {
             conn.execute("DELETE FROM _telegraft_marks", [])?;
         }
@@ -65,7 +65,7 @@ pub(crate) fn put_back(conn: &Connection, kept: &Connection) -> Result<(), Machi
         let mut select = kept.prepare(&format!("SELECT {COLUMNS}, target, id FROM _telegraft_marks"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
-            insert(conn, &row.get::<_, String>(5)?, &row.get::<_, String>(6)?, &mark_of(row)?)?;
+            insert(conn, &row.get::<_, String>(5)?, &row.get::<_, String>(6)?, &mark_from_row(row)?)?;
         }
         Ok(())
     })

@@ -7,8 +7,8 @@ use telegraft_raft::Index;
 
 use super::{
     detail::{Detail, Part},
-    history::{self, Happened},
-    schema::{digest_at, sql},
+    history::{self, HistoryEvent},
+    schema::{digest_at, host_sql},
 };
 
 /// Number of newest activations for which the removed modules are listed one by one. Hosts compact a log before it has
@@ -46,7 +46,7 @@ impl ModuleNeeds {
 
 /// The modules that should stay compiled, as for [`ModuleNeeds::compiled`].
 fn compiled(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
-    sql("the modules", || {
+    host_sql("the modules", || {
         let mut statement = conn.prepare(
             "SELECT * FROM (SELECT digest FROM _telegraft_activations ORDER BY at DESC LIMIT 2) UNION ALL \
              SELECT * FROM (SELECT digest FROM _telegraft_modules WHERE uploaded > activated ORDER BY uploaded DESC LIMIT ?1)",
@@ -59,11 +59,11 @@ fn compiled(conn: &Connection) -> Result<Vec<Digest>, MachineFault> {
 /// The lines of the newest activations that have removed modules, the newest first. Only these have values in their
 /// text.
 fn prunings(conn: &Connection) -> Result<Vec<(Index, Detail)>, MachineFault> {
-    sql("the history", || {
+    host_sql("the history", || {
         let mut statement = conn.prepare(
             "SELECT at, detail FROM _telegraft_history WHERE what = ?1 AND substr(detail, 1, 1) = '[' ORDER BY at DESC",
         )?;
-        let rows = statement.query_map([Happened::Activated.as_str()], |row| {
+        let rows = statement.query_map([HistoryEvent::Activated.as_str()], |row| {
             Ok((row.get::<_, i64>(0)? as u64, Detail::read(&row.get::<_, String>(1)?)))
         })?;
         rows.take(PRUNINGS_MAX + 1).collect()

@@ -22,16 +22,16 @@ use super::{
     live::{AlarmSummary, events::EventRange},
     module_needs::ModuleNeeds,
     schema::{EffectDigest, Meta},
-    settings::Inherited,
+    settings::InheritedVersion,
 };
 
 /// A function that is told of applied entries and their events.
 pub type Listener = Box<dyn Fn(&EventRange) + Send + Sync>;
 
-/// Gives a [`Listener`] the `Debug` that [`Published`] needs.
-struct Listening(Listener);
+/// Gives a [`Listener`] the `Debug` that [`PublishedState`] needs.
+struct EventListenerBox(Listener);
 
-impl fmt::Debug for Listening {
+impl fmt::Debug for EventListenerBox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Listening")
     }
@@ -47,7 +47,7 @@ pub enum CallChange {
     /// This stream has another route.
     Routed(u64, Route),
     /// An operator has asked to retry one pending call, or all with 0, of one destination or of all.
-    Hurried(u64, String),
+    RetryRequested(u64, String),
     /// An operator has asked to retry pending calls now. The number selects one call, or all if it is 0; the text
     /// selects a destination, or all if it is empty.
     Released,
@@ -60,14 +60,14 @@ pub type CallListener = Box<dyn Fn(Vec<(Index, CallChange)>) + Send + Sync>;
 
 /// The calls as of the newest applied entry.
 #[derive(Default)]
-struct ToldCalls {
+struct PublishedCalls {
     index: Index,
     totals: CallTotals,
     is_full: bool,
     listener: Option<CallListener>,
 }
 
-impl fmt::Debug for ToldCalls {
+impl fmt::Debug for PublishedCalls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.totals.fmt(f)
     }
@@ -76,18 +76,18 @@ impl fmt::Debug for ToldCalls {
 /// Is told which rows entries have changed, before any read can see them.
 pub trait ChangeListener: Send + Sync {
     /// Takes the marks of entries up to `through`. Runs on the applying thread, and must not block.
-    fn hear(&self, through: Index, marks: Vec<Mark>);
+    fn on_changes(&self, through: Index, marks: Vec<Mark>);
 }
 
 #[derive(Debug, Default)]
-struct ToldChanges {
+struct ChangeFeed {
     through: Index,
     listener: Option<Weak<dyn ChangeListener>>,
 }
 
 /// The values that readers see. The applying thread updates them after each commit: the module first, the index last.
 #[derive(Debug, Default)]
-pub(crate) struct Published {
+pub(crate) struct PublishedState {
     applied: AtomicU64,
     generation: AtomicU64,
     fence: AtomicU64,
@@ -97,22 +97,22 @@ pub(crate) struct Published {
     data_bytes: AtomicU64,
     needed_bytes: AtomicU64,
     active: ArcSwapOption<ActiveModule>,
-    inherited: ArcSwapOption<Inherited>,
+    inherited: ArcSwapOption<InheritedVersion>,
     effects: Mutex<(Index, EffectDigest)>,
-    alarms: ArcSwap<Vec<String>>,
+    warnings: ArcSwap<Vec<String>>,
     modules: ArcSwap<Vec<Digest>>,
     module_needs: ArcSwap<ModuleNeeds>,
-    listener: ArcSwapOption<Listening>,
+    listener: ArcSwapOption<EventListenerBox>,
     alarm_summary: Mutex<AlarmSummary>,
-    calls: Mutex<ToldCalls>,
-    changes: Mutex<ToldChanges>,
+    calls: Mutex<PublishedCalls>,
+    changes: Mutex<ChangeFeed>,
     files: Mutex<FileTotals>,
     linker: OnceLock<Arc<dyn Linker>>,
 }
 
-impl Published {
+impl PublishedState {
     pub(crate) fn set_listener(&self, listener: Option<Listener>) {
-        self.listener.store(listener.map(|listener| Arc::new(Listening(listener))));
+        self.listener.store(listener.map(|listener| Arc::new(EventListenerBox(listener))));
     }
 
     pub(crate) fn alarm_summary(&self) -> AlarmSummary {
@@ -120,7 +120,7 @@ impl Published {
     }
 
     /// Publishes what entries have done as soon as they are applied, before their commit.
-    pub(crate) fn tell(&self, range: &EventRange, alarms: AlarmSummary) {
+    pub(crate) fn publish_events(&self, range: &EventRange, alarms: AlarmSummary) {
         *self.alarm_summary.lock() = alarms;
         if let Some(listening) = &*self.listener.load() {
             listening.0(range);
@@ -129,7 +129,7 @@ impl Published {
 
     /// Publishes the calls as of the entry at `index`, before its commit, and passes `changes` to the listener.
     /// `is_full` says whether the machine's data exceeds its limit.
-    pub(crate) fn tell_calls(
+    pub(crate) fn publish_calls(
         &self,
         index: Index,
         totals: CallTotals,
@@ -178,7 +178,7 @@ impl Published {
         *self.files.lock()
     }
 
-    pub(crate) fn count_files(&self, files: FileTotals) {
+    pub(crate) fn set_file_totals(&self, files: FileTotals) {
         *self.files.lock() = files;
     }
 
@@ -222,7 +222,7 @@ impl Published {
         self.needed_bytes.load(Ordering::Acquire)
     }
 
-    pub(crate) fn need_space(&self, bytes: u64) {
+    pub(crate) fn set_needed_bytes(&self, bytes: u64) {
         self.needed_bytes.store(bytes, Ordering::Release);
     }
 
@@ -230,11 +230,11 @@ impl Published {
         self.active.load_full()
     }
 
-    pub(crate) fn inherited(&self) -> Option<Arc<Inherited>> {
+    pub(crate) fn inherited(&self) -> Option<Arc<InheritedVersion>> {
         self.inherited.load_full()
     }
 
-    pub(crate) fn inherit(&self, inherited: Option<Arc<Inherited>>) {
+    pub(crate) fn set_inherited(&self, inherited: Option<Arc<InheritedVersion>>) {
         self.inherited.store(inherited);
     }
 
@@ -242,8 +242,8 @@ impl Published {
         *self.effects.lock()
     }
 
-    pub(crate) fn alarms(&self) -> Arc<Vec<String>> {
-        self.alarms.load_full()
+    pub(crate) fn warnings(&self) -> Arc<Vec<String>> {
+        self.warnings.load_full()
     }
 
     pub(crate) fn modules(&self) -> Arc<Vec<Digest>> {
@@ -267,11 +267,11 @@ impl Published {
         self.applied.store(meta.applied, Ordering::Release);
     }
 
-    pub(crate) fn verify(&self, at: Index) {
+    pub(crate) fn mark_verified(&self, at: Index) {
         self.verified.fetch_max(at, Ordering::AcqRel);
     }
 
-    pub(crate) fn unsettle(&self, at: Index) {
+    pub(crate) fn mark_unsettled(&self, at: Index) {
         self.unsettled.fetch_max(at, Ordering::AcqRel);
     }
 
@@ -291,12 +291,12 @@ impl Published {
 
     /// Publishes the modules. `needs` is stored first, so a reader that misses a module in the list finds its removal
     /// there.
-    pub(crate) fn list_modules(&self, modules: Vec<Digest>, needs: ModuleNeeds) {
+    pub(crate) fn set_modules(&self, modules: Vec<Digest>, needs: ModuleNeeds) {
         self.module_needs.store(Arc::new(needs));
         self.modules.store(Arc::new(modules));
     }
 
-    pub(crate) fn alarm(&self, alarms: Vec<String>) {
-        self.alarms.store(Arc::new(alarms));
+    pub(crate) fn set_warnings(&self, alarms: Vec<String>) {
+        self.warnings.store(Arc::new(alarms));
     }
 }

@@ -1,4 +1,4 @@
-//! [`Queue`]: background jobs that share a bounded number of threads. These exist only while there are jobs.
+//! [`JobQueue`]: background jobs that share a bounded number of threads. These exist only while there are jobs.
 
 use std::{
     collections::VecDeque,
@@ -13,14 +13,14 @@ use telegraft_sqlite::THREAD_STACK_BYTES;
 type Job = Box<dyn FnMut() -> Option<Duration> + Send>;
 
 /// A queue of background jobs, with the threads that run them.
-pub(super) struct Queue {
+pub(super) struct JobQueue {
     thread_name: &'static str,
     threads_max: usize,
-    work: Mutex<Work>,
+    work: Mutex<QueueState>,
     changed: Condvar,
 }
 
-struct Work {
+struct QueueState {
     /// By the time from which they may run.
     jobs: VecDeque<(Instant, Job)>,
     threads: usize,
@@ -28,10 +28,10 @@ struct Work {
     sleeping: usize,
 }
 
-impl Queue {
-    pub(super) const fn new(thread_name: &'static str, threads_max: usize) -> Queue {
-        let work = Mutex::new(Work { jobs: VecDeque::new(), threads: 0, sleeping: 0 });
-        Queue { thread_name, threads_max, work, changed: Condvar::new() }
+impl JobQueue {
+    pub(super) const fn new(thread_name: &'static str, threads_max: usize) -> JobQueue {
+        let work = Mutex::new(QueueState { jobs: VecDeque::new(), threads: 0, sleeping: 0 });
+        JobQueue { thread_name, threads_max, work, changed: Condvar::new() }
     }
 
     pub(super) fn busy_threads(&self) -> usize {
@@ -44,7 +44,7 @@ impl Queue {
         let mut work = self.work.lock();
         if work.threads < self.threads_max {
             let thread = thread::Builder::new().name(self.thread_name.to_owned()).stack_size(THREAD_STACK_BYTES);
-            match thread.spawn(move || self.serve()) {
+            match thread.spawn(move || self.run_worker()) {
                 Ok(_) => work.threads += 1,
                 Err(error) if work.threads == 0 => return Err(error),
                 Err(_) => (),
@@ -54,14 +54,14 @@ impl Queue {
         Ok(())
     }
 
-    fn insert(&self, work: &mut Work, due: Instant, job: Job) {
+    fn insert(&self, work: &mut QueueState, due: Instant, job: Job) {
         let place = work.jobs.partition_point(|(other, _)| *other <= due);
         work.jobs.insert(place, (due, job));
         self.changed.notify_all();
     }
 
     /// The loop of a thread: runs each job when it is due, and queues it again if it asks for that.
-    fn serve(&self) {
+    fn run_worker(&self) {
         let mut work = self.work.lock();
         // A thread ends once there are no more jobs than sleeping threads, each of which will take one.
         while work.jobs.len() > work.sleeping {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn jobs_take_turns_and_one_that_pauses_holds_up_no_other() {
-        static QUEUE: Queue = Queue::new("test", 1);
+        static QUEUE: JobQueue = JobQueue::new("test", 1);
         let (release, released) = channel();
         let (report, reports) = channel();
         QUEUE.add(move || released.recv().unwrap()).unwrap();

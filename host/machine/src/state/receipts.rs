@@ -22,7 +22,7 @@ use telegraft_proto::{
     route::{RouteResponse, reused_id},
 };
 
-use super::schema::{RECEIPTS_TABLE, has_receipts_table, sql};
+use super::schema::{RECEIPTS_TABLE, has_receipts_table, host_sql};
 
 /// A receipt stays for this long, in microseconds, or until there are so many newer ones. Both decide results.
 const AGE_MAX_US: u64 = 30 * 24 * 3_600 * 1_000_000;
@@ -37,20 +37,20 @@ const OLD_KEY_BYTES: usize = 16;
 const WHAT: &str = "the receipts of routes";
 
 /// What a caller's `route` says; `None` for a key of feature level 11.
-fn delivery(route: &[u8]) -> Option<RouteDelivery> {
+fn decode_delivery(route: &[u8]) -> Option<RouteDelivery> {
     if route.len() > OLD_KEY_BYTES { Some(RouteDelivery::decode(route).unwrap_or_default()) } else { None }
 }
 
-fn key(delivery: &RouteDelivery) -> Vec<u8> {
+fn receipt_key(delivery: &RouteDelivery) -> Vec<u8> {
     [&delivery.id[..], &delivery.place[..]].concat()
 }
 
-fn stored(conn: &Connection, key: &[u8]) -> rusqlite::Result<Option<Bytes>> {
+fn read_receipt(conn: &Connection, key: &[u8]) -> rusqlite::Result<Option<Bytes>> {
     let mut select = conn.prepare_cached("SELECT reply FROM _telegraft_receipts WHERE id = ?1")?;
     select.query_row([key], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from)).optional()
 }
 
-fn decoded(receipt: &[u8]) -> (RouteDelivery, Bytes) {
+fn decode_receipt(receipt: &[u8]) -> (RouteDelivery, Bytes) {
     let RouteReceipt { delivery, reply } = RouteReceipt::decode(receipt).unwrap_or_default();
     (delivery.unwrap_or_default(), reply)
 }
@@ -69,20 +69,20 @@ pub(crate) fn has_deliveries(conn: &Connection) -> rusqlite::Result<bool> {
 ///
 /// Returns `None` if the module must run. Otherwise returns the reply to give instead: that of the first request, or a
 /// refusal if the request may be a repetition, but that is not certain.
-pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, MachineFault> {
-    sql(WHAT, || {
+pub(crate) fn stored_reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, MachineFault> {
+    host_sql(WHAT, || {
         if !has_receipts_table(conn)? {
             return Ok(None);
         }
-        let Some(request) = delivery(route) else {
+        let Some(request) = decode_delivery(route) else {
             // The key is of feature level 11: the request's host has not heard of the new level yet. Such a key would
             // miss a receipt in the newer format, so once there are any, the sender must try again.
             let retry_later = || Bytes::from(RouteResponse { status: 503, ..RouteResponse::default() }.encode_to_vec());
-            return Ok(stored(conn, route)?.or(has_deliveries(conn)?.then(retry_later)));
+            return Ok(read_receipt(conn, route)?.or(has_deliveries(conn)?.then(retry_later)));
         };
         let refusal = || Bytes::from(reused_id().encode_to_vec());
         // First, a receipt with the same id at the same URL.
-        if let Some((earlier, reply)) = stored(conn, &key(&request))?.as_deref().map(decoded) {
+        if let Some((earlier, reply)) = read_receipt(conn, &receipt_key(&request))?.as_deref().map(decode_receipt) {
             return Ok(Some(if has_same_content(&earlier, &request) { reply } else { refusal() }));
         }
         // Second, receipts with the same id at other URLs, because the route may have moved.
@@ -93,7 +93,7 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
         for receipt in
             elsewhere.query_map(params![&request.id[..], last, PLACES_MAX], |row| row.get::<_, Vec<u8>>(0))?
         {
-            let (earlier, reply) = decoded(&receipt?);
+            let (earlier, reply) = decode_receipt(&receipt?);
             let may_repeat = may_have_moved(&earlier, &request) && has_same_content(&earlier, &request);
             if is_retry_under_another_path(&earlier, &request, may_repeat) {
                 return Ok(Some(reply));
@@ -105,7 +105,9 @@ pub(crate) fn reply(conn: &Connection, route: &[u8]) -> Result<Option<Bytes>, Ma
         }
         // Third, a receipt from feature level 11.
         for (number, key) in request.old_keys.iter().enumerate() {
-            if let Some(reply) = stored(conn, key)?.filter(|reply| last_answer(reply, request.is_retried).is_some()) {
+            if let Some(reply) =
+                read_receipt(conn, key)?.filter(|reply| final_response(reply, request.is_retried).is_some())
+            {
                 // The first key is that of the present method. The others are of former methods, which may have been
                 // renamed or replaced, so their replies are not certain to be this request's.
                 return Ok(Some(if number == 0 { reply } else { refusal() }));
@@ -183,16 +185,16 @@ fn is_replayed(earlier: &RouteDelivery, request: &RouteDelivery) -> bool {
 
 /// The response in a reply, if it is final. `None` if the sender tries again after it: after the status 429, and from
 /// 500 on, or already from 300 on if the route `is_retried`.
-fn last_answer(reply: &[u8], is_retried: bool) -> Option<RouteResponse> {
+fn final_response(reply: &[u8], is_retried: bool) -> Option<RouteResponse> {
     let end = if is_retried { 300 } else { 500 };
     RouteResponse::decode(reply).ok().filter(|response| response.status < end && response.status != 429)
 }
 
 /// The key and the value of a write's receipt, if it gets one.
-fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-    let delivery = delivery(route);
+fn receipt_row(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+    let delivery = decode_delivery(route);
     let RouteResponse { status, headers, .. } =
-        last_answer(reply, delivery.as_ref().is_some_and(|one| one.is_retried))?;
+        final_response(reply, delivery.as_ref().is_some_and(|one| one.is_retried))?;
     // Only one header is kept: a map is encoded in any order, so several would make replicas differ.
     let location = headers
         .into_iter()
@@ -203,7 +205,7 @@ fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
     let short = RouteResponse { status, headers: location.into_iter().collect(), ..RouteResponse::default() };
     let reply = if reply.len() > REPLY_BYTES_MAX { short.encode_to_vec() } else { reply.to_vec() };
     let Some(delivery) = delivery else { return Some((route.to_vec(), reply)) };
-    let key = key(&delivery);
+    let key = receipt_key(&delivery);
     let delivery = Some(RouteDelivery { id: Bytes::new(), place: Bytes::new(), old_keys: Vec::new(), ..delivery });
     Some((key, RouteReceipt { delivery, reply: reply.into() }.encode_to_vec()))
 }
@@ -211,8 +213,8 @@ fn row_of(route: &[u8], reply: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
 /// Stores the receipt of a write, if its reply is final, and removes a few old ones. Returns whether the table was
 /// created for it.
 pub(crate) fn add(conn: &Connection, route: &[u8], time_us: u64, reply: &[u8]) -> Result<bool, MachineFault> {
-    let Some((id, reply)) = row_of(route, reply) else { return Ok(false) };
-    sql(WHAT, || {
+    let Some((id, reply)) = receipt_row(route, reply) else { return Ok(false) };
+    host_sql(WHAT, || {
         let is_first = !has_receipts_table(conn)?;
         if is_first {
             conn.execute_batch(RECEIPTS_TABLE)?;
@@ -231,8 +233,8 @@ pub(crate) fn add(conn: &Connection, route: &[u8], time_us: u64, reply: &[u8]) -
 }
 
 /// Removes the receipts that are newer than a kept state, whose rows the machine has again.
-pub(crate) fn put_back(conn: &Connection, kept: &Connection) -> Result<(), MachineFault> {
-    sql(WHAT, || {
+pub(crate) fn restore_from_kept_state(conn: &Connection, kept: &Connection) -> Result<(), MachineFault> {
+    host_sql(WHAT, || {
         let newest = "SELECT coalesce(max(number), 0) FROM _telegraft_receipts";
         let newest: i64 = if has_receipts_table(kept)? { kept.query_row(newest, [], |row| row.get(0))? } else { 0 };
         if has_receipts_table(conn)? {
@@ -255,12 +257,12 @@ mod tests {
             )
         };
         add(&conn, b"a", 4, &answer(503, 0)).unwrap();
-        assert_eq!(reply(&conn, b"a").unwrap(), None);
+        assert_eq!(stored_reply(&conn, b"a").unwrap(), None);
         add(&conn, b"a", 5, &answer(201, 9)).unwrap();
         add(&conn, b"b", 5 + AGE_MAX_US, &answer(422, REPLY_BYTES_MAX)).unwrap();
-        assert_eq!(reply(&conn, b"a").unwrap().unwrap(), answer(201, 9));
+        assert_eq!(stored_reply(&conn, b"a").unwrap().unwrap(), answer(201, 9));
         add(&conn, b"c", 6 + AGE_MAX_US, b"").unwrap();
-        assert_eq!([b"a", b"b"].map(|id| reply(&conn, id).unwrap()), [None, Some(answer(422, 0))]);
+        assert_eq!([b"a", b"b"].map(|id| stored_reply(&conn, id).unwrap()), [None, Some(answer(422, 0))]);
     }
 
     fn first() -> RouteDelivery {
@@ -280,7 +282,7 @@ mod tests {
     }
 
     fn status_of(conn: &Connection, route: &[u8]) -> Option<u32> {
-        reply(conn, route).unwrap().map(|reply| RouteResponse::decode(reply).unwrap().status)
+        stored_reply(conn, route).unwrap().map(|reply| RouteResponse::decode(reply).unwrap().status)
     }
 
     #[test]
@@ -431,7 +433,7 @@ mod tests {
             ..RouteResponse::default()
         };
         add(&conn, &route, 1, &RouteResponse { body: "moved".into(), ..kept.clone() }.encode_to_vec()).unwrap();
-        assert_eq!(reply(&conn, &route).unwrap().unwrap(), kept.encode_to_vec());
+        assert_eq!(stored_reply(&conn, &route).unwrap().unwrap(), kept.encode_to_vec());
     }
 
     #[test]
@@ -440,7 +442,7 @@ mod tests {
         for (conn, id) in [(&kept, b"a"), (&conn, b"a"), (&conn, b"b")] {
             add(conn, id, 1, b"").unwrap();
         }
-        put_back(&conn, &kept).unwrap();
-        assert_eq!([b"a", b"b"].map(|id| reply(&conn, id).unwrap().is_some()), [true, false]);
+        restore_from_kept_state(&conn, &kept).unwrap();
+        assert_eq!([b"a", b"b"].map(|id| stored_reply(&conn, id).unwrap().is_some()), [true, false]);
     }
 }

@@ -48,12 +48,12 @@ use std::{
 };
 
 use rusqlite::{Connection, OpenFlags, Row, config::DbConfig, params};
-use telegraft_ports::{Advised, Digest, FaultKind, MachineFault};
+use telegraft_ports::{Digest, ErrorWithAdvice, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Database, REBUILD, checksums, fault,
+    Database, REBUILD_ADVICE, checksums, fault,
     files::{file_fault, remove_database, with_suffix},
-    has_settings, is_guests, stored_files,
+    has_settings, is_guest_error, stored_files,
 };
 use telegraft_wasm::Context;
 
@@ -405,12 +405,12 @@ pub(crate) struct Meta {
 
 /// An empty database of this format. A host may create thousands of machines, and to write this file takes a fraction
 /// of the time and the syncs of running the statements.
-static EMPTY: OnceLock<Vec<u8>> = OnceLock::new();
+static EMPTY_DATABASE: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// Creates the database at `path`.
 fn create(path: &Path) -> Result<(), MachineFault> {
     let new = with_suffix(path, ".new");
-    if EMPTY.get().is_none() {
+    if EMPTY_DATABASE.get().is_none() {
         remove_database(&new)?;
         let mut database = Database::open_writer(&new)?;
         create_tables(database.host()).map_err(|error| fault("cannot create a machine's tables", error))?;
@@ -418,11 +418,11 @@ fn create(path: &Path) -> Result<(), MachineFault> {
         database.close()?;
         let bytes = fs::read(&new).map_err(|error| file_fault("read", &new, error))?;
         // Another thread may have been faster, with the same bytes.
-        let _ = EMPTY.set(bytes);
+        let _ = EMPTY_DATABASE.set(bytes);
     }
     let write = || -> io::Result<()> {
         let mut file = fs::File::create(&new)?;
-        file.write_all(EMPTY.get().map(Vec::as_slice).unwrap_or_default())?;
+        file.write_all(EMPTY_DATABASE.get().map(Vec::as_slice).unwrap_or_default())?;
         // SQLite syncs the folder when it creates the WAL. Until then nothing is lost if this file is.
         file.sync_all()?;
         fs::rename(&new, path)
@@ -449,19 +449,22 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
     // A file that is refused must stay as it is. Closing would copy a damaged WAL into it, and the next check would
     // pass.
     let keep_wal = |keep| conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keep);
-    let prepare = || -> rusqlite::Result<Result<(), Unsound>> {
+    let prepare = || -> rusqlite::Result<Result<(), DatabaseDefect>> {
         keep_wal(true)?;
-        let (application, format) = kind(conn)?;
+        let (application, format) = application_id_and_format(conn)?;
         if application == 0 && format == 0 && is_empty(conn)? {
             create_tables(conn)?;
         }
-        if applied_in_file.zip(applied(conn)).is_some_and(|(applied_in_file, with_wal)| applied_in_file > with_wal) {
-            return Ok(Err(Unsound::Damaged(
+        if applied_in_file
+            .zip(read_applied_index(conn))
+            .is_some_and(|(applied_in_file, with_wal)| applied_in_file > with_wal)
+        {
+            return Ok(Err(DatabaseDefect::Damaged(
                 "its write-ahead log ends before changes that were copied from it".to_owned(),
             )));
         }
         let checked_max = if format == FORMAT { START_CHECK_BYTES_MAX } else { QUICK_CHECK_BYTES_MAX };
-        let checked = check_if(&database, bytes <= checked_max)?;
+        let checked = check_with_depth(&database, bytes <= checked_max)?;
         keep_wal(checked.is_err())?;
         Ok(checked)
     };
@@ -469,12 +472,12 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         Ok(Ok(())) => Ok(database),
         Ok(Err(why)) => {
             let (kind, advice) = match why {
-                Unsound::Another => (FaultKind::Other, "Name another data folder".to_owned()),
-                Unsound::Format(_) => (FaultKind::Other, ANOTHER_FORMAT.to_owned()),
-                Unsound::Damaged(_) => (FaultKind::Damaged, format!("To repair it, {REBUILD}")),
+                DatabaseDefect::Another => (FaultKind::Other, "Name another data folder".to_owned()),
+                DatabaseDefect::Format(_) => (FaultKind::Other, ANOTHER_FORMAT.to_owned()),
+                DatabaseDefect::Damaged(_) => (FaultKind::Damaged, format!("To repair it, {REBUILD_ADVICE}")),
             };
-            let refused = MachineFault::new(format!("{} cannot be used", path.display())).of_kind(kind);
-            Err(refused.caused_by(Advised::new(why, advice)))
+            let refused = MachineFault::new(format!("{} cannot be used", path.display())).with_kind(kind);
+            Err(refused.caused_by(ErrorWithAdvice::new(why, advice)))
         }
         Err(error) => Err(fault(&format!("cannot open {}", path.display()), error)),
     }
@@ -491,16 +494,16 @@ fn applied_without_wal(path: &Path) -> Option<i64> {
     let escaped: String = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     // After a crash, the file alone may be unreadable.
-    applied(&Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags).ok()?)
+    read_applied_index(&Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags).ok()?)
 }
 
-fn applied(conn: &Connection) -> Option<i64> {
+fn read_applied_index(conn: &Connection) -> Option<i64> {
     conn.query_row("SELECT applied FROM _telegraft_meta", [], |row| row.get(0)).ok()
 }
 
 /// Why a file is not a usable database of a machine.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unsound {
+pub(crate) enum DatabaseDefect {
     /// The application id is another program's.
     #[error("it is another program's database")]
     Another,
@@ -514,22 +517,22 @@ pub(crate) enum Unsound {
 
 /// Checks that the database is a machine's and undamaged. `bytes` is the file's size, which decides how thorough the
 /// check is.
-pub(crate) fn check(database: &Database, bytes: u64) -> rusqlite::Result<Result<(), Unsound>> {
-    check_if(database, bytes <= QUICK_CHECK_BYTES_MAX)
+pub(crate) fn check(database: &Database, bytes: u64) -> rusqlite::Result<Result<(), DatabaseDefect>> {
+    check_with_depth(database, bytes <= QUICK_CHECK_BYTES_MAX)
 }
 
 /// Checks the database's header, and with `reads_all` also its pages.
-fn check_if(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(), Unsound>> {
+fn check_with_depth(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(), DatabaseDefect>> {
     let conn = database.host();
-    let (application, format) = kind(conn)?;
+    let (application, format) = application_id_and_format(conn)?;
     if application != APPLICATION_ID {
-        return Ok(Err(Unsound::Another));
+        return Ok(Err(DatabaseDefect::Another));
     }
     if format != FORMAT && format != FORMAT_WITHOUT_CHECKSUMS {
-        return Ok(Err(Unsound::Format(format)));
+        return Ok(Err(DatabaseDefect::Format(format)));
     }
-    if format == FORMAT && !checksums::are_in(conn) {
-        return Ok(Err(Unsound::Damaged("its header says that its pages have no checksums".to_owned())));
+    if format == FORMAT && !checksums::are_enabled(conn) {
+        return Ok(Err(DatabaseDefect::Damaged("its header says that its pages have no checksums".to_owned())));
     }
     if reads_all {
         // A CHECK constraint may depend on the time of the entry that wrote the row, and there is no entry now.
@@ -538,12 +541,12 @@ fn check_if(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(),
         conn.pragma_update(None, "ignore_check_constraints", false)?;
         let verdict = match verdict {
             // A generated column that cannot be computed is not damage.
-            Err(error) if error.sqlite_error_code().is_some_and(is_guests) => "ok".to_owned(),
+            Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => "ok".to_owned(),
             // Damage that was not found yet is found when it is read.
             verdict => verdict?.unwrap_or_else(|| "ok".to_owned()),
         };
         if verdict != "ok" {
-            return Ok(Err(Unsound::Damaged(verdict)));
+            return Ok(Err(DatabaseDefect::Damaged(verdict)));
         }
     }
     Ok(Ok(()))
@@ -592,7 +595,7 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     Ok(own(conn)? == own(&new)?)
 }
 
-fn kind(conn: &Connection) -> rusqlite::Result<(i32, i32)> {
+fn application_id_and_format(conn: &Connection) -> rusqlite::Result<(i32, i32)> {
     Ok((
         conn.pragma_query_value(None, "application_id", |row| row.get(0))?,
         conn.pragma_query_value(None, "user_version", |row| row.get(0))?,
@@ -653,6 +656,6 @@ pub(crate) fn digest_at(row: &Row<'_>, column: usize) -> rusqlite::Result<Digest
 }
 
 /// Runs the host's own SQL. A fault's message names `what` was read or written.
-pub(crate) fn sql<T>(what: &str, run: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, MachineFault> {
+pub(crate) fn host_sql<T>(what: &str, run: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, MachineFault> {
     run().map_err(|e| fault(&format!("cannot read or write {what}"), e))
 }

@@ -1,7 +1,7 @@
 //! Sessions: the answers to earlier requests are remembered, so that a request that is sent again gets the same answer
 //! and is not applied again.
 //!
-//! An answer is remembered for the next [`REMEMBERED`] entries of the machine's log: an index
+//! An answer is remembered for the next [`SESSION_ENTRIES`] entries of the machine's log: an index
 //! decides, not a clock and not the size of a batch, so all replicas remember the same. The rows
 //! are in `_telegraft_sessions` by the index of their entry, which makes writing an append; the map
 //! from (client, request) to the index is kept in memory and read from the table when the machine
@@ -10,7 +10,7 @@
 //! Long answers share a limit ([`long_bytes_max`]). Beyond it the oldest ones lose their content, because retries come
 //! soon. Their rows stay, so a retry is still recognized, and learns whether the request was applied or rejected.
 //!
-//! Each caller with a name has its own sessions ([`Request::new`]), so that it can neither get
+//! Each caller with a name has its own sessions ([`SessionRequest::new`]), so that it can neither get
 //! another caller's answers nor use up another caller's request numbers.
 
 use std::{
@@ -28,9 +28,9 @@ use telegraft_raft::{
     Index,
     defects::{self, Defect},
 };
-use telegraft_sqlite::{REBUILD, fault};
+use telegraft_sqlite::{REBUILD_ADVICE, fault};
 
-use crate::options::REMEMBERED;
+use crate::options::SESSION_ENTRIES;
 
 /// Maximum bytes of a reply that is kept. Of a longer reply, only the fact that it was given is kept.
 pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
@@ -40,7 +40,7 @@ pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
 const SHORT_BYTES_MAX: usize = 128;
 
 /// The least [`long_bytes_max`]: sixteen of the longest replies.
-const LONG_BYTES_LEAST: u64 = 1 << 20;
+const LONG_BYTES_MIN: u64 = 1 << 20;
 
 /// If the long answers are already over their limit, as after it was lowered, one entry reduces them by at most this
 /// many bytes. The next entries continue.
@@ -48,7 +48,7 @@ const REDUCED_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum bytes of all long answers of a machine with the limit `database_bytes`. With the default limit all fit.
 fn long_bytes_max(database_bytes: u64) -> u64 {
-    (database_bytes / 4).max(LONG_BYTES_LEAST)
+    (database_bytes / 4).max(LONG_BYTES_MIN)
 }
 
 /// Maximum bytes of a client's id.
@@ -83,7 +83,7 @@ pub(crate) fn call_hash(parts: &[&[u8]]) -> CallHash {
 }
 
 /// A request of a client's session.
-pub(crate) struct Request<'c> {
+pub(crate) struct SessionRequest<'c> {
     /// The client id, as the client gave it.
     client: &'c str,
     /// The name of the session in the table.
@@ -92,7 +92,7 @@ pub(crate) struct Request<'c> {
     call: CallHash,
 }
 
-impl<'c> Request<'c> {
+impl<'c> SessionRequest<'c> {
     /// The session of an anonymous caller is named by the client id. For any other caller, `@` and 64 hexadecimal
     /// digits follow: the BLAKE3 of its kind (4 bytes, little-endian) and its principal. That is longer than any client
     /// id, so no anonymous caller can choose it. Roles and claims do not count, because they may change before a retry.
@@ -105,7 +105,7 @@ impl<'c> Request<'c> {
                 Cow::Owned([client, "@", hasher.finalize().to_hex().as_str()].concat())
             }
         };
-        Request { client, session, number, call }
+        SessionRequest { client, session, number, call }
     }
 }
 
@@ -152,7 +152,7 @@ impl LongAnswers {
 
     /// Takes out those that are no longer remembered after the entry `applied`.
     fn expire(&mut self, applied: Index) {
-        while self.kept.front().is_some_and(|(at, _)| applied.saturating_sub(*at) >= REMEMBERED) {
+        while self.kept.front().is_some_and(|(at, _)| applied.saturating_sub(*at) >= SESSION_ENTRIES) {
             self.take_oldest();
         }
     }
@@ -173,7 +173,7 @@ impl LongAnswers {
 impl Sessions {
     /// Reads the remembered requests from the table.
     pub(crate) fn load(conn: &Connection, applied: Index) -> Result<Sessions, MachineFault> {
-        let mut sessions = Sessions { pruned: applied.saturating_sub(REMEMBERED), ..Sessions::default() };
+        let mut sessions = Sessions { pruned: applied.saturating_sub(SESSION_ENTRIES), ..Sessions::default() };
         // Answers must survive a restart, so that all replicas remember the same ones. With the injected defect, they
         // are remembered only as long as this process lives.
         if defects::active(Defect::SessionExpiryByClock) {
@@ -183,7 +183,7 @@ impl Sessions {
             let mut statement = conn.prepare(
                 "SELECT at, client, request, length(body) FROM _telegraft_sessions WHERE at > ?1 ORDER BY at",
             )?;
-            let mut rows = statement.query([applied.saturating_sub(REMEMBERED) as i64])?;
+            let mut rows = statement.query([applied.saturating_sub(SESSION_ENTRIES) as i64])?;
             while let Some(row) = rows.next()? {
                 let at = row.get::<_, i64>(0)? as u64;
                 let client = row.get::<_, String>(1)?;
@@ -197,9 +197,9 @@ impl Sessions {
     }
 
     /// The entry with the same session and number, if it is at most `window` entries before the entry `at`.
-    pub(crate) fn first(&self, at: Index, window: u64, request: &Request<'_>) -> Option<Index> {
+    pub(crate) fn first_index_of(&self, at: Index, window: u64, request: &SessionRequest<'_>) -> Option<Index> {
         let first = *self.by_client.get(&*request.session)?.get(&request.number)?;
-        (at.saturating_sub(first) <= window.min(REMEMBERED)).then_some(first)
+        (at.saturating_sub(first) <= window.min(SESSION_ENTRIES)).then_some(first)
     }
 
     /// The earlier answer to the same request, if it was given at most `window` entries before the entry `at`.
@@ -208,14 +208,14 @@ impl Sessions {
         conn: &Connection,
         at: Index,
         window: u64,
-        request: &Request<'_>,
+        request: &SessionRequest<'_>,
     ) -> Result<Option<Outcome>, MachineFault> {
         // A retry must get the first answer. With the injected defect, it is applied again.
         if defects::active(Defect::RetryAppliedTwice) {
             return Ok(None);
         }
-        let Some(first) = self.first(at, window, request) else { return Ok(None) };
-        let &Request { client, number: request, call, .. } = request;
+        let Some(first) = self.first_index_of(at, window, request) else { return Ok(None) };
+        let &SessionRequest { client, number: request, call, .. } = request;
         let read = || {
             conn.prepare_cached("SELECT call, code, body FROM _telegraft_sessions WHERE at = ?1")?
                 .query_row([first as i64], |row| {
@@ -234,9 +234,9 @@ impl Sessions {
             code if body.is_empty() => {
                 let why =
                     format!("request {request} of client {client:?} was rejected at index {first}; why is not kept");
-                Err(Rejection::module(Code::from_number(code).ok_or_else(|| undecodable(first, code))?, why))
+                Err(Rejection::module(Code::from_number(code).ok_or_else(|| undecodable_answer(first, code))?, why))
             }
-            code => Err(kept_rejection(code, &body).ok_or_else(|| undecodable(first, code))?),
+            code => Err(kept_rejection(code, &body).ok_or_else(|| undecodable_answer(first, code))?),
         }))
     }
 
@@ -245,7 +245,7 @@ impl Sessions {
         &mut self,
         conn: &Connection,
         at: Index,
-        request: &Request<'_>,
+        request: &SessionRequest<'_>,
         outcome: &Outcome,
         database_bytes: u64,
     ) -> Result<(), MachineFault> {
@@ -294,7 +294,7 @@ impl Sessions {
 
     /// Drops the answers that are no longer remembered after `applied`, as the open transaction's last step.
     pub(crate) fn prune(&mut self, conn: &Connection, applied: Index) -> Result<(), MachineFault> {
-        let through = applied.saturating_sub(REMEMBERED);
+        let through = applied.saturating_sub(SESSION_ENTRIES);
         while self.order.front().is_some_and(|(at, _, _)| *at <= through) {
             if let Some((at, client, request)) = self.order.pop_front() {
                 self.unlink(at, &client, request);
@@ -355,10 +355,10 @@ fn kept_rejection(code: i32, body: &[u8]) -> Option<Rejection> {
     }
 }
 
-fn undecodable(first: Index, code: i32) -> MachineFault {
+fn undecodable_answer(first: Index, code: i32) -> MachineFault {
     MachineFault::new(format!(
         "the answer kept for index {first} (code {code}) has an unknown encoding: the database is damaged, or another version \
-         of Telegraft wrote it; run that version, or {REBUILD}"
+         of Telegraft wrote it; run that version, or {REBUILD_ADVICE}"
     ))
 }
 
@@ -379,25 +379,25 @@ mod tests {
     fn an_answer_is_remembered_for_exactly_so_many_entries_whether_or_not_rows_were_deleted() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = Request::new("c", None, 1, call_hash(&[b"m", b"p"]));
+        let call = SessionRequest::new("c", None, 1, call_hash(&[b"m", b"p"]));
         sessions.record(&conn, 10, &call, &Ok(Bytes::from_static(b"r")), u64::MAX).unwrap();
-        let at_last = sessions.answer(&conn, 10 + REMEMBERED, REMEMBERED, &call).unwrap();
+        let at_last = sessions.answer(&conn, 10 + SESSION_ENTRIES, SESSION_ENTRIES, &call).unwrap();
         assert_eq!(at_last, Some(Ok(Bytes::from_static(b"r"))));
-        assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, REMEMBERED, &call).unwrap(), None);
-        sessions.prune(&conn, 10 + REMEMBERED).unwrap();
-        assert_eq!(sessions.answer(&conn, 10 + REMEMBERED, REMEMBERED, &call).unwrap(), None);
+        assert_eq!(sessions.answer(&conn, 11 + SESSION_ENTRIES, SESSION_ENTRIES, &call).unwrap(), None);
+        sessions.prune(&conn, 10 + SESSION_ENTRIES).unwrap();
+        assert_eq!(sessions.answer(&conn, 10 + SESSION_ENTRIES, SESSION_ENTRIES, &call).unwrap(), None);
     }
 
     #[test]
     fn a_forgotten_request_made_again_is_remembered_again() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = Request::new("c", None, 1, call_hash(&[b"x"]));
+        let call = SessionRequest::new("c", None, 1, call_hash(&[b"x"]));
         sessions.record(&conn, 1, &call, &Ok(Bytes::from_static(b"old")), u64::MAX).unwrap();
-        let later = 2 + REMEMBERED;
+        let later = 2 + SESSION_ENTRIES;
         sessions.record(&conn, later, &call, &Ok(Bytes::from_static(b"new")), u64::MAX).unwrap();
         sessions.prune(&conn, later).unwrap();
-        let answer = sessions.answer(&conn, later + 1, REMEMBERED, &call).unwrap();
+        let answer = sessions.answer(&conn, later + 1, SESSION_ENTRIES, &call).unwrap();
         assert_eq!(answer, Some(Ok(Bytes::from_static(b"new"))));
     }
 
@@ -405,23 +405,23 @@ mod tests {
     fn a_rejection_is_given_again_as_it_was_and_one_of_an_unknown_encoding_is_a_fault() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = Request::new("c", None, 1, call_hash(&[b"x"]));
+        let call = SessionRequest::new("c", None, 1, call_hash(&[b"x"]));
         let refused = Err(Cause::UploadNotBegun { digest: "ab".to_owned(), offset: 7 }.into());
         sessions.record(&conn, 5, &call, &refused, u64::MAX).unwrap();
-        assert_eq!(sessions.answer(&conn, 6, REMEMBERED, &call).unwrap(), Some(refused));
+        assert_eq!(sessions.answer(&conn, 6, SESSION_ENTRIES, &call).unwrap(), Some(refused));
         // The form that versions before typed causes wrote.
         conn.execute("UPDATE _telegraft_sessions SET body = CAST('no part is here' AS BLOB)", []).unwrap();
         let text = Err(Rejection::module(Code::FailedPrecondition, "no part is here"));
-        assert_eq!(sessions.answer(&conn, 6, REMEMBERED, &call).unwrap(), Some(text));
+        assert_eq!(sessions.answer(&conn, 6, SESSION_ENTRIES, &call).unwrap(), Some(text));
         conn.execute("UPDATE _telegraft_sessions SET body = x'ff7f7f'", []).unwrap();
-        let fault = sessions.answer(&conn, 6, REMEMBERED, &call).unwrap_err();
+        let fault = sessions.answer(&conn, 6, SESSION_ENTRIES, &call).unwrap_err();
         assert!(fault.message.contains("unknown encoding"), "{fault}");
     }
 
     /// Records the longest reply for the request whose number is the entry's index.
     fn record_long(sessions: &mut Sessions, conn: &Connection, at: Index, database_bytes: u64) {
         let reply = Ok(Bytes::from(vec![7; REPLY_BYTES_KEPT_MAX]));
-        sessions.record(conn, at, &Request::new("c", None, at, call_hash(&[])), &reply, database_bytes).unwrap();
+        sessions.record(conn, at, &SessionRequest::new("c", None, at, call_hash(&[])), &reply, database_bytes).unwrap();
     }
 
     fn with_content(conn: &Connection) -> Vec<Index> {
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn the_default_limit_has_room_for_all_answers() {
-        let all = REMEMBERED * REPLY_BYTES_KEPT_MAX as u64;
+        let all = SESSION_ENTRIES * REPLY_BYTES_KEPT_MAX as u64;
         assert!(long_bytes_max(crate::state::limits::Limits::DEFAULT.database_bytes) >= all);
     }
 
@@ -450,9 +450,11 @@ mod tests {
     fn forgotten_answers_take_no_room_whether_or_not_a_transaction_has_ended() {
         let conn = table();
         let mut sessions = Sessions::default();
-        (1..=16).chain(REMEMBERED + 1..=REMEMBERED + 16).for_each(|at| record_long(&mut sessions, &conn, at, 1));
+        (1..=16)
+            .chain(SESSION_ENTRIES + 1..=SESSION_ENTRIES + 16)
+            .for_each(|at| record_long(&mut sessions, &conn, at, 1));
         assert_eq!(with_content(&conn).len(), 32);
-        assert_eq!(sessions.long.kept, Sessions::load(&conn, REMEMBERED + 16).unwrap().long.kept);
+        assert_eq!(sessions.long.kept, Sessions::load(&conn, SESSION_ENTRIES + 16).unwrap().long.kept);
     }
 
     #[test]

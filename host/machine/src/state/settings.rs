@@ -10,7 +10,7 @@ use telegraft_proto::internal::InheritSettings;
 use telegraft_raft::Index;
 use telegraft_sqlite::has_settings;
 
-use super::schema::sql;
+use super::schema::host_sql;
 
 /// Where a setting comes from. Of those with one name, the module sees the one with the highest rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,15 +43,15 @@ pub(crate) type Values = BTreeMap<(String, Source), String>;
 
 /// Identifies the settings and limits that the machine has last taken from prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inherited {
+pub struct InheritedVersion {
     pub(crate) origin: String,
     pub(crate) version: Index,
     digest: Digest,
 }
 
-impl Inherited {
-    pub(crate) fn of(entry: &InheritSettings) -> Self {
-        Self { origin: entry.origin.clone(), version: entry.version, digest: digest(entry) }
+impl InheritedVersion {
+    pub(crate) fn from_entry(entry: &InheritSettings) -> Self {
+        Self { origin: entry.origin.clone(), version: entry.version, digest: settings_digest(entry) }
     }
 
     /// Whether it is from this origin, and at least of this version.
@@ -65,12 +65,12 @@ impl Inherited {
     #[must_use]
     pub fn covers(known: Option<&Self>, entry: &InheritSettings) -> bool {
         known.map_or(entry.settings.is_empty() && entry.limits.is_none(), |known| {
-            known.origin == entry.origin && (known.version >= entry.version || known.digest == digest(entry))
+            known.origin == entry.origin && (known.version >= entry.version || known.digest == settings_digest(entry))
         })
     }
 
     pub(crate) fn read(conn: &Connection) -> Result<Option<Arc<Self>>, MachineFault> {
-        sql("the settings", || {
+        host_sql("the settings", || {
             if !has_settings(conn)? {
                 return Ok(None);
             }
@@ -84,14 +84,14 @@ impl Inherited {
 
     pub(crate) fn write(&self, conn: &Connection) -> Result<(), MachineFault> {
         let values = params![self.origin, self.version.cast_signed(), self.digest.0];
-        sql("the settings", || {
+        host_sql("the settings", || {
             conn.execute("INSERT OR REPLACE INTO _telegraft_inherited VALUES (1, ?1, ?2, ?3)", values)
         })
         .map(drop)
     }
 }
 
-fn digest(entry: &InheritSettings) -> Digest {
+fn settings_digest(entry: &InheritSettings) -> Digest {
     let mut encoded: Vec<u8> = entry.settings.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
     if let Some(set_at) = entry.limits.as_ref().and_then(|limits| limits.set_at) {
         // No setting is empty, so this byte ends them.
@@ -103,7 +103,7 @@ fn digest(entry: &InheritSettings) -> Digest {
 
 /// Reads all values.
 pub(crate) fn read(conn: &Connection) -> Result<Values, MachineFault> {
-    sql("the settings", || {
+    host_sql("the settings", || {
         if !has_settings(conn)? {
             return Ok(Values::new());
         }
@@ -122,7 +122,7 @@ pub(crate) fn read(conn: &Connection) -> Result<Values, MachineFault> {
 
 /// Replaces all values. The tables must exist.
 pub(crate) fn write(conn: &Connection, values: &Values) -> Result<(), MachineFault> {
-    sql("the settings", || {
+    host_sql("the settings", || {
         conn.execute("DELETE FROM _telegraft_settings", [])?;
         let mut insert = conn.prepare("INSERT INTO _telegraft_settings VALUES (?1, ?2, ?3)")?;
         values
@@ -133,7 +133,7 @@ pub(crate) fn write(conn: &Connection, values: &Values) -> Result<(), MachineFau
 
 /// The settings that a module sees. The values of one name are sorted by their source, so the highest rank overwrites
 /// the others.
-pub(crate) fn seen(values: &Values) -> Settings {
+pub(crate) fn effective(values: &Values) -> Settings {
     let mut settings = Settings::new();
     settings.extend(values.iter().map(|((name, source), value)| (name.clone(), (value.clone(), *source))));
     settings

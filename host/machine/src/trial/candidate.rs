@@ -13,7 +13,7 @@ use telegraft_proto::internal::{
     Activate, ChangeSettings, Command, InheritSettings, Limits, ModuleChunk, SetLimits, Setting, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
-use telegraft_sqlite::{Demand, TableChanges};
+use telegraft_sqlite::{SpaceDemand, TableChanges};
 use telegraft_wasm::{Cost, Inspection};
 
 use super::{
@@ -63,7 +63,7 @@ pub struct Activation {
     /// How long its entry took, with the kept state and the commit. Writes wait so long.
     pub wait: Duration,
     /// What its entry has written to the disk.
-    pub demand: Demand,
+    pub demand: SpaceDemand,
 }
 
 /// Uploads and activates the candidate with the next entries, whose time is `time_us`. If `limits` are given, they hold
@@ -141,7 +141,7 @@ pub(super) fn activate(
 }
 
 fn set_limits(machine: &mut SqliteMachine, limits: crate::state::limits::Limits) -> Result<(), TrialError> {
-    change(machine, Body::SetLimits(SetLimits { limits: Some(limits.into()) }))
+    apply_change(machine, Body::SetLimits(SetLimits { limits: Some(limits.into()) }))
 }
 
 /// Lays the candidate's settings over the machine's. They are given as those of a prefix, so that they do not count
@@ -151,14 +151,14 @@ fn set_settings(machine: &mut SqliteMachine, settings: &BTreeMap<String, String>
         return Ok(());
     }
     let unset = settings.keys().cloned().collect();
-    change(machine, Body::ChangeSettings(ChangeSettings { set: Vec::new(), unset }))?;
+    apply_change(machine, Body::ChangeSettings(ChangeSettings { set: Vec::new(), unset }))?;
     let settings = settings.clone().into_iter().map(|(name, value)| Setting { name, value }).collect();
     let inherit = InheritSettings { origin: "trial".to_owned(), version: 1, settings, limits: None };
-    change(machine, Body::InheritSettings(inherit))
+    apply_change(machine, Body::InheritSettings(inherit))
 }
 
 /// Applies an entry that prepares the copy. A rejection is an error of the trial.
-fn change(machine: &mut SqliteMachine, body: Body) -> Result<(), TrialError> {
+fn apply_change(machine: &mut SqliteMachine, body: Body) -> Result<(), TrialError> {
     let set = apply_one(machine, &Command { body: Some(body), ..Command::default() })?;
     set.map(drop).map_err(|refused| TrialError::Halted(refused.message()))
 }
@@ -170,16 +170,16 @@ fn apply_one(machine: &mut SqliteMachine, command: &Command) -> Result<Outcome, 
     let command = Command { epoch: machine.core().committed().fence, ..command.clone() };
     let entry = Entry { term: 1, index, kind: EntryKind::Normal, data: command.encode_to_vec().into() };
     let mut outcomes = machine.apply(&[entry])?;
-    outcomes.pop().ok_or_else(|| halted(machine))
+    outcomes.pop().ok_or_else(|| halted_error(machine))
 }
 
 /// The error if the machine did not apply the candidate's entries.
-fn halted(machine: &SqliteMachine) -> TrialError {
+fn halted_error(machine: &SqliteMachine) -> TrialError {
     TrialError::Halted(why_halted(machine))
 }
 
 /// The error if the machine applied fewer of the log's entries than it was given.
-pub(super) fn stalled(machine: &SqliteMachine) -> TrialError {
+pub(super) fn stalled_error(machine: &SqliteMachine) -> TrialError {
     TrialError::Stalled { at: machine.applied_index() + 1, why: why_halted(machine) }
 }
 
@@ -192,8 +192,8 @@ pub(super) fn why_halted(machine: &SqliteMachine) -> String {
 ///
 /// The effects of the later entries are kept. Modules see an entry's index, so two modules that are compared must get
 /// each write at the same index.
-pub(super) fn set_back(machine: &mut SqliteMachine, to: Index) {
-    machine.set_back(to);
+pub(super) fn rewind_applied_index(machine: &mut SqliteMachine, to: Index) {
+    machine.rewind_applied_index(to);
 }
 
 /// The duration in nanoseconds, for reports.

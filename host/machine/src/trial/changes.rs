@@ -8,13 +8,13 @@ use telegraft_sqlite::{ChangedRow, Database, TableChanges, Value, on_large_stack
 
 use super::{
     candidate::nanoseconds,
-    setup::{Trial, TrialError, TrialFolder, give_up_if},
+    setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{
     apply::outputs::sql_value,
     state::{
         limits::{self, Limits},
-        schema::{DATABASE_FILE, Meta, read_meta, sql},
+        schema::{DATABASE_FILE, Meta, host_sql, read_meta},
     },
     statement::Statement,
 };
@@ -32,7 +32,7 @@ impl Trial<'_> {
     /// # Errors
     ///
     /// If there is no report: see [`TrialError`].
-    pub fn change(
+    pub fn dry_run_statement(
         &self,
         sql: &str,
         time_us: u64,
@@ -41,22 +41,26 @@ impl Trial<'_> {
         // Declared first, so that it is dropped after the database in it.
         let folder = TrialFolder::new(self.folder)?;
         let _copy = self.copy(Some(self.live_database()?), folder.path())?;
-        give_up_if(self.stop)?;
+        check_not_stopped(self.stop)?;
         Ok(on_large_stack(|| {
             let mut database = Database::open_writer(&folder.path().join(DATABASE_FILE))?;
             let meta = read_meta(database.host())?;
             let next = Meta { applied: meta.applied + 1, time_us: meta.time_us.max(time_us), entropy, ..meta };
-            let tried = try_on(&mut database, sql, &next)?;
+            let tried = run_uncommitted(&mut database, sql, &next)?;
             Ok::<_, MachineFault>(tried.map(|tried| TriedRows { index: meta.applied, ..tried }))
         })?)
     }
 }
 
 /// Runs the statement in a transaction that is never committed.
-fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<TriedRows, Rejection>, MachineFault> {
+fn run_uncommitted(
+    database: &mut Database,
+    text: &str,
+    meta: &Meta,
+) -> Result<Result<TriedRows, Rejection>, MachineFault> {
     let limits = limits::read(database.host())?.unwrap_or(Limits::DEFAULT);
     database.begin()?;
-    let tables: Vec<String> = sql("the tables", || {
+    let tables: Vec<String> = host_sql("the tables", || {
         database.host().execute_batch("SAVEPOINT _telegraft_entry")?;
         let mut select = database.host().prepare("SELECT name FROM sqlite_schema WHERE type = 'table'")?;
         select.query_map([], |row| row.get(0))?.collect()
@@ -69,13 +73,13 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
     let started_at = Instant::now();
     let changed = match (Statement { sql: text, rows: 1, values: &[] }).run(database, meta, &limits)?.changed {
         Ok(changed) => changed,
-        Err(ended) => return ended.rejected().map(Err),
+        Err(ended) => return ended.into_rejection().map(Err),
     };
     let time_ns = nanoseconds(started_at.elapsed());
     let rows = database.effects().take_outputs().unwrap_or_default().rows;
     let mut tables = Vec::new();
     for (name, TableChanges { inserted, updated, deleted }) in database.effects().take_tables() {
-        let table_columns: Vec<(String, bool)> = sql("the columns of a table", || {
+        let table_columns: Vec<(String, bool)> = host_sql("the columns of a table", || {
             let mut select = database.host().prepare(COLUMNS)?;
             select.query_map([&name], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
         })?;

@@ -12,8 +12,8 @@ use telegraft_wasm::{Compiler, Inspection};
 use super::{
     candidate::{self, Activation, Candidate},
     copy::{leave_free, open_unsynced},
-    edited::Comparison,
-    setup::{Trial, TrialError, TrialFolder, give_up_if},
+    edited::MigrationComparison,
+    setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{ModuleRecord, options::MachineOptions};
 
@@ -74,14 +74,15 @@ impl Trial<'_> {
         let compile_time = started_at.elapsed();
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
-        let edited = if candidate.returns { None } else { self.edited(candidate, &inspection, &folder)? };
+        let edited =
+            if candidate.returns { None } else { self.find_edited_migration(candidate, &inspection, &folder)? };
         let started_at = Instant::now();
         let live = self.live_database()?;
         let index = live.index;
         let database_bytes = live.database.bytes();
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
-        give_up_if(self.stop)?;
+        check_not_stopped(self.stop)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited })
@@ -89,7 +90,7 @@ impl Trial<'_> {
 
     /// The first migration of the active module that the candidate has changed. `None` if there is none, or if the
     /// candidate is not a later version of the active module.
-    fn edited(
+    fn find_edited_migration(
         &self,
         candidate: &Candidate,
         inspection: &Inspection,
@@ -100,7 +101,7 @@ impl Trial<'_> {
         };
         let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else { return Ok(None) };
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
-        Comparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
-            .edited(&prepared, inspection.schema)
+        MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
+            .first_edited(&prepared, inspection.schema)
     }
 }

@@ -1,24 +1,24 @@
 //! Finds a migration that was edited after it ran. A machine never runs a migration again, so it would silently differ
 //! from a new one.
 //!
-//! A module does not tell its migrations apart, in any language. So `init` runs on empty databases: the active module
+//! A module does not tell its migrations apart, in any language. So `trace_init` runs on empty databases: the active module
 //! and then the candidate must run the same statements as the candidate alone.
 
 use std::{cell::Cell, path::Path};
 
-use telegraft_ports::{Ended, MachineFault};
+use telegraft_ports::{CallAbort, MachineFault};
 use telegraft_proto::v1::EditedMigration;
 use telegraft_sqlite::Database;
-use telegraft_wasm::{Ask, Context, Guest, Prepared};
+use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
-use super::setup::{Stop, TrialError, give_up_if};
+use super::setup::{StopCheck, TrialError, check_not_stopped};
 use crate::state::{active::ActiveModule, schema};
 
 /// Maximum number of statements of a call that are compared, and of migrations that are told apart.
 const STATEMENTS_MAX: usize = 2_000;
 const MIGRATIONS_MAX: u32 = 500;
 
-/// The statements of `init` that may change something.
+/// The statements of `trace_init` that may change something.
 #[derive(Default)]
 struct Statements {
     texts: Vec<String>,
@@ -27,33 +27,33 @@ struct Statements {
 }
 
 /// Runs migrations.
-pub(super) struct Comparison<'a> {
+pub(super) struct MigrationComparison<'a> {
     pub active: &'a ActiveModule,
     /// A folder for the databases.
     pub folder: &'a Path,
     /// The number of databases that were created there.
     pub database_count: Cell<u32>,
-    pub stop: Stop<'a>,
+    pub stop: StopCheck<'a>,
 }
 
-impl Comparison<'_> {
+impl MigrationComparison<'_> {
     /// The first migration of the active module that differs in a candidate with the same name, whose schema version is
     /// no lower.
-    pub fn edited(&self, candidate: &Prepared, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
+    pub fn first_edited(&self, candidate: &PreparedModule, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
         // What an existing machine runs: the active module's migrations, and then the candidate's further ones.
-        let (database, mut was) = self.init(self.empty()?, old, None)?;
+        let (database, mut was) = self.trace_init(self.empty_database()?, old, None)?;
         if was.are_complete
             && schema > applied
             && let Some(database) = database
         {
-            let (_, rest) = self.init(database, candidate, Some(applied))?;
+            let (_, rest) = self.trace_init(database, candidate, Some(applied))?;
             was.texts.extend(rest.texts);
             was.are_complete = rest.are_complete;
         }
         // What a new machine runs.
-        let (_, is) = self.init(self.empty()?, candidate, None)?;
+        let (_, is) = self.trace_init(self.empty_database()?, candidate, None)?;
         // The position of the first statement that differs.
         let place = was.texts.iter().zip(&is.texts).take_while(|(one, other)| is_same(one, other)).count();
         let sides = [&was, &is];
@@ -77,16 +77,16 @@ impl Comparison<'_> {
         }))
     }
 
-    /// The number of the migration that has the statement at `place`, among `all` statements of the module's `init`
+    /// The number of the migration that has the statement at `place`, among `all` statements of the module's `trace_init`
     /// from nothing.
     ///
-    /// A migration's first statement is found by running `init` from the version before it on an empty database. That
+    /// A migration's first statement is found by running `trace_init` from the version before it on an empty database. That
     /// works even if the statement then fails for lack of its tables.
-    fn migration_of(&self, module: &Prepared, all: &Statements, place: usize) -> Result<u32, TrialError> {
+    fn migration_of(&self, module: &PreparedModule, all: &Statements, place: usize) -> Result<u32, TrialError> {
         let mut number = 1;
         let mut after = 0;
         for from in 1..=self.active.record.schema.min(MIGRATIONS_MAX) {
-            let (_, later) = self.init(self.empty()?, module, Some(from))?;
+            let (_, later) = self.trace_init(self.empty_database()?, module, Some(from))?;
             let begin =
                 later.texts.first().and_then(|first| all.texts.iter().skip(after).position(|one| is_same(one, first)));
             match begin.map(|begin| after + begin) {
@@ -101,33 +101,33 @@ impl Comparison<'_> {
         Ok(number)
     }
 
-    fn empty(&self) -> Result<Box<Database>, TrialError> {
-        give_up_if(self.stop)?;
+    fn empty_database(&self) -> Result<Box<Database>, TrialError> {
+        check_not_stopped(self.stop)?;
         let number = self.database_count.replace(self.database_count.get() + 1);
         let mut database = schema::open(&self.folder.join(format!("empty-{number}.db")))?;
         database.begin()?;
         Ok(Box::new(database))
     }
 
-    /// Runs a module's `init`, and returns the database, unless it is lost, with the statements that were not a
+    /// Runs a module's `trace_init`, and returns the database, unless it is lost, with the statements that were not a
     /// `SELECT`.
-    fn init(
+    fn trace_init(
         &self,
         mut database: Box<Database>,
-        module: &Prepared,
+        module: &PreparedModule,
         from_schema: Option<u32>,
     ) -> Result<(Option<Box<Database>>, Statements), MachineFault> {
         let limits = self.active.limits;
         let context = Context { index: 1, time_us: 1, entropy: (1, 1) };
         let mut guest = match Guest::instantiate(module, limits.into(), self.active.label.clone(), None) {
             Ok(guest) => guest,
-            Err(ended) => return ended.rejected().map(|_| (None, Statements::default())),
+            Err(ended) => return ended.into_rejection().map(|_| (None, Statements::default())),
         };
         database.begin_long_trace(STATEMENTS_MAX);
         database.effects().begin(i64::MAX);
         database.enter_guest(&limits.into(), &context.stamp(), None);
-        let (mut database, answer) = guest.ask(database, context, &Ask::Init { from_schema });
-        if let Err(Ended::Fault(fault)) = answer {
+        let (mut database, answer) = guest.ask(database, context, &GuestRequest::Init { from_schema });
+        if let Err(CallAbort::Fault(fault)) = answer {
             return Err(fault);
         }
         let trace = match &mut database {
@@ -147,11 +147,11 @@ impl Comparison<'_> {
 
 /// Whether two statements differ only in their spaces and comments.
 fn is_same(one: &str, other: &str) -> bool {
-    letters(one) == letters(other)
+    without_spaces_and_comments(one) == without_spaces_and_comments(other)
 }
 
 /// A statement without the spaces and the comments that are outside of quotes.
-fn letters(mut sql: &str) -> String {
+fn without_spaces_and_comments(mut sql: &str) -> String {
     let mut kept = String::new();
     while let Some(first) = sql.chars().next() {
         let up_to = |from: usize, end: &str| sql[from..].find(end).map_or(sql.len(), |at| from + at + end.len());

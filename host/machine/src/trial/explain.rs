@@ -9,16 +9,16 @@ use telegraft_sqlite::{CHANGES_PREFIX, Output, Trace};
 use telegraft_wasm::{Cost, Line, watch};
 
 use super::{
-    candidate::stalled,
-    past::despite_compaction,
-    setup::{Trial, TrialError, give_up_if},
-    window::read,
+    candidate::stalled_error,
+    past::retry_if_compacted,
+    setup::{Trial, TrialError, check_not_stopped},
+    window::read_entries,
 };
 use crate::state::active::ActiveModule;
 
 /// What an entry does to the state before it.
 #[derive(Debug)]
-pub struct Explained {
+pub struct CallExplanation {
     /// The entry.
     pub entry: Entry,
     /// The oldest and the newest entry that this host can explain.
@@ -48,32 +48,32 @@ impl Trial<'_> {
     /// # Errors
     ///
     /// If the state cannot be rebuilt: see [`TrialError`]. An entry that is rejected is explained like any other.
-    pub fn explain(&self, log: &dyn Storage, index: Index) -> Result<Explained, TrialError> {
+    pub fn explain(&self, log: &dyn Storage, index: Index) -> Result<CallExplanation, TrialError> {
         let _span = tracing::info_span!("trial").entered();
-        despite_compaction(|| self.explain_once(log, index))
+        retry_if_compacted(|| self.explain_once(log, index))
     }
 
-    fn explain_once(&self, log: &dyn Storage, index: Index) -> Result<Explained, TrialError> {
-        let reach = self.reach(log)?;
+    fn explain_once(&self, log: &dyn Storage, index: Index) -> Result<CallExplanation, TrialError> {
+        let reach = self.rebuildable_range(log)?;
         let oldest = reach.oldest + 1;
         let newest = reach.newest;
         if !(oldest..=newest).contains(&index) {
             return Err(TrialError::EntryNotKept { index, oldest, newest });
         }
-        let entry = read(log, index, index + 1)?.swap_remove(0);
+        let entry = read_entries(log, index, index + 1)?.swap_remove(0);
         // The folder is declared first, so that it is dropped after the machine that uses it.
         let (_folder, mut machine, reader) = self.rebuild(log, reach, index - 1)?;
-        give_up_if(self.stop)?;
+        check_not_stopped(self.stop)?;
         let module = reader.active();
-        let repeats = machine.repeated_by(&entry);
-        let alarm = machine.alarm_of(&entry)?;
-        let result = machine.result_of(&entry)?;
+        let repeats = machine.first_entry_of_request(&entry);
+        let alarm = machine.alarm_fired_by(&entry)?;
+        let result = machine.result_handled_by(&entry)?;
         let (sender, receiver) = mpsc::channel();
         reader.listen(Some(Box::new(move |range| drop(sender.send(range.entries.clone())))));
         machine.measure(true);
         machine.begin_trace()?;
         let (outcomes, seen) = watch(std::time::Duration::MAX, || machine.apply(std::slice::from_ref(&entry)));
-        let outcome = outcomes?.pop().ok_or_else(|| stalled(&machine))?;
+        let outcome = outcomes?.pop().ok_or_else(|| stalled_error(&machine))?;
         let mut trace = machine.end_trace()?;
         for events in receiver.try_iter().flatten() {
             let changes = events.events.iter().filter(|event| event.topic.starts_with(CHANGES_PREFIX));
@@ -85,6 +85,6 @@ impl Trial<'_> {
         let cost = machine.take_costs().pop().map(|(_, cost)| cost);
         let reach = (oldest, newest);
         let lines = seen.lines.into();
-        Ok(Explained { entry, reach, module, repeats, alarm, result, trace, lines, cost, outcome })
+        Ok(CallExplanation { entry, reach, module, repeats, alarm, result, trace, lines, cost, outcome })
     }
 }

@@ -16,7 +16,7 @@ use crate::read::{
 
 /// A live read whose result is not that of a fresh one.
 #[derive(Debug)]
-pub struct Stale {
+pub struct StaleRead {
     /// The read.
     pub read: Read,
     /// The entry after which the two differ.
@@ -31,8 +31,8 @@ pub struct LiveCheck {
     pub runs: u64,
     reader: MachineReader,
     reads: Vec<CheckedRead>,
-    update_sender: mpsc::Sender<Told>,
-    update_receiver: mpsc::Receiver<Told>,
+    update_sender: mpsc::Sender<ReadUpdate>,
+    update_receiver: mpsc::Receiver<ReadUpdate>,
 }
 
 /// A read that is kept live.
@@ -45,7 +45,7 @@ struct CheckedRead {
 }
 
 /// The place of a read, and what its client was told.
-type Told = (usize, Result<LiveUpdate, LiveEnd>);
+type ReadUpdate = (usize, Result<LiveUpdate, LiveEnd>);
 
 impl LiveCheck {
     /// Makes these reads live.
@@ -54,19 +54,19 @@ impl LiveCheck {
         let live = LiveReads::new(reader.clone(), |_| ());
         let make_live = |read: &Read| CheckedRead {
             read: read.clone(),
-            client: live.add(vec![(read.clone(), None)], 0),
+            client: live.add_client(vec![(read.clone(), None)], 0),
             result: None,
         };
         let reads = reads.iter().map(make_live).collect();
         let (update_sender, update_receiver) = mpsc::channel();
         let new = Self { live, runs: 0, reader: reader.clone(), reads, update_sender, update_receiver };
-        (0..new.reads.len()).for_each(|place| new.ask(place));
+        (0..new.reads.len()).for_each(|place| new.request_update(place));
         new
     }
 
-    fn ask(&self, place: usize) {
+    fn request_update(&self, place: usize) {
         let sender = self.update_sender.clone();
-        self.live.ask(self.reads[place].client, move |update| drop(sender.send((place, update))));
+        self.live.request_update(self.reads[place].client, move |update| drop(sender.send((place, update))));
     }
 
     /// Takes a turn, and returns the first read that is stale in the state that readers see. No entry may be applied
@@ -75,17 +75,17 @@ impl LiveCheck {
     /// # Errors
     ///
     /// Only for failures of the host.
-    pub fn compare(&mut self) -> Result<Option<Stale>, MachineFault> {
-        self.runs += self.live.turn(LiveLane::Quick, &Cancellation::default(), || Duration::ZERO)?.runs;
+    pub fn compare(&mut self) -> Result<Option<StaleRead>, MachineFault> {
+        self.runs += self.live.run_turn(LiveLane::Quick, &Cancellation::default(), || Duration::ZERO)?.runs;
         while let Ok((place, update)) = self.update_receiver.try_recv() {
             let mut update = update.map_err(|end| MachineFault::new(format!("a live read has ended: {end:?}")))?;
             self.reads[place].result = update.results.pop().map(|(.., outcome)| outcome);
-            self.ask(place);
+            self.request_update(place);
         }
         for CheckedRead { read, result, .. } in &self.reads {
             let (index, fresh) = self.reader.query_as(&read.method, &read.payload, read.caller.as_ref())?;
             if *result != Some(fresh) {
-                return Ok(Some(Stale { read: read.clone(), index }));
+                return Ok(Some(StaleRead { read: read.clone(), index }));
             }
         }
         Ok(None)

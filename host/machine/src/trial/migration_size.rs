@@ -2,14 +2,14 @@
 
 use rusqlite::config::DbConfig;
 use telegraft_ports::FaultKind;
-use telegraft_sqlite::{Demand, SpaceLimit, fault};
+use telegraft_sqlite::{SpaceDemand, SpaceLimit, fault};
 
 use super::{
     candidate::{self, Candidate},
     copy::turn_off_syncs,
     setup::{Trial, TrialError, TrialFolder},
 };
-use crate::{open::open_kept_by, options::MachineOptions};
+use crate::{open::open_with_keeper, options::MachineOptions};
 
 impl Trial<'_> {
     /// Returns what the candidate's activation writes, even if it is refused in the end. A large one stops where only
@@ -18,7 +18,7 @@ impl Trial<'_> {
     /// # Errors
     ///
     /// As for [`Trial::dry_run`].
-    pub fn migration_size(&self, candidate: &Candidate, reserve_bytes: u64) -> Result<Demand, TrialError> {
+    pub fn migration_size(&self, candidate: &Candidate, reserve_bytes: u64) -> Result<SpaceDemand, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
         // Declared first, so that it is dropped after the machine that uses it.
@@ -26,8 +26,8 @@ impl Trial<'_> {
         let copy = self.copy(Some(self.live_database()?), folder.path())?;
         let room = copy.file().room().clone();
         room.set_limit(SpaceLimit {
-            left_by_large: reserve_bytes,
-            left_by_small: 0,
+            reserve_for_large_bytes: reserve_bytes,
+            reserve_for_small_bytes: 0,
             free_bytes: telegraft_ports::free_bytes,
         });
         // The pages stay in the copy's WAL: a checkpoint would take time and space, and show nothing.
@@ -37,7 +37,7 @@ impl Trial<'_> {
             checkpoint_bytes: Some(u64::MAX),
             ..self.live.options().clone()
         };
-        let (mut machine, reader) = open_kept_by(self.compiler.clone(), copy, options)?;
+        let (mut machine, reader) = open_with_keeper(self.compiler.clone(), copy, options)?;
         turn_off_syncs(&machine)?;
         drop(reader);
         let keeps_wal = machine.core().conn()?.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);

@@ -38,19 +38,19 @@ mod setup;
 mod shrink;
 mod window;
 
-pub use telegraft_sqlite::Demand;
+pub use telegraft_sqlite::SpaceDemand;
 
 pub use self::{
     candidate::{Activation, Candidate},
     dry_run::{DryRun, dry_run_on_empty},
-    explain::Explained,
+    explain::CallExplanation,
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
-    live_check::{LiveCheck, Stale},
+    live_check::{LiveCheck, StaleRead},
     offline::OfflineMachine,
     past::ENTRIES_PER_TRANSACTION,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},
-    setup::{Stop, Trial, TrialError, TrialFolder},
-    shrink::{FileSizes, Replaced, Shrunk, file_bytes},
+    setup::{StopCheck, Trial, TrialError, TrialFolder},
+    shrink::{FileSizes, ReplacedDatabase, ShrunkCopy, file_bytes},
 };

@@ -8,7 +8,7 @@ use std::path::Path;
 use telegraft_ports::{Digest, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::fault;
-use telegraft_states::{Effort, Plain};
+use telegraft_states::{FileImage, IoThrottle};
 use telegraft_wasm::Compiler;
 
 use super::{candidate::why_halted, copy::open_unsynced};
@@ -17,7 +17,7 @@ use crate::{
     apply::machine::SqliteMachine,
     options::MachineOptions,
     read::reader::MachineReader,
-    snapshots::images::Images,
+    snapshots::images::MachineImages,
     state::{calls::ledger::LedgerSnapshot, kept_files, schema::DATABASE_FILE},
 };
 
@@ -55,7 +55,7 @@ impl OfflineMachine {
     /// Whether the machine has halted because the reports of a checkpoint do not confirm its effect digest.
     #[must_use]
     pub fn is_halted_by_checkpoint(&self) -> bool {
-        matches!(self.writer.core().conn().and_then(checkpoints::halted), Ok(Some(_)))
+        matches!(self.writer.core().conn().and_then(checkpoints::halt_reason), Ok(Some(_)))
     }
 
     /// Why the machine applies no further entry, for an error message.
@@ -79,10 +79,10 @@ impl OfflineMachine {
     ///
     /// If the state cannot be read or written.
     pub fn copy_state_to(&self, folder: &Path) -> Result<(), MachineFault> {
-        let Images { database, kept, .. } = Images::pinned(&self.reader)?;
+        let MachineImages { database, kept, .. } = MachineImages::pinned(&self.reader)?;
         let kept = kept.into_iter().filter_map(|(at, image)| Some((kept_files::path(folder, at), image?)));
         for (path, image) in kept.chain([(folder.join(DATABASE_FILE), database)]) {
-            Plain::write(&*image, &path, &mut Effort::at_once())?;
+            FileImage::write(&*image, &path, &mut IoThrottle::unthrottled())?;
         }
         Ok(())
     }

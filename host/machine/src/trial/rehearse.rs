@@ -24,10 +24,10 @@ use telegraft_wasm::Inspection;
 use super::{
     candidate::{self, Candidate},
     dry_run::DryRun,
-    past::advance,
-    replay::{Difference, ReplayCost, SideBySide, Switch},
-    setup::{Stop, Trial, TrialError, TrialFolder, give_up_if},
-    window::{Start, Window, body_of, changes_the_module, read},
+    past::apply_log_through,
+    replay::{Difference, ModuleSwitch, ReplayCost, SideBySide},
+    setup::{StopCheck, Trial, TrialError, TrialFolder, check_not_stopped},
+    window::{ReplayStart, ReplayWindow, body_of, changes_the_module, read_entries},
 };
 use crate::{
     apply::machine::SqliteMachine,
@@ -35,7 +35,7 @@ use crate::{
     state::{active::ActiveModule, record::ModuleRecord},
 };
 
-/// Maximum number of entries that are replayed between two checks of [`Stop`]. One entry may take a second.
+/// Maximum number of entries that are replayed between two checks of [`StopCheck`]. One entry may take a second.
 const ENTRIES_PER_STEP_MAX: u64 = 64;
 /// Duration of a step below which the next one is longer. After ten times this duration it is shorter.
 const STEP_TIME: Duration = Duration::from_millis(20);
@@ -102,17 +102,17 @@ pub struct Rehearsal {
 }
 
 /// Both machines, ready to replay.
-struct Begun {
+struct PreparedRehearsal {
     old: SqliteMachine,
     new: SqliteMachine,
-    start: Start,
+    start: ReplayStart,
     activation: DryRun,
     /// The newest older state that refused the candidate; `None` if none did.
-    refused: Option<Refused>,
+    refused: Option<RefusedStart>,
 }
 
 /// An older state on which the candidate's activation was refused.
-struct Refused {
+struct RefusedStart {
     index: Index,
     why: String,
     schemas: Vec<(String, u32)>,
@@ -136,12 +136,12 @@ impl Trial<'_> {
         let started_at = Instant::now();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
         let compile_time = started_at.elapsed();
-        let window = Window::find(self.live, log, last, &inspection, self.stop)?;
+        let window = ReplayWindow::find(self.live, log, last, &inspection, self.stop)?;
 
         // Declared first, so that it is dropped after the machines that use it.
         let folder = TrialFolder::new(self.folder)?;
-        let Begun { old, new, start, mut activation, refused } =
-            self.begin(candidate, &inspection, log, &window, &folder, on)?;
+        let PreparedRehearsal { old, new, start, mut activation, refused } =
+            self.prepare_rehearsal(candidate, &inspection, log, &window, &folder, on)?;
         activation.compile_time = compile_time;
         let mut report = Rehearsal {
             before: window.active.record.clone(),
@@ -159,7 +159,7 @@ impl Trial<'_> {
             report.notes.push("nothing was replayed: the activation would be refused".to_owned());
             return Ok(report);
         }
-        report.notes.extend(why_fewer(last, start, &window, refused));
+        report.notes.extend(note_on_fewer_writes(last, start, &window, refused));
         let mut both = SideBySide::new(old, new);
         let notes = replay(&mut both, log, start.first, &window, self.stop, on)?;
         report.notes.extend(notes);
@@ -190,18 +190,18 @@ impl Trial<'_> {
 
     /// Rebuilds the state, and activates the candidate on a copy: at the oldest start whose state accepts it, or else
     /// at the newest.
-    fn begin(
+    fn prepare_rehearsal(
         &self,
         candidate: &Candidate,
         inspection: &Inspection,
         log: &dyn Storage,
-        window: &Window,
+        window: &ReplayWindow,
         folder: &TrialFolder,
         on: &mut dyn FnMut(RehearsalEvent),
-    ) -> Result<Begun, TrialError> {
-        let old_dir = folder.part("old")?;
-        let (mut old, _) = self.begin_at(window.base.as_ref(), &old_dir)?;
-        let mut refused: Option<Refused> = None;
+    ) -> Result<PreparedRehearsal, TrialError> {
+        let old_dir = folder.create_subfolder("old")?;
+        let (mut old, _) = self.open_from_snapshot(window.base.as_ref(), &old_dir)?;
+        let mut refused: Option<RefusedStart> = None;
         for (number, start) in window.starts.iter().enumerate() {
             let base = start.first - 1;
             let is_newest = number + 1 == window.starts.len();
@@ -209,7 +209,7 @@ impl Trial<'_> {
                 // All writes came before the first module.
                 break;
             }
-            advance(&mut old, log, base, self.stop, &mut |done| {
+            apply_log_through(&mut old, log, base, self.stop, &mut |done| {
                 on(RehearsalEvent::Progress { stage: RehearsalStage::Rebuilding, done, total: base });
             })?;
             let schemas = catalog::schema_versions(old.core().conn()?)?;
@@ -220,7 +220,7 @@ impl Trial<'_> {
                 continue;
             }
             on(RehearsalEvent::Progress { stage: RehearsalStage::Copying, done: 0, total: 1 });
-            let new_dir = folder.part(&format!("new-{number}"))?;
+            let new_dir = folder.create_subfolder(&format!("new-{number}"))?;
             let started_at = Instant::now();
             let images = self.database_of(&old)?;
             let database_bytes = images.database.bytes();
@@ -233,12 +233,12 @@ impl Trial<'_> {
             if let Some(why) = &activation.refused
                 && !is_newest
             {
-                refused = Some(Refused { index: base, why: why.message(), schemas });
+                refused = Some(RefusedStart { index: base, why: why.message(), schemas });
                 drop(new);
                 discard(&new_dir);
                 continue;
             }
-            candidate::set_back(&mut new, base);
+            candidate::rewind_applied_index(&mut new, base);
             // Reopen the old side, so that both begin as newly opened machines.
             let copy = Arc::clone(old.core().keeper());
             drop(old);
@@ -247,7 +247,7 @@ impl Trial<'_> {
             let compile_time = Duration::ZERO;
             let activation =
                 DryRun { inspection, activation, index: base, database_bytes, copy_time, compile_time, edited: None };
-            return Ok(Begun { old, new, start: *start, activation, refused });
+            return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });
         }
         Err(TrialError::NoCommands { since: window.active.record.activated_index })
     }
@@ -262,16 +262,21 @@ fn discard(copy: &Path) {
 }
 
 /// A note that explains why fewer writes are replayed than requested; `None` if all are.
-fn why_fewer(wanted: u64, start: Start, window: &Window, refused: Option<Refused>) -> Option<String> {
+fn note_on_fewer_writes(
+    wanted: u64,
+    start: ReplayStart,
+    window: &ReplayWindow,
+    refused: Option<RefusedStart>,
+) -> Option<String> {
     let found = start.commands;
     match refused {
         _ if found == wanted => None,
-        Some(Refused { index, why, .. }) if found == 0 => Some(format!(
+        Some(RefusedStart { index, why, .. }) if found == 0 => Some(format!(
             "nothing was replayed: no write has come since {} was activated at index {}, and on the state before that (at \
              index {index}) the candidate's activation would be refused: {why}",
             window.active.label, window.active.record.activated_index
         )),
-        Some(Refused { index, why, .. }) => Some(format!(
+        Some(RefusedStart { index, why, .. }) => Some(format!(
             "{wanted} writes were requested, and the newest {found} are replayed: on older states (at index {index}) the \
              candidate's activation would be refused: {why}"
         )),
@@ -292,12 +297,12 @@ fn replay(
     both: &mut SideBySide,
     log: &dyn Storage,
     first: Index,
-    window: &Window,
-    stop: Stop<'_>,
+    window: &ReplayWindow,
+    stop: StopCheck<'_>,
     on: &mut dyn FnMut(RehearsalEvent),
 ) -> Result<Vec<String>, TrialError> {
     let mut notes = Vec::new();
-    tell_module(both, on);
+    report_module(both, on);
     let total = window.last + 1 - first;
     let mut low = first;
     let mut step = 1;
@@ -305,9 +310,9 @@ fn replay(
     let mut switches = 0;
     while low <= window.last {
         on(RehearsalEvent::Progress { stage: RehearsalStage::Replaying, done: low - first, total });
-        give_up_if(stop)?;
+        check_not_stopped(stop)?;
         let started_at = Instant::now();
-        let mut entries = read(log, low, (window.last + 1).min(low + step))?;
+        let mut entries = read_entries(log, low, (window.last + 1).min(low + step))?;
         // End the step at a change of the module, so that the change is reported before the differences that follow.
         let change = entries.iter().position(|entry| body_of(entry).is_some_and(|body| changes_the_module(&body)));
         entries.truncate(change.map_or(entries.len(), |at| at + 1));
@@ -321,9 +326,9 @@ fn replay(
         if let Some(switch) = switch {
             switches += 1;
             if switches <= SWITCHES_NOTED_MAX {
-                notes.push(noted(&switch, both));
+                notes.push(describe_switch(&switch, both));
             }
-            tell_module(both, on);
+            report_module(both, on);
         }
         // The number of entries in a step adapts to their speed, so that `stop` is checked often enough.
         step = match started_at.elapsed() {
@@ -339,14 +344,14 @@ fn replay(
     Ok(notes)
 }
 
-fn tell_module(both: &SideBySide, on: &mut dyn FnMut(RehearsalEvent)) {
+fn report_module(both: &SideBySide, on: &mut dyn FnMut(RehearsalEvent)) {
     if let Some(active) = both.old.core().active() {
         on(RehearsalEvent::Module(Arc::clone(active)));
     }
 }
 
 /// The note for operators about a change of the module that the old side has just applied.
-fn noted(switch: &Switch, both: &SideBySide) -> String {
+fn describe_switch(switch: &ModuleSwitch, both: &SideBySide) -> String {
     let label = both.old.core().active().map_or("", |active| &active.label);
     let at = switch.at;
     match &switch.rolled_back {

@@ -13,7 +13,7 @@ use telegraft_raft::{Entry, EntryKind, Index};
 use telegraft_wasm::Cost;
 
 use super::{
-    candidate::{nanoseconds, stalled},
+    candidate::{nanoseconds, stalled_error},
     setup::TrialError,
     window::body_of,
 };
@@ -100,7 +100,7 @@ fn is_exhausted(rejection: &Rejection) -> bool {
 
 /// A change of the active module on the old side.
 #[derive(Clone, Debug)]
-pub(super) struct Switch {
+pub(super) struct ModuleSwitch {
     /// Index of the activation or rollback.
     pub at: Index,
     /// The result of the rollback; `None` for an activation.
@@ -138,9 +138,10 @@ impl SideBySide {
         &mut self,
         entries: &[Entry],
         mut on: impl FnMut(Difference),
-    ) -> Result<Option<Switch>, TrialError> {
+    ) -> Result<Option<ModuleSwitch>, TrialError> {
         let bodies: Vec<Option<Body>> = entries.iter().map(body_of).collect();
-        let for_new: Vec<Entry> = entries.iter().zip(&bodies).map(|(entry, body)| self.for_new(entry, body)).collect();
+        let for_new: Vec<Entry> =
+            entries.iter().zip(&bodies).map(|(entry, body)| self.entry_for_candidate(entry, body)).collect();
         let active_since = self.old.core().committed().meta.activated;
         let old = answers(&mut self.old, entries)?;
         let new = answers(&mut self.new, &for_new)?;
@@ -148,9 +149,10 @@ impl SideBySide {
         let now_since = self.old.core().committed().meta.activated;
         for (((entry, body), before), after) in entries.iter().zip(bodies).zip(old).zip(new) {
             if entry.index == now_since && now_since != active_since {
-                // `for_new` has counted this entry as left out, but a change of the module is reported separately.
+                // `entry_for_candidate` has counted this entry as left out, but a change of the module is reported separately.
                 self.left_out -= 1;
-                switch = Some(Switch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });
+                switch =
+                    Some(ModuleSwitch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });
             }
             let call = match body {
                 Some(Body::Call(call) | Body::Delivery(Delivery { call: Some(call), .. })) => {
@@ -171,7 +173,7 @@ impl SideBySide {
                 on(Difference {
                     index: entry.index,
                     method: call.method,
-                    payload: shown(&call.payload),
+                    payload: truncated(&call.payload),
                     before: before.into_answer(),
                     after: after.into_answer(),
                 });
@@ -182,7 +184,7 @@ impl SideBySide {
 
     /// The entry as the new side applies it: empty, at the same index, if it would have another meaning there. This
     /// concerns uploads, removals, changes of the module, and checkpoints with their reports.
-    fn for_new(&mut self, entry: &Entry, body: &Option<Body>) -> Entry {
+    fn entry_for_candidate(&mut self, entry: &Entry, body: &Option<Body>) -> Entry {
         let applies_on_both_sides = match body {
             Some(
                 Body::ChangeSettings(_)
@@ -229,7 +231,7 @@ impl MeasuredOutcome {
     fn into_answer(self) -> Answer {
         let Self { outcome, cost } = self;
         let reply_bytes = outcome.as_ref().map_or(0, |reply| reply.len() as u64);
-        Answer { outcome: outcome.map(|reply| shown(&reply)), reply_bytes, cost }
+        Answer { outcome: outcome.map(|reply| truncated(&reply)), reply_bytes, cost }
     }
 }
 
@@ -243,7 +245,7 @@ fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<Measure
     // An entry may run twice, if a later one aborted the transaction: the last run counts.
     costs.reverse();
     if outcomes.len() != entries.len() {
-        return Err(stalled(machine));
+        return Err(stalled_error(machine));
     }
     let cost = |index: Index| costs.iter().find(|(at, _)| *at == index).map(|(_, cost)| *cost).unwrap_or_default();
     Ok(entries
@@ -253,6 +255,6 @@ fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<Measure
         .collect())
 }
 
-fn shown(bytes: &Bytes) -> Bytes {
+fn truncated(bytes: &Bytes) -> Bytes {
     bytes.slice(..bytes.len().min(BYTES_SHOWN_MAX))
 }

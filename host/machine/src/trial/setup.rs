@@ -15,7 +15,7 @@ use telegraft_wasm::{BadModule, Compiler};
 use crate::read::reader::MachineReader;
 
 /// Returns whether the trial's caller is gone. Called from time to time.
-pub type Stop<'a> = &'a dyn Fn() -> bool;
+pub type StopCheck<'a> = &'a dyn Fn() -> bool;
 
 /// Starts trials of modules for one machine.
 pub struct Trial<'a> {
@@ -27,7 +27,7 @@ pub struct Trial<'a> {
     pub folder: &'a Path,
     /// Cancels the trial. Checked while copying, between replayed entries, and between the transactions that rebuild an
     /// older state. A call of a module is not interrupted, only bounded by its limits.
-    pub stop: Stop<'a>,
+    pub stop: StopCheck<'a>,
 }
 
 /// Why a trial gave no report. The live machine is never changed.
@@ -146,14 +146,14 @@ impl TrialFolder {
     pub fn new(parent: &Path) -> Result<Self, TrialError> {
         static NUMBER: AtomicU64 = AtomicU64::new(0);
         let path = parent.join(format!("{}-{}", std::process::id(), NUMBER.fetch_add(1, Relaxed)));
-        make(&path)?;
+        create_folder(&path)?;
         Ok(TrialFolder { path })
     }
 
     /// Creates a folder within this one.
-    pub(super) fn part(&self, name: &str) -> Result<PathBuf, TrialError> {
+    pub(super) fn create_subfolder(&self, name: &str) -> Result<PathBuf, TrialError> {
         let path = self.path.join(name);
-        make(&path)?;
+        create_folder(&path)?;
         Ok(path)
     }
 
@@ -184,11 +184,11 @@ impl Drop for TrialFolder {
     }
 }
 
-fn make(path: &Path) -> Result<(), TrialError> {
+fn create_folder(path: &Path) -> Result<(), TrialError> {
     fs::create_dir_all(path).map_err(|error| file_fault("make the folder", path, error).into())
 }
 
 /// Returns an error if the trial's caller is gone.
-pub(super) fn give_up_if(stop: Stop<'_>) -> Result<(), TrialError> {
+pub(super) fn check_not_stopped(stop: StopCheck<'_>) -> Result<(), TrialError> {
     if stop() { Err(TrialError::Stopped) } else { Ok(()) }
 }

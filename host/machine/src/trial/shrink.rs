@@ -17,14 +17,14 @@ use std::{
 use telegraft_ports::{Machine as _, MachineFault, chain};
 use telegraft_raft::{Index, Storage};
 use telegraft_sqlite::{
-    Compacted, Database,
+    CompactionOutcome, Database,
     files::{file_fault, sync_dir, with_suffix},
     on_large_stack, sync_in_steps,
 };
 use telegraft_states::Bundle;
 
 use super::{
-    past::advance,
+    past::apply_log_through,
     setup::{Trial, TrialError, TrialFolder},
 };
 use crate::{
@@ -45,10 +45,10 @@ const CAUGHT_UP_TIME: Duration = Duration::from_millis(50);
 /// Maximum number of attempts to catch up. Then the live machine waits for the rest.
 const ROUNDS_MAX: usize = 30;
 /// How long the replacement waits for the reads under way. New reads and entries wait meanwhile.
-const READS_PATIENCE: Duration = Duration::from_millis(100);
+const READS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A small copy of a replica, which can replace its files.
-pub struct Shrunk {
+pub struct ShrunkCopy {
     machine: SqliteMachine,
     /// The activations whose kept states are copied.
     kept_at: Vec<Index>,
@@ -57,7 +57,7 @@ pub struct Shrunk {
 }
 
 /// The database that was replaced. The system frees its space when this is dropped, which takes long for a large one.
-pub struct Replaced {
+pub struct ReplacedDatabase {
     /// The applied index of the old database and of the new one.
     pub index: Index,
     _file: Option<File>,
@@ -94,36 +94,36 @@ impl Trial<'_> {
     /// # Errors
     ///
     /// If the state cannot be copied.
-    pub fn shrink(&self, reserve_bytes: u64) -> Result<Shrunk, TrialError> {
+    pub fn shrink(&self, reserve_bytes: u64) -> Result<ShrunkCopy, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         // The database cannot be replaced while it has a kept state that is unwritten.
-        self.live.connections().keeper().wait()?;
+        self.live.connections().keeper().wait_until_written()?;
         let folder = TrialFolder::new(self.folder)?;
-        let dir = folder.part("state")?;
-        let copies = folder.part("kept")?;
-        done(copy_image(
+        let dir = folder.create_subfolder("state")?;
+        let copies = folder.create_subfolder("kept")?;
+        require_compacted(copy_image(
             self.live,
             self.live.connections().pin()?,
             &dir.join(DATABASE_FILE),
             reserve_bytes,
             self.stop,
         )?)?;
-        let (machine, _) = self.begin_at(None, &dir)?;
+        let (machine, _) = self.open_from_snapshot(None, &dir)?;
         let mut kept_at = Vec::new();
-        for at in activations::kept(machine.core().conn()?)? {
+        for at in activations::kept_state_indexes(machine.core().conn()?)? {
             let to = kept_files::path(&copies, at);
             // A rollback may have removed it. Damage is left to the next check, which reports it.
             if let Ok(image) = self.live.connections().kept_state(at) {
-                done(copy_image(self.live, image, &to, reserve_bytes, self.stop)?)?;
+                require_compacted(copy_image(self.live, image, &to, reserve_bytes, self.stop)?)?;
                 sync(&to)?;
                 kept_at.push(at);
             }
         }
-        Ok(Shrunk { machine, kept_at, folder })
+        Ok(ShrunkCopy { machine, kept_at, folder })
     }
 }
 
-impl Shrunk {
+impl ShrunkCopy {
     /// Applies the entries of `log` that the live machine has applied meanwhile, until few are left.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ impl Shrunk {
     pub fn catch_up(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
         for _ in 0..ROUNDS_MAX {
             let started_at = Instant::now();
-            self.follow(trial, log)?;
+            self.apply_new_entries(trial, log)?;
             self.machine.make_durable()?;
             sync(&self.path())?;
             if started_at.elapsed() <= CAUGHT_UP_TIME {
@@ -149,16 +149,16 @@ impl Shrunk {
     ///
     /// If the copy does not reach the live machine's state, or a file cannot be written. The machine can continue in
     /// any case.
-    pub fn replace(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<Option<Replaced>, TrialError> {
+    pub fn replace(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<Option<ReplacedDatabase>, TrialError> {
         let connections = trial.live.connections();
         let from = self.path();
         let to = connections.path();
         let dir = live_folder(trial.live);
-        self.follow(trial, log)?;
+        self.apply_new_entries(trial, log)?;
         self.machine.close()?;
         sync(&from)?;
-        let Some(_alone) = connections.try_keep_out(READS_PATIENCE) else { return Ok(None) };
-        on_large_stack(|| self.compare(to))?;
+        let Some(_alone) = connections.try_lock_out_readers(READS_TIMEOUT) else { return Ok(None) };
+        on_large_stack(|| self.check_same_state(to))?;
         // SQLite removes a WAL when its last connection closes, so one that exists is still in use. After the renaming,
         // SQLite would apply an old WAL to the new file.
         if [&*from, to].iter().any(|path| with_suffix(path, "-wal").exists()) {
@@ -175,7 +175,7 @@ impl Shrunk {
             kept_files::move_to(store, &kept_files::path(&self.folder.path().join("kept"), *at), dir)?;
         }
         sync_dir(dir)?;
-        Ok(Some(Replaced { index: self.machine.applied_index(), _file: file }))
+        Ok(Some(ReplacedDatabase { index: self.machine.applied_index(), _file: file }))
     }
 
     fn path(&self) -> PathBuf {
@@ -183,32 +183,32 @@ impl Shrunk {
     }
 
     /// Applies the entries of `log` that the live machine has applied, and the copy has not.
-    fn follow(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
+    fn apply_new_entries(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
         let _span = tracing::info_span!("trial").entered();
-        match advance(&mut self.machine, log, trial.live.applied_index(), trial.stop, &mut |_| ()) {
+        match apply_log_through(&mut self.machine, log, trial.live.applied_index(), trial.stop, &mut |_| ()) {
             // It has no kept state to return to, for example.
             Err(error @ (TrialError::Stalled { .. } | TrialError::Compacted { .. })) => {
                 tracing::info!(error = %chain(&error), "a shrunk copy cannot follow its machine");
-                Err(changed().into())
+                Err(cannot_follow_fault().into())
             }
             advanced => advanced,
         }
     }
 
     /// Checks that the database at `live` has the state of the copy, and leaves it complete in its one file.
-    fn compare(&self, live: &Path) -> Result<(), MachineFault> {
+    fn check_same_state(&self, live: &Path) -> Result<(), MachineFault> {
         let database = Database::open_writer(live)?;
         let copy = self.machine.core();
         let conn = database.host();
         let is_same = schema::read_meta(conn)? == copy.committed().meta
             && restored_from(conn)?.as_ref() == copy.restored_from()
-            && checkpoints::halted(conn)?.is_none();
+            && checkpoints::halt_reason(conn)?.is_none();
         database.close()?;
-        if is_same { Ok(()) } else { Err(changed()) }
+        if is_same { Ok(()) } else { Err(cannot_follow_fault()) }
     }
 }
 
-fn changed() -> MachineFault {
+fn cannot_follow_fault() -> MachineFault {
     MachineFault::new(
         "the copy cannot follow the machine, which may have been rolled back, restored or halted meanwhile: try again",
     )
@@ -222,11 +222,11 @@ fn sync(path: &Path) -> Result<(), MachineFault> {
     sync_in_steps(path).map_err(|error| file_fault("sync", path, error))
 }
 
-fn done(compacted: Compacted) -> Result<(), TrialError> {
+fn require_compacted(compacted: CompactionOutcome) -> Result<(), TrialError> {
     match compacted {
-        Compacted::Done => Ok(()),
-        Compacted::Stopped => Err(TrialError::Stopped),
-        Compacted::Impossible(why) => {
+        CompactionOutcome::Done => Ok(()),
+        CompactionOutcome::Stopped => Err(TrialError::Stopped),
+        CompactionOutcome::Impossible(why) => {
             Err(MachineFault::new("the database cannot be copied without its free space").caused_by(why).into())
         }
     }

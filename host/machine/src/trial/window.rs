@@ -8,7 +8,7 @@ use telegraft_proto::internal::{Command, Delivery, SnapshotInfo, command::Body};
 use telegraft_raft::{Entry, EntryKind, Index, Storage, StorageError};
 use telegraft_wasm::Inspection;
 
-use super::setup::{Stop, TrialError, give_up_if};
+use super::setup::{StopCheck, TrialError, check_not_stopped};
 use crate::{
     modules::catalog,
     read::reader::MachineReader,
@@ -23,7 +23,7 @@ const ENTRIES_PER_LOOK: u64 = 1_024;
 
 /// An entry at which the replay may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Start {
+pub(super) struct ReplayStart {
     /// Index of the first replayed write; the candidate is activated on the state before it. If no write has come since
     /// the newest change of the module, the index after the newest entry.
     pub first: Index,
@@ -33,7 +33,7 @@ pub(super) struct Start {
 
 /// The entries that are replayed.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     /// The active module of the live machine.
     pub active: Arc<ActiveModule>,
     /// The applied index of the live machine.
@@ -44,18 +44,18 @@ pub(super) struct Window {
     pub base: Option<SnapshotInfo>,
     /// The possible starts, the oldest first: at the first write, and at the first write after each entry that may have
     /// changed the module. The last start is under the currently active module. Never empty.
-    pub starts: Vec<Start>,
+    pub starts: Vec<ReplayStart>,
 }
 
-impl Window {
+impl ReplayWindow {
     /// Selects the newest `wanted` writes.
     pub(super) fn find(
         live: &MachineReader,
         log: &dyn Storage,
         wanted: u64,
         candidate: &Inspection,
-        stop: Stop<'_>,
-    ) -> Result<Window, TrialError> {
+        stop: StopCheck<'_>,
+    ) -> Result<ReplayWindow, TrialError> {
         let (active, (last, effects)) = loop {
             let generation = live.generation();
             let active = live.active();
@@ -82,25 +82,25 @@ impl Window {
             // The candidate could not be activated now, so it does not matter whether older states accept it.
             starts.drain(..starts.len() - 1);
         }
-        Ok(Window { active, last, effects, base, starts })
+        Ok(ReplayWindow { active, last, effects, base, starts })
     }
 }
 
 /// The oldest undamaged snapshot of the machine that its compacted log can follow.
 fn oldest_snapshot(live: &MachineReader, log: &dyn Storage) -> Result<Option<SnapshotInfo>, TrialError> {
     let first = log.first_index();
-    let mut kept = live.folder().map(|folder| SnapshotFolder::of(folder).list()).transpose()?.unwrap_or_default();
+    let mut kept = live.folder().map(|folder| SnapshotFolder::new(folder).list()).transpose()?.unwrap_or_default();
     kept.retain(|info| info.index + 1 >= first);
-    if kept.is_empty() { Err(TrialError::Compacted { first }) } else { undamaged(live, log, kept) }
+    if kept.is_empty() { Err(TrialError::Compacted { first }) } else { first_undamaged(live, log, kept) }
 }
 
 /// The first of these snapshots that is undamaged; `None` if there is none, and the log has all entries.
-pub(super) fn undamaged(
+pub(super) fn first_undamaged(
     live: &MachineReader,
     log: &dyn Storage,
     snapshots: impl IntoIterator<Item = SnapshotInfo>,
 ) -> Result<Option<SnapshotInfo>, TrialError> {
-    let Some(folder) = live.folder().map(SnapshotFolder::of) else { return Ok(None) };
+    let Some(folder) = live.folder().map(SnapshotFolder::new) else { return Ok(None) };
     let mut damaged = None;
     for info in snapshots {
         if folder.can_be_opened(&info) {
@@ -116,21 +116,21 @@ pub(super) fn undamaged(
     }
 }
 
-/// The possible starts among the entries `range`, as in [`Window::starts`]; empty if there is no write at all. Searches
+/// The possible starts among the entries `range`, as in [`ReplayWindow::starts`]; empty if there is no write at all. Searches
 /// backward, until it has found `wanted` writes. `since` is the index at which the active module was activated.
 fn find_starts(
     log: &dyn Storage,
     wanted: u64,
     since: Index,
     range: RangeInclusive<Index>,
-    stop: Stop<'_>,
-) -> Result<Vec<Start>, TrialError> {
+    stop: StopCheck<'_>,
+) -> Result<Vec<ReplayStart>, TrialError> {
     let (first, last) = range.into_inner();
-    let mut starts: Vec<Start> = Vec::new();
-    let mut oldest = Start { first: last + 1, commands: 0 };
+    let mut starts: Vec<ReplayStart> = Vec::new();
+    let mut oldest = ReplayStart { first: last + 1, commands: 0 };
     let mut high = last + 1;
     while oldest.commands < wanted && high > first {
-        give_up_if(stop)?;
+        check_not_stopped(stop)?;
         let low = high.saturating_sub(ENTRIES_PER_LOOK).max(first);
         // The indexes of writes (true) and of changes of the module (false).
         let mut found = Vec::new();
@@ -144,7 +144,7 @@ fn find_starts(
             if oldest.commands == wanted {
                 break;
             } else if is_call {
-                oldest = Start { first: index, commands: oldest.commands + 1 };
+                oldest = ReplayStart { first: index, commands: oldest.commands + 1 };
             } else if starts.last() != Some(&oldest) {
                 starts.push(oldest);
             }
@@ -175,7 +175,7 @@ pub(super) fn changes_the_module(body: &Body) -> bool {
 }
 
 /// Reads a part of the entries `low..high`, from `low` on; at least one.
-pub(super) fn read(log: &dyn Storage, low: Index, high: Index) -> Result<Vec<Entry>, TrialError> {
+pub(super) fn read_entries(log: &dyn Storage, low: Index, high: Index) -> Result<Vec<Entry>, TrialError> {
     match log.entries(low, high, BYTES_PER_READ) {
         Ok(entries) if entries.is_empty() => Err(TrialError::Log(StorageError::Unavailable)),
         Ok(entries) => Ok(entries),
@@ -189,7 +189,7 @@ pub(super) fn read(log: &dyn Storage, low: Index, high: Index) -> Result<Vec<Ent
 fn each_entry(log: &dyn Storage, low: Index, high: Index, mut on: impl FnMut(Entry)) -> Result<(), TrialError> {
     let mut next = low;
     while next < high {
-        let entries = read(log, next, high)?;
+        let entries = read_entries(log, next, high)?;
         next += entries.len() as u64;
         entries.into_iter().for_each(&mut on);
     }

@@ -14,7 +14,7 @@ use telegraft_proto::{
 
 use crate::{
     probe::{Rig, activation, call, code, command, compiler, entry, message, whole, with_session},
-    trial::Logged,
+    trial::LoggedRig,
 };
 
 const ENTER: &str = "Odd_Names.V1.Rooms/Enter";
@@ -42,9 +42,9 @@ fn token(principal: &str) -> Option<Caller> {
     named(principal, Kind::Token, &[])
 }
 
-impl Logged {
-    fn with(module: &[u8], reuse: bool) -> Logged {
-        let mut logged = Logged::empty();
+impl LoggedRig {
+    fn with(module: &[u8], reuse: bool) -> LoggedRig {
+        let mut logged = LoggedRig::empty();
         logged.one(whole(module)).unwrap();
         logged.one(activation(module, reuse)).unwrap();
         logged
@@ -89,7 +89,7 @@ impl Logged {
 #[test]
 fn a_module_of_contract_0_1_has_the_results_and_costs_that_it_had() {
     for caller in [None, named("ada", Kind::Token, &["admin"])] {
-        let mut logged = Logged::with(CHAT_0_1, false);
+        let mut logged = LoggedRig::with(CHAT_0_1, false);
         logged.talk(&caller);
         let cost = logged.rehearse_module(CHAT_0_1).cost_before;
         let effects = Digest(logged.rig.reader.effect_digest().1).to_string();
@@ -99,7 +99,7 @@ fn a_module_of_contract_0_1_has_the_results_and_costs_that_it_had() {
 
 #[test]
 fn a_machine_changes_between_the_contracts_with_its_data() {
-    let mut logged = Logged::with(CHAT_0_1, false);
+    let mut logged = LoggedRig::with(CHAT_0_1, false);
     let user_id = logged.talk(&None);
     let request = chat::GetMessagesRequest { user_id, ..Default::default() }.encode_to_vec();
     let read =
@@ -146,7 +146,7 @@ fn writes_reads_and_rehearsals_get_their_own_caller() {
         format!("{principal} {kind} {roles:?} {claims:?}")
     };
     for reuse in [false, true] {
-        let mut logged = Logged::with(MIRROR, reuse);
+        let mut logged = LoggedRig::with(MIRROR, reuse);
         for (caller, expected, as_admin) in &callers {
             // The newest entry has another caller than this read.
             assert_eq!(seen(logged.rig.reader.query_as(LOOK, b"", caller.as_ref()).unwrap().1), *expected);

@@ -96,11 +96,11 @@ impl Leader {
                 (Some(Task::Request(slot, _)), _) => {
                     attempts.push((now_us - SECOND_US) / 1_000);
                     now_us += 1;
-                    self.sender.attempted(slot.id, server(&slot), now_us);
+                    self.sender.finish_request(slot.id, server(&slot), now_us);
                 }
                 (Some(Task::Propose(entries)), _) => {
                     assert!(rig.batch(entries.into_iter().map(Body::EndCalls)).iter().all(Result::is_ok));
-                    self.sender.proposed(Vec::new(), now_us);
+                    self.sender.finish_proposal(Vec::new(), now_us);
                 }
                 (Some(Task::Ship(_)), _) => panic!("no machine was called"),
                 (None, Some(next_us)) => now_us = now_us.max(next_us),
@@ -286,7 +286,7 @@ fn a_new_leader_has_few_requests_in_flight_while_responses_may_be_large() {
             tasks.iter().filter_map(|task| if let Task::Request(slot, _) = task { Some(slot) } else { None }).collect();
         for slot in &slots {
             let response = HttpResponse { body: vec![0; body_bytes].into(), ..response(200) };
-            sender.attempted(slot.id, Attempt::Responded(response, 0), SECOND_US);
+            sender.finish_request(slot.id, Attempt::Responded(response, 0), SECOND_US);
         }
         slots.len()
     };

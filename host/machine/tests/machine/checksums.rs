@@ -42,7 +42,7 @@ fn a_changed_byte_in_a_value_is_damage_for_writes_and_snapshots() {
             bytes[at] ^= 1;
         });
         let mut rig = Rig::at(folder.path());
-        let fault = SnapshotFolder::of(folder.path()).take(&rig.reader, 0).unwrap_err();
+        let fault = SnapshotFolder::new(folder.path()).take(&rig.reader, 0).unwrap_err();
         assert_eq!(fault.kind, FaultKind::Damaged, "{}", chain(&fault));
         let index = rig.next();
         let copy = call("exec", "INSERT INTO t(v) SELECT v FROM t WHERE k <= 2");
@@ -142,7 +142,7 @@ fn a_file_from_before_the_checksums_has_the_same_state() {
     let first = "INSERT INTO _telegraft_meta VALUES (1, 0, 0, 0, 0, 0, zeroblob(32), 0, 0)";
     file.execute_batch(&format!("PRAGMA application_id = 0x54475246; PRAGMA user_version = 3; {tables}; {first}"))
         .unwrap();
-    assert!(checksums::are_in(&of_new) && !checksums::are_in(&file));
+    assert!(checksums::are_enabled(&of_new) && !checksums::are_enabled(&file));
     drop(file);
     let mut old = Rig::at(folder.path());
     for rig in [&mut old, &mut new] {

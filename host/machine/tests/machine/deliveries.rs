@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use telegraft_machine::{
-    FailureCode, Label, Receiver, Shipment, Shipped, Step, Task, answer_delivery, back_up_marked, delivery_command,
-    found, read_backup,
+    BackupLabel, FailureCode, Receiver, Shipment, ShipmentOutcome, Step, Task, answer_delivery, back_up,
+    bootstrap_from_backup, delivery_command, read_backup,
 };
 use telegraft_ports::{Machine as _, Outcome};
 use telegraft_proto::{
@@ -68,7 +68,7 @@ fn backup_of(rig: &mut Rig) -> Vec<u8> {
     let folder = tempfile::tempdir().unwrap();
     let mut bytes = Vec::new();
     rig.machine.make_visible().unwrap();
-    back_up_marked(&rig.reader, folder.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
+    back_up(&rig.reader, folder.path(), 0, BackupLabel::new("c", "m"), &mut bytes, &|| false).unwrap();
     bytes
 }
 
@@ -76,7 +76,7 @@ fn backup_of(rig: &mut Rig) -> Vec<u8> {
 fn restored(backup: &[u8], beside: &std::path::Path, number: u64) -> Rig {
     let folder = beside.join(number.to_string());
     std::fs::create_dir(&folder).unwrap();
-    found(&folder, &read_backup(backup, Some((&folder, 0))).unwrap(), 1, 0).unwrap();
+    bootstrap_from_backup(&folder, &read_backup(backup, Some((&folder, 0))).unwrap(), 1, 0).unwrap();
     Rig::at(&folder)
 }
 
@@ -172,9 +172,9 @@ impl World {
         reply
     }
 
-    fn ship(&mut self, shipment: &mut Shipment) -> Shipped {
+    fn ship(&mut self, shipment: &mut Shipment) -> ShipmentOutcome {
         self.sender.machine.make_visible().unwrap();
-        assert!(self.sender.reader.fill(&mut shipment.slots).unwrap());
+        assert!(self.sender.reader.fill_slots(&mut shipment.slots).unwrap());
         shipment.sender = self.origin;
         let caller = Caller { principal: "machine:s".to_owned(), ..Caller::default() };
         let receiver = match self.groups.get(&*shipment.name) {
@@ -186,11 +186,11 @@ impl World {
             Step::Deliver(request) | Step::Recall(request) => {
                 let reply = self.deliver(&request);
                 self.stale.push(Stale::Request(request));
-                Shipped::Sent(if self.is_lost() { DeliverReply::default() } else { reply })
+                ShipmentOutcome::Sent(if self.is_lost() { DeliverReply::default() } else { reply })
             }
-            Step::Route(route) if self.propose(Body::SetRoute(route)) => Shipped::Routed,
-            Step::Route(_) => Shipped::Postponed(String::new()),
-            Step::Refuse(code, why) => Shipped::Refused(code, why),
+            Step::Route(route) if self.propose(Body::SetRoute(route)) => ShipmentOutcome::Routed,
+            Step::Route(_) => ShipmentOutcome::Postponed(String::new()),
+            Step::Refuse(code, why) => ShipmentOutcome::Refused(code, why),
         }
     }
 
@@ -205,11 +205,11 @@ impl World {
         match self.leader.sender.next_task(self.now_us) {
             Some(Task::Ship(mut shipment)) => {
                 let shipped = self.ship(&mut shipment);
-                self.leader.sender.shipped(&shipment, shipped, self.now_us);
+                self.leader.sender.finish_shipment(&shipment, shipped, self.now_us);
             }
             Some(Task::Propose(mut entries)) => {
                 entries.retain(|end| !self.propose(Body::EndCalls(end.clone())));
-                self.leader.sender.proposed(entries, self.now_us);
+                self.leader.sender.finish_proposal(entries, self.now_us);
             }
             Some(Task::Request(..)) => panic!("no server was called"),
             None => {}

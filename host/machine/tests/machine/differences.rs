@@ -132,7 +132,7 @@ fn a_rollback_changes_few_bytes_even_of_a_table_that_got_a_column() {
     rig.install(&risen().build(), false);
     rig.one(call("exec", "UPDATE t SET v = lower(v) WHERE k = 250")).unwrap();
     rig.take();
-    let folder = SnapshotFolder::of(&rig.dir);
+    let folder = SnapshotFolder::new(&rig.dir);
     // While this reads, the WAL keeps all that is written.
     let reader = Connection::open(rig.dir.join("machine.db")).unwrap();
     select(&reader, "PRAGMA wal_checkpoint(TRUNCATE)");

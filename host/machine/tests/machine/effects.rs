@@ -171,7 +171,7 @@ fn a_checkpoint_verifies_replicas_that_agree() {
     for rig in &replicas {
         assert_eq!(rig.machine.halted(), None);
         assert_eq!(rig.reader.verified_index(), 4);
-        assert_eq!(rig.reader.alarms(), Vec::<String>::new());
+        assert_eq!(rig.reader.warnings(), Vec::<String>::new());
     }
     assert_eq!(replicas[0].digest(), replicas[2].digest());
 }
@@ -192,7 +192,7 @@ fn the_replica_that_differs_is_halted_also_after_a_restart() {
     let why = replicas[1].machine.halted().expect("halted");
     assert!(why.contains("not those of the majority") && why.contains("telegraft machine rebuild"), "{why}");
     for rig in &replicas {
-        assert!(rig.reader.alarms()[0].contains("replicas differ"), "{:?}", rig.reader.alarms());
+        assert!(rig.reader.warnings()[0].contains("replicas differ"), "{:?}", rig.reader.warnings());
     }
     assert_eq!(replicas[0].digest(), replicas[2].digest());
 
@@ -253,7 +253,7 @@ fn a_reused_instance_that_remembers_is_found_and_reuse_ends_through_the_log() {
     assert!(rig.reader.active().unwrap().reuse, "another module was meant");
     rig.one(Body::EndReuse(end)).unwrap();
     assert!(!rig.reader.active().unwrap().reuse);
-    assert!(rig.reader.alarms()[0].contains("a HashMap of Rust's standard library"), "{:?}", rig.reader.alarms());
+    assert!(rig.reader.warnings()[0].contains("a HashMap of Rust's standard library"), "{:?}", rig.reader.warnings());
     assert_eq!(number(&rig.one(call("memory", ""))), 1);
     assert_eq!(number(&rig.one(call("memory", ""))), 1);
     assert!(!rig.reopen().reader.active().unwrap().reuse);
@@ -296,10 +296,13 @@ fn reported(voter_ids: &[u64], reports: &[(u64, bool)]) -> Rig {
 #[test]
 fn a_learner_does_not_make_a_majority_with_the_voter_that_it_has_copied() {
     let rig = reported(&[1, 2, 3], &[(1, false), (4, false), (2, true)]);
-    assert_eq!((rig.machine.halted(), rig.machine.unsettled()), (None, Some(3)));
-    assert_eq!(rig.reopen().machine.unsettled(), Some(3));
+    assert_eq!((rig.machine.halted(), rig.machine.unsettled_checkpoint()), (None, Some(3)));
+    assert_eq!(rig.reopen().machine.unsettled_checkpoint(), Some(3));
     let rig = reported(&[1, 2, 3], &[(1, false), (4, false), (2, true), (3, true)]);
-    assert_eq!((rig.machine.halted(), rig.machine.unsettled(), rig.reader.verified_index()), (None, None, 3));
+    assert_eq!(
+        (rig.machine.halted(), rig.machine.unsettled_checkpoint(), rig.reader.verified_index()),
+        (None, None, 3)
+    );
     // The wrong voter and the learner are not confirmed by each other, and halt.
     assert_eq!(reported(&[1, 2, 3], &[(1, true), (4, true)]).reader.verified_index(), 0);
     assert!(reported(&[1, 2, 3], &[(1, true), (4, true), (2, false), (3, false)]).machine.halted().is_some());
@@ -308,8 +311,8 @@ fn a_learner_does_not_make_a_majority_with_the_voter_that_it_has_copied() {
 #[test]
 fn a_learner_that_differs_raises_the_warning_and_stops_no_voter() {
     let rig = reported(&[1, 2, 3], &[(1, true), (4, false)]);
-    assert_eq!((rig.machine.halted(), rig.machine.unsettled()), (None, None));
-    assert!(rig.reader.alarms()[0].contains("host 4 090909"), "{:?}", rig.reader.alarms());
+    assert_eq!((rig.machine.halted(), rig.machine.unsettled_checkpoint()), (None, None));
+    assert!(rig.reader.warnings()[0].contains("host 4 090909"), "{:?}", rig.reader.warnings());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use telegraft_machine::{MachineOptions, engine_name};
-use telegraft_ports::{Machine, WaitsFor};
+use telegraft_ports::{Machine, WaitReason};
 use telegraft_proto::internal::{Activate, Checkpoint, DigestReport, Limits, Remove, SetEngine, command::Body};
 use telegraft_raft::{Entry, EntryKind, Index};
 
@@ -53,19 +53,19 @@ fn replicas_of_two_engines_reach_the_same_state_by_way_of_the_last_one_of_the_ol
     last.follow(&before);
 
     let mut first = first.reopen_with(new_engine());
-    assert_eq!(first.machine.waits_for(), Some(WaitsFor::Entry));
+    assert_eq!(first.machine.waits_for(), Some(WaitReason::Entry));
     first.follow(&before);
-    assert_eq!((first.machine.waits_for(), first.machine.applied_index()), (Some(WaitsFor::State), 4));
+    assert_eq!((first.machine.waits_for(), first.machine.applied_index()), (Some(WaitReason::State), 4));
 
     bodies.extend([moves_to(NEW), insert(5), insert(6)]);
     let all = log(bodies);
     last.follow(&all);
-    assert_eq!(last.machine.waits_for(), Some(WaitsFor::Named(NEW.to_owned())));
+    assert_eq!(last.machine.waits_for(), Some(WaitReason::Named(NEW.to_owned())));
     assert_eq!((last.machine.applied_index(), last.engine()), (6, engine_name().to_owned()));
     let state = last.take();
 
     first.restore(&state).unwrap();
-    assert_eq!((first.machine.waits_for(), first.machine.halted()), (Some(WaitsFor::Entry), None));
+    assert_eq!((first.machine.waits_for(), first.machine.halted()), (Some(WaitReason::Entry), None));
     first.follow(&all);
     assert_eq!((first.machine.waits_for(), first.engine()), (None, NEW.to_owned()));
     assert_eq!(first.number("SELECT count(*) FROM t"), 6);
@@ -80,7 +80,7 @@ fn replicas_of_two_engines_reach_the_same_state_by_way_of_the_last_one_of_the_ol
 
     // A host that gets its old version back waits, and loses nothing.
     let mut last = last.reopen();
-    assert_eq!(last.machine.waits_for(), Some(WaitsFor::Entry));
+    assert_eq!(last.machine.waits_for(), Some(WaitReason::Entry));
     last.follow(&[all, vec![entry(10, command(10, moves_to(engine_name())))]].concat());
     assert_eq!((last.machine.waits_for(), last.number("SELECT count(*) FROM t")), (None, 6));
 }
@@ -136,7 +136,7 @@ fn a_waiting_host_applies_no_entry_with_effects() {
     let next = rig.next();
     for body in with_effects {
         assert_eq!(rig.machine.apply(&[entry(next, command(next, body))]).unwrap(), []);
-        assert_eq!(rig.machine.waits_for(), Some(WaitsFor::State));
+        assert_eq!(rig.machine.waits_for(), Some(WaitReason::State));
         rig = rig.reopen_with(new_engine());
     }
     // An activation names its engine, so the new module runs here. (A host with the old engine halts before it.)

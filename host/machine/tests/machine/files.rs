@@ -12,10 +12,11 @@ use std::{
 use prost::Message as _;
 use telegraft_fixtures::ORDERS;
 use telegraft_machine::{
+    BackupLabel,
     FileState::{self, Attached, Deleted, Kept, Reserved, Uploaded},
-    Label, Linker,
+    Linker,
     LiveLane::Quick,
-    LiveReads, Read, StoredFile, back_up_marked, found, read_backup,
+    LiveReads, Read, StoredFile, back_up, bootstrap_from_backup, read_backup,
 };
 use telegraft_ports::{Cancellation, Code};
 use telegraft_proto::internal::{
@@ -188,8 +189,8 @@ fn a_snapshot_and_a_backup_have_files_of_all_states_and_roll_back_like_their_ori
     follower.restore(&rig.take()).unwrap();
     let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut bytes = Vec::new();
-    back_up_marked(&rig.reader, scratch.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
-    found(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
+    back_up(&rig.reader, scratch.path(), 0, BackupLabel::new("c", "m"), &mut bytes, &|| false).unwrap();
+    bootstrap_from_backup(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
 
     let [original, follower, restored] = [rig, follower, Rig::at(folder.path())].map(|mut rig| {
         assert_eq!(states(&rig), [Kept, Attached, Uploaded, Reserved, Deleted]);
@@ -223,11 +224,11 @@ fn a_live_read_gets_new_links_without_a_write_and_no_short_read_makes_one() {
     rig.reader.set_linker(periods.clone());
     attach_new(&mut rig, "a");
     let live = LiveReads::new(rig.reader.clone(), move |lane| wake.send(lane).unwrap());
-    let client = live.add(vec![(Read { method: LIST.into(), payload: "".into(), caller: None }, None)], 0);
+    let client = live.add_client(vec![(Read { method: LIST.into(), payload: "".into(), caller: None }, None)], 0);
     let turn = || {
         let (sender, updates) = mpsc::channel();
-        live.ask(client, move |update| drop(sender.send(update)));
-        live.turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
+        live.request_update(client, move |update| drop(sender.send(update)));
+        live.run_turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
         let reply = updates.try_recv().ok()?.unwrap().results.remove(0).2.unwrap();
         Some(String::from_utf8_lossy(&reply).into_owned())
     };

@@ -4,8 +4,8 @@ use std::{fs, path::Path, time::Instant};
 
 use rusqlite::Connection;
 use telegraft_machine::{
-    Label, back_up_marked, found, read_backup,
-    trial::{Shrunk, Trial, file_bytes},
+    BackupLabel, back_up, bootstrap_from_backup, read_backup,
+    trial::{ShrunkCopy, Trial, file_bytes},
 };
 use telegraft_ports::{Digest, Machine as _, Outcome, chain};
 use telegraft_proto::internal::{Activate, Command, Limits, Rollback, command::Body, rollback::Way};
@@ -13,7 +13,7 @@ use telegraft_sqlite::checksums;
 
 use crate::{
     probe::{PROBE, Probe, Rig, activation, call, command, compiler, entry, message, set, whole},
-    trial::Logged,
+    trial::LoggedRig,
 };
 
 /// Begins a statement with the table `n`, whose column `i` counts from 1.
@@ -73,7 +73,7 @@ fn a_batch_ends_once_before_the_migration_of_a_large_machine() {
 }
 
 /// Two replicas of one machine. The first one is shrunk.
-struct Twins([Logged; 2]);
+struct Twins([LoggedRig; 2]);
 
 impl Twins {
     /// Applies an entry of feature level 10, and checks that both replicas give the same outcome at the same cost.
@@ -100,18 +100,18 @@ impl Twins {
     }
 }
 
-fn with_trial<T>(logged: &Logged, run: impl FnOnce(&Trial<'_>) -> T) -> T {
+fn with_trial<T>(logged: &LoggedRig, run: impl FnOnce(&Trial<'_>) -> T) -> T {
     let folder = logged.rig.dir.join("trials");
     let compiler = compiler();
     run(&Trial { compiler: &compiler, live: &logged.rig.reader, folder: &folder, stop: &|| false })
 }
 
-fn begin_shrinking(logged: &Logged) -> Shrunk {
+fn begin_shrinking(logged: &LoggedRig) -> ShrunkCopy {
     with_trial(logged, |trial| trial.shrink(0)).unwrap()
 }
 
 /// Returns whether the database was replaced, or the error's text.
-fn replace(logged: &mut Logged, copy: &mut Shrunk) -> Result<bool, String> {
+fn replace(logged: &mut LoggedRig, copy: &mut ShrunkCopy) -> Result<bool, String> {
     logged.rig.machine.close().unwrap();
     let replaced = with_trial(logged, |trial| copy.replace(trial, &logged.log));
     logged.rig.machine.apply(&[]).unwrap();
@@ -145,7 +145,7 @@ const SCHEMA: [&str; 15] = [
 
 #[test]
 fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests() {
-    let mut twins = Twins([Logged::probe(), Logged::probe()]);
+    let mut twins = Twins([LoggedRig::probe(), LoggedRig::probe()]);
     twins.run(&SCHEMA);
     twins.run(&[
         &counting(3_000, "INSERT INTO keyless SELECT i, 'ERASED' || i FROM n"),
@@ -178,7 +178,7 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
     for file in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "db") {
             let bytes = fs::read(&file).unwrap();
-            assert_eq!((checksums::first_damaged(&*bytes, || ()).unwrap(), bytes[20]), (None, 4), "{file:?}");
+            assert_eq!((checksums::first_damaged_page(&*bytes, || ()).unwrap(), bytes[20]), (None, 4), "{file:?}");
             assert!(!has(&bytes, "ERASED"), "{file:?}");
         }
     }
@@ -213,7 +213,7 @@ fn has(bytes: &[u8], text: &str) -> bool {
 }
 
 /// A machine that has had rows with the word `ERASED`, in pages that are free now and beside rows that are left.
-fn after_deletions(mut logged: Logged) -> Logged {
+fn after_deletions(mut logged: LoggedRig) -> LoggedRig {
     logged.install(&PROBE);
     let rows =
         counting(3_000, "INSERT INTO t SELECT i, iif(i % 50, 'ERASED', 'left') || i || hex(zeroblob(50)) FROM n");
@@ -225,7 +225,7 @@ fn after_deletions(mut logged: Logged) -> Logged {
 
 #[test]
 fn a_shrink_that_fails_or_is_interrupted_loses_nothing() {
-    let mut logged = after_deletions(Logged::empty());
+    let mut logged = after_deletions(LoggedRig::empty());
     logged.install(&second());
     let full = with_trial(&logged, |trial| trial.shrink(u64::MAX)).err().unwrap();
     assert!(chain(&full).contains("free disk space"), "{full}");
@@ -276,7 +276,7 @@ fn a_database_without_checksums_stays_without_them() {
     )
     .unwrap();
     drop(conn);
-    let mut logged = after_deletions(Logged { rig: Rig::at(folder.path()), ..Logged::empty() });
+    let mut logged = after_deletions(LoggedRig { rig: Rig::at(folder.path()), ..LoggedRig::empty() });
     let state = logged.fingerprint();
     let mut copy = begin_shrinking(&logged);
     assert_eq!(replace(&mut logged, &mut copy), Ok(true));
@@ -287,14 +287,14 @@ fn a_database_without_checksums_stays_without_them() {
 
 #[test]
 fn a_backup_has_no_deleted_bytes_also_in_its_kept_states() {
-    let mut logged = after_deletions(Logged::empty());
+    let mut logged = after_deletions(LoggedRig::empty());
     logged.install(&second());
     let [scratch, folder] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut bytes = Vec::new();
-    back_up_marked(&logged.rig.reader, scratch.path(), 0, Label::new("c", "m"), &mut bytes, &|| false).unwrap();
+    back_up(&logged.rig.reader, scratch.path(), 0, BackupLabel::new("c", "m"), &mut bytes, &|| false).unwrap();
     assert!(has(&bytes, "left50") && !has(&bytes, "ERASED"));
 
-    found(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
+    bootstrap_from_backup(folder.path(), &read_backup(&*bytes, Some((folder.path(), 0))).unwrap(), 1, 0).unwrap();
     let mut restored = Rig::at(folder.path());
     for rig in [&mut logged.rig, &mut restored] {
         rig.one(call("exec", "DELETE FROM t")).unwrap();

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use prost::Message;
-use telegraft_machine::{ALARM_ATTEMPTS_MAX, AlarmKey, EventRange, OutsideWindow, Position, Subscription, Window};
+use telegraft_machine::{ALARM_ATTEMPTS_MAX, AlarmKey, EventRange, EventWindow, OutsideWindow, Position, Subscription};
 use telegraft_modules::BEACON;
 use telegraft_ports::{Code, Machine, Outcome, Queries};
 use telegraft_proto::{
@@ -174,7 +174,7 @@ fn outputs_that_are_not_valid_or_too_many_end_the_call() {
 #[test]
 fn the_window_keeps_the_newest_events_by_size_and_by_age() {
     let mut rig = beacon(false);
-    let Window { bytes, age_us } = Window::MIN;
+    let EventWindow { bytes, age_us } = EventWindow::MIN;
     rig.one(Body::SetEvents(SetEvents { events_bytes: bytes, events_age_us: age_us, ..SetEvents::default() })).unwrap();
     for _ in 0..100 {
         rig.one(run([emit("a", [0; 100])])).unwrap();
@@ -189,7 +189,10 @@ fn the_window_keeps_the_newest_events_by_size_and_by_age() {
 
     rig.at_time(3 * SECOND, run([emit("new", "")])).unwrap();
     let (index, live) = rig.reader.live().unwrap();
-    assert_eq!((live.removed, topics(&[rig.all_events(live.removed)])), (index - 1, vec!["new".to_owned()]));
+    assert_eq!(
+        (live.removed_through, topics(&[rig.all_events(live.removed_through)])),
+        (index - 1, vec!["new".to_owned()])
+    );
 }
 
 fn send(key: &str, text: &str) -> Action {
@@ -203,14 +206,14 @@ fn select(rig: &Rig) -> Subscription {
 }
 
 fn select_at(rig: &Rig, at: Position, replaced: Option<&Subscription>) -> Result<Subscription, Position> {
-    rig.reader.rewind(select(rig), at, &Default::default()).unwrap().unwrap().unwrap().known(replaced)
+    rig.reader.rewind(select(rig), at, &Default::default()).unwrap().unwrap().unwrap().into_verified(replaced)
 }
 
 /// The messages up to the end of the log, or up to a recheck.
 fn take(rig: &Rig, subscription: &mut Subscription) -> Vec<(Position, String)> {
     let mut got = Vec::new();
     for entry in rig.all_events(subscription.position().complete_through()).entries {
-        subscription.take(&entry, |at, event| got.push((at, Signal::decode(event.payload.clone()).unwrap().text)));
+        subscription.advance(&entry, |at, event| got.push((at, Signal::decode(event.payload.clone()).unwrap().text)));
     }
     got
 }
@@ -245,7 +248,7 @@ fn across_a_recheck_a_subscriber_gets_what_a_connected_one_got_or_an_error() {
             rig.one(run([recheck("me"), send("blue", "later")])).unwrap();
         }
         assert!(select_at(&rig, at, Some(&connected)).is_err());
-        assert!(take(&rig, &mut moved).is_empty() && moved.needs_check());
+        assert!(take(&rig, &mut moved).is_empty() && moved.needs_recheck());
         assert_eq!(take(&rig, &mut select_at(&rig, moved.position(), Some(&moved)).unwrap()).len(), 2);
     }
 }
@@ -359,14 +362,14 @@ fn events_are_kept_in_what_the_data_leaves_of_its_limit() {
         rig.one(run([emit("a", [0; 1_000])])).unwrap();
     }
     assert!(events_bytes(&rig) > 200_000, "new events stay, so that webhooks can send them");
-    let later = 2 * Window::UNCHARGED_US;
+    let later = 2 * EventWindow::UNCHARGED_US;
     rig.at_time(later, run([])).unwrap();
     assert!((90_000..=100_000).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
 
     rig.one(run([sql("INSERT INTO large VALUES (zeroblob(60000))")])).unwrap();
     assert!((30_000..=limit - rig.reader.data_bytes()).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
     rig.one(run([sql("INSERT INTO large VALUES (zeroblob(39900))"), emit("last", [0; 50_000])])).unwrap();
-    assert_eq!(topics(&[rig.all_events(rig.reader.live().unwrap().1.removed)]), ["last"]);
+    assert_eq!(topics(&[rig.all_events(rig.reader.live().unwrap().1.removed_through)]), ["last"]);
     rig.at_time(2 * later, run([])).unwrap();
     assert_eq!(events_bytes(&rig), 0);
 }

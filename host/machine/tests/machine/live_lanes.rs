@@ -40,13 +40,13 @@ struct Page {
 
 fn ask(live: &LiveReads, id: u64) -> mpsc::Receiver<LiveUpdate> {
     let (sender, updates) = mpsc::channel();
-    live.ask(id, move |update| sender.send(update.unwrap()).unwrap());
+    live.request_update(id, move |update| sender.send(update.unwrap()).unwrap());
     updates
 }
 
 impl Page {
     fn open(live: &LiveReads, reads: &[Read]) -> Self {
-        let id = live.add(reads.iter().map(|read| (read.clone(), None)).collect(), 0);
+        let id = live.add_client(reads.iter().map(|read| (read.clone(), None)).collect(), 0);
         Self { id, updates: ask(live, id), index: 0, shown: BTreeMap::new() }
     }
 
@@ -63,7 +63,7 @@ impl Page {
 /// Takes a turn whose first run takes so many milliseconds, and whose others take no time.
 fn turn(live: &LiveReads, lane: LiveLane, first_ms: u64) -> LiveWork {
     let mut before = [Duration::ZERO; 2].into_iter();
-    live.turn(lane, &Cancellation::default(), || before.next().unwrap_or(Duration::from_millis(first_ms))).unwrap()
+    live.run_turn(lane, &Cancellation::default(), || before.next().unwrap_or(Duration::from_millis(first_ms))).unwrap()
 }
 
 fn read_as(name: &str, sql: &str) -> [Read; 1] {
@@ -81,7 +81,7 @@ fn cancel_quick_turn(live: &LiveReads) {
         cancellation.cancel();
         Duration::ZERO
     };
-    live.turn(Quick, &cancellation, cancel).unwrap();
+    live.run_turn(Quick, &cancellation, cancel).unwrap();
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn slow_reads_leave_the_quick_lane_until_they_are_quick_again() {
 
     let mut bob = Page::open(&live, &count_as("bob"));
     cancel_quick_turn(&live);
-    assert!(!bob.refresh(&live) && live.needed(Quick).is_none());
+    assert!(!bob.refresh(&live) && live.index_for_next_turn(Quick).is_none());
 
     for (count, first_ms) in [(1, 50), (2, 50), (3, 0)] {
         let work = turn(&live, Slow, first_ms);
@@ -105,14 +105,14 @@ fn slow_reads_leave_the_quick_lane_until_they_are_quick_again() {
         assert!(ada.refresh(&live) && bob.refresh(&live));
         assert_eq!([number(&ada.shown[&0]), number(&bob.shown[&0])], [count; 2]);
         let again = Page::open(&live, &count_as("ada"));
-        assert_eq!(live.needed(Quick).is_none(), first_ms > 0, "a page that comes back is known");
-        live.remove(again.id);
+        assert_eq!(live.index_for_next_turn(Quick).is_none(), first_ms > 0, "a page that comes back is known");
+        live.remove_client(again.id);
         // Otherwise its place in the queue would use up a reading of the next turn's clock.
         assert_eq!(turn(&live, Slow, 0).runs, 0);
         rig.batch([insert()]);
     }
     assert_eq!((turn(&live, Slow, 0).runs, turn(&live, Quick, 0).runs), (0, 2));
-    [ada.id, bob.id].into_iter().for_each(|id| live.remove(id));
+    [ada.id, bob.id].into_iter().for_each(|id| live.remove_client(id));
     (0..3).for_each(|_| live.tidy());
     assert_eq!(live.count(), 0);
 }
@@ -169,7 +169,7 @@ fn a_client_keeps_its_stream_and_its_lane_if_another_has_used_up_the_turn() {
                 100
             }))
         };
-        live.turn(lane, &cancellation, clock).unwrap();
+        live.run_turn(lane, &cancellation, clock).unwrap();
         assert!(cancellation.is_canceled() && ada.refresh(&live) && !bob.refresh(&live));
         turn(&live, lane, 0);
         assert!(bob.refresh(&live), "{lane:?}");
@@ -193,12 +193,12 @@ fn a_change_during_a_canceled_turn_wakes_the_lane_after_it() {
     let clock = || {
         cancellation.cancel();
         rig.batch([insert()]);
-        assert!(wakes.try_iter().count() > 0 && live.needed(Quick).is_none());
+        assert!(wakes.try_iter().count() > 0 && live.index_for_next_turn(Quick).is_none());
         Duration::ZERO
     };
-    live.turn(Quick, &cancellation, clock).unwrap();
+    live.run_turn(Quick, &cancellation, clock).unwrap();
     assert_eq!(wakes.try_recv(), Ok(Quick));
-    assert!(live.needed(Quick).is_some());
+    assert!(live.index_for_next_turn(Quick).is_some());
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn the_slow_lane_hears_of_changes_only_while_it_has_reads() {
         let pages = two_pages(&live, Slow, CHEAP);
         assert_eq!(turn(&live, Slow, 0).runs, 2);
         assert!(is_heard());
-        pages.iter().for_each(|page| live.remove(page.id));
+        pages.iter().for_each(|page| live.remove_client(page.id));
         assert!(!is_heard());
     }
 }
@@ -311,7 +311,7 @@ impl Chats {
             }
             now
         };
-        let work = live.turn(lane, &cancellation, clock).unwrap();
+        let work = live.run_turn(lane, &cancellation, clock).unwrap();
         self.shared[lane as usize] += work.shared_statements;
         self.check_news();
     }
@@ -329,7 +329,7 @@ impl Chats {
     /// Checks that all pages come to show the newest state.
     fn settle(&mut self) {
         for lane in [Quick, Slow, Quick] {
-            if self.live.needed(lane).is_some() {
+            if self.live.index_for_next_turn(lane).is_some() {
                 self.shared[lane as usize] += turn(&self.live, lane, 0).shared_statements;
                 self.check_news();
             }
@@ -353,7 +353,7 @@ fn shared_results_equal_plain_reads_across_users_and_changing_permissions() {
             chats.disturbed_turn(Slow);
             let (reads, page) = &mut chats.pages[chats.dice.below(USERS.len())];
             if round.is_multiple_of(4) {
-                chats.live.remove(page.id);
+                chats.live.remove_client(page.id);
                 chats.live.tidy();
                 *page = Page::open(&chats.live, reads);
             }

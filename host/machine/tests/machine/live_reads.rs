@@ -13,7 +13,7 @@ use telegraft_machine::{
     ChangeListener,
     LiveLane::Quick,
     LiveReads, LiveUpdate, Mark, Read,
-    trial::{LiveCheck, Stale},
+    trial::{LiveCheck, StaleRead},
 };
 use telegraft_ports::{Cancellation, Machine as _};
 use telegraft_proto::internal::{Limits, command::Body};
@@ -101,15 +101,15 @@ const SCHEMA: [&str; 7] = [
 struct Deaf(Arc<LiveReads>, AtomicU64, u64);
 
 impl ChangeListener for Deaf {
-    fn hear(&self, through: Index, marks: Vec<Mark>) {
+    fn on_changes(&self, through: Index, marks: Vec<Mark>) {
         if self.1.fetch_add(1, Relaxed) % self.2 != self.2 - 1 {
-            self.0.hear(through, marks);
+            self.0.on_changes(through, marks);
         }
     }
 }
 
 /// Plays a seed. Returns the first stale read, and the share of the comparisons for which a read has run.
-fn play(seed: u64, missed_one_in: u64) -> (Option<Stale>, f64) {
+fn play(seed: u64, missed_one_in: u64) -> (Option<StaleRead>, f64) {
     const ROUNDS: u32 = 50;
     let mut dice = Dice(seed);
     let mut rig = Rig::probe();
@@ -187,13 +187,13 @@ fn a_read_runs_only_for_its_key_its_views_and_the_module() {
 fn a_client_gets_its_results_together_and_misses_no_change_of_an_open_transaction() {
     let mut rig = Rig::probe();
     let live = LiveReads::new(rig.reader.clone(), |_| ());
-    let client =
-        live.add(["SELECT count(1) FROM t", "SELECT 2 * count(1) FROM t"].map(|sql| (read(sql), None)).into(), 0);
+    let client = live
+        .add_client(["SELECT count(1) FROM t", "SELECT 2 * count(1) FROM t"].map(|sql| (read(sql), None)).into(), 0);
     let (sender, updates) = mpsc::channel();
     let turn = || {
         let sender = sender.clone();
-        live.ask(client, move |update| sender.send(update.unwrap()).unwrap());
-        live.turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
+        live.request_update(client, move |update| sender.send(update.unwrap()).unwrap());
+        live.run_turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
         let LiveUpdate { index, results, .. } = updates.try_recv().ok()?;
         Some((index, results.iter().map(|(.., outcome)| number(outcome)).collect::<Vec<_>>()))
     };
@@ -202,14 +202,14 @@ fn a_client_gets_its_results_together_and_misses_no_change_of_an_open_transactio
     // The reads first run in the state before a change that was told already.
     rig.ahead([insert()]);
     assert_eq!(turn(), Some((first - 1, vec![0, 0])));
-    assert_eq!(live.needed(Quick), None);
+    assert_eq!(live.index_for_next_turn(Quick), None);
     rig.machine.make_visible().unwrap();
     assert_eq!(turn(), Some((first, vec![1, 2])));
     rig.batch([insert()]);
     rig.batch([insert()]);
     assert_eq!(turn(), Some((first + 2, vec![3, 6])));
     assert_eq!(turn(), None);
-    live.remove(client);
+    live.remove_client(client);
     (0..3).for_each(|_| live.tidy());
     assert_eq!(live.count(), 0);
 }
@@ -218,11 +218,11 @@ fn a_client_gets_its_results_together_and_misses_no_change_of_an_open_transactio
 fn a_live_read_never_runs_the_method_of_a_route_that_a_later_module_brings() {
     let mut rig = Rig::empty();
     let live = LiveReads::new(rig.reader.clone(), |_| {});
-    let client = live.add(vec![(Read { method: "inbox.v1.Inbox/List".to_owned(), ..read("") }, None)], 0);
+    let client = live.add_client(vec![(Read { method: "inbox.v1.Inbox/List".to_owned(), ..read("") }, None)], 0);
     rig.install(&telegraft_fixtures::inbox(b'A', b'a'), false);
     let (sender, updates) = mpsc::channel();
-    live.ask(client, move |update| drop(sender.send(update)));
-    live.turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
+    live.request_update(client, move |update| drop(sender.send(update)));
+    live.run_turn(Quick, &Cancellation::default(), || Duration::ZERO).unwrap();
     let refused = updates.try_recv().unwrap().unwrap().results.remove(0).2.unwrap_err();
     assert!(refused.message().contains("answers an HTTP route"), "{refused:?}");
 }

@@ -450,9 +450,9 @@ fn a_machine_waits_for_a_module_that_this_host_has_lost() {
         compiler().forget(&digest);
         let next = [entry(rig.next(), command(rig.next(), body))];
         *files.0.lock().unwrap() = None;
-        assert_eq!((rig.machine.apply(&next).unwrap(), rig.machine.missing()), (vec![], Some(digest)));
+        assert_eq!((rig.machine.apply(&next).unwrap(), rig.machine.missing_module()), (vec![], Some(digest)));
         assert_eq!(rig.machine.halted(), None);
         *files.0.lock().unwrap() = Some(module.clone());
-        assert!(rig.machine.apply(&next).unwrap()[0].is_ok() && rig.machine.missing().is_none());
+        assert!(rig.machine.apply(&next).unwrap()[0].is_ok() && rig.machine.missing_module().is_none());
     }
 }

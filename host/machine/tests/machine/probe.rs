@@ -100,7 +100,7 @@ pub fn compiler() -> Compiler {
     static COMPILER: std::sync::OnceLock<(Compiler, tempfile::TempDir)> = std::sync::OnceLock::new();
     let (compiler, _) = COMPILER.get_or_init(|| {
         let folder = tempfile::tempdir().expect("folder");
-        let cache = telegraft_wasm::folder_of_tests().unwrap_or_else(|| folder.path().to_owned());
+        let cache = telegraft_wasm::shared_modules_folder().unwrap_or_else(|| folder.path().to_owned());
         (Compiler::new(CompilerOptions::new(cache)).expect("compiler"), folder)
     });
     compiler.clone()

@@ -15,10 +15,10 @@ use telegraft_raft::{Entry, Index};
 use crate::{
     probe::{PROBE, Probe, activation, call, command, entry, message, set, whole},
     replay::{entries, steps},
-    trial::{Logged, differences, other},
+    trial::{LoggedRig, differences, other},
 };
 
-impl Logged {
+impl LoggedRig {
     fn roll_back(&mut self, from: &Probe, to: &Probe, way: Way) {
         let [from, digest] = [from, to].map(|probe| Digest::of(&probe.build()).0.to_vec().into());
         let outcome = self.one(Body::Rollback(Rollback { digest, from, way: way.into(), ..Rollback::default() }));
@@ -39,21 +39,21 @@ impl Logged {
 
 /// An event that a rehearsal reported.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen {
+enum ReportedEvent {
     /// The version that is active, and the index of its activation.
     Module(&'static str, Index),
     /// The index of the difference.
     Difference(Index),
 }
 
-impl Seen {
-    fn of(event: &RehearsalEvent) -> Seen {
+impl ReportedEvent {
+    fn of(event: &RehearsalEvent) -> ReportedEvent {
         match event {
             RehearsalEvent::Module(active) => {
                 let version = active.record.version.clone();
-                Seen::Module(version.leak(), active.record.activated_index)
+                ReportedEvent::Module(version.leak(), active.record.activated_index)
             }
-            RehearsalEvent::Difference(difference) => Seen::Difference(difference.index),
+            RehearsalEvent::Difference(difference) => ReportedEvent::Difference(difference.index),
             RehearsalEvent::Progress { .. } => panic!("progress was filtered out"),
         }
     }
@@ -69,7 +69,7 @@ fn noting(version: &'static str, schema: u32, note: &'static str) -> Probe {
 
 #[test]
 fn a_rehearsal_goes_back_over_activations_and_answers_as_the_machine_did() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=3).for_each(|k| logged.insert(k));
     let noted = "SELECT group_concat(n) FROM noted";
     logged.one(call("query", noted)).unwrap_err(); // index 6: no such table yet
@@ -95,15 +95,15 @@ fn a_rehearsal_goes_back_over_activations_and_answers_as_the_machine_did() {
     let did = &report.activation;
     assert_eq!((did.index, did.activation.from_schema, did.activation.refused.as_ref()), (3, Some(1), None));
     let expected = [
-        Seen::Module("1.0.0", 2),
-        Seen::Difference(6),
-        Seen::Module("1.0.2", 9),
-        Seen::Difference(10),
-        Seen::Difference(14),
+        ReportedEvent::Module("1.0.0", 2),
+        ReportedEvent::Difference(6),
+        ReportedEvent::Module("1.0.2", 9),
+        ReportedEvent::Difference(10),
+        ReportedEvent::Difference(14),
         // This row was not inserted on the candidate's side.
-        Seen::Difference(22),
+        ReportedEvent::Difference(22),
     ];
-    let order: Vec<Seen> = seen.iter().map(Seen::of).collect();
+    let order: Vec<ReportedEvent> = seen.iter().map(ReportedEvent::of).collect();
     assert_eq!(order, expected, "{seen:?}");
     let differences = differences(seen);
     assert!(message(&differences[0].before.outcome).contains("no such table"), "{differences:?}");
@@ -125,18 +125,21 @@ fn a_rehearsal_goes_back_over_activations_and_answers_as_the_machine_did() {
 
 #[test]
 fn right_after_an_activation_there_is_something_to_rehearse() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=4).for_each(|k| logged.insert(k));
     logged.install(&other());
     let (report, seen) = logged.rehearse_seen(&Probe { version: "3.0.0", ..PROBE }, 3).unwrap();
     assert_eq!((report.commands, report.differing, report.first_index), (3, 0, 4));
-    assert_eq!(seen.iter().map(Seen::of).collect::<Vec<_>>(), [Seen::Module("1.0.0", 2), Seen::Module("2.0.0", 8)]);
+    assert_eq!(
+        seen.iter().map(ReportedEvent::of).collect::<Vec<_>>(),
+        [ReportedEvent::Module("1.0.0", 2), ReportedEvent::Module("2.0.0", 8)]
+    );
     assert_eq!(report.notes[0], "index 8: probe 2.0.0 was activated; the candidate stayed active");
 }
 
 #[test]
 fn a_rehearsal_goes_back_over_a_rollback_that_discards() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=2).for_each(|k| logged.insert(k)); // 3, 4
     logged.install(&noting("1.0.2", 2, NOTE)); // 5, 6
     (3..=4).for_each(|k| logged.insert(k)); // 7, 8
@@ -150,13 +153,13 @@ fn a_rehearsal_goes_back_over_a_rollback_that_discards() {
     let (report, seen) = logged.rehearse_seen(&Probe { version: "1.1.0", ..PROBE }, 7).unwrap();
     assert_eq!((report.commands, report.first_index, report.activation.index), (7, 3, 2));
     let expected = [
-        Seen::Module("1.0.0", 2),
-        Seen::Module("1.0.2", 6),
-        Seen::Module("1.0.0", 9),
-        Seen::Difference(10),
-        Seen::Difference(11),
+        ReportedEvent::Module("1.0.0", 2),
+        ReportedEvent::Module("1.0.2", 6),
+        ReportedEvent::Module("1.0.0", 9),
+        ReportedEvent::Difference(10),
+        ReportedEvent::Difference(11),
     ];
-    assert_eq!(seen.iter().map(Seen::of).collect::<Vec<_>>(), expected);
+    assert_eq!(seen.iter().map(ReportedEvent::of).collect::<Vec<_>>(), expected);
     let found = differences(seen);
     let numbers = [&found[0].before, &found[0].after].map(|answer| answer.outcome.clone().unwrap()[0]);
     assert_eq!(numbers, [2, 4]);
@@ -168,15 +171,20 @@ fn a_rehearsal_goes_back_over_a_rollback_that_discards() {
     let alike = Probe { version: "1.1.2", ..noting("1.0.2", 2, NOTE) };
     let (report, seen) = logged.rehearse_seen(&alike, 4).unwrap();
     assert_eq!((report.commands, report.first_index, report.activation.activation.from_schema), (4, 8, Some(2)));
-    let expected = [Seen::Module("1.0.2", 6), Seen::Module("1.0.0", 9), Seen::Difference(10), Seen::Difference(11)];
-    assert_eq!(seen.iter().map(Seen::of).collect::<Vec<_>>(), expected);
+    let expected = [
+        ReportedEvent::Module("1.0.2", 6),
+        ReportedEvent::Module("1.0.0", 9),
+        ReportedEvent::Difference(10),
+        ReportedEvent::Difference(11),
+    ];
+    assert_eq!(seen.iter().map(ReportedEvent::of).collect::<Vec<_>>(), expected);
     assert_eq!(report.notes.len(), 1, "{:?}", report.notes);
     logged.nothing_is_left();
 }
 
 #[test]
 fn a_candidate_that_old_states_refuse_is_rehearsed_from_where_it_can_be_activated() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=3).for_each(|k| logged.insert(k)); // 3 to 5
     logged.install(&Probe { version: "1.0.1", ..PROBE }); // 6, 7: the schema stays
     logged.insert(4); // 8
@@ -186,13 +194,13 @@ fn a_candidate_that_old_states_refuse_is_rehearsed_from_where_it_can_be_activate
     logged.install(&noting("1.0.3", 3, NOTE)); // 13, 14
     // This module's `init` accepts only the schema versions 2 and 3.
     let candidate = Probe { schema: 4, version: "4.0.0", init: ["INSERT INTO noted VALUES(4)", ""], ..PROBE };
-    let check = |logged: &Logged, wanted: u64, newest: u64| {
+    let check = |logged: &LoggedRig, wanted: u64, newest: u64| {
         let (report, seen) = logged.rehearse_seen(&candidate, wanted).unwrap();
         assert_eq!((report.commands, report.first_index, report.differing), (newest, 11, 0));
         assert_eq!((report.activation.index, report.activation.activation.from_schema), (10, Some(2)));
         assert_eq!(
-            seen.iter().map(Seen::of).collect::<Vec<_>>(),
-            [Seen::Module("1.0.2", 10), Seen::Module("1.0.3", 14)]
+            seen.iter().map(ReportedEvent::of).collect::<Vec<_>>(),
+            [ReportedEvent::Module("1.0.2", 10), ReportedEvent::Module("1.0.3", 14)]
         );
         let note = &report.notes[0];
         assert!(
@@ -215,7 +223,7 @@ fn a_candidate_that_old_states_refuse_is_rehearsed_from_where_it_can_be_activate
     let (report, seen) = logged.rehearse_seen(&newest, 1_000).unwrap();
     assert_eq!((report.commands, report.activation.activation.refused.as_ref()), (0, None));
     assert_eq!(report.activation.index, logged.rig.reader.applied_index());
-    assert_eq!(seen.iter().map(Seen::of).collect::<Vec<_>>(), [Seen::Module("1.0.5", 17)]);
+    assert_eq!(seen.iter().map(ReportedEvent::of).collect::<Vec<_>>(), [ReportedEvent::Module("1.0.5", 17)]);
     assert!(report.notes[0].contains("no write has come since probe 1.0.5"), "{:?}", report.notes);
 
     // A candidate that could not be activated now is refused, even if older states would accept it.
@@ -227,7 +235,7 @@ fn a_candidate_that_old_states_refuse_is_rehearsed_from_where_it_can_be_activate
 
 #[test]
 fn commands_from_before_the_first_module_are_not_replayed() {
-    let mut logged = Logged::empty();
+    let mut logged = LoggedRig::empty();
     (1..=3).for_each(|_| _ = logged.one(call("context", "")).unwrap_err());
     let failing = Probe { init_text: "(unreachable)", ..PROBE }.build();
     logged.one(whole(&failing)).unwrap();
@@ -246,7 +254,7 @@ fn commands_from_before_the_first_module_are_not_replayed() {
 
 #[test]
 fn a_log_that_does_not_come_to_the_machines_own_effects_is_told() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=3).for_each(|k| logged.insert(k));
     assert!(logged.rehearse(&other(), 2).unwrap().0.notes.is_empty());
     // The log has another entry at this index than the machine applied.
@@ -260,7 +268,7 @@ fn a_log_that_does_not_come_to_the_machines_own_effects_is_told() {
 
 #[test]
 fn a_log_of_another_engine_is_no_ground_for_a_rehearsal() {
-    let mut logged = Logged::empty();
+    let mut logged = LoggedRig::empty();
     let module = PROBE.build();
     logged.one(whole(&module)).unwrap();
     let Body::Activate(activate) = activation(&module, false) else { unreachable!() };
@@ -277,7 +285,7 @@ fn a_log_of_another_engine_is_no_ground_for_a_rehearsal() {
 
 #[test]
 fn what_an_operator_lets_the_machine_ignore_its_copy_ignores_too() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     let word = logged.rig.dir.join("ignore-differences");
     fs::write(&word, []).unwrap();
     let index = logged.rig.next();
@@ -301,7 +309,7 @@ proptest! {
     #[test]
     fn the_side_that_goes_through_the_log_answers_as_the_machine_did(steps in steps(), wanted in 1..80u64) {
         let entries = entries(&steps);
-        let mut logged = Logged::empty();
+        let mut logged = LoggedRig::empty();
         logged.log.append(&entries).unwrap();
         let outcomes = logged.rig.machine.apply(&entries).unwrap();
         let candidate = Probe { version: "3", schema: 2, ..PROBE };
@@ -330,7 +338,7 @@ proptest! {
 /// The activation has today's limits. Only the writes are replayed within the limits of their time.
 #[test]
 fn a_limit_that_was_raised_since_is_the_candidate_s_too() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     let limits = |sql_steps: u64| set(Limits { sql_steps, ..Limits::default() });
     logged.one(limits(60)).unwrap();
     logged.insert(1);

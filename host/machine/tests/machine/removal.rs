@@ -13,7 +13,7 @@ use telegraft_proto::{
 
 use crate::{
     probe::{PROBE, Probe, Rig, activation, call, code, message, whole},
-    trial::{Logged, other},
+    trial::{LoggedRig, other},
 };
 
 fn digest(module: &[u8]) -> Bytes {
@@ -216,7 +216,7 @@ fn one_entry_removes_a_limited_number_of_modules_and_the_next_one_continues() {
 
 #[test]
 fn a_rehearsal_replays_calls_of_modules_that_were_removed() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     logged.insert(1);
     logged.install(&Probe { version: "1.1", ..PROBE });
     logged.insert(2);

@@ -288,7 +288,7 @@ fn a_module_that_stores_the_order_of_a_hash_map_is_found_and_reuse_ends() {
     assert_eq!(proposals, [EndReuse { digest: Digest::of(module).0.to_vec().into(), index: rig.next() - 1 }]);
     rig.one(Body::EndReuse(proposals[0].clone())).unwrap();
     assert!(!rig.reader.active().unwrap().reuse);
-    assert!(rig.reader.alarms()[0].contains("a HashMap of Rust's standard library"), "{:?}", rig.reader.alarms());
+    assert!(rig.reader.warnings()[0].contains("a HashMap of Rust's standard library"), "{:?}", rig.reader.warnings());
     assert_eq!([order(), order()].map(|body| rig.one(body)), [first.clone(), first]);
 }
 

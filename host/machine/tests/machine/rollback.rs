@@ -57,7 +57,7 @@ fn a_snapshot_does_not_hide_the_damage_of_a_kept_state() {
         let mut rig = Rig::probe().reopen_with(crate::states::on_host(false));
         rig.one(call("exec", "INSERT INTO t VALUES (1, 'a value')")).unwrap();
         rig.install(&risen().build(), false);
-        let folder = SnapshotFolder::of(&rig.dir);
+        let folder = SnapshotFolder::new(&rig.dir);
         let name = format!("kept-{}.db", rig.machine.applied_index());
         assert!(folder.take(&rig.reader, 0).unwrap().is_some() && !rig.reader.lacks_kept_state().unwrap());
         let kept = rig.dir.join(&name);

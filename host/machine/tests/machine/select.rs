@@ -3,7 +3,7 @@
 use std::{sync::mpsc, time::Duration};
 
 use telegraft_machine::{
-    MachineReader, SelectError, Selected, SnapshotFolder, Value,
+    MachineReader, SelectError, SelectResult, SnapshotFolder, Value,
     trial::{Trial, TrialError},
 };
 use telegraft_ports::{Cancellation, MachineFault};
@@ -11,11 +11,11 @@ use telegraft_raft::Index;
 
 use crate::{
     probe::{PROBE, Probe, Rig, call, compiler},
-    trial::Logged,
+    trial::LoggedRig,
 };
 
 impl Rig {
-    fn select(&self, sql: &str) -> Result<Selected, SelectError> {
+    fn select(&self, sql: &str) -> Result<SelectResult, SelectError> {
         let (index, selected) = self.reader.select(sql, &Cancellation::default()).unwrap().expect("not canceled");
         assert_eq!(index, self.reader.applied_index());
         selected
@@ -136,15 +136,16 @@ fn the_schema_has_the_columns_of_the_modules_tables_and_its_views() {
     assert_eq!(selected.rows.values, rows);
 }
 
-impl Logged {
+impl LoggedRig {
     fn at<T>(&self, index: Index, on: impl FnOnce(&MachineReader) -> Result<T, MachineFault>) -> Result<T, TrialError> {
         let folder = self.rig.dir.join("trials");
         let compiler = compiler();
-        Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false }.at(&self.log, index, on)
+        Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false }
+            .with_state_at(&self.log, index, on)
     }
 
     fn take_snapshot(&self) {
-        let snapshots = SnapshotFolder::of(&self.rig.dir);
+        let snapshots = SnapshotFolder::new(&self.rig.dir);
         let info = snapshots.take(&self.rig.reader, 0).unwrap().expect("a snapshot");
         snapshots.complete(&info).unwrap();
     }
@@ -152,7 +153,7 @@ impl Logged {
 
 #[test]
 fn an_older_state_is_the_one_that_the_machine_had() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     let mut had = vec![(2, logged.rig.digest())];
     for k in 1..=8 {
         logged.insert(k);
@@ -161,7 +162,7 @@ fn an_older_state_is_the_one_that_the_machine_had() {
             logged.take_snapshot(); // at index 5 and 8
         }
     }
-    let check = |logged: &Logged, from: Index| {
+    let check = |logged: &LoggedRig, from: Index| {
         for (index, digest) in had.iter().filter(|(index, _)| *index >= from) {
             let seen = logged.at(*index, |reader| {
                 assert_eq!(reader.state_digest()?, (*index, digest.clone()));
@@ -180,13 +181,13 @@ fn an_older_state_is_the_one_that_the_machine_had() {
     check(&logged, 5);
     let gone = logged.at(4, |_| Ok(())).unwrap_err();
     assert!(matches!(gone, TrialError::NotKept { index: 4, oldest: 5, newest: 10 }), "{gone}");
-    let damage = |index| std::fs::write(SnapshotFolder::of(&logged.rig.dir).database_file(index), "").unwrap();
+    let damage = |index| std::fs::write(SnapshotFolder::new(&logged.rig.dir).database_file(index), "").unwrap();
     damage(8);
     check(&logged, 5);
     damage(5);
     let damaged = logged.at(10, |_| Ok(())).unwrap_err();
     assert!(matches!(damaged, TrialError::Damaged { index: 5 }), "{damaged}");
-    SnapshotFolder::of(&logged.rig.dir).keep_only(&[]).unwrap();
+    SnapshotFolder::new(&logged.rig.dir).keep_only(&[]).unwrap();
     let none = logged.at(10, |_| Ok(())).unwrap_err();
     assert!(matches!(none, TrialError::NoSnapshot { first: 6 }), "{none}");
     logged.nothing_is_left();

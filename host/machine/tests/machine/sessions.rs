@@ -1,7 +1,7 @@
 //! Sessions: a request that is sent again gets the same answer, and is applied once.
 
 use bytes::Bytes;
-use telegraft_machine::{CLIENT_ID_BYTES_MAX, REMEMBERED};
+use telegraft_machine::{CLIENT_ID_BYTES_MAX, SESSION_ENTRIES};
 use telegraft_ports::{Code, Machine};
 use telegraft_raft::{Entry, EntryKind};
 
@@ -111,7 +111,7 @@ fn an_answer_is_forgotten_after_so_many_entries() {
         let first = rig.next();
         rig.request("c", 1, "exec", INSERT).unwrap();
         rig.request("c", 2, "exec", INSERT).unwrap();
-        let filler: Vec<Entry> = (first + 2..first + REMEMBERED + 1).map(empty).collect();
+        let filler: Vec<Entry> = (first + 2..first + SESSION_ENTRIES + 1).map(empty).collect();
         for part in filler.chunks(batch) {
             rig.machine.apply(part).unwrap();
         }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, mpsc};
 
 use telegraft_machine::Read;
-use telegraft_ports::{Machine as _, Outcome, Queries as _, ReadsNeed};
+use telegraft_ports::{Machine as _, Outcome, PendingReads, Queries as _};
 use telegraft_proto::internal::Limits;
 use telegraft_raft::Index;
 
@@ -107,7 +107,7 @@ fn a_short_read_leaves_the_reused_instance_alone() {
 fn offer(rig: &Rig, method: &str, sql: &'static str) -> (Arc<Read>, mpsc::Receiver<(Index, Outcome)>) {
     let read = Arc::new(Read { method: method.to_owned(), payload: sql.into(), caller: None });
     let (answer, answered) = mpsc::channel();
-    rig.reader.offer(&read, Box::new(move |index, outcome| answer.send((index, outcome)).unwrap()));
+    rig.reader.offer_short_read(&read, Box::new(move |index, outcome| answer.send((index, outcome)).unwrap()));
     (read, answered)
 }
 
@@ -116,7 +116,7 @@ fn an_offered_read_is_answered_or_declined() {
     let declined = Err(mpsc::TryRecvError::Disconnected);
     let mut rig = rig(false);
     let (read, idle) = offer(&rig, "q", COUNT);
-    assert_eq!(rig.machine.answer_reads().unwrap(), ReadsNeed::Nothing);
+    assert_eq!(rig.machine.answer_reads().unwrap(), PendingReads::Nothing);
     assert_eq!(idle.try_recv(), declined, "no transaction is open");
 
     let mut rig = self::rig(false);
@@ -125,7 +125,7 @@ fn an_offered_read_is_answered_or_declined() {
     let (_short, short) = offer(&rig, "q", COUNT);
     let (_long, long) = offer(&rig, "query", ENDLESS);
     let mut needs = std::iter::repeat_with(|| rig.machine.answer_reads().unwrap());
-    assert_eq!(needs.find(|need| *need != ReadsNeed::Turn), Some(ReadsNeed::Commit));
+    assert_eq!(needs.find(|need| *need != PendingReads::Turn), Some(PendingReads::Commit));
     let (index, outcome) = short.try_recv().unwrap();
     assert_eq!((index, number(&outcome)), (rig.machine.applied_index(), 1));
     assert!(canceled.try_recv() == declined && long.try_recv() == declined);

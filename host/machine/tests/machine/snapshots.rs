@@ -16,7 +16,7 @@ use telegraft_raft::Snapshot;
 
 use crate::{
     probe::{PROBE, Probe, Rig, activation, call, chunk, code, command, compiler, entry, number, whole, with_session},
-    transfer::Taken,
+    transfer::SnapshotInTransit,
 };
 
 const INSERT: &str = "INSERT INTO t(v) VALUES (NULL)";
@@ -46,7 +46,7 @@ impl Rig {
 
     /// Why a snapshot is not restored. Its files must be refused when they arrive, and also by the restoration, because
     /// they can be damaged in between.
-    fn refused(&mut self, taken: &Taken) -> String {
+    fn refused(&mut self, taken: &SnapshotInTransit) -> String {
         self.receive(taken).expect_err("refused at its arrival");
         let arrived = self.dir.join("arrived").join(taken.meta.index.to_string());
         fs::create_dir_all(&arrived).unwrap();

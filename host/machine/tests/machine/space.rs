@@ -230,7 +230,7 @@ fn a_start_cuts_off_the_pages_of_an_unfinished_transaction_and_keeps_all_commits
 #[test]
 fn the_files_of_a_transfer_go_when_none_of_them_has_grown_for_long() {
     let machine = tempfile::tempdir().unwrap();
-    let snapshots = SnapshotFolder::of(machine.path());
+    let snapshots = SnapshotFolder::new(machine.path());
     let paths = ["machine.db", "kept-3.db"].map(|name| snapshots.incoming(name).unwrap());
     fs::create_dir_all(paths[0].parent().unwrap()).unwrap();
     let files = paths.each_ref().map(|path| fs::File::create(path).unwrap());

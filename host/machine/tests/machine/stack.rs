@@ -8,7 +8,7 @@ use telegraft_ports::{Cancellation, Queries};
 
 use crate::{
     probe::{PROBE, Probe, Rig, call, compiler, number},
-    trial::Logged,
+    trial::LoggedRig,
 };
 
 /// Depth of the recursion. SQLite needs more than a kilobyte of stack per level.
@@ -26,7 +26,7 @@ fn on_stack<T: Send + 'static>(kibibytes: usize, run: impl FnOnce() -> T + Send 
 #[test]
 fn a_long_chain_of_foreign_keys_does_not_end_the_stack_of_a_thread() {
     const DELETE: &str = "DELETE FROM f0";
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     logged.one(call("exec", "CREATE TABLE f0(k INTEGER PRIMARY KEY)")).unwrap();
     for link in 1..DEPTH {
         let before = link - 1;

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use telegraft_machine::{CHECKPOINT_BYTES, MachineOptions, SnapshotFolder, Surroundings};
+use telegraft_machine::{CHECKPOINT_BYTES, HostEnvironment, MachineOptions, SnapshotFolder};
 use telegraft_ports::{FaultKind, Machine as _};
 use telegraft_proto::internal::rollback::Way;
 
@@ -16,19 +16,19 @@ struct Host {
     shares_chunks: bool,
 }
 
-impl Surroundings for Host {
+impl HostEnvironment for Host {
     fn shares_chunks(&self) -> bool {
         self.shares_chunks
     }
 
-    fn left_by_trials(&self) -> u64 {
+    fn trial_reserve_bytes(&self) -> u64 {
         0
     }
 }
 
 /// The options of a host, at feature level 12 or below it.
 pub fn on_host(shares_chunks: bool) -> MachineOptions {
-    let host: Arc<dyn Surroundings> = Arc::new(Host { shares_chunks });
+    let host: Arc<dyn HostEnvironment> = Arc::new(Host { shares_chunks });
     MachineOptions { host: Some(host), checkpoint_bytes: Some(CHECKPOINT_BYTES), ..MachineOptions::default() }
 }
 
@@ -69,7 +69,7 @@ fn a_replica_gets_the_data_once_with_its_kept_state_and_goes_on_sharing_it() {
         other.restore(&taken).unwrap();
         other.take();
         let sent = taken.files.iter().map(|(_, content)| content.len() as u64).sum();
-        let sizes = [sent, SnapshotFolder::of(&other.dir).store().disk_bytes()];
+        let sizes = [sent, SnapshotFolder::new(&other.dir).store().disk_bytes()];
         assert!(sizes.iter().all(|bytes| bytes.abs_diff(once) < once / 10), "{sizes:?}, {once}");
         assert_eq!([kept_forms(&rig.dir), kept_forms(&other.dir)], [["state"], ["state"]]);
         [&mut rig, &mut other].into_iter().for_each(roll_back);
@@ -87,7 +87,7 @@ fn entries_go_on_while_a_state_is_unwritten_and_a_crash_does_not_lose_it() {
             rig.machine.make_durable().unwrap();
         }
         // No state can be written meanwhile.
-        SnapshotFolder::of(&rig.dir).store().moving(|| {
+        SnapshotFolder::new(&rig.dir).store().while_moving_lists(|| {
             rig.one(crate::probe::activation(&risen().build(), false)).unwrap();
             rig.one(call("exec", "DELETE FROM t WHERE k <= 3")).unwrap();
             rig.machine.make_durable().unwrap();
@@ -98,7 +98,7 @@ fn entries_go_on_while_a_state_is_unwritten_and_a_crash_does_not_lose_it() {
                 fs::copy(file.path(), crashed.path().join(file.file_name())).unwrap();
             }
         });
-        let mut again = SnapshotFolder::of(crashed.path()).store().moving(|| {
+        let mut again = SnapshotFolder::new(crashed.path()).store().while_moving_lists(|| {
             let mut again = Rig::with(on_host(true), crashed.path());
             again.machine.make_durable().unwrap();
             again
@@ -113,8 +113,8 @@ fn entries_go_on_while_a_state_is_unwritten_and_a_crash_does_not_lose_it() {
 #[test]
 fn a_rollback_does_not_wait_for_the_thread_that_writes_its_state() {
     let mut rig = filled(true);
-    let folder = SnapshotFolder::of(&rig.dir);
-    folder.store().moving(|| {
+    let folder = SnapshotFolder::new(&rig.dir);
+    folder.store().while_moving_lists(|| {
         migrate(&mut rig);
         while !folder.store().is_busy() {
             std::thread::yield_now();
@@ -129,7 +129,7 @@ fn a_rollback_does_not_wait_for_the_thread_that_writes_its_state() {
 fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
     let mut rig = filled(true);
     migrate(&mut rig);
-    let folder = SnapshotFolder::of(&rig.dir);
+    let folder = SnapshotFolder::new(&rig.dir);
     let chunks = rig.dir.join("states/chunks-1");
     let info = folder.take(&rig.reader, 0).unwrap().unwrap();
     folder.complete(&info).unwrap();
@@ -139,7 +139,7 @@ fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
         fs::write(&chunks, bytes).unwrap();
     };
     let check = |rig: &Rig| {
-        folder.check(&rig.reader, 0..usize::MAX, &|| false).map(|it| (it.mended, it.needs_snapshot)).unwrap()
+        folder.scrub(&rig.reader, 0..usize::MAX, &|| false).map(|it| (it.mended, it.needs_snapshot)).unwrap()
     };
     damage();
     assert_eq!([check(&rig), check(&rig)], [(1, false), (0, false)]);
@@ -152,7 +152,7 @@ fn a_damaged_chunk_is_mended_from_the_database_as_long_as_that_has_it() {
     assert_eq!(folder.take(&rig.reader, 0).unwrap_err().kind, FaultKind::Damaged);
     let without = folder.take_undamaged(&rig.reader, 0).unwrap().unwrap();
     assert!(rig.reader.lacks_kept_state().unwrap() && folder.is_undamaged(&without) && !folder.is_undamaged(&info));
-    assert!(rig.reader.alarms()[0].ends_with("was damaged, and is lost"));
+    assert!(rig.reader.warnings()[0].ends_with("was damaged, and is lost"));
     folder.complete(&without).unwrap();
     assert_eq!(check(&rig), (0, false), "the loss is known");
     assert_eq!(folder.list().unwrap(), [without], "no trial begins at the damaged one");
@@ -163,7 +163,7 @@ fn a_rebuilt_machine_shares_no_chunk_that_was_not_checked() {
     let rig = filled(true);
     let same = filled(true);
     rig.take();
-    let folder = SnapshotFolder::of(&rig.dir);
+    let folder = SnapshotFolder::new(&rig.dir);
     fs::write(rig.dir.join("states/chunks-1"), vec![1; 4 << 20]).unwrap();
     folder.set_database_aside().unwrap();
     assert_eq!(folder.rebuild(1).unwrap(), None);
@@ -199,7 +199,7 @@ fn damaged_twice() -> (tempfile::TempDir, u64) {
     }
     let mut rig = filled(true);
     migrate(&mut rig);
-    let snapshots = SnapshotFolder::of(&rig.dir);
+    let snapshots = SnapshotFolder::new(&rig.dir);
     let info = snapshots.take(&rig.reader, 0).unwrap().unwrap();
     snapshots.complete(&info).unwrap();
     let folder = tempfile::tempdir().unwrap();
@@ -216,7 +216,7 @@ fn damaged_twice() -> (tempfile::TempDir, u64) {
 fn a_rebuild_takes_chunks_from_the_old_database_wherever_it_was_killed() {
     for moved in [&[][..], &["machine.db"], &["machine.db", "machine.db-wal"]] {
         let (folder, index) = damaged_twice();
-        let snapshots = SnapshotFolder::of(folder.path());
+        let snapshots = SnapshotFolder::new(folder.path());
         let damaged = folder.path().join("damaged");
         fs::create_dir(&damaged).unwrap();
         moved.iter().for_each(|name| fs::rename(folder.path().join(name), damaged.join(name)).unwrap());
@@ -232,7 +232,7 @@ fn a_rebuild_takes_chunks_from_the_old_database_wherever_it_was_killed() {
 #[test]
 fn old_databases_stay_until_a_rebuild_succeeds() {
     let (folder, index) = damaged_twice();
-    let snapshots = SnapshotFolder::of(folder.path());
+    let snapshots = SnapshotFolder::new(folder.path());
     let damaged = folder.path().join("damaged");
     let later =
         || (1..=4).filter(|number| damaged.join(format!("later-{number}/machine.db")).exists()).collect::<Vec<_>>();

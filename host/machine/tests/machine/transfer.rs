@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use telegraft_machine::{Image, Images, SnapshotFolder, in_files};
+use telegraft_machine::{Image, MachineImages, SnapshotFolder, encode_snapshot_info};
 use telegraft_ports::{Machine as _, MachineFault};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::{ConfState, Snapshot, SnapshotMeta};
@@ -11,19 +11,19 @@ use crate::probe::Rig;
 
 /// A snapshot on its way to another machine.
 #[derive(Clone)]
-pub struct Taken {
+pub struct SnapshotInTransit {
     pub meta: SnapshotMeta,
     /// The name and the content of each file. The database is the first.
     pub files: Vec<(String, Vec<u8>)>,
 }
 
-impl Taken {
+impl SnapshotInTransit {
     pub fn database(&self) -> &[u8] {
         &self.files[0].1
     }
 
     /// The same snapshot with another database.
-    pub fn with(&self, database: impl Into<Vec<u8>>) -> Taken {
+    pub fn with(&self, database: impl Into<Vec<u8>>) -> SnapshotInTransit {
         let mut changed = self.clone();
         changed.files[0].1 = database.into();
         changed
@@ -37,7 +37,7 @@ impl Taken {
 
     /// What a Raft message has of this snapshot.
     pub fn announced(&self) -> Snapshot {
-        Snapshot { meta: self.meta.clone(), data: in_files(&self.info()) }
+        Snapshot { meta: self.meta.clone(), data: encode_snapshot_info(&self.info()) }
     }
 }
 
@@ -49,18 +49,18 @@ pub fn content(image: &dyn Image) -> Vec<u8> {
 
 impl Rig {
     /// Takes a snapshot of the state that reads see. Its files are whole databases, as an older release sends them.
-    pub fn take(&self) -> Taken {
-        let Taken { meta, .. } = self.take_as_sent();
-        let Images { database, kept, .. } =
-            Images::of_snapshot(&SnapshotFolder::of(&self.dir), meta.index).expect("its images");
+    pub fn take(&self) -> SnapshotInTransit {
+        let SnapshotInTransit { meta, .. } = self.take_as_sent();
+        let MachineImages { database, kept, .. } =
+            MachineImages::of_snapshot(&SnapshotFolder::new(&self.dir), meta.index).expect("its images");
         let kept = kept.into_iter().map(|(at, image)| (format!("kept-{at}.db"), image.expect("no lost state")));
         let images = [("machine.db".to_owned(), database)].into_iter().chain(kept);
-        Taken { meta, files: images.map(|(name, image)| (name, content(&*image))).collect() }
+        SnapshotInTransit { meta, files: images.map(|(name, image)| (name, content(&*image))).collect() }
     }
 
     /// The same, with the files that this host would send.
-    pub fn take_as_sent(&self) -> Taken {
-        let folder = SnapshotFolder::of(&self.dir);
+    pub fn take_as_sent(&self) -> SnapshotInTransit {
+        let folder = SnapshotFolder::new(&self.dir);
         let info = folder.take(&self.reader, 0).expect("a snapshot").expect("nothing in its way");
         let read = |name: &str| content(&*folder.open(info.index, name).expect("its file"));
         let files = info.files.iter().map(|file| (file.name.clone(), read(&file.name))).collect();
@@ -71,12 +71,12 @@ impl Rig {
             learners_next: vec![6],
             auto_leave: true,
         };
-        Taken { meta: SnapshotMeta { conf_state, index: info.index, term: u64::MAX - 1 }, files }
+        SnapshotInTransit { meta: SnapshotMeta { conf_state, index: info.index, term: u64::MAX - 1 }, files }
     }
 
     /// Lets the files of a snapshot arrive, and the machine check them.
-    pub fn receive(&self, taken: &Taken) -> Result<(), MachineFault> {
-        let folder = SnapshotFolder::of(&self.dir);
+    pub fn receive(&self, taken: &SnapshotInTransit) -> Result<(), MachineFault> {
+        let folder = SnapshotFolder::new(&self.dir);
         let mut paths = Vec::new();
         for (name, content) in &taken.files {
             let path = folder.incoming(name).ok_or_else(|| MachineFault::new("no snapshot has such a file"))?;
@@ -88,7 +88,7 @@ impl Rig {
     }
 
     /// Receives a snapshot and restores it.
-    pub fn restore(&mut self, taken: &Taken) -> Result<(), MachineFault> {
+    pub fn restore(&mut self, taken: &SnapshotInTransit) -> Result<(), MachineFault> {
         self.receive(taken)?;
         self.machine.restore(&taken.announced())
     }

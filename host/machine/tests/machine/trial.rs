@@ -20,19 +20,19 @@ use telegraft_raft::{Index, MemStorage};
 use crate::probe::{PROBE, Probe, Rig, activation, call, command, compiler, entry, message, whole, with_session};
 
 /// A machine whose entries are also kept in a log.
-pub struct Logged {
+pub struct LoggedRig {
     pub rig: Rig,
     pub log: MemStorage,
 }
 
-impl Logged {
-    pub fn empty() -> Logged {
-        Logged { rig: Rig::empty(), log: MemStorage::new() }
+impl LoggedRig {
+    pub fn empty() -> LoggedRig {
+        LoggedRig { rig: Rig::empty(), log: MemStorage::new() }
     }
 
     /// A machine with the probe active, at index 2.
-    pub fn probe() -> Logged {
-        let mut logged = Logged::empty();
+    pub fn probe() -> LoggedRig {
+        let mut logged = LoggedRig::empty();
         logged.install(&PROBE);
         logged
     }
@@ -146,7 +146,7 @@ fn risen() -> Probe {
 
 #[test]
 fn a_dry_run_tells_what_the_activation_would_do_and_does_none_of_it() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=3).for_each(|k| logged.insert(k));
     let before = logged.fingerprint();
 
@@ -174,7 +174,7 @@ fn a_dry_run_tells_what_the_activation_would_do_and_does_none_of_it() {
 
 #[test]
 fn a_dry_run_of_a_name_that_is_new_runs_init_and_tells_what_it_creates() {
-    let logged = Logged::probe();
+    let logged = LoggedRig::probe();
     let other = Probe { name: "other", init: ["CREATE TABLE o(a)", "INSERT INTO o VALUES(?1)"], ..PROBE };
     let did = logged.dry_run(&other).unwrap().activation;
     assert_eq!((did.from_schema, did.init_runs, did.refused), (None, true, None));
@@ -184,12 +184,12 @@ fn a_dry_run_of_a_name_that_is_new_runs_init_and_tells_what_it_creates() {
     );
     assert_eq!(did.table_changes["o"].inserted, 1);
     // A machine that never had a module can be tried on too.
-    assert_eq!(Logged::empty().dry_run(&other).unwrap().activation.refused, None);
+    assert_eq!(LoggedRig::empty().dry_run(&other).unwrap().activation.refused, None);
 }
 
 #[test]
 fn a_dry_run_of_the_same_layout_runs_no_init() {
-    let logged = Logged::probe();
+    let logged = LoggedRig::probe();
     let did = logged.dry_run(&other()).unwrap().activation;
     assert_eq!((did.from_schema, did.init_runs, did.refused.as_ref()), (Some(1), false, None));
     assert!(did.schema_changes.is_empty() && did.table_changes.is_empty(), "{did:?}");
@@ -197,7 +197,7 @@ fn a_dry_run_of_the_same_layout_runs_no_init() {
 
 #[test]
 fn a_dry_run_gives_the_reason_for_which_an_activation_would_be_refused() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     logged.insert(1);
     let before = logged.fingerprint();
     let refusal = |probe: &Probe| logged.dry_run(probe).unwrap().activation;
@@ -229,7 +229,7 @@ fn a_dry_run_gives_the_reason_for_which_an_activation_would_be_refused() {
 
 #[test]
 fn a_dry_run_is_held_to_the_machines_limits() {
-    let logged = Logged::probe();
+    let logged = LoggedRig::probe();
     let slow = Candidate {
         limits: Some(Limits { fuel: 100, ..Limits::default() }),
         ..candidate(&Probe { name: "slow", ..PROBE })
@@ -245,7 +245,7 @@ fn a_dry_run_is_held_to_the_machines_limits() {
 
 #[test]
 fn a_rehearsal_of_the_same_code_finds_no_difference() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=40).for_each(|k| logged.insert(k));
     let mut outcomes = Vec::new();
     for k in 41..=60_u32 {
@@ -290,7 +290,7 @@ fn a_rehearsal_of_the_same_code_finds_no_difference() {
 
 #[test]
 fn a_rehearsal_shows_each_difference_and_no_other() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=9).for_each(|k| logged.insert(k));
     let mut expected = Vec::new();
     for k in 10..=200_u32 {
@@ -328,7 +328,7 @@ fn a_rehearsal_shows_each_difference_and_no_other() {
 
 #[test]
 fn a_rehearsal_migrates_the_state_from_before_the_commands() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=10).for_each(|k| logged.insert(k));
     logged.one(call("query", "SELECT count(*) FROM t")).unwrap();
     let (report, differences) = logged.rehearse(&risen(), 4).unwrap();
@@ -347,9 +347,9 @@ fn a_rehearsal_migrates_the_state_from_before_the_commands() {
 
 #[test]
 fn a_rehearsal_that_cannot_be_says_why() {
-    let empty = Logged::empty();
+    let empty = LoggedRig::empty();
     assert!(matches!(empty.rehearse(&other(), 1), Err(TrialError::NoModule)));
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     assert!(matches!(logged.rehearse(&other(), 1), Err(TrialError::NoCommands { since: 2 })));
     (1..=9).for_each(|k| logged.insert(k));
     logged.log.compact(5).unwrap();
@@ -360,7 +360,7 @@ fn a_rehearsal_that_cannot_be_says_why() {
 
 #[test]
 fn a_trial_whose_caller_is_gone_ends_and_leaves_nothing() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     (1..=200).for_each(|k| logged.insert(k));
     let folder = logged.folder();
     let compiler = compiler();
@@ -392,7 +392,7 @@ fn a_trial_whose_caller_is_gone_ends_and_leaves_nothing() {
 
 #[test]
 fn apply_continues_beside_trials() {
-    let mut logged = Logged::probe();
+    let mut logged = LoggedRig::probe();
     for k in 1..=30_u32 {
         let sql = format!(
             "INSERT INTO t SELECT {k} * 1000 + value, hex(zeroblob(500)) || value || ' {k}' FROM json_each('[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20]')"

@@ -75,11 +75,11 @@ impl Storage for Disk {
     }
 }
 
-type Answers = Rc<Given>;
+type Answers = Rc<ReceivedAnswers>;
 
 /// The answers that clients received.
 #[derive(Default)]
-struct Given {
+struct ReceivedAnswers {
     writes: RefCell<Vec<(u32, WriteOutcome)>>,
     reads: RefCell<Vec<(u32, ReadOutcome)>>,
 }
@@ -97,14 +97,14 @@ impl Responder for Client {
 
 /// The work that a node has requested and that is not done yet.
 #[derive(Default)]
-struct Asked {
+struct RequestedWork {
     messages: Vec<Message>,
     writes: VecDeque<LogWrite>,
     applies: VecDeque<Vec<Entry>>,
     restores: VecDeque<Snapshot>,
 }
 
-impl Ports for Asked {
+impl Ports for RequestedWork {
     fn send(&mut self, message: Message) {
         self.messages.push(message);
     }
@@ -125,7 +125,7 @@ const NOW: Duration = Duration::ZERO;
 /// A member of the group, with the work that it has requested and its disk.
 struct Member {
     node: Node<Disk, Client>,
-    work: Asked,
+    work: RequestedWork,
     disk: Disk,
 }
 
@@ -161,7 +161,7 @@ impl World {
                 quiesce_after_ticks: Some(5),
                 incarnation: id,
             };
-            (id, Member { node: Node::new(raft, 0, config), work: Asked::default(), disk })
+            (id, Member { node: Node::new(raft, 0, config), work: RequestedWork::default(), disk })
         };
         Self {
             nodes: (1..=3).map(node).collect(),
@@ -523,7 +523,7 @@ fn a_change_that_the_log_already_has_is_not_applied_again() {
         incarnation: 1,
     };
     let mut node: Node<_, Client> = Node::new(raft, 1, config);
-    let mut work = Asked::default();
+    let mut work = RequestedWork::default();
     node.turn(NOW, [], &mut work).unwrap();
     assert_eq!(work.applies.len(), 1, "the machine still gets the entry");
     assert_eq!(work.writes.len(), 0);

@@ -70,7 +70,7 @@ pub enum Pressure {
 
 /// An event in the life of an entry that takes much memory. See [`Budget::watch_entries`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Growth {
+pub enum LargeEntryEvent {
     /// The entry has taken so much memory that the system may kill the process for it.
     Large,
     /// The call of an entry that was reported as `Large` has ended.
@@ -80,16 +80,16 @@ pub enum Growth {
 }
 
 /// The state that all running calls of a budget share.
-pub(super) struct Calls {
+pub(super) struct SharedCallState {
     /// The bytes of the one call that may grow beyond the share of [`Holder::Running`]; `None` if no call does.
-    pub(super) beyond: Mutex<Option<u64>>,
+    pub(super) overdraft_bytes: Mutex<Option<u64>>,
     /// The function that is told about large entries.
-    pub(super) watcher: OnceLock<fn(Growth)>,
+    pub(super) watcher: OnceLock<fn(LargeEntryEvent)>,
 }
 
-impl Calls {
+impl SharedCallState {
     const fn new() -> Self {
-        Self { beyond: Mutex::new(None), watcher: OnceLock::new() }
+        Self { overdraft_bytes: Mutex::new(None), watcher: OnceLock::new() }
     }
 }
 
@@ -100,8 +100,8 @@ pub struct Budget {
     used: AtomicU64,
     held: [AtomicU64; Holder::ALL.len()],
     /// Whether a cache has found no room since the last call of [`Budget::wants_room`].
-    is_wanted: AtomicBool,
-    pub(super) calls: Calls,
+    is_room_wanted: AtomicBool,
+    pub(super) calls: SharedCallState,
 }
 
 impl Budget {
@@ -110,8 +110,8 @@ impl Budget {
             total: AtomicU64::new(1 << 50),
             used: AtomicU64::new(0),
             held: [const { AtomicU64::new(0) }; Holder::ALL.len()],
-            is_wanted: AtomicBool::new(false),
-            calls: Calls::new(),
+            is_room_wanted: AtomicBool::new(false),
+            calls: SharedCallState::new(),
         }
     }
 
@@ -167,31 +167,31 @@ impl Budget {
     }
 
     /// Returns a reservation of 0 bytes in a holder's share, which can be resized later.
-    pub fn part(&'static self, holder: Holder) -> Held {
-        Held { budget: self, holder, bytes: 0 }
+    pub fn empty_reservation(&'static self, holder: Holder) -> MemoryReservation {
+        MemoryReservation { budget: self, holder, bytes: 0 }
     }
 
     /// Reserves bytes for a cache; `None` if the holder has no room for them.
-    pub fn cache(&'static self, holder: Holder, bytes: u64) -> Option<Held> {
-        let mut held = self.part(holder);
+    pub fn reserve_for_cache(&'static self, holder: Holder, bytes: u64) -> Option<MemoryReservation> {
+        let mut held = self.empty_reservation(holder);
         held.try_set(bytes).then_some(held)
     }
 
     /// Whether idle caches should free their memory: because another cache has found no room since the last call, or
     /// because the host is short of memory.
     pub fn wants_room(&self) -> bool {
-        self.is_wanted.swap(false, Relaxed) || self.pressure() >= Pressure::Shrink
+        self.is_room_wanted.swap(false, Relaxed) || self.pressure() >= Pressure::Shrink
     }
 }
 
 /// Bytes that count for a holder until this is dropped.
-pub struct Held {
+pub struct MemoryReservation {
     budget: &'static Budget,
     holder: Holder,
     bytes: u64,
 }
 
-impl Held {
+impl MemoryReservation {
     /// Resizes the reservation to `bytes`, whether or not they fit into the holder's share.
     pub fn set(&mut self, bytes: u64) {
         self.budget.count(self.holder, bytes);
@@ -212,13 +212,13 @@ impl Held {
         if fits {
             self.set(bytes)
         } else {
-            budget.is_wanted.store(true, Relaxed)
+            budget.is_room_wanted.store(true, Relaxed)
         }
         fits
     }
 }
 
-impl Drop for Held {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.budget.release(self.holder, self.bytes);
     }
@@ -232,9 +232,11 @@ mod tests {
     fn a_cache_keeps_to_its_share_and_shrinks_before_anything_waits() {
         static BUDGET: Budget = Budget::new();
         BUDGET.set_total(512 * MIB);
-        let mut first = BUDGET.cache(Holder::Writers, 30 * MIB).unwrap();
-        assert!(!BUDGET.wants_room() && BUDGET.cache(Holder::Writers, 3 * MIB).is_none() && BUDGET.wants_room());
-        assert!(first.try_set(32 * MIB) && BUDGET.cache(Holder::Readers, MIB).is_some());
+        let mut first = BUDGET.reserve_for_cache(Holder::Writers, 30 * MIB).unwrap();
+        assert!(
+            !BUDGET.wants_room() && BUDGET.reserve_for_cache(Holder::Writers, 3 * MIB).is_none() && BUDGET.wants_room()
+        );
+        assert!(first.try_set(32 * MIB) && BUDGET.reserve_for_cache(Holder::Readers, MIB).is_some());
         BUDGET.set_used(256 * MIB);
         assert!(BUDGET.pressure() == Pressure::Shrink && !first.try_set(32 * MIB) && first.try_set(8 * MIB));
         BUDGET.set_used(384 * MIB);

@@ -8,6 +8,6 @@ mod budget;
 mod running;
 
 pub use self::{
-    budget::{Budget, Growth, HOST, Held, Holder, Pressure},
-    running::{Running, Task, grow, shrink},
+    budget::{Budget, HOST, Holder, LargeEntryEvent, MemoryReservation, Pressure},
+    running::{CallMemoryGuard, TaskKind, grow, shrink},
 };

@@ -1,5 +1,5 @@
 //! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before
-//! it takes more. Calls grow within the share of [`Holder::Running`]. If all of them waited for that share, none would
+//! it takes more. Calls grow within the share of [`Holder::CallMemoryGuard`]. If all of them waited for that share, none would
 //! ever finish. So one call at a time may *overdraw* the share. That call waits only once, for the caches to shrink.
 
 use std::{
@@ -9,21 +9,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::budget::{Budget, Growth, Holder, MIB, Pressure};
+use super::budget::{Budget, Holder, LargeEntryEvent, MIB, Pressure};
 
 /// Bytes up to which a call never waits.
-const SMALL_BYTES: u64 = 8 * MIB;
+const SMALL_CALL_BYTES: u64 = 8 * MIB;
 /// Bytes from which an entry is suspected if the process is killed, unless the budget is small.
-const SUSPECT_BYTES: u64 = 128 * MIB;
+const LARGE_ENTRY_BYTES: u64 = 128 * MIB;
 /// How long a read waits for memory before it fails, and how long an overdrawing call waits for caches to shrink. A
 /// read that waits keeps its thread from other reads.
-const PATIENCE: Duration = Duration::from_secs(2);
+const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a call that waits looks for memory. Nothing tells it when the process shrinks.
-const INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a thread runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Task {
+pub enum TaskKind {
     /// An entry, which waits as long as it must.
     Entry,
     /// A read, which may fail.
@@ -34,14 +34,14 @@ pub enum Task {
 #[derive(Clone, Copy)]
 struct Call {
     budget: &'static Budget,
-    task: Task,
+    task: TaskKind,
     bytes: u64,
     /// Whether this is the one call that may overdraw the share.
-    is_beyond: bool,
+    is_overdrawing: bool,
     /// Whether the call has grown enough to count as large. For an entry, the watcher has then been told.
     is_large: bool,
     /// Whether the call has already waited its full time for the caches to shrink.
-    has_paused: bool,
+    has_waited_for_caches: bool,
 }
 
 thread_local! {
@@ -49,21 +49,28 @@ thread_local! {
 }
 
 /// While this guard exists, [`grow`] on this thread counts for one call. Dropping it releases the call's bytes.
-pub struct Running {
+pub struct CallMemoryGuard {
     /// False if the guard is nested in another one. All bytes then count for the outer call.
     is_outermost: bool,
     /// Keeps the guard on its thread, because the call's state is thread-local.
-    of_thread: PhantomData<*const ()>,
+    not_send: PhantomData<*const ()>,
 }
 
 impl Budget {
     /// Begins a call on this thread, unless it is in one.
-    pub fn run(&'static self, task: Task) -> Running {
+    pub fn begin_call(&'static self, task: TaskKind) -> CallMemoryGuard {
         let is_outermost = CALL.get().is_none();
         if is_outermost {
-            CALL.set(Some(Call { budget: self, task, bytes: 0, is_beyond: false, is_large: false, has_paused: false }));
+            CALL.set(Some(Call {
+                budget: self,
+                task,
+                bytes: 0,
+                is_overdrawing: false,
+                is_large: false,
+                has_waited_for_caches: false,
+            }));
         }
-        Running { is_outermost, of_thread: PhantomData }
+        CallMemoryGuard { is_outermost, not_send: PhantomData }
     }
 
     /// The most that one call gets, in bytes.
@@ -73,15 +80,15 @@ impl Budget {
 
     /// Registers the function that is told about large entries. It is called on the entry's thread. Only the first
     /// registration counts.
-    pub fn watch_entries(&self, watcher: fn(Growth)) {
+    pub fn watch_entries(&self, watcher: fn(LargeEntryEvent)) {
         self.calls.watcher.get_or_init(|| watcher);
     }
 }
 
 impl Call {
     /// Passes an event to the budget's watcher, if this call is an entry.
-    fn tell(self, growth: Growth) {
-        if let (Task::Entry, Some(watcher)) = (self.task, self.budget.calls.watcher.get()) {
+    fn notify_watcher(self, growth: LargeEntryEvent) {
+        if let (TaskKind::Entry, Some(watcher)) = (self.task, self.budget.calls.watcher.get()) {
             watcher(growth);
         }
     }
@@ -90,12 +97,12 @@ impl Call {
     /// if this call may overdraw the share, because it does already or no other call does.
     fn try_take(&mut self, more: u64) -> bool {
         let budget = self.budget;
-        let mut overdraft_bytes = budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut overdraft_bytes = budget.calls.overdraft_bytes.lock().unwrap_or_else(PoisonError::into_inner);
         // The bytes of the overdrawing call do not count against the share of the others.
         let bytes_in_share = budget.held(Holder::Running).saturating_sub(overdraft_bytes.unwrap_or(0));
         let fits = bytes_in_share + more <= budget.share(Holder::Running) && budget.pressure() < Pressure::Wait;
-        self.is_beyond |= !fits && overdraft_bytes.is_none();
-        if self.is_beyond {
+        self.is_overdrawing |= !fits && overdraft_bytes.is_none();
+        if self.is_overdrawing {
             *overdraft_bytes = Some(self.bytes + more);
         } else if !fits {
             return false;
@@ -107,29 +114,29 @@ impl Call {
     /// Takes `more` bytes, and waits for them if necessary. Returns false if the call would exceed the maximum for one
     /// call, or if it is a read and has waited too long. An entry waits as long as it must.
     fn take(&mut self, more: u64) -> bool {
-        if self.bytes + more <= SMALL_BYTES {
+        if self.bytes + more <= SMALL_CALL_BYTES {
             self.budget.count(Holder::Running, more);
             return true;
         }
         if self.bytes + more > self.budget.call_bytes_max() {
-            self.tell(Growth::Refused);
+            self.notify_watcher(LargeEntryEvent::Refused);
             return false;
         }
         let started_at = Instant::now();
         // Nothing else holds back the overdrawing call, so under the highest pressure it gives the caches time to
         // shrink. When that time is up, an entry continues, and a read fails.
-        while self.is_beyond && !self.has_paused && self.budget.pressure() == Pressure::Refuse {
-            self.has_paused = started_at.elapsed() >= PATIENCE;
-            if self.has_paused && self.task == Task::Read {
+        while self.is_overdrawing && !self.has_waited_for_caches && self.budget.pressure() == Pressure::Refuse {
+            self.has_waited_for_caches = started_at.elapsed() >= MEMORY_WAIT_TIMEOUT;
+            if self.has_waited_for_caches && self.task == TaskKind::Read {
                 return false;
             }
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         while !self.try_take(more) {
-            if self.task == Task::Read && started_at.elapsed() >= PATIENCE {
+            if self.task == TaskKind::Read && started_at.elapsed() >= MEMORY_WAIT_TIMEOUT {
                 return false;
             }
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         true
     }
@@ -144,9 +151,9 @@ pub fn grow(more: u64) -> bool {
         return false;
     }
     call.bytes += more;
-    if !call.is_large && call.bytes >= SUSPECT_BYTES.min(call.budget.total() / 4) {
+    if !call.is_large && call.bytes >= LARGE_ENTRY_BYTES.min(call.budget.total() / 4) {
         call.is_large = true;
-        call.tell(Growth::Large);
+        call.notify_watcher(LargeEntryEvent::Large);
     }
     CALL.set(Some(call));
     true
@@ -158,21 +165,22 @@ pub fn shrink(less: u64) {
     let less = less.min(call.bytes);
     call.bytes -= less;
     call.budget.release(Holder::Running, less);
-    if call.is_beyond {
-        call.is_beyond = call.bytes > SMALL_BYTES;
-        *call.budget.calls.beyond.lock().unwrap_or_else(PoisonError::into_inner) = call.is_beyond.then_some(call.bytes);
+    if call.is_overdrawing {
+        call.is_overdrawing = call.bytes > SMALL_CALL_BYTES;
+        *call.budget.calls.overdraft_bytes.lock().unwrap_or_else(PoisonError::into_inner) =
+            call.is_overdrawing.then_some(call.bytes);
     }
     CALL.set(Some(call));
 }
 
-impl Drop for Running {
+impl Drop for CallMemoryGuard {
     fn drop(&mut self) {
         if self.is_outermost {
             shrink(u64::MAX);
             if let Some(call) = CALL.take()
                 && call.is_large
             {
-                call.tell(Growth::Ended);
+                call.notify_watcher(LargeEntryEvent::Ended);
             }
         }
     }
@@ -191,18 +199,18 @@ mod tests {
         let other = |task, bytes| {
             let (tell, told) = mpsc::channel();
             thread::spawn(move || {
-                let running = BUDGET.run(task);
+                let running = BUDGET.begin_call(task);
                 let has_grown = grow(bytes);
                 drop(running);
                 tell.send(has_grown)
             });
             told
         };
-        let first = BUDGET.run(Task::Entry);
+        let first = BUDGET.begin_call(TaskKind::Entry);
         assert!(grow(300 * MIB) && !grow(21 * MIB));
-        assert!(other(Task::Read, 64 * MIB).recv().unwrap());
-        let entry = other(Task::Entry, 65 * MIB);
-        assert!(!other(Task::Read, 65 * MIB).recv().unwrap() && entry.try_recv().is_err());
+        assert!(other(TaskKind::Read, 64 * MIB).recv().unwrap());
+        let entry = other(TaskKind::Entry, 65 * MIB);
+        assert!(!other(TaskKind::Read, 65 * MIB).recv().unwrap() && entry.try_recv().is_err());
         drop(first);
         assert!(entry.recv().unwrap());
         assert_eq!(BUDGET.held(Holder::Running), 0);

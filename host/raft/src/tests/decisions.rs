@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::{
-    AppendTicket, CatchUp, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, Error, HardState, Index,
-    MemStorage, Message, MessageKind, ProgressState, ProposeError, Raft, ReadState, Ready, Role, Snapshot,
+    AppendTicket, CatchUpLimit, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, Error, HardState,
+    Index, MemStorage, Message, MessageKind, ProgressState, ProposeError, Raft, ReadState, Ready, Role, Snapshot,
     SnapshotMeta, StepError, Storage, StorageError, Term,
 };
 
@@ -107,7 +107,7 @@ fn a_learner_that_is_behind_gets_no_more_than_the_limit() {
     settle(&mut raft);
     let term = raft.term();
     let mut sent_after = |limit: Option<u64>, answer: Message| {
-        raft.limit_catch_up(limit.map(|bytes_max| CatchUp { bytes_max, by_snapshot: false, is_paused: false }));
+        raft.limit_catch_up(limit.map(|bytes_max| CatchUpLimit { bytes_max, by_snapshot: false, is_paused: false }));
         let to = answer.from;
         raft.step(answer).unwrap();
         let appends = settle(&mut raft).into_iter().filter(|message| message.to == to);
@@ -137,7 +137,7 @@ fn a_learner_whose_catching_up_is_paused_gets_no_snapshot() {
     raft.storage_mut().set_snapshot(Snapshot { meta, data: Bytes::new() });
     raft.storage_mut().compact(last).unwrap();
     let mut sent_after = |is_paused, answer| -> Vec<MessageKind> {
-        raft.limit_catch_up(Some(CatchUp { bytes_max: 0, by_snapshot: false, is_paused }));
+        raft.limit_catch_up(Some(CatchUpLimit { bytes_max: 0, by_snapshot: false, is_paused }));
         raft.step(answer).unwrap();
         settle(&mut raft).iter().filter(|message| message.to == 4).map(|message| message.kind).collect()
     };
@@ -348,7 +348,7 @@ fn a_silent_member_gets_no_snapshot_and_a_heard_one_does() {
     raft.storage_mut().set_snapshot(Snapshot { meta, data: Bytes::new() });
     raft.storage_mut().compact(4).unwrap();
     raft.report_unreachable(3);
-    assert!(!raft.try_append(3, true));
+    assert!(!raft.maybe_send_append(3, true));
     let answer = from(3, MessageKind::AppendResponse, raft.term());
     raft.step(Message { reject: true, index: 3, ..answer }).unwrap();
     assert_eq!(raft.status().progress[&3].state, ProgressState::Snapshot);
@@ -408,9 +408,9 @@ fn a_log_without_its_committed_entries_does_not_start() {
 }
 
 /// A disk whose entries cannot be read.
-struct Broken(MemStorage);
+struct UnreadableStorage(MemStorage);
 
-impl Storage for Broken {
+impl Storage for UnreadableStorage {
     fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
         self.0.initial_state()
     }
@@ -435,7 +435,7 @@ impl Storage for Broken {
 fn a_log_that_cannot_be_read_stops_the_node() {
     let mut log = storage(3, &[1, 1]);
     log.set_hard_state(HardState { term: 1, vote: 0, commit: 2 });
-    let mut raft = Raft::new(config(), Broken(log)).unwrap();
+    let mut raft = Raft::new(config(), UnreadableStorage(log)).unwrap();
     assert!(raft.ready().committed_entries.is_empty());
     assert!(matches!(raft.fault(), Some(StorageError::Other(error)) if error.to_string() == "input/output error"));
     assert_eq!(raft.step(from(2, MessageKind::Heartbeat, 1)), Err(StepError::Stopped));
@@ -452,7 +452,7 @@ fn public_types_can_be_sent_to_another_thread() {
 }
 
 /// A voter that has given up its log, and is in the group again with the beginning of the log, in which it still votes.
-fn returned(terms: &[Term]) -> Raft<MemStorage> {
+fn returned_voter(terms: &[Term]) -> Raft<MemStorage> {
     let config = Config { given_up: (3, 5), ..config() };
     let mut storage = storage(3, terms);
     storage.set_hard_state(HardState { term: 4, vote: 0, commit: 0 });
@@ -462,7 +462,7 @@ fn returned(terms: &[Term]) -> Raft<MemStorage> {
 #[test]
 fn a_node_that_gave_up_its_log_elects_no_leader_without_those_entries() {
     for (log_term, index, granted) in [(2, 9, false), (3, 4, false), (3, 5, true), (4, 1, true)] {
-        let mut raft = returned(&[1]);
+        let mut raft = returned_voter(&[1]);
         raft.step(Message { log_term, index, ..from(2, MessageKind::Vote, 5) }).unwrap();
         let answers = settle(&mut raft);
         assert!(matches!(&answers[..], [answer] if answer.reject != granted), "{log_term} {index}: {answers:?}");
@@ -472,7 +472,7 @@ fn a_node_that_gave_up_its_log_elects_no_leader_without_those_entries() {
 #[test]
 fn a_node_that_gave_up_its_log_does_not_lead_before_it_has_those_entries() {
     for (terms, stands) in [(&[1, 1, 3, 3][..], false), (&[1, 1, 3, 3, 3], true), (&[1, 4], true)] {
-        let mut raft = returned(terms);
+        let mut raft = returned_voter(terms);
         raft.campaign();
         assert_eq!(raft.role() == Role::Candidate, stands, "{terms:?}");
     }

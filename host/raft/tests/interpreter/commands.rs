@@ -16,14 +16,14 @@ use telegraft_raft::{
     Snapshot, Storage,
 };
 
-use super::Machine;
+use super::ScriptRunner;
 use super::confchange::read_changes;
 use super::datadriven::{Argument, Directive, ScriptError};
 use super::environment::{Environment, PROPOSAL_DROPPED, Recipient};
 use super::node::Envelope;
 use super::print;
 
-impl Machine for Environment {
+impl ScriptRunner for Environment {
     fn run(&mut self, directive: &Directive) -> Result<String, ScriptError> {
         match directive.command.as_str() {
             "add-nodes" => self.add_nodes(directive),

@@ -8,7 +8,7 @@ use telegraft_raft::{
     Changer, ConfChangeKind, ConfChangeSingle, Configuration, Index, PeerProgress, Progress, ProgressMap,
 };
 
-use super::Machine;
+use super::ScriptRunner;
 use super::datadriven::{Directive, ScriptError};
 use super::print;
 
@@ -20,7 +20,7 @@ pub struct Changes {
     last_index: Index,
 }
 
-impl Machine for Changes {
+impl ScriptRunner for Changes {
     fn run(&mut self, directive: &Directive) -> Result<String, ScriptError> {
         let changes = read_changes(directive)?;
         let mut auto_leave = false;

@@ -112,14 +112,18 @@ impl Environment {
             if positions.len() == 1 {
                 work(self, *at)?;
             } else {
-                self.under(&format!("> {} {heading}", at + 1), |env| work(env, *at))?;
+                self.under_heading(&format!("> {} {heading}", at + 1), |env| work(env, *at))?;
             }
         }
         Ok(())
     }
 
     /// Runs `work` with its output indented below a heading.
-    fn under(&mut self, heading: &str, work: impl FnOnce(&mut Self) -> Result<(), String>) -> Result<(), String> {
+    fn under_heading(
+        &mut self,
+        heading: &str,
+        work: impl FnOnce(&mut Self) -> Result<(), String>,
+    ) -> Result<(), String> {
         self.output.print(heading);
         self.output.depth += 1;
         let result = work(self);
@@ -297,7 +301,7 @@ impl Environment {
             for at in positions {
                 if self.nodes[*at].raft.has_ready() {
                     idle = false;
-                    self.under(&format!("> {} handling Ready", at + 1), |env| env.process_ready(*at))?;
+                    self.under_heading(&format!("> {} handling Ready", at + 1), |env| env.process_ready(*at))?;
                 }
             }
             for at in positions {
@@ -305,13 +309,15 @@ impl Environment {
                 if self.network.iter().any(|envelope| envelope.to == id) {
                     idle = false;
                     let recipient = [Recipient { id, dropped: false }];
-                    self.under(&format!("> {id} receiving messages"), |env| env.deliver(None, &recipient).map(|_| ()))?;
+                    self.under_heading(&format!("> {id} receiving messages"), |env| {
+                        env.deliver(None, &recipient).map(|_| ())
+                    })?;
                 }
             }
             for at in positions {
                 if !self.nodes[*at].appends.is_empty() {
                     idle = false;
-                    self.under(&format!("> {} processing append thread", at + 1), |env| {
+                    self.under_heading(&format!("> {} processing append thread", at + 1), |env| {
                         while !env.nodes[*at].appends.is_empty() {
                             env.process_append(*at)?;
                         }
@@ -322,7 +328,7 @@ impl Environment {
             for at in positions {
                 if !self.nodes[*at].applies.is_empty() {
                     idle = false;
-                    self.under(&format!("> {} processing apply thread", at + 1), |env| {
+                    self.under_heading(&format!("> {} processing apply thread", at + 1), |env| {
                         while !env.nodes[*at].applies.is_empty() {
                             env.process_apply(*at)?;
                         }

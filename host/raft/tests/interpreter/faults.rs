@@ -31,9 +31,9 @@ impl Environment {
     /// `duplicate-msgs ID [type=KIND]`: each message in flight to the node will arrive twice, its copy after all
     /// others.
     pub fn duplicate_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let selector = self.chosen(directive)?;
+        let selector = self.parse_selector(directive)?;
         let copies: Vec<Envelope> =
-            self.network.iter().filter(|envelope| selector.takes(envelope)).filter_map(copy).collect();
+            self.network.iter().filter(|envelope| selector.matches(envelope)).filter_map(copy).collect();
         self.report("copied", &copies);
         self.network.extend(copies);
         Ok(())
@@ -41,9 +41,9 @@ impl Environment {
 
     /// `hold-msgs ID [type=KIND]`: the messages in flight to the node are delayed until `release-msgs ID`.
     pub fn hold_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let selector = self.chosen(directive)?;
+        let selector = self.parse_selector(directive)?;
         let (held, rest) =
-            std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|envelope| selector.takes(envelope));
+            std::mem::take(&mut self.network).into_iter().partition::<Vec<_>, _>(|envelope| selector.matches(envelope));
         self.network = rest;
         self.report("held", &held);
         self.held.extend(held);
@@ -52,9 +52,9 @@ impl Environment {
 
     /// `release-msgs ID`: the held messages for the node are in flight again, after all others.
     pub fn release_messages(&mut self, directive: &Directive) -> Result<(), ScriptError> {
-        let selector = self.chosen(directive)?;
+        let selector = self.parse_selector(directive)?;
         let (released, rest) =
-            std::mem::take(&mut self.held).into_iter().partition::<Vec<_>, _>(|envelope| selector.takes(envelope));
+            std::mem::take(&mut self.held).into_iter().partition::<Vec<_>, _>(|envelope| selector.matches(envelope));
         self.held = rest;
         self.report("released", &released);
         self.network.extend(released);
@@ -76,8 +76,8 @@ impl Environment {
     }
 
     /// Parses the arguments `ID [type=KIND]`.
-    fn chosen(&self, directive: &Directive) -> Result<Chosen, ScriptError> {
-        let mut selector = Chosen { to: 0, kind: None };
+    fn parse_selector(&self, directive: &Directive) -> Result<MessageSelector, ScriptError> {
+        let mut selector = MessageSelector { to: 0, kind: None };
         for argument in &directive.arguments {
             match (argument.key.as_str(), &argument.values) {
                 (word, None) if selector.to == 0 => selector.to = self.position(directive, word)? as u64 + 1,
@@ -99,13 +99,13 @@ impl Environment {
 }
 
 /// The messages from other nodes to one node, all or those of one kind.
-struct Chosen {
+struct MessageSelector {
     to: u64,
     kind: Option<String>,
 }
 
-impl Chosen {
-    fn takes(&self, envelope: &Envelope) -> bool {
+impl MessageSelector {
+    fn matches(&self, envelope: &Envelope) -> bool {
         envelope.to == self.to
             && !envelope.is_local()
             && self.kind.as_ref().is_none_or(|kind| kind.as_str() == envelope.kind)

@@ -50,7 +50,7 @@ pub enum Kind {
 
 impl Kind {
     /// The kind that a path implies: the innermost folder named after one of the languages decides.
-    pub fn of(path: &Path) -> Kind {
+    pub fn from_path(path: &Path) -> Kind {
         for folder in path.ancestors().skip(1).filter_map(Path::file_name) {
             match folder.to_str() {
                 Some("confchange") => return Kind::ConfChange,
@@ -62,7 +62,7 @@ impl Kind {
         Kind::Interaction
     }
 
-    fn machine(self) -> Box<dyn Machine> {
+    fn runner(self) -> Box<dyn ScriptRunner> {
         match self {
             Kind::Interaction => Box::new(environment::Environment::default()),
             Kind::ConfChange => Box::new(confchange::Changes::default()),
@@ -72,7 +72,7 @@ impl Kind {
 }
 
 /// Executes the directives of one script, in order.
-pub trait Machine {
+pub trait ScriptRunner {
     /// Executes one directive and returns its output.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ pub trait Machine {
 
 /// Why a script failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ScriptFailure {
     /// The output differs from the expected output.
     Difference {
         /// Line of the command.
@@ -114,33 +114,33 @@ pub struct Outcome {
     /// The output of each of them.
     pub outputs: Vec<String>,
     /// What went wrong; empty if the script passed.
-    pub troubles: Vec<Trouble>,
+    pub failures: Vec<ScriptFailure>,
 }
 
 impl Outcome {
     /// Whether every directive produced the expected output.
     pub fn passed(&self) -> bool {
-        self.troubles.is_empty()
+        self.failures.is_empty()
     }
 
     /// Whether every directive could be executed, whatever its output.
     pub fn completed(&self) -> bool {
-        self.troubles.iter().all(|trouble| matches!(trouble, Trouble::Difference { .. }))
+        self.failures.iter().all(|trouble| matches!(trouble, ScriptFailure::Difference { .. }))
     }
 }
 
 /// Runs the text of one script.
 pub fn run_text(kind: Kind, text: &str) -> Outcome {
-    run_on(kind.machine().as_mut(), text)
+    run_on(kind.runner().as_mut(), text)
 }
 
 /// Runs the text of one script on a machine.
-pub fn run_on(machine: &mut dyn Machine, text: &str) -> Outcome {
-    let mut outcome = Outcome { directives: 0, outputs: Vec::new(), troubles: Vec::new() };
+pub fn run_on(machine: &mut dyn ScriptRunner, text: &str) -> Outcome {
+    let mut outcome = Outcome { directives: 0, outputs: Vec::new(), failures: Vec::new() };
     let pieces = match datadriven::parse(text) {
         Ok(pieces) => pieces,
         Err(error) => {
-            outcome.troubles.push(Trouble::Bad(error));
+            outcome.failures.push(ScriptFailure::Bad(error));
             return outcome;
         }
     };
@@ -150,7 +150,7 @@ pub fn run_on(machine: &mut dyn Machine, text: &str) -> Outcome {
         let actual = match panic::catch_unwind(AssertUnwindSafe(|| machine.run(directive))) {
             Ok(Ok(actual)) => actual,
             Ok(Err(error)) => {
-                outcome.troubles.push(Trouble::Bad(error));
+                outcome.failures.push(ScriptFailure::Bad(error));
                 return outcome;
             }
             Err(payload) => {
@@ -159,7 +159,7 @@ pub fn run_on(machine: &mut dyn Machine, text: &str) -> Outcome {
                     .cloned()
                     .or_else(|| payload.downcast_ref::<&str>().map(|text| (*text).to_owned()))
                     .unwrap_or_else(|| "panic without a message".to_owned());
-                outcome.troubles.push(Trouble::Panicked { line: directive.line, message });
+                outcome.failures.push(ScriptFailure::Panicked { line: directive.line, message });
                 return outcome;
             }
         };
@@ -170,7 +170,7 @@ pub fn run_on(machine: &mut dyn Machine, text: &str) -> Outcome {
                 line.push_str(&argument.raw);
                 line
             });
-            outcome.troubles.push(Trouble::Difference { line: directive.line, command, expected, actual });
+            outcome.failures.push(ScriptFailure::Difference { line: directive.line, command, expected, actual });
         }
         outcome.outputs.push(actual);
     }
@@ -184,7 +184,7 @@ pub fn run_on(machine: &mut dyn Machine, text: &str) -> Outcome {
 /// The file cannot be read.
 pub fn run_file(path: &Path) -> io::Result<Outcome> {
     // A relative path may not name the folder it is in.
-    Ok(run_text(Kind::of(&path.canonicalize()?), &fs::read_to_string(path)?))
+    Ok(run_text(Kind::from_path(&path.canonicalize()?), &fs::read_to_string(path)?))
 }
 
 /// Runs the script in a file and writes it back with the output it produced. `Ok(outcome)` reports how it ran; a script
@@ -195,7 +195,7 @@ pub fn run_file(path: &Path) -> io::Result<Outcome> {
 /// The file cannot be read or written.
 pub fn rewrite_file(path: &Path) -> io::Result<Outcome> {
     let text = fs::read_to_string(path)?;
-    let outcome = run_text(Kind::of(&path.canonicalize()?), &text);
+    let outcome = run_text(Kind::from_path(&path.canonicalize()?), &text);
     if outcome.completed() {
         // Parsing succeeded just before: a script that does not parse is not completed.
         if let Ok(pieces) = datadriven::parse(&text) {
@@ -237,14 +237,16 @@ pub fn find_scripts(root: &Path) -> io::Result<Vec<PathBuf>> {
 /// Describes why a script failed, for people.
 pub fn explain(path: &Path, outcome: &Outcome) -> String {
     let mut text = String::new();
-    for trouble in &outcome.troubles {
+    for trouble in &outcome.failures {
         match trouble {
-            Trouble::Difference { line, command, expected, actual } => {
+            ScriptFailure::Difference { line, command, expected, actual } => {
                 text.push_str(&format!("{}:{line}: {command}\n", path.display()));
                 text.push_str(&compare::side_by_side(expected, actual));
             }
-            Trouble::Bad(error) => text.push_str(&format!("{}:{}: {}\n", path.display(), error.line, error.reason)),
-            Trouble::Panicked { line, message } => {
+            ScriptFailure::Bad(error) => {
+                text.push_str(&format!("{}:{}: {}\n", path.display(), error.line, error.reason))
+            }
+            ScriptFailure::Panicked { line, message } => {
                 text.push_str(&format!("{}:{line}: the core panicked: {message}\n", path.display()));
             }
         }

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 use telegraft_raft::quorum::{VoteResult, joint_committed, joint_vote, majority_committed, majority_vote};
 use telegraft_raft::{Index, NodeId};
 
-use super::Machine;
+use super::ScriptRunner;
 use super::datadriven::{Directive, ScriptError};
 
 /// The language has no state.
@@ -20,7 +20,7 @@ pub struct Quorums;
 
 type Voters = BTreeSet<NodeId>;
 
-impl Machine for Quorums {
+impl ScriptRunner for Quorums {
     fn run(&mut self, directive: &Directive) -> Result<String, ScriptError> {
         let mut first = Vec::new();
         let mut second = None;

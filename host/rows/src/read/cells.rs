@@ -5,14 +5,14 @@
 //! read.
 
 use super::{
-    bad::{BadInput, Checked, shown},
+    errors::{BadInput, InputResult, excerpt},
     lines::Encoding,
     names,
     notes::{Note, Notes},
     options::Options,
 };
 use crate::{
-    dates::{self, DateOrder, Readings},
+    dates::{self, DateOrder, DateReadings},
     guard,
     numbers::{self, Decimal},
     value::{Column, Kind, Value},
@@ -30,11 +30,11 @@ pub(super) struct Cell<'a> {
 
 /// The reader of one column's values.
 #[derive(Debug)]
-pub(super) struct Cells {
+pub(super) struct ColumnReader {
     pub column: Column,
     options: Options,
     /// The order of dates that the user has given for this column.
-    order: Option<DateOption>,
+    date_option: Option<DateOption>,
     /// Whether 1.234 has a decimal point unless something says otherwise, as in a file with commas between its values.
     expects_point: bool,
     /// Whether an ambiguous number was read with a decimal point, because of `expects_point`. A later number can then
@@ -49,7 +49,7 @@ pub(super) struct Cells {
     /// Whether a previewed value was the word NULL, and has meant NULL.
     has_null_word: bool,
     /// What the preview has shown of all columns of the file.
-    others: Shown,
+    file_summary: PreviewSummary,
     pub notes: Notes,
 }
 
@@ -63,13 +63,13 @@ struct DateOption {
 
 /// What the preview has shown of all columns together.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Shown {
+pub(super) struct PreviewSummary {
     /// Number of the columns that have dates.
-    dates: usize,
+    date_columns: usize,
     has_null_word: bool,
 }
 
-impl Cells {
+impl ColumnReader {
     /// The reader for the column at `index` among the table's `columns`.
     pub(super) fn new(columns: &[Column], index: usize, options: &Options, expects_point: bool) -> Self {
         let is_this = |name: &String| names::find(columns, name) == Some(index);
@@ -83,21 +83,21 @@ impl Cells {
         Self {
             column,
             options,
-            order,
+            date_option: order,
             expects_point,
             has_assumed_point: false,
             seen_decimal: None,
             seen_order: None,
             has_dates: None,
             has_null_word: false,
-            others: Shown::default(),
+            file_summary: PreviewSummary::default(),
             notes: Notes::default(),
         }
     }
 
     /// The order of dates that the user has given for this column.
     fn given_date_order(&self) -> Option<DateOrder> {
-        self.order.map(|option| option.order)
+        self.date_option.map(|option| option.order)
     }
 
     /// Learns from one of the first values, before any is read.
@@ -105,7 +105,7 @@ impl Cells {
         let text = cell.text.trim();
         self.has_null_word |= text.eq_ignore_ascii_case("NULL") && self.is_null(cell);
         if !text.is_empty() && !self.is_null(cell) {
-            let is_date = || dates::readable(text).is_some() || dates::read(text).is_some();
+            let is_date = || dates::normalize_iso(text).is_some() || dates::parse_local(text).is_some();
             self.has_dates = Some(self.has_dates != Some(false) && is_date());
             // A bad value is reported when it is read.
             let _ = self.read(cell);
@@ -115,39 +115,40 @@ impl Cells {
 
     /// Ends the preview: tells each column what the preview has shown of all columns, and discards the notes that it
     /// caused.
-    pub(super) fn compare<'c>(readers: impl Iterator<Item = &'c mut Self>) {
+    pub(super) fn finish_preview<'c>(readers: impl Iterator<Item = &'c mut Self>) {
         let mut readers: Vec<_> = readers.collect();
         let dates =
             readers.iter().filter(|reader| reader.has_dates == Some(true) || reader.column.kind == Kind::Date).count();
-        let summary = Shown { dates, has_null_word: readers.iter().any(|reader| reader.has_null_word) };
+        let summary =
+            PreviewSummary { date_columns: dates, has_null_word: readers.iter().any(|reader| reader.has_null_word) };
         for reader in &mut readers {
-            reader.others = summary;
+            reader.file_summary = summary;
             reader.notes = Notes::default();
         }
     }
 
     /// The value of a cell; `None` for the column's default. Notes a real that loses digits. Refuses a text that SQLite
     /// would store as a different number, such as `007` in a column of the type `UUID`, unless the import is exact.
-    pub(super) fn read(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
+    pub(super) fn read(&mut self, cell: Cell<'_>) -> InputResult<Option<Value>> {
         let value = self.convert(cell)?;
         if let Some(Value::Real(real)) = value
             && !cell.is_typed
         {
             let is_shortened =
                 || self.column.kind == Kind::Any && self.column.converts_texts() && real.to_string() != cell.text;
-            if !numbers::has_digits_of(real, cell.text) || is_shortened() {
+            if !numbers::keeps_digits(real, cell.text) || is_shortened() {
                 self.notes.add(Note::Rounded, cell.text);
             }
         }
         if let Some(Value::Text(text)) = &value
             && self.column.converts_texts()
-            && let Some(number) = numbers::as_stored(text).filter(|number| number != text)
+            && let Some(number) = numbers::as_stored_by_sqlite(text).filter(|number| number != text)
         {
             if !self.options.is_exact {
                 return Err(BadInput::new(
                     format!(
                         "SQLite would store {} as {number}, because the column's type is not one for texts",
-                        shown(text)
+                        excerpt(text)
                     ),
                     "declare the column as TEXT; --exact takes such values all the same",
                 ));
@@ -159,7 +160,7 @@ impl Cells {
 
     /// Interprets a cell's text. The first rule that applies decides: NULL, an empty value, a blob, an exact import, a
     /// guarded text, and last the kind of the column.
-    fn convert(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
+    fn convert(&mut self, cell: Cell<'_>) -> InputResult<Option<Value>> {
         let kind = self.column.kind;
         let text = cell.text;
         if self.is_null(cell) {
@@ -173,7 +174,7 @@ impl Cells {
         }
         let has_escapes = self.options.quoting.is_some_and(|quoting| quoting.has_escapes);
         if has_escapes && self.column.is_binary() {
-            return self.bytes(text).map(Some);
+            return self.escaped_blob(text).map(Some);
         }
         let is_literal = kind.takes_texts() || self.options.is_exact;
         let is_empty = if is_literal { text.is_empty() && !cell.is_text } else { text.trim().is_empty() };
@@ -203,22 +204,22 @@ impl Cells {
             return Ok(Some(Value::Blob(blob)));
         }
         if self.options.is_exact {
-            let number = if cell.is_text || kind == Kind::Text { None } else { literal(text) };
+            let number = if cell.is_text || kind == Kind::Text { None } else { number_literal(text) };
             return Ok(Some(number.unwrap_or_else(|| Value::Text(text.to_owned()))));
         }
-        if let Some(text) = guard::behind(kind, text) {
+        if let Some(text) = guard::strip(kind, text) {
             return Ok(Some(Value::Text(text.to_owned())));
         }
         match kind {
             Kind::Text | Kind::Any => self.text_or_other(cell),
             Kind::Date => self.date_or_number(cell),
-            Kind::Integer | Kind::Real | Kind::Numeric => self.number(text.trim()),
+            Kind::Integer | Kind::Real | Kind::Numeric => self.read_number(text.trim()),
         }
         .map(Some)
     }
 
     /// A blob in a file with escapes: in hexadecimal digits from PostgreSQL, and as it is from MySQL.
-    fn bytes(&self, text: &str) -> Checked<Value> {
+    fn escaped_blob(&self, text: &str) -> InputResult<Value> {
         if self.options.encoding != Encoding::Utf8 && !text.is_ascii() {
             return Err(BadInput::new(
                 "the bytes of a blob cannot be read with --encoding",
@@ -246,8 +247,8 @@ impl Cells {
     }
 
     /// Takes the word NULL for a text, unless the file uses it for NULL in other columns.
-    fn keep_null_word(&mut self, text: &str) -> Checked<()> {
-        if self.others.has_null_word {
+    fn keep_null_word(&mut self, text: &str) -> InputResult<()> {
+        if self.file_summary.has_null_word {
             return Err(BadInput::new(
                 format!("{text:?} is ambiguous: it may be a text, or mean NULL as it does in other columns"),
                 format!(
@@ -260,7 +261,7 @@ impl Cells {
     }
 
     /// NULL, or an error if the column refuses it.
-    pub(super) fn null(&self) -> Checked<Value> {
+    pub(super) fn null(&self) -> InputResult<Value> {
         if self.column.refuses_null {
             return Err(BadInput::new("there is no value, and the column is NOT NULL", "fill in a value"));
         }
@@ -269,18 +270,19 @@ impl Cells {
 
     /// The value of a cell in a column that takes any text. It stays a text, unless it is a local date in a column of
     /// dates, or a number in a column without a type.
-    fn text_or_other(&mut self, Cell { text, is_text, is_typed }: Cell<'_>) -> Checked<Value> {
-        let may_be_date = match self.order {
+    fn text_or_other(&mut self, Cell { text, is_text, is_typed }: Cell<'_>) -> InputResult<Value> {
+        let may_be_date = match self.date_option {
             Some(option) => option.names_column || self.has_dates == Some(true),
             None => self.has_dates == Some(true) && !(is_text && is_typed),
         };
-        if may_be_date && let Some(date) = self.date(text.trim())? {
+        if may_be_date && let Some(date) = self.convert_local_date(text.trim())? {
             // An account number or a version can look like a date with a year of two digits. If several columns have
             // dates, an option that names no column may be meant for another one.
-            let may_mean_other_column = self.order.is_some_and(|option| !option.names_column) && self.others.dates > 1;
-            if may_mean_other_column && dates::read(text.trim()).is_some_and(|readings| readings.lacks_century) {
+            let may_mean_other_column =
+                self.date_option.is_some_and(|option| !option.names_column) && self.file_summary.date_columns > 1;
+            if may_mean_other_column && dates::parse_local(text.trim()).is_some_and(|readings| readings.lacks_century) {
                 return Err(BadInput::new(
-                    format!("{} is ambiguous: it may be {date}, or a text that stays as it is", shown(text)),
+                    format!("{} is ambiguous: it may be {date}, or a text that stays as it is", excerpt(text)),
                     "decide for this column too, with --dates COLUMN=keep or --dates COLUMN=ORDER",
                 ));
             }
@@ -299,70 +301,72 @@ impl Cells {
     }
 
     /// Reads a text in a column without a type as a number. `None` if it stays a text, as 007, +49 and 12e3 do.
-    fn untyped_number(&mut self, text: &str, is_typed: bool) -> Checked<Option<Value>> {
+    fn untyped_number(&mut self, text: &str, is_typed: bool) -> InputResult<Option<Value>> {
         let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
         match digits {
-            _ if is_typed && !text.contains(',') => return Ok(literal(text)),
+            _ if is_typed && !text.contains(',') => return Ok(number_literal(text)),
             [b'0', b'0'..=b'9', ..] => return Ok(None),
             [b'0'..=b'9', ..] if text.contains(['.', ',']) => {}
             [b'0'..=b'9', ..] => return Ok(text.parse().ok().map(Value::Integer)),
             _ => return Ok(None),
         }
-        let is_number = |decimal| numbers::plain(text, decimal).is_some();
+        let is_number = |decimal| numbers::normalize(text, decimal).is_some();
         match self.options.decimal {
             None if text.contains(',') && (is_number(Decimal::Point) || is_number(Decimal::Comma)) => {
                 Err(BadInput::new(
-                    format!("{} is ambiguous in a column without a type: it may be a number or a text", shown(text)),
+                    format!("{} is ambiguous in a column without a type: it may be a number or a text", excerpt(text)),
                     "give the decimal sign of numbers with --decimal comma or --decimal point; --exact keeps the text",
                 ))
             }
-            given if is_number(given.unwrap_or(Decimal::Point)) => self.number(text).map(Some),
+            given if is_number(given.unwrap_or(Decimal::Point)) => self.read_number(text).map(Some),
             _ => Ok(None),
         }
     }
 
     /// The value of a cell in a column of dates, which may hold ISO 8601 or numbers, such as Unix times.
-    fn date_or_number(&mut self, Cell { text, is_typed, .. }: Cell<'_>) -> Checked<Value> {
+    fn date_or_number(&mut self, Cell { text, is_typed, .. }: Cell<'_>) -> InputResult<Value> {
         let trimmed = text.trim();
         if dates::is_iso(trimmed) {
             return Ok(Value::Text(trimmed.to_owned()));
         }
         let keeps_texts = self.given_date_order() == Some(DateOrder::Keep);
-        if !keeps_texts && let Some(date) = dates::readable(trimmed) {
+        if !keeps_texts && let Some(date) = dates::normalize_iso(trimmed) {
             self.notes.add(Note::Offset, text);
             return Ok(Value::Text(date.into_owned()));
         }
         let is_decided = is_typed || keeps_texts || self.given_date_order() == Some(DateOrder::Serial);
-        if !is_decided && let Some(date) = dates::of_serial(trimmed) {
+        if !is_decided && let Some(date) = dates::from_serial(trimmed) {
             let problem =
-                format!("{} is ambiguous: it may be a number, or a spreadsheet's form of {date}", shown(text));
+                format!("{} is ambiguous: it may be a number, or a spreadsheet's form of {date}", excerpt(text));
             return Err(BadInput::new(problem, "decide with --dates serial, which converts it, or with --dates keep"));
         }
-        match self.date(trimmed)?.map(Value::Text).or_else(|| literal(trimmed)) {
+        match self.convert_local_date(trimmed)?.map(Value::Text).or_else(|| number_literal(trimmed)) {
             Some(value) => Ok(value),
             None if keeps_texts => Ok(Value::Text(text.to_owned())),
             None => Err(BadInput::new(
-                format!("{} is not a date", shown(text)),
+                format!("{} is not a date", excerpt(text)),
                 "write it like 2024-01-31; --dates keep stores texts as they are, and --null TEXT reads one as NULL",
             )),
         }
     }
 
     /// Converts a local date to ISO 8601. Returns `None` if the text is not a local date, or if dates are to be kept.
-    fn date(&mut self, text: &str) -> Checked<Option<String>> {
+    fn convert_local_date(&mut self, text: &str) -> InputResult<Option<String>> {
         const ADVICE: &str = "decide with --dates day-first or --dates month-first, which store dates like 2024-01-31, or \
                               with --dates keep; --dates COLUMN=ORDER decides for one column";
         let given = self.given_date_order();
-        if given == Some(DateOrder::Keep) || dates::readable(text).is_some() {
+        if given == Some(DateOrder::Keep) || dates::normalize_iso(text).is_some() {
             return Ok(None);
         }
         if given == Some(DateOrder::Serial)
-            && let Some(date) = dates::of_serial(text)
+            && let Some(date) = dates::from_serial(text)
         {
             return Ok(Some(date));
         }
         let given = given.filter(|order| *order != DateOrder::Serial);
-        let Some(Readings { day_first, month_first, lacks_century }) = dates::read(text) else { return Ok(None) };
+        let Some(DateReadings { day_first, month_first, lacks_century }) = dates::parse_local(text) else {
+            return Ok(None);
+        };
         // A date such as 31/01/2024 has only one reading, which shows the order of the whole column.
         if day_first.is_none() || month_first.is_none() {
             self.seen_order.get_or_insert(if day_first.is_some() {
@@ -388,11 +392,11 @@ impl Cells {
                 format!("is not a date with the {first} first, as {whose}")
             }
         };
-        Err(BadInput::new(format!("{} {problem}", shown(text)), ADVICE))
+        Err(BadInput::new(format!("{} {problem}", excerpt(text)), ADVICE))
     }
 
     /// The value of a text in a column of numbers. Words for true and false become 1 and 0.
-    fn number(&mut self, text: &str) -> Checked<Value> {
+    fn read_number(&mut self, text: &str) -> InputResult<Value> {
         if let Ok(integer) = text.parse() {
             return Ok(Value::Integer(integer));
         }
@@ -406,15 +410,15 @@ impl Cells {
             "-inf" | "-infinity" => return Ok(Value::Real(f64::NEG_INFINITY)),
             _ => {}
         }
-        let plain = self.plain(text)?;
+        let plain = self.normalize_number(text)?;
         if self.column.kind != Kind::Real {
             self.check_rounded(text)?;
         }
-        self.plain_number(&plain, text)
+        self.read_normalized_number(&plain, text)
     }
 
     /// The value of a number as programs write it. `text` is its form in the file.
-    pub(super) fn plain_number(&self, plain: &str, text: &str) -> Checked<Value> {
+    pub(super) fn read_normalized_number(&self, plain: &str, text: &str) -> InputResult<Value> {
         let kind = if self.options.is_exact { Kind::Any } else { self.column.kind };
         // In a column of integers, 12.00 is the integer 12.
         let is_zero = |fraction: &str| kind == Kind::Integer && fraction.bytes().all(|digit| digit == b'0');
@@ -433,15 +437,15 @@ impl Cells {
             Ok(real) => return Ok(Value::Real(real)),
             Err(_) => ("is not a number", "correct it"),
         };
-        Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
+        Err(BadInput::new(format!("{} {problem}", excerpt(text)), advice))
     }
 
     /// Rewrites a number as programs write it, with a point and without groups. If the text has two readings, as
     /// `1,234` does, this chooses the decimal sign, or fails as ambiguous.
-    fn plain(&mut self, text: &str) -> Checked<String> {
+    fn normalize_number(&mut self, text: &str) -> InputResult<String> {
         const ADVICE: &str = "decide with --decimal point or --decimal comma";
-        let point = numbers::plain(text, Decimal::Point);
-        let comma = numbers::plain(text, Decimal::Comma);
+        let point = numbers::normalize(text, Decimal::Point);
+        let comma = numbers::normalize(text, Decimal::Comma);
         // A number with only one reading shows the decimal sign of the whole column.
         if point.is_some() != comma.is_some() {
             self.seen_decimal.get_or_insert(if point.is_some() || self.has_assumed_point {
@@ -488,23 +492,23 @@ impl Cells {
                  stores values whatever their columns' types are",
             ),
         };
-        Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
+        Err(BadInput::new(format!("{} {problem}", excerpt(text)), advice))
     }
 
     /// Refuses a number such as 1.23E+15, whose digits a spreadsheet has dropped, unless the user allows it.
-    fn check_rounded(&self, text: &str) -> Checked<()> {
+    fn check_rounded(&self, text: &str) -> InputResult<()> {
         if self.options.allows_rounded || !numbers::is_rounded(text) {
             return Ok(());
         }
         Err(BadInput::new(
-            format!("{} looks like a long number whose last digits a spreadsheet has dropped", shown(text)),
+            format!("{} looks like a long number whose last digits a spreadsheet has dropped", excerpt(text)),
             "format the column as text, enter its values again, and save the file; or take it with --allow-rounded",
         ))
     }
 }
 
 /// A number as SQL writes it, or as `telegraft sql --csv` writes infinity.
-fn literal(text: &str) -> Option<Value> {
+fn number_literal(text: &str) -> Option<Value> {
     if let Ok(integer) = text.parse() {
         return Some(Value::Integer(integer));
     }

@@ -6,15 +6,15 @@ use std::{
 };
 
 use super::{
-    bad::{BadInput, Checked, ReadError, shown},
-    cells::{Cell, Cells},
+    cells::{Cell, ColumnReader},
+    errors::{BadInput, InputResult, ReadError, excerpt},
     header::{self, Header},
     lines::{Line, Lines},
-    names::Meaning,
+    names::NameMeaning,
     notes::Note,
     options::Options,
     records::{Field, Record},
-    row::{Filled, Row},
+    row::{FilledColumn, Row},
 };
 use crate::{
     guard,
@@ -36,12 +36,12 @@ pub(super) struct CsvReader<R> {
     records_ahead: VecDeque<Record>,
     header: Header,
     /// The readers of the filled columns, each with the index of its field.
-    cells: Vec<(usize, Cells)>,
+    column_readers: Vec<(usize, ColumnReader)>,
     /// Whether the file has numbers in quotes too, so that quotes do not mark texts.
     quotes_all: bool,
     options: Options,
     /// Number of guards that were removed.
-    unguarded: u64,
+    removed_guards: u64,
     /// Whether one of the first values is `\N`, as in a file with escapes.
     has_null_mark: bool,
     /// Number of the empty rows that were left out before the last row.
@@ -54,7 +54,7 @@ impl<R: Read> CsvReader<R> {
         mut lines: Lines<R>,
         columns: &[Column],
         options: &Options,
-    ) -> Result<(Self, Vec<Filled>), ReadError> {
+    ) -> Result<(Self, Vec<FilledColumn>), ReadError> {
         lines.keeps_returns = options.quoting.is_some_and(|quoting| quoting.has_escapes);
         let mut head = Vec::new();
         let mut bytes = 0;
@@ -67,9 +67,9 @@ impl<R: Read> CsvReader<R> {
         let mut filled = Vec::new();
         let mut cells = Vec::new();
         for (field, (_, meaning)) in header.fields.iter().enumerate() {
-            let Meaning::Column(column) = *meaning else { continue };
-            filled.push(Filled { column, place: Some(field + 1) });
-            cells.push((field, Cells::new(columns, column, options, header.dialect.delimiter == ',')));
+            let NameMeaning::Column(column) = *meaning else { continue };
+            filled.push(FilledColumn { column, place: Some(field + 1) });
+            cells.push((field, ColumnReader::new(columns, column, options, header.dialect.delimiter == ',')));
         }
         let lines_ahead = head.into_iter().filter(|line| line.number > header.last_line).collect();
         let records_ahead = VecDeque::new();
@@ -79,10 +79,10 @@ impl<R: Read> CsvReader<R> {
             lines_ahead,
             records_ahead,
             header,
-            cells,
+            column_readers: cells,
             quotes_all: false,
             options,
-            unguarded: 0,
+            removed_guards: 0,
             has_null_mark: false,
             empty_rows: 0,
         };
@@ -102,9 +102,9 @@ impl<R: Read> CsvReader<R> {
         // In a file that `export` wrote, quotes mark texts, and a column of numbers has no quoted number. So if every
         // field is quoted and some are such numbers, another program has quoted everything.
         let has_number = |record: &Record| {
-            let of_numbers = self.cells.iter().filter(|(_, cells)| !cells.column.kind.takes_texts());
+            let of_numbers = self.column_readers.iter().filter(|(_, cells)| !cells.column.kind.takes_texts());
             let is_number =
-                |text| [Decimal::Point, Decimal::Comma].iter().any(|sign| numbers::plain(text, *sign).is_some());
+                |text| [Decimal::Point, Decimal::Comma].iter().any(|sign| numbers::normalize(text, *sign).is_some());
             of_numbers.filter_map(|(index, _)| record.field(*index)).any(|field| is_number(field.text))
         };
         let is_quoted = |record: &Record| record.is_blank() || record.fields().all(|field| field.is_quoted);
@@ -112,15 +112,15 @@ impl<R: Read> CsvReader<R> {
             && !self.header.dialect.quoting.has_escapes
             && records.iter().all(is_quoted)
             && records.iter().any(has_number);
-        for record in records.iter().filter(|record| record.bad.is_none()) {
-            for (index, cells) in &mut self.cells {
+        for record in records.iter().filter(|record| record.error.is_none()) {
+            for (index, cells) in &mut self.column_readers {
                 if let Some(field) = record.field(*index) {
-                    cells.preview(cell(record, *index, field, &self.header, self.quotes_all));
+                    cells.preview(to_cell(record, *index, field, &self.header, self.quotes_all));
                     self.has_null_mark |= field.text == "\\N" && !field.is_quoted;
                 }
             }
         }
-        Cells::compare(self.cells.iter_mut().map(|(_, cells)| cells));
+        ColumnReader::finish_preview(self.column_readers.iter_mut().map(|(_, cells)| cells));
         self.records_ahead = records;
         Ok(())
     }
@@ -138,20 +138,20 @@ impl<R: Read> CsvReader<R> {
     pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
         let mut empty_rows = 0;
         while let Some(mut record) = self.next_record()? {
-            if let Some(mut bad) = record.bad.take() {
+            if let Some(mut bad) = record.error.take() {
                 bad.column = bad.place.and_then(|place| self.name_at(place - 1)).map(str::to_owned);
                 return Err(bad.into());
             }
             let has_text = || {
                 record
                     .fields()
-                    .any(|field| field.is_quoted && cell(&record, 0, field, &self.header, self.quotes_all).is_text)
+                    .any(|field| field.is_quoted && to_cell(&record, 0, field, &self.header, self.quotes_all).is_text)
             };
             let has_all_fields = record.fields().len() == self.header.fields.len();
             // A file with escapes comes from a database, which writes no line that is not a row.
             if !record.is_blank() || has_text() || (has_all_fields && self.header.dialect.quoting.has_escapes) {
                 self.empty_rows += empty_rows;
-                return Ok(Some(self.row(&record)?));
+                return Ok(Some(self.read_row(&record)?));
             }
             empty_rows += u64::from(has_all_fields);
         }
@@ -163,20 +163,20 @@ impl<R: Read> CsvReader<R> {
     }
 
     /// Checks a record, and converts its fields to values. A field that a short record lacks counts as empty.
-    fn row(&mut self, record: &Record) -> Checked<Row> {
+    fn read_row(&mut self, record: &Record) -> InputResult<Row> {
         self.check_quoting(record)?;
         self.check_shape(record)?;
-        let mut values = Vec::with_capacity(self.cells.len());
-        for (index, cells) in &mut self.cells {
+        let mut values = Vec::with_capacity(self.column_readers.len());
+        for (index, cells) in &mut self.column_readers {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.last_line });
-            let value = cells.read(cell(record, *index, field, &self.header, self.quotes_all));
+            let value = cells.read(to_cell(record, *index, field, &self.header, self.quotes_all));
             values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
             if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
             {
                 cells.notes.add(Note::Null, "");
             }
-            self.unguarded +=
-                u64::from(!self.options.is_exact && guard::behind(cells.column.kind, field.text).is_some());
+            self.removed_guards +=
+                u64::from(!self.options.is_exact && guard::strip(cells.column.kind, field.text).is_some());
         }
         let cleared = (0..values.len()).filter(|place| values[*place].is_none()).collect();
         Ok(Row { line: record.first_line, values, cleared })
@@ -185,7 +185,7 @@ impl<R: Read> CsvReader<R> {
     /// Checks a record of a file that may be a database's dump, unless the user has given `--quoting`. A dump has tabs
     /// or `\N`, and its quotes and backslashes may mean something else than in RFC 4180. Refuses the record if it is
     /// ambiguous, and adds a note if another reading is merely possible.
-    fn check_quoting(&mut self, record: &Record) -> Checked<()> {
+    fn check_quoting(&mut self, record: &Record) -> InputResult<()> {
         let has_tabs = self.header.dialect.delimiter == '\t';
         if self.options.quoting.is_some() || !(has_tabs || self.has_null_mark) || self.header.is_quoted {
             return Ok(());
@@ -201,13 +201,13 @@ impl<R: Read> CsvReader<R> {
                 None,
             ));
         }
-        for (index, cells) in &mut self.cells {
+        for (index, cells) in &mut self.column_readers {
             let Some(Field { text, is_quoted, line }) = record.field(*index) else { continue };
             let has_escape = !(is_quoted && has_tabs)
                 && (["\\t", "\\n", "\\r", "\\\\"].iter().any(|escape| text.contains(escape)) || text.ends_with('\\'));
             if has_escape && self.has_null_mark && !self.options.is_exact {
                 let problem =
-                    format!("{} is ambiguous: the file has \\N, so a backslash may begin an escape", shown(text));
+                    format!("{} is ambiguous: the file has \\N, so a backslash may begin an escape", excerpt(text));
                 let bad = BadInput::new(
                     problem,
                     if has_tabs {
@@ -227,11 +227,12 @@ impl<R: Read> CsvReader<R> {
     }
 
     /// Checks that a record has a field for each name of the header, and no other value.
-    fn check_shape(&self, record: &Record) -> Checked<()> {
+    fn check_shape(&self, record: &Record) -> InputResult<()> {
         let names = &self.header.fields;
         let count = record.fields().len();
         for (index, field) in record.fields().enumerate() {
-            if names.get(index).is_none_or(|(_, meaning)| *meaning == Meaning::Unknown) && !field.text.trim().is_empty()
+            if names.get(index).is_none_or(|(_, meaning)| *meaning == NameMeaning::Unknown)
+                && !field.text.trim().is_empty()
             {
                 let advice = if index < names.len() {
                     "name its column in the header, or leave out the columns without a name with --column =".to_owned()
@@ -241,7 +242,7 @@ impl<R: Read> CsvReader<R> {
                         self.header.dialect.delimiter
                     )
                 };
-                let bad = BadInput::new(format!("the value {} has no column", shown(field.text)), advice);
+                let bad = BadInput::new(format!("the value {} has no column", excerpt(field.text)), advice);
                 return Err(bad.at(field.line, Some(index + 1), None));
             }
         }
@@ -252,7 +253,7 @@ impl<R: Read> CsvReader<R> {
         }
         // Concatenated files repeat their header.
         let is_header = || record.fields().zip(names).all(|(field, (name, _))| field.text.trim() == name);
-        if self.cells.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
+        if self.column_readers.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
             let advice = if self.options.lacks_header { "leave out --no-header" } else { "remove the line" };
             return Err(BadInput::new("the row has the names of the columns", advice).at(
                 record.first_line,
@@ -266,22 +267,22 @@ impl<R: Read> CsvReader<R> {
     /// What was left out or changed so far.
     pub(super) fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        if self.header.titles > 0 {
+        if self.header.title_records > 0 {
             notes.push(format!("the header is in line {}; the lines above it are left out", self.header.last_line));
         }
         let left_out =
-            self.header.fields.iter().filter(|(name, meaning)| *meaning == Meaning::LeftOut && !name.is_empty());
-        notes.extend(left_out.map(|(name, _)| format!("the column {} is left out", shown(name))));
+            self.header.fields.iter().filter(|(name, meaning)| *meaning == NameMeaning::LeftOut && !name.is_empty());
+        notes.extend(left_out.map(|(name, _)| format!("the column {} is left out", excerpt(name))));
         if self.empty_rows > 0 {
             notes.push(format!("rows without any value are left out: {}", self.empty_rows));
         }
-        if self.unguarded > 0 {
+        if self.removed_guards > 0 {
             notes.push(format!(
                 "the ' that marks a text was removed from {} of the values; --exact keeps it",
-                self.unguarded
+                self.removed_guards
             ));
         }
-        notes.extend(self.cells.iter().flat_map(|(_, cells)| cells.notes.texts(&cells.column.name)));
+        notes.extend(self.column_readers.iter().flat_map(|(_, cells)| cells.notes.texts(&cells.column.name)));
         notes
     }
 }
@@ -289,7 +290,7 @@ impl<R: Read> CsvReader<R> {
 /// Makes a cell of a field, by deciding whether its quotes mark it as a text. They do not if all fields of the file
 /// have quotes. In a file that does not quote all its texts, they also do not if the field needs them for its
 /// delimiters.
-fn cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+fn to_cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
     // Such a file has one mark for NULL, so whatever else could be taken for that is a text.
     if header.dialect.quoting.has_escapes && !field.is_quoted {
         let is_null = record.is_null(index);

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{
-    bad::{BadInput, Checked, shown},
-    lines::{Line, not_valid},
-    names::{self, Meaning},
-    options::{Options, Quoting},
+    errors::{BadInput, InputResult, excerpt},
+    lines::{Line, invalid_unicode},
+    names::{self, NameMeaning},
+    options::{Options, QuotingRules},
     records::{Dialect, Field, Record},
 };
 use crate::{
@@ -22,40 +22,44 @@ const DELIMITERS: [char; 4] = [',', ';', '\t', '|'];
 pub(super) struct Header {
     pub dialect: Dialect,
     /// The name of each field, and its meaning. Those without a name are unknown.
-    pub fields: Vec<(String, Meaning)>,
+    pub fields: Vec<(String, NameMeaning)>,
     /// Whether all names are in quotes. Then all texts are expected to be.
     pub is_quoted: bool,
     /// The line after which the rows begin.
     pub last_line: u64,
     /// Number of records above the header that are not empty, such as a sheet's title.
-    pub titles: usize,
+    pub title_records: usize,
 }
 
 /// Finds the header in the first lines of a file.
-pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Checked<Header> {
+pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> InputResult<Header> {
     let declared = lines.first().and_then(declared_delimiter);
     let lines = &lines[usize::from(declared.is_some())..];
     let given = options.delimiter.or(declared);
     let delimiters = given.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
     let quoting = options.quoting.unwrap_or_default();
     if options.lacks_header {
-        return Ok(Header { last_line: declared.is_some().into(), ..by_position(lines, columns, delimiters, quoting) });
+        return Ok(Header {
+            last_line: declared.is_some().into(),
+            ..positional_header(lines, columns, delimiters, quoting)
+        });
     }
     // Each record is tried as the header, in each dialect. The first one that names the most columns wins.
     let mut best: Option<(usize, Header, Record)> = None;
     for (delimiter, skips_spaces) in delimiters.iter().flat_map(|delimiter| [(*delimiter, false), (*delimiter, true)]) {
         let dialect = Dialect { delimiter, skips_spaces, line_end: "\n", quoting };
         for (titles, record) in records(lines, dialect).enumerate() {
-            let header = read(&record, Header::new(dialect, titles), columns, options);
-            let known = header.fields.iter().filter(|(name, meaning)| !name.is_empty() && *meaning != Meaning::Unknown);
+            let header = header_from_record(&record, Header::new(dialect, titles), columns, options);
+            let known =
+                header.fields.iter().filter(|(name, meaning)| !name.is_empty() && *meaning != NameMeaning::Unknown);
             let count = known.map(|(name, _)| name).collect::<BTreeSet<_>>().len();
             if count > best.as_ref().map_or(0, |(most, ..)| *most) {
                 best = Some((count, header, record));
             }
         }
     }
-    let Some((_, header, mut record)) = best else { return Err(missing(lines, columns)) };
-    if let Some(bad) = record.bad.take() {
+    let Some((_, header, mut record)) = best else { return Err(missing_header_error(lines, columns)) };
+    if let Some(bad) = record.error.take() {
         return Err(bad);
     }
     check(&header, record.first_line, columns)?;
@@ -64,7 +68,7 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Che
 
 impl Header {
     fn new(dialect: Dialect, titles: usize) -> Self {
-        Self { dialect, fields: Vec::new(), is_quoted: false, last_line: 0, titles }
+        Self { dialect, fields: Vec::new(), is_quoted: false, last_line: 0, title_records: titles }
     }
 }
 
@@ -82,9 +86,9 @@ fn records(lines: &[Line], dialect: Dialect) -> impl Iterator<Item = Record> {
 }
 
 /// Completes `header` on the assumption that `record` is the file's header.
-fn read(record: &Record, mut header: Header, columns: &[Column], options: &Options) -> Header {
+fn header_from_record(record: &Record, mut header: Header, columns: &[Column], options: &Options) -> Header {
     for Field { text, .. } in record.fields() {
-        let name = if options.is_exact { text } else { guard::behind(Kind::Text, text).unwrap_or(text) };
+        let name = if options.is_exact { text } else { guard::strip(Kind::Text, text).unwrap_or(text) };
         header.fields.push((name.trim().to_owned(), names::meaning(columns, options, name)));
     }
     let is_spaced = |field: Field<'_>| !field.is_quoted && field.text.starts_with(' ');
@@ -96,9 +100,9 @@ fn read(record: &Record, mut header: Header, columns: &[Column], options: &Optio
 }
 
 /// Makes up a header for a file without one, whose records have the table's columns in their order.
-fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting: Quoting) -> Header {
+fn positional_header(lines: &[Line], columns: &[Column], delimiters: &[char], quoting: QuotingRules) -> Header {
     let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
-    let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), Meaning::Column(index))).collect();
+    let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), NameMeaning::Column(index))).collect();
     let line_end = lines.first().map_or("\n", |line| line.end);
     let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end, quoting };
     // The delimiters are tried in reverse, so that the comma, which may also be part of a number, comes last.
@@ -110,35 +114,35 @@ fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char], quoting:
     // A query's result has the generated columns too.
     let has_all = records(lines, dialect).next().is_some_and(|first| first.fields().len() == columns.len());
     let meaning = |(index, column): (usize, &Column)| {
-        (column.name.clone(), if column.is_generated { Meaning::LeftOut } else { Meaning::Column(index) })
+        (column.name.clone(), if column.is_generated { NameMeaning::LeftOut } else { NameMeaning::Column(index) })
     };
     let fields = if has_all { columns.iter().enumerate().map(meaning).collect() } else { fields };
     Header { fields, ..Header::new(dialect, 0) }
 }
 
 /// The error for a file in which no header was found.
-fn missing(lines: &[Line], columns: &[Column]) -> Box<BadInput> {
+fn missing_header_error(lines: &[Line], columns: &[Column]) -> Box<BadInput> {
     let Some(first) = lines.iter().find(|line| !line.text.trim_start_matches('\u{feff}').trim().is_empty()) else {
         return BadInput::new("the file is empty", "give a file with a header and rows").at(1, None, None);
     };
-    let names = names::listed(columns);
-    let text = shown(&first.text);
+    let names = names::column_list(columns);
+    let text = excerpt(&first.text);
     let bad = BadInput::new(
         format!("there is no header with the table's columns ({names}): the file begins with {text}"),
         "add a header, give the columns of its names with --column 'NAME=COLUMN', or give its delimiter with --delimiter. \
          With --no-header, each row has the table's columns in their order",
     );
-    if first.is_valid { bad } else { not_valid() }.at(first.number, None, None)
+    if first.is_valid { bad } else { invalid_unicode() }.at(first.number, None, None)
 }
 
 /// Checks that each name means another column, and that no column is missing which needs values.
-fn check(header: &Header, line: u64, columns: &[Column]) -> Checked<()> {
+fn check(header: &Header, line: u64, columns: &[Column]) -> InputResult<()> {
     let mut named = BTreeSet::new();
     for (place, (name, meaning)) in (1..).zip(&header.fields) {
         let bad = match meaning {
-            Meaning::Unknown if !name.is_empty() => names::unknown(columns, name),
-            Meaning::Column(index) if !named.insert(*index) => {
-                BadInput::new(format!("the header names the column {} twice", shown(name)), "remove or rename one")
+            NameMeaning::Unknown if !name.is_empty() => names::unknown_column_error(columns, name),
+            NameMeaning::Column(index) if !named.insert(*index) => {
+                BadInput::new(format!("the header names the column {} twice", excerpt(name)), "remove or rename one")
             }
             _ => continue,
         };
@@ -147,7 +151,7 @@ fn check(header: &Header, line: u64, columns: &[Column]) -> Checked<()> {
     let is_needed = |column: &Column| column.refuses_null && !column.has_default && !column.is_generated;
     let bad = match columns.iter().enumerate().find(|(index, column)| is_needed(column) && !named.contains(index)) {
         Some((_, Column { name, .. })) => BadInput::new(
-            format!("the header lacks the column {}, which is NOT NULL and has no default", shown(name)),
+            format!("the header lacks the column {}, which is NOT NULL and has no default", excerpt(name)),
             "add that column to the file",
         ),
         None if named.is_empty() => BadInput::new("all columns are left out", "keep at least one"),

@@ -24,24 +24,24 @@ pub(super) type Member<'a> = (Cow<'a, str>, Json<'a>);
 
 /// What was expected, and at which character, from 1.
 #[derive(Debug)]
-pub(super) struct Unexpected {
+pub(super) struct SyntaxError {
     pub expected: &'static str,
     pub at: usize,
 }
 
 /// The members of the object that a text consists of.
-pub(super) fn object(text: &str) -> Result<Vec<Member<'_>>, Unexpected> {
+pub(super) fn parse_object(text: &str) -> Result<Vec<Member<'_>>, SyntaxError> {
     let mut parser = Parser { rest: text };
     let mut members = Vec::new();
     let parsed = parser.members(0, &mut |member| members.push(member)).and_then(|()| {
         parser.skip_spaces();
         if parser.rest.is_empty() { Ok(members) } else { Err("the end of the line") }
     });
-    parsed.map_err(|expected| Unexpected { expected, at: text.chars().count() - parser.rest.chars().count() + 1 })
+    parsed.map_err(|expected| SyntaxError { expected, at: text.chars().count() - parser.rest.chars().count() + 1 })
 }
 
 /// Fails with what was expected at the beginning of `rest`.
-type Parsed<T> = Result<T, &'static str>;
+type ParseResult<T> = Result<T, &'static str>;
 
 struct Parser<'a> {
     rest: &'a str,
@@ -64,17 +64,17 @@ impl<'a> Parser<'a> {
     }
 
     /// The text that was taken since `before` was the rest.
-    fn since(&self, before: &'a str) -> &'a str {
+    fn consumed_since(&self, before: &'a str) -> &'a str {
         &before[..before.len() - self.rest.len()]
     }
 
     /// Consumes a token, or fails with what was `expected`.
-    fn expect(&mut self, token: &str, expected: &'static str) -> Parsed<()> {
+    fn expect(&mut self, token: &str, expected: &'static str) -> ParseResult<()> {
         if self.take(token) { Ok(()) } else { Err(expected) }
     }
 
     /// Consumes an object, and calls `on_member` with each of its members.
-    fn members(&mut self, depth: usize, on_member: &mut dyn FnMut(Member<'a>)) -> Parsed<()> {
+    fn members(&mut self, depth: usize, on_member: &mut dyn FnMut(Member<'a>)) -> ParseResult<()> {
         self.expect("{", "{")?;
         self.items("}", ", or }", |parser| {
             parser.expect("\"", "a key in double quotes")?;
@@ -89,8 +89,8 @@ impl<'a> Parser<'a> {
         &mut self,
         end: &str,
         expected: &'static str,
-        mut item: impl FnMut(&mut Self) -> Parsed<()>,
-    ) -> Parsed<()> {
+        mut item: impl FnMut(&mut Self) -> ParseResult<()>,
+    ) -> ParseResult<()> {
         if self.take(end) {
             return Ok(());
         }
@@ -102,13 +102,13 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn value(&mut self, depth: usize) -> Parsed<Json<'a>> {
+    fn value(&mut self, depth: usize) -> ParseResult<Json<'a>> {
         self.skip_spaces();
         let before = self.rest;
         match before.as_bytes().first() {
             Some(b'{' | b'[') if depth >= DEPTH_MAX => return Err("fewer levels"),
             Some(b'{') => self.members(depth + 1, &mut drop)?,
-            Some(b'-' | b'0'..=b'9') => return self.number().map(|()| Json::Number(self.since(before))),
+            Some(b'-' | b'0'..=b'9') => return self.number().map(|()| Json::Number(self.consumed_since(before))),
             _ if self.take_here("\"") => return self.string().map(Json::String),
             _ if self.take_here("[") => self.items("]", ", or ]", |parser| parser.value(depth + 1).map(drop))?,
             _ if self.take_here("null") => return Ok(Json::Null),
@@ -116,10 +116,10 @@ impl<'a> Parser<'a> {
             _ if self.take_here("false") => return Ok(Json::Bool(false)),
             _ => return Err("a value"),
         }
-        Ok(Json::Nested(self.since(before)))
+        Ok(Json::Nested(self.consumed_since(before)))
     }
 
-    fn number(&mut self) -> Parsed<()> {
+    fn number(&mut self) -> ParseResult<()> {
         self.take_here("-");
         if !self.take_here("0") {
             self.digits()?;
@@ -134,14 +134,14 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    fn digits(&mut self) -> Parsed<()> {
+    fn digits(&mut self) -> ParseResult<()> {
         let before = self.rest;
         self.rest = before.trim_start_matches(|letter: char| letter.is_ascii_digit());
-        if self.since(before).is_empty() { Err("a digit") } else { Ok(()) }
+        if self.consumed_since(before).is_empty() { Err("a digit") } else { Ok(()) }
     }
 
     /// The rest of a string, after its opening quote.
-    fn string(&mut self) -> Parsed<Cow<'a, str>> {
+    fn string(&mut self) -> ParseResult<Cow<'a, str>> {
         let mut text = Cow::Borrowed("");
         loop {
             let end = self.rest.bytes().position(|byte| matches!(byte, b'"' | b'\\' | ..b' '));
@@ -173,16 +173,16 @@ impl<'a> Parser<'a> {
             "r" => Some('\r'),
             "t" => Some('\t'),
             "u" => {
-                let first = self.unit()?;
+                let first = self.utf16_unit()?;
                 let second =
-                    if (0xd800..0xdc00).contains(&first) && self.take_here("\\u") { self.unit() } else { None };
+                    if (0xd800..0xdc00).contains(&first) && self.take_here("\\u") { self.utf16_unit() } else { None };
                 char::decode_utf16([first].into_iter().chain(second)).next()?.ok()
             }
             _ => None,
         }
     }
 
-    fn unit(&mut self) -> Option<u16> {
+    fn utf16_unit(&mut self) -> Option<u16> {
         let (digits, rest) = self.rest.split_at_checked(4).filter(|(digits, _)| !digits.starts_with('+'))?;
         self.rest = rest;
         u16::from_str_radix(digits, 16).ok()

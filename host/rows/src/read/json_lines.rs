@@ -6,14 +6,14 @@ use std::{
 };
 
 use super::{
-    bad::{BadInput, Checked, ReadError, shown},
-    cells::{Cell, Cells, from_hex},
-    json::{self, Json, Unexpected},
-    lines::{Line, Lines, not_valid},
-    names::{self, Meaning},
+    cells::{Cell, ColumnReader, from_hex},
+    errors::{BadInput, InputResult, ReadError, excerpt},
+    json::{self, Json, SyntaxError},
+    lines::{Line, Lines, invalid_unicode},
+    names::{self, NameMeaning},
     notes::Note,
     options::Options,
-    row::{Filled, Row},
+    row::{FilledColumn, Row},
 };
 use crate::{
     value::{Column, Kind, Value},
@@ -25,23 +25,23 @@ pub(super) struct JsonReader<R> {
     columns: Vec<Column>,
     options: Options,
     /// The reader of each column.
-    cells: Vec<Cells>,
+    column_readers: Vec<ColumnReader>,
     /// A cache of the meanings of keys. It is bounded, because a file may spell a column's name in any number of ways.
-    keys: HashMap<String, Meaning>,
+    keys: HashMap<String, NameMeaning>,
     /// The keys whose values were left out.
     left_out: BTreeSet<String>,
 }
 
 impl<R: Read> JsonReader<R> {
-    pub(super) fn new(lines: Lines<R>, columns: &[Column], options: &Options) -> (Self, Vec<Filled>) {
+    pub(super) fn new(lines: Lines<R>, columns: &[Column], options: &Options) -> (Self, Vec<FilledColumn>) {
         let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
-        let filled = filled.map(|(column, _)| Filled { column, place: None });
-        let cells = (0..columns.len()).map(|index| Cells::new(columns, index, options, true)).collect();
+        let filled = filled.map(|(column, _)| FilledColumn { column, place: None });
+        let cells = (0..columns.len()).map(|index| ColumnReader::new(columns, index, options, true)).collect();
         let reader = Self {
             lines,
             columns: columns.to_vec(),
             options: options.clone(),
-            cells,
+            column_readers: cells,
             keys: HashMap::new(),
             left_out: BTreeSet::new(),
         };
@@ -52,40 +52,41 @@ impl<R: Read> JsonReader<R> {
         while let Some(Line { number, text, is_valid, .. }) = self.lines.next()? {
             let text = text.trim_start_matches('\u{feff}');
             if !is_valid {
-                return Err(not_valid().at(number, None, None).into());
+                return Err(invalid_unicode().at(number, None, None).into());
             }
             if !text.trim().is_empty() {
-                return Ok(Some(self.row(number, text)?));
+                return Ok(Some(self.read_row(number, text)?));
             }
         }
         Ok(None)
     }
 
     /// Parses the object in a line, matches its keys with the columns, and converts its values.
-    fn row(&mut self, line: u64, text: &str) -> Checked<Row> {
-        let members = json::object(text).map_err(|unexpected| not_json(text, unexpected).at(line, None, None))?;
+    fn read_row(&mut self, line: u64, text: &str) -> InputResult<Row> {
+        let members =
+            json::parse_object(text).map_err(|unexpected| syntax_problem(text, unexpected).at(line, None, None))?;
         let mut given: Vec<Option<Json<'_>>> = self.columns.iter().map(|_| None).collect();
         for (key, value) in members {
             let bad = match self.meaning(&key) {
-                Meaning::LeftOut => {
+                NameMeaning::LeftOut => {
                     if self.keys.contains_key(&*key) && !self.left_out.contains(&*key) {
                         self.left_out.insert(key.into_owned());
                     }
                     continue;
                 }
-                Meaning::Unknown => names::unknown(&self.columns, &key),
-                Meaning::Column(index) if given[index].replace(value).is_none() => continue,
-                Meaning::Column(_) => BadInput::new("the object has two values for this column", "remove one"),
+                NameMeaning::Unknown => names::unknown_column_error(&self.columns, &key),
+                NameMeaning::Column(index) if given[index].replace(value).is_none() => continue,
+                NameMeaning::Column(_) => BadInput::new("the object has two values for this column", "remove one"),
             };
             return Err(bad.at(line, None, Some(&key)));
         }
-        let filled = self.cells.iter_mut().zip(given).filter(|(cells, _)| !cells.column.is_generated);
+        let filled = self.column_readers.iter_mut().zip(given).filter(|(cells, _)| !cells.column.is_generated);
         let mut values = Vec::new();
         let mut cleared = Vec::new();
         for (cells, given) in filled {
             let is_given = given.is_some();
-            let value =
-                value(cells, given, &self.options).map_err(|bad| bad.at(line, None, Some(&cells.column.name)))?;
+            let value = member_value(cells, given, &self.options)
+                .map_err(|bad| bad.at(line, None, Some(&cells.column.name)))?;
             if is_given && value.is_none() {
                 cleared.push(values.len());
             }
@@ -96,16 +97,16 @@ impl<R: Read> JsonReader<R> {
 
     /// What was left out or changed so far.
     pub(super) fn notes(&self) -> Vec<String> {
-        let left_out = self.left_out.iter().map(|key| format!("the key {} is left out", shown(key)));
-        left_out.chain(self.cells.iter().flat_map(|cells| cells.notes.texts(&cells.column.name))).collect()
+        let left_out = self.left_out.iter().map(|key| format!("the key {} is left out", excerpt(key)));
+        left_out.chain(self.column_readers.iter().flat_map(|cells| cells.notes.texts(&cells.column.name))).collect()
     }
 
-    fn meaning(&mut self, key: &str) -> Meaning {
+    fn meaning(&mut self, key: &str) -> NameMeaning {
         if let Some(meaning) = self.keys.get(key) {
             return *meaning;
         }
         let meaning = names::meaning(&self.columns, &self.options, key);
-        if meaning != Meaning::Unknown && self.keys.len() < self.columns.len() + self.options.renames.len() {
+        if meaning != NameMeaning::Unknown && self.keys.len() < self.columns.len() + self.options.renames.len() {
             self.keys.insert(key.to_owned(), meaning);
         }
         meaning
@@ -113,7 +114,7 @@ impl<R: Read> JsonReader<R> {
 }
 
 /// The problem of a line that cannot be parsed.
-fn not_json(text: &str, Unexpected { expected, at }: Unexpected) -> Box<BadInput> {
+fn syntax_problem(text: &str, SyntaxError { expected, at }: SyntaxError) -> Box<BadInput> {
     let rest: String = text.chars().skip(at - 1).take(8).collect();
     if let Some(word) = ["NaN", "Infinity"].into_iter().find(|word| rest.starts_with(word)) {
         let advice =
@@ -133,7 +134,7 @@ fn not_json(text: &str, Unexpected { expected, at }: Unexpected) -> Box<BadInput
 }
 
 /// The value of a member; `None` for the column's default.
-fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Checked<Option<Value>> {
+fn member_value(cells: &mut ColumnReader, given: Option<Json<'_>>, options: &Options) -> InputResult<Option<Value>> {
     let kind = cells.column.kind;
     Ok(Some(match given {
         None if cells.column.has_default || !cells.column.refuses_null => return Ok(None),
@@ -141,11 +142,11 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
         Some(Json::Bool(is_true)) if kind == Kind::Text => Value::Text(is_true.to_string()),
         Some(Json::Bool(is_true)) => Value::Integer(is_true.into()),
         Some(Json::Number(text)) if kind == Kind::Text => Value::Text(text.to_owned()),
-        Some(Json::Number(text)) => cells.plain_number(text, text)?,
+        Some(Json::Number(text)) => cells.read_normalized_number(text, text)?,
         // JSON has no guards.
         Some(Json::String(text)) if kind.takes_texts() && text.starts_with('\'') => Value::Text(text.into_owned()),
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),
-        Some(Json::Nested(text)) => match marked(text, kind, options.is_exact) {
+        Some(Json::Nested(text)) => match tagged_value(text, kind, options.is_exact) {
             Some(value) => {
                 if (kind == Kind::Text || cells.column.declared.contains("JSON")) && !text.contains(BLOB_IN_TEXTS) {
                     cells.notes.add(if matches!(value, Value::Blob(_)) { Note::Blob } else { Note::Number }, text);
@@ -154,7 +155,7 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
             }
             None if kind.takes_texts() || options.is_exact => Value::Text(text.to_owned()),
             None => {
-                let problem = format!("{} is not a number or a date", shown(text));
+                let problem = format!("{} is not a number or a date", excerpt(text));
                 return Err(BadInput::new(problem, "import objects and arrays into a column of texts"));
             }
         },
@@ -163,8 +164,8 @@ fn value(cells: &mut Cells, given: Option<Json<'_>>, options: &Options) -> Check
 
 /// Reads an object that stands for a value that JSON lacks, such as `{"blob":"0aff"}` or `{"real":"inf"}`. Returns
 /// `None` for any other object.
-fn marked(text: &str, kind: Kind, is_exact: bool) -> Option<Value> {
-    let members = json::object(text).ok()?;
+fn tagged_value(text: &str, kind: Kind, is_exact: bool) -> Option<Value> {
+    let members = json::parse_object(text).ok()?;
     let [(key, Json::String(text))] = &members[..] else { return None };
     match (&**key, &**text) {
         (BLOB_IN_TEXTS, hex) => from_hex(hex).map(Value::Blob),

@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 
-use super::bad::BadInput;
+use super::errors::BadInput;
 
 /// Maximum size of a line or a record, in bytes. No row that a machine can store is longer, even with its blobs in
 /// hexadecimal.
@@ -32,7 +32,7 @@ pub enum Encoding {
 }
 
 /// How bytes become characters.
-enum Units {
+enum Decoder {
     Utf8,
     /// The characters of the bytes from 0x80 on.
     Bytes(Vec<char>),
@@ -56,7 +56,7 @@ pub(super) struct Line {
 }
 
 /// The problem of a line that is not valid.
-pub(super) fn not_valid() -> Box<BadInput> {
+pub(super) fn invalid_unicode() -> Box<BadInput> {
     BadInput::new(
         "the text is not valid Unicode",
         "save the file as \"CSV UTF-8\", or name its encoding with --encoding windows-1252 or --encoding mac-roman; \
@@ -67,7 +67,7 @@ pub(super) fn not_valid() -> Box<BadInput> {
 /// Reads lines.
 pub(super) struct Lines<R> {
     from: BufReader<R>,
-    units: Units,
+    decoder: Decoder,
     /// Bytes that are not decoded yet.
     raw: Vec<u8>,
     /// UTF-8, of which the part from `start` on is not given out yet.
@@ -86,7 +86,7 @@ impl<R: Read> Lines<R> {
     pub(super) fn new(mut from: R, encoding: Encoding) -> io::Result<Self> {
         let mut raw = Vec::new();
         from.by_ref().take(4).read_to_end(&mut raw)?;
-        let wide = |bytes, is_big_endian| Units::Wide { bytes, is_big_endian };
+        let wide = |bytes, is_big_endian| Decoder::Wide { bytes, is_big_endian };
         let refused = |why| Err(io::Error::new(ErrorKind::InvalidData, why));
         // Without a mark, the zeros of the first character tell the encoding.
         let units = match (&raw[..], encoding) {
@@ -100,14 +100,14 @@ impl<R: Read> Lines<R> {
             ([0, 0, 0xfe, 0xff] | [0, 0, 0, 1..=0xff], _) => wide(4, true),
             ([0xff, 0xfe, ..] | [1..=0xff, 0, ..], _) => wide(2, false),
             ([0xfe, 0xff, ..] | [0, 1..=0xff, ..], _) => wide(2, true),
-            ([0xef, 0xbb, 0xbf, ..], _) | (_, Encoding::Utf8) => Units::Utf8,
-            (_, Encoding::Windows1252) => Units::Bytes(WINDOWS_1252.chars().chain('\u{a0}'..='\u{ff}').collect()),
-            (_, Encoding::MacRoman) => Units::Bytes(MAC_ROMAN.chars().collect()),
+            ([0xef, 0xbb, 0xbf, ..], _) | (_, Encoding::Utf8) => Decoder::Utf8,
+            (_, Encoding::Windows1252) => Decoder::Bytes(WINDOWS_1252.chars().chain('\u{a0}'..='\u{ff}').collect()),
+            (_, Encoding::MacRoman) => Decoder::Bytes(MAC_ROMAN.chars().collect()),
         };
         let from = BufReader::with_capacity(CHUNK_BYTES, from);
         Ok(Self {
             from,
-            units,
+            decoder: units,
             raw,
             decoded: Vec::new(),
             start: 0,
@@ -175,15 +175,15 @@ impl<R: Read> Lines<R> {
         let bytes = read.len();
         self.from.consume(bytes);
         self.has_ended = bytes == 0;
-        match &self.units {
-            Units::Utf8 => self.decoded.append(&mut self.raw),
-            Units::Bytes(upper) => {
+        match &self.decoder {
+            Decoder::Utf8 => self.decoded.append(&mut self.raw),
+            Decoder::Bytes(upper) => {
                 for byte in self.raw.drain(..) {
                     let letter = byte.checked_sub(0x80).map_or(char::from(byte), |at| upper[usize::from(at)]);
-                    push(&mut self.decoded, Some(letter));
+                    push_utf8(&mut self.decoded, Some(letter));
                 }
             }
-            Units::Wide { bytes, is_big_endian } => {
+            Decoder::Wide { bytes, is_big_endian } => {
                 let used = decode_wide(&self.raw, *bytes, *is_big_endian, &mut self.decoded);
                 self.raw.drain(..used);
             }
@@ -212,12 +212,12 @@ fn decode_wide(raw: &[u8], bytes: usize, is_big_endian: bool, to: &mut Vec<u8>) 
             }
         }
         used += bytes;
-        push(to, char::from_u32(unit));
+        push_utf8(to, char::from_u32(unit));
     }
     used
 }
 
-fn push(to: &mut Vec<u8>, letter: Option<char>) {
+fn push_utf8(to: &mut Vec<u8>, letter: Option<char>) {
     match letter {
         Some(letter) => to.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
         None => to.push(INVALID),

@@ -8,9 +8,9 @@
 //! | `records`, `header`, `csv` | CSV: its syntax, its header, its rows |
 //! | `json`, `json_lines` | JSON Lines: its syntax, its rows |
 
-pub mod bad;
 mod cells;
 mod csv;
+pub mod errors;
 mod header;
 mod json;
 mod json_lines;
@@ -24,22 +24,22 @@ pub mod row;
 use std::io::Read;
 
 use self::{
-    bad::ReadError,
     csv::CsvReader,
+    errors::ReadError,
     json_lines::JsonReader,
     lines::Lines,
     options::Options,
-    row::{Filled, Row},
+    row::{FilledColumn, Row},
 };
 use crate::value::{Column, Format};
 
 /// Reads rows from a stream, which needs no buffer.
 pub struct Reader<R> {
-    format: OfFormat<R>,
-    filled: Vec<Filled>,
+    format: FormatReader<R>,
+    filled: Vec<FilledColumn>,
 }
 
-enum OfFormat<R> {
+enum FormatReader<R> {
     Csv(Box<CsvReader<R>>),
     JsonLines(Box<JsonReader<R>>),
 }
@@ -65,18 +65,18 @@ impl<R: Read> Reader<R> {
         Ok(match format {
             Format::Csv => {
                 let (reader, filled) = CsvReader::new(lines, columns, options)?;
-                Self { format: OfFormat::Csv(Box::new(reader)), filled }
+                Self { format: FormatReader::Csv(Box::new(reader)), filled }
             }
             Format::JsonLines => {
                 let (reader, filled) = JsonReader::new(lines, columns, options);
-                Self { format: OfFormat::JsonLines(Box::new(reader)), filled }
+                Self { format: FormatReader::JsonLines(Box::new(reader)), filled }
             }
         })
     }
 
     /// The columns for which each row has a value.
     #[must_use]
-    pub fn filled(&self) -> &[Filled] {
+    pub fn filled_columns(&self) -> &[FilledColumn] {
         &self.filled
     }
 
@@ -87,8 +87,8 @@ impl<R: Read> Reader<R> {
     /// If the row is bad, or the stream fails.
     pub fn next_row(&mut self) -> Result<Option<Row>, ReadError> {
         match &mut self.format {
-            OfFormat::Csv(reader) => reader.next(),
-            OfFormat::JsonLines(reader) => reader.next(),
+            FormatReader::Csv(reader) => reader.next(),
+            FormatReader::JsonLines(reader) => reader.next(),
         }
     }
 
@@ -96,8 +96,8 @@ impl<R: Read> Reader<R> {
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         match &self.format {
-            OfFormat::Csv(reader) => reader.notes(),
-            OfFormat::JsonLines(reader) => reader.notes(),
+            FormatReader::Csv(reader) => reader.notes(),
+            FormatReader::JsonLines(reader) => reader.notes(),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Finds the column that a name in a file means.
 
 use super::{
-    bad::{BadInput, shown},
+    errors::{BadInput, excerpt},
     options::Options,
 };
 use crate::value::Column;
 
 /// What a name means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Meaning {
+pub(super) enum NameMeaning {
     /// The column with this index.
     Column(usize),
     /// A column that is generated, or that the user leaves out.
@@ -39,29 +39,29 @@ pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
 }
 
 /// What a name in a file means, after the user's renames.
-pub(super) fn meaning(columns: &[Column], options: &Options, name: &str) -> Meaning {
+pub(super) fn meaning(columns: &[Column], options: &Options, name: &str) -> NameMeaning {
     let name = match options.renames.iter().find(|(from, _)| folded(from) == folded(name)) {
-        Some((_, to)) if to.is_empty() => return Meaning::LeftOut,
+        Some((_, to)) if to.is_empty() => return NameMeaning::LeftOut,
         Some((_, to)) => to,
         None => name,
     };
     match find(columns, name) {
-        Some(index) if columns[index].is_generated => Meaning::LeftOut,
-        Some(index) => Meaning::Column(index),
-        None => Meaning::Unknown,
+        Some(index) if columns[index].is_generated => NameMeaning::LeftOut,
+        Some(index) => NameMeaning::Column(index),
+        None => NameMeaning::Unknown,
     }
 }
 
 /// The names of the columns that a file can fill, for a message.
-pub(super) fn listed(columns: &[Column]) -> String {
+pub(super) fn column_list(columns: &[Column]) -> String {
     let names = columns.iter().filter(|column| !column.is_generated);
     names.map(|column| column.name.escape_debug().to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// The problem of a name that means no column.
-pub(super) fn unknown(columns: &[Column], name: &str) -> Box<BadInput> {
+pub(super) fn unknown_column_error(columns: &[Column], name: &str) -> Box<BadInput> {
     BadInput::new(
-        format!("the table has no column {}; it has {}", shown(name), listed(columns)),
+        format!("the table has no column {}; it has {}", excerpt(name), column_list(columns)),
         "name its column with --column 'NAME=COLUMN', or leave it out with --column 'NAME='",
     )
 }

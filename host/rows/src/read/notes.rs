@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::bad::shown;
+use super::errors::excerpt;
 
 /// What has happened to a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,7 +34,7 @@ pub(super) struct Notes(BTreeMap<Note, (u64, String)>);
 
 impl Notes {
     pub(super) fn add(&mut self, note: Note, value: &str) {
-        self.0.entry(note).or_insert_with(|| (0, shown(value))).0 += 1;
+        self.0.entry(note).or_insert_with(|| (0, excerpt(value))).0 += 1;
     }
 
     /// The notes for people.
@@ -54,7 +54,7 @@ impl Notes {
                 }
             };
             let more = if *count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-            format!("in the column {}, {first}{more} {what}", shown(column))
+            format!("in the column {}, {first}{more} {what}", excerpt(column))
         })
     }
 }

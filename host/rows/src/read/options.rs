@@ -12,7 +12,7 @@ pub struct Options {
     pub delimiter: Option<char>,
     /// How its values have delimiters and line ends in them. Otherwise in quotes, unless the file may mean something
     /// else.
-    pub quoting: Option<Quoting>,
+    pub quoting: Option<QuotingRules>,
     /// Whether CSV has no header, and the table's columns in their order.
     pub lacks_header: bool,
     /// Names in the file, each with its column, or with an empty name if its values are left out.
@@ -33,14 +33,14 @@ pub struct Options {
 
 /// How the values of CSV have delimiters and line ends in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Quoting {
+pub struct QuotingRules {
     /// Whether a value may be in quotes.
     pub has_quotes: bool,
     /// Whether a backslash begins an escape, as in what PostgreSQL and MySQL write.
     pub has_escapes: bool,
 }
 
-impl Default for Quoting {
+impl Default for QuotingRules {
     /// That of RFC 4180.
     fn default() -> Self {
         Self { has_quotes: true, has_escapes: false }

@@ -3,9 +3,9 @@
 use std::{io, ops::Range};
 
 use super::{
-    bad::BadInput,
-    lines::{Line, RECORD_BYTES_MAX, not_valid},
-    options::Quoting,
+    errors::BadInput,
+    lines::{Line, RECORD_BYTES_MAX, invalid_unicode},
+    options::QuotingRules,
 };
 
 /// Maximum number of fields of a record. A sheet of Excel has so many columns.
@@ -21,7 +21,7 @@ pub(super) struct Dialect {
     pub skips_spaces: bool,
     /// The file's line end. Within quotes it is read as a line feed.
     pub line_end: &'static str,
-    pub quoting: Quoting,
+    pub quoting: QuotingRules,
 }
 
 #[derive(Clone, Debug)]
@@ -50,15 +50,15 @@ pub(super) struct Record {
     /// The end of its last line.
     pub end: &'static str,
     /// Why it cannot be split, with the line and the place.
-    pub bad: Option<Box<BadInput>>,
+    pub error: Option<Box<BadInput>>,
     text: String,
     spans: Vec<Span>,
     /// The indexes of the fields that are the mark for NULL of a file with escapes.
-    marks: Vec<usize>,
+    null_fields: Vec<usize>,
     /// Only if tabs are the delimiters: the number of tabs in the first line, and whether every line has as many.
-    has_even_lines: Option<(usize, bool)>,
+    tabs_per_line: Option<(usize, bool)>,
     /// The field whose closing quote has not come yet.
-    open: Option<Span>,
+    open_field: Option<Span>,
 }
 
 impl Record {
@@ -70,32 +70,32 @@ impl Record {
         let Some(line) = next()? else { return Ok(None) };
         let mut record = Self { first_line: line.number, last_line: line.number, ..Self::default() };
         record.text.reserve(line.text.len());
-        record.add(dialect, &line, line.text.trim_start_matches('\u{feff}'));
-        while let Some(opening_line) = record.open.as_ref().map(|open| open.line) {
+        record.add_line(dialect, &line, line.text.trim_start_matches('\u{feff}'));
+        while let Some(opening_line) = record.open_field.as_ref().map(|open| open.line) {
             let line = if record.text.len() <= RECORD_BYTES_MAX { next()? } else { None };
             let Some(line) = line else {
                 record.fail(opening_line, BadInput::new("a quote opens here, and none closes it", QUOTES_ADVICE));
                 break;
             };
             record.text.push_str(if record.end == dialect.line_end { "\n" } else { record.end });
-            record.add(dialect, &line, &line.text);
+            record.add_line(dialect, &line, &line.text);
         }
         Ok(Some(record))
     }
 
     /// Splits `rest`, the text of `line`, into fields. If the line ends within a field, that field stays open, and the
     /// next call continues it.
-    fn add(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
+    fn add_line(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
         self.last_line = line.number;
         self.end = line.end;
         let tabs = || line.text.matches('\t').count();
-        self.has_even_lines = (dialect.delimiter == '\t').then(|| match self.has_even_lines {
+        self.tabs_per_line = (dialect.delimiter == '\t').then(|| match self.tabs_per_line {
             Some((first, is_even)) => (first, is_even && tabs() == first),
             None => (tabs(), true),
         });
         while self.spans.len() < FIELDS_MAX {
             let start = self.text.len();
-            let span = self.open.take().unwrap_or_else(|| {
+            let span = self.open_field.take().unwrap_or_else(|| {
                 rest = if dialect.skips_spaces { rest.trim_start_matches(' ') } else { rest };
                 let inside = if dialect.quoting.has_quotes { rest.strip_prefix('"') } else { None };
                 rest = inside.unwrap_or(rest);
@@ -120,10 +120,10 @@ impl Record {
                 self.fail(span.line, BadInput::new("the value goes on after its closing quote", QUOTES_ADVICE));
             }
             if !line.is_valid && self.text[start..].contains(char::REPLACEMENT_CHARACTER) {
-                self.fail(line.number, not_valid());
+                self.fail(line.number, invalid_unicode());
             }
             if after.is_none() {
-                self.open = Some(span);
+                self.open_field = Some(span);
                 return;
             }
             self.spans.push(Span { range: span.range.start..self.text.len(), ..span });
@@ -156,7 +156,7 @@ impl Record {
             .filter(|after| is_last(after) && !span.is_quoted && span.range.start == self.text.len())
         {
             self.text.push_str("\\N");
-            self.marks.push(self.spans.len());
+            self.null_fields.push(self.spans.len());
             return Some(after);
         }
         loop {
@@ -178,7 +178,7 @@ impl Record {
 
     /// Records a problem with the field that is being read, unless the record has an earlier problem.
     fn fail(&mut self, line: u64, bad: Box<BadInput>) {
-        self.bad.get_or_insert(bad.at(line, Some(self.spans.len() + 1), None));
+        self.error.get_or_insert(bad.at(line, Some(self.spans.len() + 1), None));
     }
 
     pub(super) fn fields(&self) -> impl ExactSizeIterator<Item = Field<'_>> {
@@ -195,13 +195,13 @@ impl Record {
 
     /// Whether the field at an index is the mark for NULL of a file with escapes.
     pub(super) fn is_null(&self, index: usize) -> bool {
-        self.marks.contains(&index)
+        self.null_fields.contains(&index)
     }
 
     /// Whether quotes join several lines, each of which has the tabs of a whole record with this many fields. The
     /// quotes may then be ordinary characters.
     pub(super) fn joins_records(&self, fields: usize) -> bool {
-        self.first_line < self.last_line && fields > 1 && self.has_even_lines == Some((fields - 1, true))
+        self.first_line < self.last_line && fields > 1 && self.tabs_per_line == Some((fields - 1, true))
     }
 
     /// The memory that it takes, roughly.
@@ -211,7 +211,7 @@ impl Record {
 
     /// Whether no field has more than spaces, or the character with which DOS ends a file.
     pub(super) fn is_blank(&self) -> bool {
-        self.bad.is_none() && self.text.chars().all(|letter| letter.is_whitespace() || letter == '\u{1a}')
+        self.error.is_none() && self.text.chars().all(|letter| letter.is_whitespace() || letter == '\u{1a}')
     }
 }
 

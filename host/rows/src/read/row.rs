@@ -16,7 +16,7 @@ pub struct Row {
 
 /// A column for which the rows have values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Filled {
+pub struct FilledColumn {
     /// Its index among the table's columns.
     pub column: usize,
     /// The place of its values in a record of CSV, from 1.

@@ -14,13 +14,13 @@ use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
 use telegraft_directory::{ADMIN_ROLE, State};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::confirmations::{Confirmed, unconfirmed};
+use telegraft_server_member::host::confirmations::{ConfirmedDirectory, unconfirmed};
 use telegraft_server_outside::keys::KeyFile;
 
 use crate::{
     issuers::Issuers,
     test_users::{self, TestUsers},
-    watched::Watched,
+    watched::WatchedFile,
 };
 
 // An identity's *proof* names the kind of credentials that it comes from.
@@ -42,7 +42,7 @@ pub fn new_token() -> String {
 }
 
 /// What is kept of a token. Only hashes are compared, so the time of a comparison says nothing about a token.
-pub fn hash(token: &str) -> [u8; 32] {
+pub fn hash_token(token: &str) -> [u8; 32] {
     Sha256::digest(token).into()
 }
 
@@ -61,7 +61,7 @@ pub struct Credentials {
 
 impl Credentials {
     /// The credentials of a call.
-    pub fn of(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
+    pub fn from_request(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
         Self { authorization: headers.get(AUTHORIZATION).cloned(), certificate: certificate.cloned() }
     }
 
@@ -77,7 +77,7 @@ impl Credentials {
     }
 
     /// Whether there is a token that looks like one that a cluster has created.
-    pub fn has_created_token(&self) -> bool {
+    pub fn has_cluster_token(&self) -> bool {
         self.token().is_some_and(|token| token.starts_with(TOKEN_PREFIX))
     }
 }
@@ -88,13 +88,13 @@ fn admin_token_hash(text: &str) -> anyhow::Result<[u8; 32]> {
         token.len() >= ADMIN_TOKEN_BYTES_MIN && token.bytes().all(|byte| byte.is_ascii_graphic()),
         "it must have one word of at least {ADMIN_TOKEN_BYTES_MIN} ASCII characters, such as `openssl rand -hex 32` prints"
     );
-    Ok(hash(token))
+    Ok(hash_token(token))
 }
 
 /// The directory's tokens and grants, for one caller.
-pub enum Records {
+pub enum DirectoryRecords {
     /// The records of this state, which a majority has recently confirmed to be current.
-    Of(Confirmed),
+    Confirmed(ConfirmedDirectory),
     /// The records may be needed, but no majority confirms this host's copy.
     Unconfirmed,
     /// The caller's credentials do not [depend on the records](Authenticator::may_be_stored).
@@ -105,7 +105,7 @@ pub enum Records {
 pub struct Authenticator {
     /// The host's settings of access control.
     pub settings: AccessSettings,
-    admin_token: Option<Arc<Watched<[u8; 32]>>>,
+    admin_token: Option<Arc<WatchedFile<[u8; 32]>>>,
     /// The issuers of JWTs.
     pub issuers: Arc<Issuers>,
     /// The users of `telegraft dev`.
@@ -127,7 +127,7 @@ impl Authenticator {
     ) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self {
             settings: access.clone(),
-            admin_token: Watched::start(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?,
+            admin_token: WatchedFile::start(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?,
             issuers: Arc::new(Issuers::start(access, data_dir)?),
             test_users: TestUsers::start(settings)?,
             keys,
@@ -137,7 +137,7 @@ impl Authenticator {
     /// Whether [`Self::identify`] may need the directory's records, so that the caller must get a confirmed state
     /// first. This host's `copy` may be outdated. That is safe: a wrong `false` only withholds grants, and never adds
     /// any.
-    pub fn may_be_stored(&self, credentials: &Credentials, copy: &State) -> bool {
+    pub fn may_need_records(&self, credentials: &Credentials, copy: &State) -> bool {
         // On an open host, a certificate matters only if the directory gives it grants. Where access is required, it
         // counts only without a token, and an admin's certificate needs no records unless they add grants.
         let is_granted = |name: &str| copy.needs_confirmation(AccessKind::Certificate, name);
@@ -148,7 +148,7 @@ impl Authenticator {
                 is_granted(name)
             }
         };
-        credentials.has_created_token() || credentials.certificate.as_deref().is_some_and(by_certificate)
+        credentials.has_cluster_token() || credentials.certificate.as_deref().is_some_and(by_certificate)
     }
 
     fn is_admin_certificate(&self, name: &str) -> bool {
@@ -160,7 +160,11 @@ impl Authenticator {
     /// # Errors
     ///
     /// Refuses a token that is unknown, revoked or expired. Its holder is never taken for an anonymous caller.
-    pub fn identify(&self, credentials: &Credentials, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
+    pub fn identify(
+        &self,
+        credentials: &Credentials,
+        records: &DirectoryRecords,
+    ) -> Result<Option<Arc<Identity>>, Refusal> {
         let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
         if let Some(token) = credentials.token()
             && let Some(identity) = self.identify_token(token, records)?
@@ -180,19 +184,21 @@ impl Authenticator {
         let Some(name) = credentials.certificate.as_deref() else { return Ok(None) };
         let is_admin = self.is_admin_certificate(name);
         let granted = match records {
-            Records::Of(directory) => directory.access.get(AccessKind::Certificate, name),
+            DirectoryRecords::Confirmed(directory) => directory.access.get(AccessKind::Certificate, name),
             // An admin from the settings stays one without a majority, so that it can repair the cluster.
-            Records::Unconfirmed if !is_admin => return Err(unconfirmed()),
-            Records::Unconfirmed | Records::Unneeded => None,
+            DirectoryRecords::Unconfirmed if !is_admin => return Err(unconfirmed()),
+            DirectoryRecords::Unconfirmed | DirectoryRecords::Unneeded => None,
         };
         let granted = granted.into_iter().flat_map(|record| record.grants.clone());
         let grants = granted.chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
-        Ok(Some(identity(name, CERTIFICATE_PROOF, grants, 0)))
+        Ok(Some(new_identity(name, CERTIFICATE_PROOF, grants, 0)))
     }
 
     /// The JWT whose signature [`Self::identify`] would have to verify, which takes up to a millisecond.
-    pub fn unverified<'a>(&self, credentials: &'a Credentials) -> Option<&'a str> {
-        credentials.token().filter(|token| self.may_be_jwt(token) && self.issuers.verified(&hash(token)).is_none())
+    pub fn unverified_jwt<'a>(&self, credentials: &'a Credentials) -> Option<&'a str> {
+        credentials
+            .token()
+            .filter(|token| self.may_be_jwt(token) && self.issuers.cached_identity(&hash_token(token)).is_none())
     }
 
     fn may_be_jwt(&self, token: &str) -> bool {
@@ -201,18 +207,18 @@ impl Authenticator {
 
     /// Tries a token as the admin token, a test user's, one that the cluster has created, and a JWT, in this order.
     /// `None` if the token is of no kind that this host accepts.
-    fn identify_token(&self, token: &str, records: &Records) -> Result<Option<Arc<Identity>>, Refusal> {
-        let hash = hash(token);
+    fn identify_token(&self, token: &str, records: &DirectoryRecords) -> Result<Option<Arc<Identity>>, Refusal> {
+        let hash = hash_token(token);
         let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
         if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
-            return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
+            return Ok(Some(new_identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
         }
         if let Some((name, grants)) = self.test_users.identify(token, !self.settings.required)? {
-            return Ok(Some(identity(name, test_users::PROOF, grants, 0)));
+            return Ok(Some(new_identity(name, test_users::PROOF, grants, 0)));
         }
         if token.starts_with(TOKEN_PREFIX) {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
-            let Records::Of(directory) = records else { return Err(unconfirmed()) };
+            let DirectoryRecords::Confirmed(directory) = records else { return Err(unconfirmed()) };
             let record = directory.access.token(&hash).ok_or_else(unknown)?;
             // After a rotation, the record is also found by the hash of its former secret, for a grace period.
             let is_former = record.key != hash[..];
@@ -220,13 +226,13 @@ impl Authenticator {
                 return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));
             }
             let expires_us = if is_former { record.old_expires_us } else { record.expires_us };
-            return Ok(Some(identity(&record.name, TOKEN_PROOF, record.grants.clone(), expires_us)));
+            return Ok(Some(new_identity(&record.name, TOKEN_PROOF, record.grants.clone(), expires_us)));
         }
         self.may_be_jwt(token).then(|| self.issuers.identify(token, hash)).transpose()
     }
 }
 
-fn identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {
+fn new_identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {
     let actor = Actor { principal: principal.to_owned(), proof: proof.to_owned(), address: String::new() };
     Arc::new(Identity { actor: Some(actor), grants, expires_us, ..Identity::default() })
 }

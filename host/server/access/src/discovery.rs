@@ -8,8 +8,8 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header::ACCEPT};
 use reqwest::Url;
 use serde_json::{Map, Value};
-use telegraft_config::settings::{IssuerSettings, KeysRoute};
-use telegraft_ports::{cut, input};
+use telegraft_config::settings::{IssuerSettings, UrlProtection};
+use telegraft_ports::{input, truncate_text};
 use telegraft_server_outside::{
     addresses::Reach,
     client::{Attempt, Client},
@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use crate::jwt::Keys;
 
 /// Time limit of one request.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length, in bytes, of an issuer's text that a message repeats.
 const TEXT_BYTES_SHOWN_MAX: usize = 200;
 
@@ -40,18 +40,18 @@ impl Discovery {
     /// # Errors
     ///
     /// Fails if the issuer does not answer with a set.
-    pub async fn keys(&self) -> anyhow::Result<(String, Keys)> {
+    pub async fn fetch_keys(&self) -> anyhow::Result<(String, Keys)> {
         let IssuerSettings { issuer, keys_url, .. } = &self.settings;
         let url = if keys_url.is_empty() {
             let url = Url::parse(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
             let configuration = self.get(&url).await.and_then(|text| keys_url_in(&text, issuer));
-            configuration.with_context(|| shown(&url))?
+            configuration.with_context(|| printable_url(&url))?
         } else {
             Url::parse(keys_url)?
         };
-        let text = self.get(&url).await.with_context(|| shown(&url))?;
-        let set = spawn_blocking(move || Keys::parse_any(&text).map(|keys| (text, keys))).await?;
-        set.with_context(|| shown(&url))
+        let text = self.get(&url).await.with_context(|| printable_url(&url))?;
+        let set = spawn_blocking(move || Keys::parse_allowing_empty(&text).map(|keys| (text, keys))).await?;
+        set.with_context(|| printable_url(&url))
     }
 
     async fn get(&self, url: &Url) -> anyhow::Result<String> {
@@ -61,7 +61,7 @@ impl Discovery {
             url: url.clone(),
             headers: HeaderMap::from_iter([(ACCEPT, accepted)]),
             body: Bytes::new(),
-            timeout: REQUEST_TIME_MAX,
+            timeout: REQUEST_TIMEOUT,
             // An operator has chosen the issuer, which is often in a private network.
             reach: Reach::Everything,
             wants_content: true,
@@ -83,20 +83,20 @@ fn keys_url_in(configuration: &str, issuer: &str) -> anyhow::Result<Url> {
     ensure!(
         claimed_issuer == issuer,
         "its `issuer` is {:?}, which must be exactly the setting",
-        cut(claimed_issuer, TEXT_BYTES_SHOWN_MAX)
+        truncate_text(claimed_issuer, TEXT_BYTES_SHOWN_MAX)
     );
     let url = Url::parse(text("jwks_uri")?).context("its `jwks_uri` is not a URL")?;
-    let route = KeysRoute::of(url.as_str());
+    let route = UrlProtection::from_url(url.as_str());
     ensure!(
-        route.is_some() && (route == Some(KeysRoute::Https) || route == KeysRoute::of(issuer)),
+        route.is_some() && (route == Some(UrlProtection::Https) || route == UrlProtection::from_url(issuer)),
         "its `jwks_uri` must be an https URL without a password"
     );
     Ok(url)
 }
 
 /// A URL without its query, which may be secret.
-fn shown(url: &Url) -> String {
-    cut(&format!("{}{}", url.origin().ascii_serialization(), url.path()), TEXT_BYTES_SHOWN_MAX).to_owned()
+fn printable_url(url: &Url) -> String {
+    truncate_text(&format!("{}{}", url.origin().ascii_serialization(), url.path()), TEXT_BYTES_SHOWN_MAX).to_owned()
 }
 
 #[cfg(test)]

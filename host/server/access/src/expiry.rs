@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use telegraft_config::settings::format_roughly;
-use telegraft_directory::{State, token_life_us};
+use telegraft_directory::{State, token_lifetime_us};
 use telegraft_proto::internal::{AccessKind, AccessRecord};
 
 use crate::credentials::now_us;
 
 /// Maximum number of tokens that a warning names. A cluster may have thousands.
-const NAMED_MAX: usize = 5;
+const NAMED_TOKENS_MAX: usize = 5;
 
 /// The tokens that an operator should rotate or revoke, each list in the order of their expiry.
-pub struct Due<'a> {
+pub struct DueTokens<'a> {
     /// Those that expire soon.
     pub expiring: Vec<&'a AccessRecord>,
     /// Those that have expired.
@@ -20,13 +20,13 @@ pub struct Due<'a> {
     now_us: u64,
 }
 
-impl<'a> Due<'a> {
+impl<'a> DueTokens<'a> {
     /// Finds the tokens that have less than `alarm` left, and less than a quarter of their lifetime. Without the second
     /// rule, a short-lived token would raise an alarm from the start.
-    pub fn of(directory: &'a State, alarm: Duration) -> Self {
+    pub fn find(directory: &'a State, alarm: Duration) -> Self {
         let now_us = now_us();
         let is_due = |token: &&AccessRecord| {
-            let quarter = token_life_us(token).map_or(Duration::MAX, |life_us| Duration::from_micros(life_us / 4));
+            let quarter = token_lifetime_us(token).map_or(Duration::MAX, |life_us| Duration::from_micros(life_us / 4));
             token.expires_us != 0 && Duration::from_micros(token.expires_us.saturating_sub(now_us)) < alarm.min(quarter)
         };
         let mut due: Vec<&AccessRecord> = directory.access_for_operators(AccessKind::Token).filter(is_due).collect();
@@ -39,8 +39,8 @@ impl<'a> Due<'a> {
     pub fn alarms(&self) -> Vec<String> {
         let mut alarms = Vec::new();
         for (tokens, state) in [(&self.expiring, "expire soon"), (&self.expired, "have expired")] {
-            alarms.extend(tokens.iter().take(NAMED_MAX).map(|token| self.describe(token)));
-            let more = tokens.len().saturating_sub(NAMED_MAX);
+            alarms.extend(tokens.iter().take(NAMED_TOKENS_MAX).map(|token| self.describe(token)));
+            let more = tokens.len().saturating_sub(NAMED_TOKENS_MAX);
             alarms.extend((more > 0).then(|| format!("{more} more of the tokens {state}: see `telegraft token list`")));
         }
         alarms
@@ -79,10 +79,10 @@ mod tests {
             ..AccessRecord::default()
         };
         let records = State::from(DirectoryState { access: tokens.map(record).into(), ..DirectoryState::default() });
-        let due = Due::of(&records, Duration::from_hours(30 * 24));
+        let due = DueTokens::find(&records, Duration::from_hours(30 * 24));
         let names = |tokens: &[&AccessRecord]| tokens.iter().map(|token| token.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(&due.expiring), ["old", "of a release", "near"]);
         assert_eq!(names(&due.expired), ["over"]);
-        assert!(Due::of(&records, Duration::ZERO).alarms().is_empty());
+        assert!(DueTokens::find(&records, Duration::ZERO).alarms().is_empty());
     }
 }

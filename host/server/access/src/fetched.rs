@@ -23,18 +23,18 @@ use tokio::{
 
 use crate::{
     discovery::Discovery,
-    jwt::{Claimed, Keys, NO_KEY},
+    jwt::{Keys, NO_KEY, UnverifiedJwt},
 };
 
 /// Minimum time between two fetches that callers cause. Anybody can send a JWT with an unknown key.
-const ASKED_PAUSE: Duration = Duration::from_secs(5);
+const ON_DEMAND_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum time for which a call waits for a fetch. It is less than the first attempt of a client library takes.
-const WAIT_MAX: Duration = Duration::from_millis(1_500);
+const FETCH_WAIT_MAX: Duration = Duration::from_millis(1_500);
 /// The pause after the first failure, and the longest one. Each is twice as long as the one before.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The keys of one issuer.
-pub struct Fetched {
+pub struct FetchedKeys {
     issuer: String,
     /// The folder and the name of the file with the newest set.
     folder: PathBuf,
@@ -50,11 +50,11 @@ struct State {
     /// Why the newest fetch has failed.
     failure: Option<String>,
     /// The number of fetches that have started. Fetches are numbered from 1, so this is also the newest one's number.
-    begun: u64,
+    fetches_started: u64,
     /// The number of fetches that have finished, with or without success.
-    ended: u64,
+    fetches_finished: u64,
     /// The newest fetch that a caller has requested. It may have happened already.
-    asked: Option<FetchRequest>,
+    requested_fetch: Option<FetchRequest>,
 }
 
 /// A caller's request for a fetch ahead of the interval.
@@ -68,11 +68,11 @@ struct FetchRequest {
 impl State {
     /// Whether a caller has requested a fetch that has not started yet.
     fn has_pending_request(&self) -> bool {
-        self.asked.is_some_and(|request| request.number > self.begun)
+        self.requested_fetch.is_some_and(|request| request.number > self.fetches_started)
     }
 }
 
-impl Fetched {
+impl FetchedKeys {
     /// Starts the task that fetches the keys. Must be called within the runtime.
     pub fn start(settings: &IssuerSettings, interval: Duration, data_dir: &Path) -> Arc<Self> {
         let IssuerSettings { issuer, keys_url, audience, .. } = settings;
@@ -80,7 +80,7 @@ impl Fetched {
         let name = format!("issuer-{:016x}.json", hash.iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte)));
         let state = watch::Sender::new(State::default());
         let fetched = Arc::new(Self { issuer: issuer.clone(), folder: data_dir.to_owned(), file_name: name, state });
-        tokio::spawn(fetched.clone().follow(Discovery::new(settings), interval));
+        tokio::spawn(fetched.clone().run_fetch_loop(Discovery::new(settings), interval));
         fetched
     }
 
@@ -89,10 +89,10 @@ impl Fetched {
         self.state.borrow().keys.clone()
     }
 
-    /// Requests a fetch if no key fits a JWT, and waits up to [`WAIT_MAX`] for the key. If the rate limit puts that
+    /// Requests a fetch if no key fits a JWT, and waits up to [`FETCH_WAIT_MAX`] for the key. If the rate limit puts that
     /// fetch beyond this time, waits only for the fetch that is already running, if any.
-    pub async fn ask_for(&self, jwt: &Claimed) {
-        if !self.keys().lack_key_of(jwt) {
+    pub async fn fetch_if_key_unknown(&self, jwt: &UnverifiedJwt) {
+        if !self.keys().lack_key_for(jwt) {
             return;
         }
         let now = Instant::now();
@@ -101,30 +101,32 @@ impl Fetched {
             // A fetch that has already started may have missed the key, so only a pending request can be shared.
             let is_new = !state.has_pending_request();
             if is_new {
-                let not_before = match state.asked {
+                let not_before = match state.requested_fetch {
                     None => now,
                     // A periodic fetch has fulfilled the last request early, so that request's time is still unused.
                     Some(last) if last.not_before > now => last.not_before,
-                    Some(last) => now.max(last.not_before + ASKED_PAUSE),
+                    Some(last) => now.max(last.not_before + ON_DEMAND_PAUSE),
                 };
-                state.asked = Some(FetchRequest { number: state.begun + 1, not_before });
+                state.requested_fetch = Some(FetchRequest { number: state.fetches_started + 1, not_before });
             }
-            awaited_fetch = state
-                .asked
-                .map(|request| if request.not_before < now + WAIT_MAX { request.number } else { state.begun });
+            awaited_fetch = state.requested_fetch.map(|request| {
+                if request.not_before < now + FETCH_WAIT_MAX { request.number } else { state.fetches_started }
+            });
             is_new
         });
         let mut changes = self.state.subscribe();
-        let answered = changes.wait_for(|state| Some(state.ended) >= awaited_fetch || !state.keys.lack_key_of(jwt));
-        let _ = timeout(WAIT_MAX, answered).await;
+        let answered =
+            changes.wait_for(|state| Some(state.fetches_finished) >= awaited_fetch || !state.keys.lack_key_for(jwt));
+        let _ = timeout(FETCH_WAIT_MAX, answered).await;
     }
 
     /// Whether no key fits a JWT while this host's set may be outdated: a fetch is running, or the last one has failed.
     /// The JWT may then be valid, so its holder should try again.
-    pub fn cannot_tell(&self, claimed: &Claimed) -> bool {
+    pub fn may_lack_new_key(&self, claimed: &UnverifiedJwt) -> bool {
         let state = self.state.borrow();
-        let is_current = state.ended > 0 && state.ended == state.begun && state.failure.is_none();
-        !is_current && state.keys.lack_key_of(claimed)
+        let is_current =
+            state.fetches_finished > 0 && state.fetches_finished == state.fetches_started && state.failure.is_none();
+        !is_current && state.keys.lack_key_for(claimed)
     }
 
     /// What is wrong with the issuer's answers, for an operator.
@@ -138,13 +140,15 @@ impl Fetched {
             (Some(why), false) => {
                 Some(format!("the keys of {issuer} cannot be fetched, so its earlier ones stay valid: {why}"))
             }
-            (None, true) if state.ended > 0 => Some(format!("JWTs of {issuer} are refused, because {NO_KEY}")),
+            (None, true) if state.fetches_finished > 0 => {
+                Some(format!("JWTs of {issuer} are refused, because {NO_KEY}"))
+            }
             (None, _) => None,
         }
     }
 
     /// Starts the task that writes each new set to the data folder.
-    pub fn store(&self) {
+    pub fn spawn_store_task(&self) {
         let folder = self.folder.clone();
         let file_name = self.file_name.clone();
         let mut changes = self.state.subscribe();
@@ -165,7 +169,7 @@ impl Fetched {
     }
 
     /// Fetches the keys forever: at the `interval`, sooner after a failure, and when a caller requests it.
-    async fn follow(self: Arc<Self>, discovery: Discovery, interval: Duration) {
+    async fn run_fetch_loop(self: Arc<Self>, discovery: Discovery, interval: Duration) {
         let mut changes = self.state.subscribe();
         let mut pauses = RETRY_PAUSES;
         loop {
@@ -173,10 +177,11 @@ impl Fetched {
                 pauses.reset();
                 interval
             } else {
-                pauses.pause().min(interval)
+                pauses.next_pause().min(interval)
             };
             let request_is_due = async {
-                let request = changes.wait_for(State::has_pending_request).await.ok().and_then(|state| state.asked);
+                let request =
+                    changes.wait_for(State::has_pending_request).await.ok().and_then(|state| state.requested_fetch);
                 if let Some(request) = request {
                     sleep_until(request.not_before).await;
                 }
@@ -188,10 +193,10 @@ impl Fetched {
     /// Fetches the keys once. Returns whether the issuer has answered with a set.
     async fn fetch(&self, discovery: &Discovery) -> bool {
         let reported = self.failure();
-        self.state.send_modify(|state| state.begun += 1);
-        let (set, failure) = match discovery.keys().await {
+        self.state.send_modify(|state| state.fetches_started += 1);
+        let (set, failure) = match discovery.fetch_keys().await {
             Ok(set) => (Some(set), None),
-            Err(error) => (self.stored().await, Some(chain(&*error))),
+            Err(error) => (self.load_stored_set().await, Some(chain(&*error))),
         };
         let has_answered = failure.is_none();
         self.state.send_modify(|state| {
@@ -201,7 +206,7 @@ impl Fetched {
                 state.keys = Arc::new(keys);
             }
             state.failure = failure;
-            state.ended = state.begun;
+            state.fetches_finished = state.fetches_started;
         });
         match self.failure() {
             Some(failure) if Some(&failure) != reported.as_ref() => tracing::warn!("{failure}"),
@@ -213,12 +218,12 @@ impl Fetched {
 
     /// The set from before this host's start, if it has no newer one. It counts only after a failure, because the
     /// issuer may have withdrawn a key meanwhile.
-    async fn stored(&self) -> Option<(String, Keys)> {
+    async fn load_stored_set(&self) -> Option<(String, Keys)> {
         if !self.state.borrow().text.is_empty() {
             return None;
         }
         let path = anchor::resolve(&self.folder.join(&self.file_name));
         let text: String = serde_json::from_slice(&tokio::fs::read(path).await.ok()?).ok()?;
-        Keys::parse_any(&text).ok().map(|keys| (text, keys))
+        Keys::parse_allowing_empty(&text).ok().map(|keys| (text, keys))
     }
 }

@@ -5,9 +5,9 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use telegraft_config::settings::AccessSettings;
-use telegraft_directory::{Allowance, Confirmation, Permission, State};
+use telegraft_directory::{Confirmation, Permission, State, SubscriptionPermissions};
 use telegraft_proto::internal::Identity;
-use telegraft_server_base::refusal::{Cause, Refusal, ended};
+use telegraft_server_base::refusal::{Cause, Refusal, subscription_ended};
 use telegraft_server_member::host::{
     confirmations::{Confirmations, unconfirmed},
     state::HostState,
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use crate::{
-    credentials::{Authenticator, Credentials, Records, now_us},
+    credentials::{Authenticator, Credentials, DirectoryRecords, now_us},
     logins::{self, Logins},
     who::{Scope, Who},
 };
@@ -29,7 +29,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The credentials of a call that may be a subscription, and who they have proven its caller to be.
 #[derive(Clone)]
-pub struct Proven {
+pub struct AuthenticatedCaller {
     credentials: Credentials,
     who: Who,
     /// The directory when the call was admitted.
@@ -40,7 +40,7 @@ pub struct Proven {
 /// reports of its position, so even a quiet subscription asks for a confirmation at each of them.
 pub struct Permit {
     guard: Guard,
-    proven: Proven,
+    caller: AuthenticatedCaller,
     /// The confirmation of the state in which the caller was last checked. `None` before the first delivery.
     confirmed: Option<Confirmation>,
 }
@@ -53,13 +53,13 @@ impl Permit {
     /// Returns the refusal that ends the subscription.
     pub async fn check(&mut self) -> Result<(), Refusal> {
         let confirmations = &self.guard.confirmations;
-        if self.confirmed.is_some_and(|confirmed| confirmations.lasts(confirmed)) {
+        if self.confirmed.is_some_and(|confirmed| confirmations.is_valid(confirmed)) {
             return Ok(());
         }
         let current = confirmations.recent().await?;
-        self.confirmed = Some(current.by);
-        let Proven { credentials, who, directory } = &self.proven;
-        let allowed = self.guard.allowed(who, directory);
+        self.confirmed = Some(current.confirmation);
+        let AuthenticatedCaller { credentials, who, directory } = &self.caller;
+        let allowed = self.guard.allowance(who, directory);
         Box::pin(self.guard.check_unchanged(credentials, who, &allowed, &current)).await.map(drop)
     }
 }
@@ -116,32 +116,32 @@ impl Guard {
     pub async fn confirm_roles(&self, who: &mut Who) -> Result<(), Refusal> {
         let has_stored_role = who.has_stored_role(self.settings(), &self.directory.borrow());
         if has_stored_role && let Who::Client { confirmation, .. } = who {
-            *confirmation = Some(self.confirmations.recent().await?.by);
+            *confirmation = Some(self.confirmations.recent().await?.confirmation);
         }
         Ok(())
     }
 
     /// Refuses a caller that lacks a permission.
     pub fn check(&self, who: &Who, permission: Permission, scope: Scope<'_>) -> Result<(), Refusal> {
-        let is_permitted = who.has(self.settings(), &self.directory.borrow(), permission, scope);
+        let is_permitted = who.has_permission(self.settings(), &self.directory.borrow(), permission, scope);
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
     /// Keeps the credentials of a stream of calls.
-    pub fn renewal(&self, credentials: Credentials) -> Renewal {
-        Renewal { guard: self.clone(), credentials }
+    pub fn stream_credentials(&self, credentials: Credentials) -> StreamCredentials {
+        StreamCredentials { guard: self.clone(), credentials }
     }
 
     /// Keeps the credentials of a call that may be a subscription.
-    pub fn proven(&self, credentials: Credentials, who: Who) -> Proven {
-        Proven { credentials, who, directory: self.directory.borrow().clone() }
+    pub fn remember_caller(&self, credentials: Credentials, who: Who) -> AuthenticatedCaller {
+        AuthenticatedCaller { credentials, who, directory: self.directory.borrow().clone() }
     }
 
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
-    pub fn until_changed(&self, proven: Proven) -> impl Future<Output = Refusal> + use<> {
+    pub fn until_changed(&self, proven: AuthenticatedCaller) -> impl Future<Output = Refusal> + use<> {
         let mut guard = self.clone();
-        let Proven { credentials, who, directory } = proven;
-        let allowed = guard.allowed(&who, &directory);
+        let AuthenticatedCaller { credentials, who, directory } = proven;
+        let allowed = guard.allowance(&who, &directory);
         async move {
             loop {
                 let state = guard.directory.borrow_and_update().clone();
@@ -158,23 +158,23 @@ impl Guard {
                 let expires_us = current_caller.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
                 let time_left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
                 let pause = time_left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
-                let seen_edition = state.edition();
+                let seen_edition = state.records_version();
                 drop(state);
                 // Most entries of the directory are about something else.
                 let changed =
                     async { guard.directory.wait_for(|state| !seen_edition.has_access_of(state)).await.map(drop) };
                 if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
-                    return ended(Cause::Stopping, "this host is stopping");
+                    return subscription_ended(Cause::StartingOrStopping, "this host is stopping");
                 }
             }
         }
     }
 
     /// The permit of a subscription; `None` if it does not rest on the directory.
-    pub fn permit(&self, proven: &Proven) -> Option<Permit> {
-        self.rests_on_directory(&proven.who).then(|| Permit {
+    pub fn permit(&self, proven: &AuthenticatedCaller) -> Option<Permit> {
+        self.depends_on_directory(&proven.who).then(|| Permit {
             guard: self.clone(),
-            proven: proven.clone(),
+            caller: proven.clone(),
             confirmed: None,
         })
     }
@@ -185,36 +185,36 @@ impl Guard {
         &self,
         credentials: &Credentials,
         who: &Who,
-        allowed: &Allowance,
+        allowed: &SubscriptionPermissions,
         directory: &State,
     ) -> Result<Who, Refusal> {
         let current = self.authenticate(credentials, None).await?;
         let [after, before] = [&current, who]
             .map(|who| who.identity().map(|identity| (&identity.actor, &identity.grants, &identity.claims)));
-        let is_same = after == before && self.allowed(&current, directory) == *allowed;
-        if is_same { Ok(current) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
+        let is_same = after == before && self.allowance(&current, directory) == *allowed;
+        if is_same { Ok(current) } else { Err(subscription_ended(Cause::Resume, "its caller's roles have changed")) }
     }
 
     /// Finds out who a caller is, by a directory that is recent enough if that matters.
     pub async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
         let login_token = credentials.token().filter(|token| token.starts_with(logins::PREFIX));
         if let Some((token, logins)) = login_token.zip(self.logins()) {
-            let (identity, confirmation) = Box::pin(logins.verify(&logins.open(token)?)).await?;
+            let (identity, confirmation) = Box::pin(logins.verify(&logins.decrypt_token(token)?)).await?;
             return Ok(Who::Client { identity: Some(identity), address, confirmation: Some(confirmation) });
         }
         // The refusal for a missing confirmation is left to `identify`, which lets some callers pass without one.
-        let needs_records = self.authenticator.may_be_stored(credentials, &self.directory.borrow());
+        let needs_records = self.authenticator.may_need_records(credentials, &self.directory.borrow());
         let records = if needs_records {
-            self.confirmations.recent().await.map_or(Records::Unconfirmed, Records::Of)
+            self.confirmations.recent().await.map_or(DirectoryRecords::Unconfirmed, DirectoryRecords::Confirmed)
         } else {
-            Records::Unneeded
+            DirectoryRecords::Unneeded
         };
-        let has_records = matches!(records, Records::Of(_));
+        let has_records = matches!(records, DirectoryRecords::Confirmed(_));
         let identity = match self.verify(credentials, records).await {
             // Another host may have just created a token that this one does not know.
-            Err(_) if has_records && credentials.has_created_token() => {
+            Err(_) if has_records && credentials.has_cluster_token() => {
                 let newest = Box::pin(self.confirmations.confirm()).await.ok_or_else(unconfirmed)?;
-                self.verify(credentials, Records::Of(newest)).await?
+                self.verify(credentials, DirectoryRecords::Confirmed(newest)).await?
             }
             verified => verified?,
         };
@@ -226,32 +226,36 @@ impl Guard {
         self.confirm_roles(&mut who).await.map(|()| who)
     }
 
-    fn rests_on_directory(&self, who: &Who) -> bool {
+    fn depends_on_directory(&self, who: &Who) -> bool {
         let settings = self.settings();
         who.has_stored_credentials(settings) || who.has_stored_role(settings, &self.directory.borrow())
     }
 
-    fn allowed(&self, who: &Who, directory: &State) -> Allowance {
-        directory.allowance(who.grants(self.settings()))
+    fn allowance(&self, who: &Who, directory: &State) -> SubscriptionPermissions {
+        directory.subscription_permissions(who.grants(self.settings()))
     }
 
     /// Has the authenticator identify a caller, on another thread if that takes long.
-    async fn verify(&self, credentials: &Credentials, records: Records) -> Result<Option<Arc<Identity>>, Refusal> {
-        let Some(jwt) = self.authenticator.unverified(credentials) else {
+    async fn verify(
+        &self,
+        credentials: &Credentials,
+        records: DirectoryRecords,
+    ) -> Result<Option<Arc<Identity>>, Refusal> {
+        let Some(jwt) = self.authenticator.unverified_jwt(credentials) else {
             return self.authenticator.identify(credentials, &records);
         };
         Box::pin(self.authenticator.issuers.fetch_key_of(jwt)).await;
-        Box::pin(self.identify_aside(credentials.clone(), records)).await
+        Box::pin(self.identify_on_blocking_thread(credentials.clone(), records)).await
     }
 
     /// Verifies a JWT on another thread, one at a time: anybody can send one, and the I/O threads also carry Raft.
-    async fn identify_aside(
+    async fn identify_on_blocking_thread(
         &self,
         credentials: Credentials,
-        records: Records,
+        records: DirectoryRecords,
     ) -> Result<Option<Arc<Identity>>, Refusal> {
-        static TURN: Semaphore = Semaphore::const_new(1);
-        let permit = TURN.acquire().await;
+        static VERIFICATION_SLOT: Semaphore = Semaphore::const_new(1);
+        let permit = VERIFICATION_SLOT.acquire().await;
         let authenticator = self.authenticator.clone();
         let identify = move || {
             let _permit = permit;
@@ -265,12 +269,12 @@ impl Guard {
 
 /// The credentials of a stream. They are examined again for each of its calls, so that a stream does not outlast them.
 #[derive(Clone)]
-pub struct Renewal {
+pub struct StreamCredentials {
     guard: Guard,
     credentials: Credentials,
 }
 
-impl Renewal {
+impl StreamCredentials {
     /// Who the credentials prove the caller to be now.
     ///
     /// # Errors

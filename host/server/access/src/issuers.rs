@@ -8,9 +8,9 @@ use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
 use crate::{
-    fetched::Fetched,
-    jwt::{Claimed, Keys},
-    watched::Watched,
+    fetched::FetchedKeys,
+    jwt::{Keys, UnverifiedJwt},
+    watched::WatchedFile,
 };
 
 /// All issuers of a host's settings.
@@ -19,25 +19,25 @@ pub struct Issuers(Vec<Issuer>);
 
 struct Issuer {
     settings: IssuerSettings,
-    source: Source,
+    source: KeySource,
 }
 
 /// Where keys come from. New keys replace the old ones together with the JWTs that those have verified.
-enum Source {
-    File(Arc<Watched<Keys>>),
-    Fetched(Arc<Fetched>),
+enum KeySource {
+    File(Arc<WatchedFile<Keys>>),
+    Fetched(Arc<FetchedKeys>),
 }
 
 impl Issuer {
     fn with_keys<R>(&self, look: impl FnOnce(&Keys) -> R) -> R {
         match &self.source {
-            Source::File(file) => file.with(look),
-            Source::Fetched(fetched) => look(&fetched.keys()),
+            KeySource::File(file) => file.with(look),
+            KeySource::Fetched(fetched) => look(&fetched.keys()),
         }
     }
 
-    fn fetched(&self) -> Option<&Arc<Fetched>> {
-        if let Source::Fetched(fetched) = &self.source { Some(fetched) } else { None }
+    fn fetched_keys(&self) -> Option<&Arc<FetchedKeys>> {
+        if let KeySource::Fetched(fetched) = &self.source { Some(fetched) } else { None }
     }
 }
 
@@ -50,9 +50,9 @@ impl Issuers {
     pub fn start(access: &AccessSettings, data_dir: &Path) -> anyhow::Result<Self> {
         let start = |settings: IssuerSettings| {
             let key = if settings.name.is_empty() { "access.jwt_keys_file" } else { "access.issuers" };
-            let source = match Watched::start(&settings.keys_file, key, Keys::parse)? {
-                Some(file) => Source::File(file),
-                None => Source::Fetched(Fetched::start(&settings, access.jwt_keys_interval, data_dir)),
+            let source = match WatchedFile::start(&settings.keys_file, key, Keys::parse)? {
+                Some(file) => KeySource::File(file),
+                None => KeySource::Fetched(FetchedKeys::start(&settings, access.jwt_keys_interval, data_dir)),
             };
             Ok(Issuer { settings, source })
         };
@@ -61,7 +61,7 @@ impl Issuers {
 
     /// From now on, keeps the fetched keys in the data folder, which must be this host's own by now.
     pub fn store_keys(&self) {
-        self.0.iter().filter_map(Issuer::fetched).for_each(|fetched| fetched.store());
+        self.0.iter().filter_map(Issuer::fetched_keys).for_each(|fetched| fetched.spawn_store_task());
     }
 
     /// Whether the host accepts no JWTs.
@@ -70,17 +70,17 @@ impl Issuers {
     }
 
     /// The identity in the JWT with this SHA-256, if a key that is still valid has verified it.
-    pub fn verified(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
-        self.0.iter().find_map(|issuer| issuer.with_keys(|keys| keys.verified(hash)))
+    pub fn cached_identity(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
+        self.0.iter().find_map(|issuer| issuer.with_keys(|keys| keys.cached_identity(hash)))
     }
 
     /// If this host lacks the key of a JWT, asks its issuer for newer keys, and waits a short time for them.
     pub async fn fetch_key_of(&self, jwt: &str) {
-        if let Ok(claimed) = Claimed::by(jwt)
-            && let Ok(issuer) = self.of(&claimed)
-            && let Some(fetched) = issuer.fetched()
+        if let Ok(claimed) = UnverifiedJwt::parse(jwt)
+            && let Ok(issuer) = self.issuer_of(&claimed)
+            && let Some(fetched) = issuer.fetched_keys()
         {
-            fetched.ask_for(&claimed).await;
+            fetched.fetch_if_key_unknown(&claimed).await;
         }
     }
 
@@ -90,13 +90,13 @@ impl Issuers {
     ///
     /// Refuses a JWT that is not accepted, and one of which this host cannot tell without its issuer.
     pub fn identify(&self, jwt: &str, hash: [u8; 32]) -> Result<Arc<Identity>, Refusal> {
-        if let Some(known) = self.verified(&hash) {
+        if let Some(known) = self.cached_identity(&hash) {
             return Ok(known);
         }
         let refuse = |why: String| Refusal::new(Cause::Unauthenticated, format!("the JWT is not accepted: {why}"));
-        let claimed = Claimed::by(jwt).map_err(refuse)?;
-        let issuer = self.of(&claimed).map_err(refuse)?;
-        if issuer.fetched().is_some_and(|fetched| fetched.cannot_tell(&claimed)) {
+        let claimed = UnverifiedJwt::parse(jwt).map_err(refuse)?;
+        let issuer = self.issuer_of(&claimed).map_err(refuse)?;
+        if issuer.fetched_keys().is_some_and(|fetched| fetched.may_lack_new_key(&claimed)) {
             // The caller is not authenticated, so it does not learn why.
             let message = "this host lacks the key of the JWT, and cannot fetch its issuer's keys now (`telegraft status` says \
                            why): try again, or ask another host";
@@ -106,7 +106,7 @@ impl Issuers {
     }
 
     /// The issuer that a JWT claims. One `iss` may have settings for several audiences.
-    fn of(&self, jwt: &Claimed) -> Result<&Issuer, String> {
+    fn issuer_of(&self, jwt: &UnverifiedJwt) -> Result<&Issuer, String> {
         let with_same_iss = || self.0.iter().filter(|issuer| jwt.is_from(&issuer.settings));
         let Some(issuer) =
             with_same_iss().find(|issuer| jwt.is_for(&issuer.settings)).or_else(|| with_same_iss().next())
@@ -126,12 +126,12 @@ impl Issuers {
     }
 
     /// The issuers whose keys are fetched, each with the reason why the newest attempt has failed, if it has.
-    pub fn fetched(&self) -> impl Iterator<Item = (&IssuerSettings, Option<String>)> {
-        self.0.iter().filter_map(|issuer| Some((&issuer.settings, issuer.fetched()?.failure())))
+    pub fn fetch_failures(&self) -> impl Iterator<Item = (&IssuerSettings, Option<String>)> {
+        self.0.iter().filter_map(|issuer| Some((&issuer.settings, issuer.fetched_keys()?.failure())))
     }
 
     /// What `telegraft status` says.
     pub fn alarms(&self) -> impl Iterator<Item = String> {
-        self.fetched().filter_map(|(_, failure)| failure)
+        self.fetch_failures().filter_map(|(_, failure)| failure)
     }
 }

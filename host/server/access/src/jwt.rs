@@ -51,7 +51,7 @@ struct Key {
 
 impl Key {
     /// Reads one key of a set. `None` if it is not a public key for signatures.
-    fn of(json: Value) -> Option<Self> {
+    fn from_jwk(json: Value) -> Option<Self> {
         let jwk: Jwk = serde_json::from_value(json).ok()?;
         let public = DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
         let algorithm = jwk.common.key_algorithm.map(Algorithm::try_from).transpose().ok()?;
@@ -68,18 +68,18 @@ impl Key {
 }
 
 /// What a JWT says of itself. It is not verified, so it only chooses the keys and the settings that check the JWT.
-pub struct Claimed {
+pub struct UnverifiedJwt {
     header: Header,
     claims: Map<String, Value>,
 }
 
-impl Claimed {
+impl UnverifiedJwt {
     /// Reads a JWT.
     ///
     /// # Errors
     ///
     /// Returns why it is not accepted, for its holder.
-    pub fn by(jwt: &str) -> Result<Self, String> {
+    pub fn parse(jwt: &str) -> Result<Self, String> {
         let claims = || serde_json::from_slice(&URL_SAFE_NO_PAD.decode(jwt.split('.').nth(1)?).ok()?).ok();
         let (header, claims) = jsonwebtoken::decode_header(jwt).ok().zip(claims()).ok_or(MALFORMED)?;
         Ok(Self { header, claims })
@@ -108,18 +108,18 @@ impl Keys {
     ///
     /// Fails if the text is not a set, or if no key is left.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        let keys = Self::parse_any(text)?;
+        let keys = Self::parse_allowing_empty(text)?;
         ensure!(!keys.is_empty(), NO_KEY);
         Ok(keys)
     }
 
     /// Like [`Self::parse`], but the set may have no key for signatures: an issuer can withdraw its last one.
-    pub(super) fn parse_any(text: &str) -> anyhow::Result<Self> {
+    pub(super) fn parse_allowing_empty(text: &str) -> anyhow::Result<Self> {
         algorithms::install();
         let mut set: Map<String, Value> = serde_json::from_str(text).ok().context("it is not a JSON object")?;
         let Some(Value::Array(keys)) = set.remove("keys") else { anyhow::bail!("it has no list `keys`") };
         ensure!(keys.is_empty() || keys.iter().any(|key| key["kty"].is_string()), NO_KEY);
-        Ok(Self { keys: keys.into_iter().filter_map(Key::of).collect(), verified: Mutex::default() })
+        Ok(Self { keys: keys.into_iter().filter_map(Key::from_jwk).collect(), verified: Mutex::default() })
     }
 
     /// Whether there is no key.
@@ -128,7 +128,7 @@ impl Keys {
     }
 
     /// Whether no key fits a JWT, although one of a newer set could.
-    pub fn lack_key_of(&self, Claimed { header, .. }: &Claimed) -> bool {
+    pub fn lack_key_for(&self, UnverifiedJwt { header, .. }: &UnverifiedJwt) -> bool {
         header.alg.family() != AlgorithmFamily::Hmac && !self.keys.iter().any(|key| key.fits(header))
     }
 
@@ -148,7 +148,7 @@ impl Keys {
     }
 
     /// The identity in the JWT whose SHA-256 is `hash`, if these keys have verified it. It may have expired since.
-    pub fn verified(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
+    pub fn cached_identity(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
         self.verified.lock().get(hash).cloned()
     }
 
@@ -355,6 +355,6 @@ mod tests {
         }
         let key =
             |operation| json!({"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode([7; 32]), "key_ops": [operation]});
-        assert_eq!(["verify", "encrypt"].map(|operation| Key::of(key(operation)).is_some()), [true, false]);
+        assert_eq!(["verify", "encrypt"].map(|operation| Key::from_jwk(key(operation)).is_some()), [true, false]);
     }
 }

@@ -7,14 +7,14 @@ use std::{collections::HashMap, sync::Arc};
 use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_config::settings::TEST_USER_PREFIX;
-use telegraft_directory::{Confirmation, Edition};
+use telegraft_directory::{Confirmation, RecordsVersion};
 use telegraft_proto::{
     internal::{Actor, Identity, Login},
     v1::{Project, SignInRules},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::{
-    confirmations::{Confirmations, Confirmed, unconfirmed},
+    confirmations::{Confirmations, ConfirmedDirectory, unconfirmed},
     state::HostState,
 };
 use telegraft_site::sign_in::{DAY_US, allows, is_within};
@@ -34,7 +34,7 @@ pub struct Logins {
     confirmations: Arc<Confirmations>,
     purpose: String,
     /// The decoded rules, and the records that they come from.
-    known: Mutex<(Edition, RulesByProject)>,
+    rules_cache: Mutex<(RecordsVersion, RulesByProject)>,
 }
 
 fn refuse(why: &str) -> Refusal {
@@ -50,7 +50,7 @@ fn rules_of(Project { name, machines, current, .. }: Project) -> Option<(String,
 }
 
 /// When a login expires, by its token and the project's present `days`; `None` if it has expired.
-fn lasts_until(login: &Login, days: u32, now_us: u64) -> Option<u64> {
+fn expiry_us(login: &Login, days: u32, now_us: u64) -> Option<u64> {
     let expires_us = login.expires_us.min(login.began_us.saturating_add(DAY_US.saturating_mul(days.into())));
     (now_us < expires_us).then_some(expires_us)
 }
@@ -58,7 +58,7 @@ fn lasts_until(login: &Login, days: u32, now_us: u64) -> Option<u64> {
 impl Logins {
     pub(crate) fn new(authenticator: Arc<Authenticator>, host: &HostState) -> Self {
         let purpose = format!("login {}", host.member.cluster_id);
-        Self { authenticator, confirmations: host.confirmations.clone(), purpose, known: Mutex::default() }
+        Self { authenticator, confirmations: host.confirmations.clone(), purpose, rules_cache: Mutex::default() }
     }
 
     /// The names of the test users; `None` if this host takes none.
@@ -67,22 +67,22 @@ impl Logins {
     }
 
     /// The rules of a project, if it has sign-in.
-    pub fn rules(&self, directory: &Confirmed, project: &str) -> Option<Arc<SignInRules>> {
-        let mut known = self.known.lock();
+    pub fn rules(&self, directory: &ConfirmedDirectory, project: &str) -> Option<Arc<SignInRules>> {
+        let mut known = self.rules_cache.lock();
         if !known.0.has_rules_of(directory) {
-            *known = (directory.edition(), directory.projects().filter_map(rules_of).collect());
+            *known = (directory.records_version(), directory.projects().filter_map(rules_of).collect());
         }
         known.1.get(project).cloned()
     }
 
     /// Makes a token.
-    pub fn token(&self, login: &Login) -> Result<String, Refusal> {
+    pub fn issue_token(&self, login: &Login) -> Result<String, Refusal> {
         let text = self.authenticator.keys.current().protect(&self.purpose, &login.encode_to_vec());
-        text.map(|text| format!("{PREFIX}{text}")).ok_or_else(|| Refusal::new(Cause::NotChanged, NO_KEY))
+        text.map(|text| format!("{PREFIX}{text}")).ok_or_else(|| Refusal::new(Cause::PreconditionFailed, NO_KEY))
     }
 
     /// The login in a token that has not expired. It may have been ended.
-    pub fn open(&self, token: &str) -> Result<Login, Refusal> {
+    pub fn decrypt_token(&self, token: &str) -> Result<Login, Refusal> {
         let keys = self.authenticator.keys.current();
         let bytes = token.strip_prefix(PREFIX).and_then(|text| keys.reveal(&self.purpose, text));
         match bytes.and_then(|bytes| Login::decode(bytes.as_slice()).ok()) {
@@ -93,8 +93,8 @@ impl Logins {
     }
 
     /// The identity that a token proves, by this directory.
-    pub fn identify(&self, token: &str, directory: &Confirmed) -> Result<Arc<Identity>, Refusal> {
-        self.identity(&self.open(token)?, directory)
+    pub fn identify(&self, token: &str, directory: &ConfirmedDirectory) -> Result<Arc<Identity>, Refusal> {
+        self.identity(&self.decrypt_token(token)?, directory)
     }
 
     /// The identity that a login has now, by a directory that is recent, and no older than the login.
@@ -103,16 +103,16 @@ impl Logins {
         if directory.index < login.id.unwrap_or_default().index {
             directory = self.confirmations.confirm().await.ok_or_else(unconfirmed)?;
         }
-        Ok((self.identity(login, &directory)?, directory.by))
+        Ok((self.identity(login, &directory)?, directory.confirmation))
     }
 
     /// The identity of a login by the project's present rules. Refuses a login that has expired or was ended, and a
     /// user whom the rules no longer allow.
-    fn identity(&self, login: &Login, directory: &Confirmed) -> Result<Arc<Identity>, Refusal> {
+    fn identity(&self, login: &Login, directory: &ConfirmedDirectory) -> Result<Arc<Identity>, Refusal> {
         let ended = || refuse("the login has ended");
         let rules = self.rules(directory, &login.project).ok_or_else(ended)?;
-        let expires_us = lasts_until(login, rules.days, now_us()).ok_or_else(ended)?;
-        if directory.has_ended(login, directory.by) {
+        let expires_us = expiry_us(login, rules.days, now_us()).ok_or_else(ended)?;
+        if directory.has_login_ended(login, directory.confirmation) {
             return Err(ended());
         }
         // A login without an issuer is that of a test user.
@@ -142,7 +142,7 @@ mod tests {
         let day = 5 + DAY_US;
         let week = 5 + 7 * DAY_US;
         let login = Login { began_us: 5, expires_us: week, ..Login::default() };
-        assert_eq!([day - 1, day].map(|now_us| lasts_until(&login, 1, now_us)), [Some(day), None]);
-        assert_eq!([week - 1, week].map(|now_us| lasts_until(&login, 30, now_us)), [Some(week), None]);
+        assert_eq!([day - 1, day].map(|now_us| expiry_us(&login, 1, now_us)), [Some(day), None]);
+        assert_eq!([week - 1, week].map(|now_us| expiry_us(&login, 30, now_us)), [Some(week), None]);
     }
 }

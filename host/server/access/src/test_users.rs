@@ -8,7 +8,7 @@ use telegraft_config::settings::{DEV_LOCK_FILE, Settings, TEST_USER_PREFIX, TEST
 use telegraft_directory::Grant;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
-use crate::watched::Watched;
+use crate::watched::WatchedFile;
 
 /// The proof of a test user's identity.
 pub const PROOF: &str = "test-user";
@@ -19,7 +19,7 @@ const NAME_BYTES_MAX: usize = 128;
 type Grants = BTreeMap<String, Vec<String>>;
 
 /// The test users of this host, if it has any.
-pub struct TestUsers(Option<Arc<Watched<Grants>>>);
+pub struct TestUsers(Option<Arc<WatchedFile<Grants>>>);
 
 impl TestUsers {
     /// Finds out whether this host belongs to `telegraft dev`. Must be called within the runtime.
@@ -36,7 +36,7 @@ impl TestUsers {
                 && fs::File::open(folder.join(DEV_LOCK_FILE)).is_ok_and(is_locked)
         });
         let file = folder.map(|folder| folder.join(TEST_USERS_FILE)).unwrap_or_default();
-        Watched::start(&file, "the test users", |text| Ok(serde_json::from_str(text)?)).map(Self)
+        WatchedFile::start(&file, "the test users", |text| Ok(serde_json::from_str(text)?)).map(Self)
     }
 
     /// Whether this host takes test users.

@@ -8,20 +8,20 @@ use std::{
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use telegraft_ports::input;
-use telegraft_server_base::process::watched::{Unusable, watch};
+use telegraft_server_base::process::watched::{ReloadFailure, watch};
 
 /// The content of a file that is read again while the host runs.
-pub struct Watched<T> {
+pub struct WatchedFile<T> {
     path: PathBuf,
     /// The setting that names the file.
     key: &'static str,
     parse: fn(&str) -> anyhow::Result<T>,
     /// The file's text, and what it says.
     current: ArcSwap<(String, T)>,
-    unusable: Unusable,
+    unusable: ReloadFailure,
 }
 
-impl<T: Send + Sync + 'static> Watched<T> {
+impl<T: Send + Sync + 'static> WatchedFile<T> {
     /// Reads the file, and starts a task that reads it again. `None` if no file is set.
     pub fn start(
         path: &Path,
@@ -34,9 +34,9 @@ impl<T: Send + Sync + 'static> Watched<T> {
         let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
         let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
         let current = ArcSwap::from_pointee((text, content));
-        let unusable = Unusable::default();
+        let unusable = ReloadFailure::default();
         let watched = Arc::new(Self { path: path.to_owned(), key, parse, current, unusable });
-        tokio::spawn(watch(watched.clone(), Self::follow));
+        tokio::spawn(watch(watched.clone(), Self::reload_and_log));
         Ok(Some(watched))
     }
 
@@ -45,8 +45,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
         look(&self.current.load().1)
     }
 
-    fn follow(&self) {
-        if let Some(error) = self.unusable.note(self.reload()) {
+    fn reload_and_log(&self) {
+        if let Some(error) = self.unusable.record(self.reload()) {
             tracing::error!(setting = self.key, error, "cannot use the file; its earlier content stays valid");
         }
     }

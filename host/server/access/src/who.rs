@@ -5,10 +5,10 @@ use std::{net::SocketAddr, sync::Arc};
 use prost::Message as _;
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{ADMIN_ROLE, BUILT_IN_ROLES, Confirmation, Grant, MAIN_NAME, Permission, State};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, RevisionFence, caller::Kind};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
 use tonic::{
     Extensions,
     metadata::{MetadataMap, MetadataValue},
@@ -68,7 +68,7 @@ impl Who {
 
     /// The caller of a project's public route. It may read, write and create, because the route has chosen the machine
     /// and the method. The unused parameter proves that the route was found in a confirmed directory.
-    pub fn of_route(_: &Confirmed, project: &str, address: Option<SocketAddr>) -> Self {
+    pub fn of_route(_: &ConfirmedDirectory, project: &str, address: Option<SocketAddr>) -> Self {
         let actor =
             Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
         Self::Client {
@@ -101,7 +101,7 @@ impl Who {
     }
 
     /// The caller of a request. It is anonymous unless it was authenticated.
-    pub fn of(extensions: &Extensions) -> Self {
+    pub fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get().cloned().unwrap_or(Self::ANONYMOUS)
     }
 
@@ -147,13 +147,19 @@ impl Who {
     }
 
     /// Whether the caller has a permission, according to a host's `settings` and its `directory`.
-    pub fn has(&self, settings: &AccessSettings, directory: &State, permission: Permission, scope: Scope<'_>) -> bool {
+    pub fn has_permission(
+        &self,
+        settings: &AccessSettings,
+        directory: &State,
+        permission: Permission,
+        scope: Scope<'_>,
+    ) -> bool {
         let is_call =
             matches!(permission, Permission::Describe | Permission::Read | Permission::Write | Permission::Create);
         // A login may only call the machines that its project grants, even on an open host. Only that project vouches
         // for the login's claims, so no other project may see them.
         if let Some(login) = self.proven_by(LOGIN_PROOF)
-            && !(is_call && login.grants.iter().any(|text| scope.is_within(Grant::of(text))))
+            && !(is_call && login.grants.iter().any(|text| scope.is_within(Grant::split(text))))
         {
             return false;
         }
@@ -169,8 +175,8 @@ impl Who {
         if is_revision_step || is_route_call {
             return true;
         }
-        let mut grants = self.grants(settings).map(|text| Grant::of(text));
-        grants.any(|grant| scope.is_within(grant) && directory.gives(grant, permission, *confirmation))
+        let mut grants = self.grants(settings).map(|text| Grant::split(text));
+        grants.any(|grant| scope.is_within(grant) && directory.gives_permission(grant, permission, *confirmation))
     }
 
     /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name
@@ -189,7 +195,7 @@ impl Who {
     /// Whether the caller's permissions depend on a role that the directory defines.
     pub fn has_stored_role(&self, settings: &AccessSettings, directory: &State) -> bool {
         let is_stored = |grant: &String| {
-            let role = Grant::of(grant).role;
+            let role = Grant::split(grant).role;
             // A host that is joining has no directory yet.
             !BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
                 && (directory.index == 0 || directory.needs_confirmation(AccessKind::Role, role))
@@ -204,12 +210,12 @@ impl Who {
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
         let settings = &host.settings.access;
         (!settings.required && self.proven_by(LOGIN_PROOF).is_none())
-            || self.has(settings, &host.directory.current(), permission, Scope::Machine(machine))
+            || self.has_permission(settings, &host.directory.current(), permission, Scope::Machine(machine))
     }
 
     /// Whether the caller has a permission for the whole cluster.
     pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
-        self.has(&host.settings.access, &host.directory.current(), permission, Scope::Cluster)
+        self.has_permission(&host.settings.access, &host.directory.current(), permission, Scope::Cluster)
     }
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
@@ -224,9 +230,14 @@ impl Who {
 
     /// Like [`Self::permit`], for a write or a read. Returns the caller as the module sees it. `None` if the caller is
     /// anonymous, has no role for the machine, and has not come through a route.
-    pub fn calling(&self, host: &HostState, permission: Permission, machine: &str) -> Result<Option<Caller>, Refusal> {
+    pub fn authorize_call(
+        &self,
+        host: &HostState,
+        permission: Permission,
+        machine: &str,
+    ) -> Result<Option<Caller>, Refusal> {
         self.permit(host, permission, machine)?;
-        let grants = self.grants(&host.settings.access).map(|text| Grant::of(text));
+        let grants = self.grants(&host.settings.access).map(|text| Grant::split(text));
         let machine_grants = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
         let mut roles: Vec<String> = machine_grants.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();
@@ -248,7 +259,7 @@ impl Who {
     pub fn refusal(&self, permission: Permission, scope: Scope<'_>) -> Refusal {
         let place = match scope {
             Scope::Machine("") => format!(" for the machine {MAIN_NAME}"),
-            Scope::Machine(name) => format!(" for the machine {:?}", cut(name, NAME_BYTES_SHOWN_MAX)),
+            Scope::Machine(name) => format!(" for the machine {:?}", truncate_text(name, NAME_BYTES_SHOWN_MAX)),
             Scope::Any => String::new(),
             Scope::Cluster => " for the whole cluster".to_owned(),
         };
@@ -294,7 +305,8 @@ mod tests {
         for required in [true, false] {
             let settings =
                 AccessSettings { required, anonymous: vec!["write".to_owned()], ..AccessSettings::default() };
-            let has = |permission, name| who.has(&settings, &State::default(), permission, Scope::Machine(name));
+            let has =
+                |permission, name| who.has_permission(&settings, &State::default(), permission, Scope::Machine(name));
             assert!(has(Permission::Write, "team/a"));
             assert!(!has(Permission::Sql, "team/a") && !has(Permission::Read, "other"));
         }

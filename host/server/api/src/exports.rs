@@ -13,8 +13,8 @@ impl Exports for Service {
     type ExportStream = ErrInto<Parts, Status>;
 
     async fn export(&self, request: Request<ExportMachine>) -> Result<Response<Self::ExportStream>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Sql, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Sql, &request.machine).await?;
         Ok(Response::new(export::export(&self.machines, machine, request, requester.timeout).await?.err_into()))
     }
 }

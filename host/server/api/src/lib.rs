@@ -68,7 +68,7 @@ use telegraft_proto::{
 };
 use telegraft_server_base::process::faults::{Faults, spawn_task};
 use telegraft_server_cluster::modules::descriptors;
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
@@ -81,11 +81,11 @@ use self::{
     service::Service,
     standard::{health, reflection::Reflection},
 };
-pub use self::{front::for_others::ForOthers, service::Features, services::Services};
+pub use self::{front::relayed_calls::RelayedCalls, service::Features, services::Services};
 
 impl Services {
     /// The services for the client port. Also starts the tasks that update the health service and drive revisions.
-    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
+    pub fn for_clients(&self, faults: &Faults, stopped: ShutdownReceiver) -> Front {
         let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
@@ -140,7 +140,7 @@ impl Services {
             projects::own_api(&self.host, front.clone()),
             stopped,
         );
-        self.for_others.open(front.clone());
+        self.relayed_calls.open(front.clone());
         front
     }
 
@@ -150,9 +150,9 @@ impl Services {
             PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
         let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
         let router = Routes::new(server).into_axum_router().layer(limit);
-        let for_others = self.for_others.clone();
+        let for_others = self.relayed_calls.clone();
         let host = self.host.clone();
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
-        Routes::from(certificate::checked(router.fallback(forwarded), &self.host))
+        Routes::from(certificate::with_certificate_check(router.fallback(forwarded), &self.host))
     }
 }

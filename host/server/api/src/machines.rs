@@ -22,24 +22,24 @@ use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     healing,
     machines::{
-        beginning,
-        limits::answer,
+        initial_config,
+        limits::to_reply,
         rebuild,
-        resume::{self, Way},
+        resume::{self, ResumeMode},
     },
     operations::{operation::Operation, requests, shrink, survivor},
     requester::Requester,
     snapshots::take,
 };
 use telegraft_server_data::select;
-use telegraft_server_member::calling::identity::is_introduced;
+use telegraft_server_member::calling::identity::has_host_identity;
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use crate::{codec::metadata::consistency, request::page_size, service::Service};
 
 /// Default and maximum number of machines on a page of the list.
-const PAGE: usize = 100;
+const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1_000;
 
 impl Service {
@@ -62,7 +62,7 @@ fn with_warning<T>(message: T, warning: Option<String>) -> Response<T> {
     reply
 }
 
-fn info(record: &MachineRecord) -> MachineInfo {
+fn machine_info(record: &MachineRecord) -> MachineInfo {
     let MachineRecord { name, group, replicas, voters, voters_so_far, awaits_copies, .. } = record.clone();
     let voters = if voters_so_far.is_empty() { voters } else { voters_so_far };
     MachineInfo { name, group, replicas, voters, awaits_copies }
@@ -71,8 +71,8 @@ fn info(record: &MachineRecord) -> MachineInfo {
 #[tonic::async_trait]
 impl MachinesApi for Service {
     async fn create(&self, request: Request<v1::CreateMachine>) -> Result<Response<MachineInfo>, Status> {
-        let forwarded = is_introduced(request.metadata().as_ref());
-        let (requester, request) = self.open(request);
+        let forwarded = has_host_identity(request.metadata().as_ref());
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.name)?;
         if !request.from.is_empty() {
             requester.permit(Permission::Machines, &request.from)?;
@@ -80,12 +80,12 @@ impl MachinesApi for Service {
         if !forwarded && let Some(created) = requests::create_elsewhere(&self.machines, &requester, &request).await? {
             return Ok(Response::new(created));
         }
-        Ok(Response::new(info(&self.operation(requester).create(request).await?)))
+        Ok(Response::new(machine_info(&self.operation(requester).create(request).await?)))
     }
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
         let is_linearizable = consistency(request.metadata())?.consistency == Consistency::Linearizable;
-        let (requester, ListMachines { prefix, limit, page_token }) = self.open(request);
+        let (requester, ListMachines { prefix, limit, page_token }) = self.split_request(request);
         let who = &requester.who;
         let host = requester.host;
         if is_linearizable {
@@ -96,14 +96,14 @@ impl MachinesApi for Service {
             self.machines.until_all_are_known(requester.deadline()).await?;
         }
         let (page, next_page_token) =
-            requests::page(&requester, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
-        let machines = page.iter().map(|one| info(one)).collect();
+            requests::page(&requester, &prefix, &page_token, page_size(limit, PAGE_DEFAULT, PAGE_MAX)?);
+        let machines = page.iter().map(|one| machine_info(one)).collect();
         let State { level: feature_level, holds_new_machines, .. } = *host.directory.current();
         Ok(Response::new(MachineList { machines, next_page_token, feature_level, holds_new_machines }))
     }
 
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
-        let (requester, v1::DropMachine { name, force }) = self.open(request);
+        let (requester, v1::DropMachine { name, force }) = self.split_request(request);
         requester.permit(Permission::Machines, &name)?;
         let (_, warning) = self
             .archiver()
@@ -113,69 +113,70 @@ impl MachinesApi for Service {
     }
 
     async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
-        let (requester, v1::RenameMachine { name, to, replace, force }) = self.open(request);
+        let (requester, v1::RenameMachine { name, to, replace, force }) = self.split_request(request);
         requester.permit(Permission::Machines, &name)?;
         requester.permit(Permission::Machines, &to)?;
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
         let (renamed, warning) = self.archiver().unname(self.operation(requester), rename, force).await?;
-        Ok(with_warning(info(&renamed), warning))
+        Ok(with_warning(machine_info(&renamed), warning))
     }
 
     async fn set_replicas(
         &self,
         request: Request<v1::SetMachineReplicas>,
     ) -> Result<Response<v1::MachineReplicas>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.machines)?;
         Ok(Response::new(healing::requests::set_replicas(&self.machines, &requester, request).await?))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
-        let machine = self.inspected(request, |request| request.machine).await?;
+        let machine = self.machine_to_inspect(request, |request| request.machine).await?;
         let _permit = self.host.ports.bounds.begin_inspection().await?;
-        let beginning::EffectiveLimits { index, limits, used_bytes: used } = beginning::limits_of(&machine)?;
-        Ok(Response::new(answer(index, limits, self.host.initial_limits(), used)))
+        let initial_config::EffectiveLimits { index, limits, used_bytes: used } =
+            initial_config::effective_limits(&machine)?;
+        Ok(Response::new(to_reply(index, limits, self.host.initial_limits(), used)))
     }
 
     async fn set_limits(&self, request: Request<SetMachineLimits>) -> Result<Response<MachineLimits>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Machines, &request.machine).await?;
         Ok(Response::new(requests::set_limits(&machine, &requester, request).await?))
     }
 
     async fn default_limits(&self, _: Request<GetDefaultLimits>) -> Result<Response<MachineLimits>, Status> {
-        Ok(Response::new(answer(self.host.directory.current().index, self.host.initial_limits(), Limits::DEFAULT, 0)))
+        Ok(Response::new(to_reply(self.host.directory.current().index, self.host.initial_limits(), Limits::DEFAULT, 0)))
     }
 
     async fn set_default_limits(&self, request: Request<SetClusterLimits>) -> Result<Response<MachineLimits>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(requests::set_default_limits(&requester, request).await?))
     }
 
     async fn history(&self, request: Request<GetHistory>) -> Result<Response<MachineHistory>, Status> {
-        let (requester, GetHistory { machine, limit }) = self.open(request);
-        let machine = self.named(&requester, Permission::Inspect, &machine).await?;
+        let (requester, GetHistory { machine, limit }) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Inspect, &machine).await?;
         let limit = page_size(limit, usize::MAX, usize::MAX)?;
         let _permit = self.host.ports.bounds.begin_inspection().await?;
-        let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(entry).collect();
+        let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(history_entry).collect();
         Ok(Response::new(MachineHistory { entries }))
     }
 
     type BackupStream = ErrInto<send::Parts, Status>;
 
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Backup, &request.machine)?;
         let parts = if request.survivor {
             send::of_survivor(&self.machines, &request.machine).await?
         } else {
-            send::current(&self.machines, &self.features.backups, &request, requester.timeout).await?
+            send::of_machine(&self.machines, &self.features.backups, &request, requester.timeout).await?
         };
         Ok(Response::new(parts.err_into()))
     }
 
     async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Backup, &request.name)?;
         Ok(Response::new(survivor::describe(&self.machines, &request.name).await?))
     }
@@ -183,22 +184,22 @@ impl MachinesApi for Service {
     type SalvageStream = ErrInto<send::Parts, Status>;
 
     async fn salvage(&self, request: Request<v1::SalvageMachine>) -> Result<Response<Self::SalvageStream>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Backup, &request.name)?;
         Ok(Response::new(send::salvaged(&self.machines, &request.name, request.through_index)?.err_into()))
     }
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let (requester, mut stream) = self.open(request);
+        let (requester, mut stream) = self.split_request(request);
         let first = stream.message().await?.unwrap_or_default();
         requester.permit(Permission::Restore, &first.name)?;
-        Ok(Response::new(info(&self.operation(requester).restore(first, stream).await?)))
+        Ok(Response::new(machine_info(&self.operation(requester).restore(first, stream).await?)))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Machines, &request.machine).await?;
         let started_at = Instant::now();
         let host_id = machine.host.id();
         let (info, existed) = take::take_now(&self.machines, machine.machine).await?;
@@ -208,25 +209,25 @@ impl MachinesApi for Service {
     }
 
     async fn shrink(&self, request: Request<v1::ShrinkMachine>) -> Result<Response<v1::ShrunkMachine>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Machines, &request.machine).await?;
         Ok(Response::new(shrink::shrink(&self.machines, machine, requester.deadline()).await?))
     }
 
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.name)?;
-        let applied_index = rebuild::rebuild_now(&self.machines, &request.name, requester.timeout).await?;
+        let applied_index = rebuild::rebuild_on_request(&self.machines, &request.name, requester.timeout).await?;
         Ok(Response::new(RebuiltMachine { host_id: self.host.id(), applied_index }))
     }
 
     async fn resume(&self, request: Request<v1::ResumeMachine>) -> Result<Response<v1::ResumedMachine>, Status> {
-        let (requester, v1::ResumeMachine { machine, skip, new_engine }) = self.open(request);
+        let (requester, v1::ResumeMachine { machine, skip, new_engine }) = self.split_request(request);
         requester.permit(Permission::Machines, &machine)?;
         let way = match (skip, new_engine) {
-            (0, false) => Way::Again,
-            (0, true) => Way::NewEngine,
-            (index, false) => Way::Skip(index),
+            (0, false) => ResumeMode::Again,
+            (0, true) => ResumeMode::NewEngine,
+            (index, false) => ResumeMode::Skip(index),
             (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
         };
         let order = resume::resume(&self.machines, &machine, way, requester.who.actor(), requester.deadline()).await?;
@@ -239,13 +240,13 @@ impl MachinesApi for Service {
     }
 
     async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Sql, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Sql, &request.machine).await?;
         Ok(Response::new(select::select(machine, request, requester.timeout).await?))
     }
 }
 
-fn entry(record: HistoryRecord) -> HistoryEntry {
+fn history_entry(record: HistoryRecord) -> HistoryEntry {
     HistoryEntry {
         index: record.index,
         time_us: record.time_us,
@@ -257,11 +258,11 @@ fn entry(record: HistoryRecord) -> HistoryEntry {
         engine: record.engine,
         detail: record.detail.to_string(),
         commands: record.commands,
-        parts: record.detail.0.into_iter().map(part).collect(),
+        parts: record.detail.0.into_iter().map(history_part).collect(),
     }
 }
 
-fn part(part: HistoryPart) -> DetailPart {
+fn history_part(part: HistoryPart) -> DetailPart {
     let part = match part {
         HistoryPart::Words(text) => detail_part::Part::Words(text),
         HistoryPart::Count(number) => detail_part::Part::Count(number),

@@ -8,7 +8,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use prost::Message as _;
-use telegraft_deployer::Api;
+use telegraft_deployer::ClusterApi;
 use telegraft_directory::{ClusterFeature, check_machines};
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -19,15 +19,15 @@ use telegraft_proto::{
     },
 };
 use telegraft_server_base::{admission::memory::Account, refusal::Refusal};
-use telegraft_server_cluster::activations::changes::{store_again, store_in_directory};
-use telegraft_server_deployments::{OwnApi, cancellation, shown, submission::Submission};
+use telegraft_server_cluster::activations::changes::{repair_stored_module, store_in_directory};
+use telegraft_server_deployments::{OwnApi, cancellation, reports, submission::Submission};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{check_domain, delivery, files, page, page_headers::Headers, route, sign_in};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{codec::aside, front::Front, relay::outgoing::OwnCall, service::Service, web::own_names};
+use crate::{codec::offload, front::Front, relay::outgoing::OwnCall, service::Service, web::own_names};
 
 /// Maximum size of a project's record, in bytes. Each host has it in memory.
 const PROJECT_BYTES_MAX: usize = 256 << 10;
@@ -40,14 +40,14 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 #[tonic::async_trait]
 impl Projects for Service {
     async fn list(&self, request: Request<ListProjects>) -> Result<Response<ProjectList>, Status> {
-        let (requester, _) = self.open(request);
+        let (requester, _) = self.split_request(request);
         Ok(Response::new(ProjectList {
             projects: self.machines.current_directory(requester.deadline()).await?.projects().collect(),
         }))
     }
 
     async fn set(&self, request: Request<Project>) -> Result<Response<Project>, Status> {
-        let (requester, project) = self.open(request);
+        let (requester, project) = self.split_request(request);
         let project = Project { revision: 0, ..project };
         check_project(&self.host, &project).map_err(Refusal::bad_call)?;
         requester.require_feature(ClusterFeature::Projects, "projects").await?;
@@ -74,7 +74,7 @@ impl Projects for Service {
 
     async fn upload_page(&self, request: Request<Streaming<PagePart>>) -> Result<Response<UploadedPage>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let (requester, mut parts) = self.open(request);
+        let (requester, mut parts) = self.split_request(request);
         let mut bytes = BytesMut::new();
         requester.require_feature(ClusterFeature::Projects, "projects").await?;
         while let Some(PagePart { data }) = parts.message().await? {
@@ -90,8 +90,8 @@ impl Projects for Service {
             }
             Ok((Digest::of(&bytes), bytes))
         };
-        let (digest, bytes) = aside::run(usize::MAX, check).await?;
-        store_again(requester.host, requester.directory, digest, bytes.clone(), requester.timeout).await?;
+        let (digest, bytes) = offload::run(usize::MAX, check).await?;
+        repair_stored_module(requester.host, requester.directory, digest, bytes.clone(), requester.timeout).await?;
         store_in_directory(requester.host, requester.directory, &digest, bytes, requester.timeout).await?;
         Ok(Response::new(UploadedPage { digest: digest.to_string() }))
     }
@@ -103,40 +103,43 @@ impl Projects for Service {
         let service = self.clone();
         let (events, received) = mpsc::channel(1);
         let work = async move {
-            let (mut requester, request) = service.open(request);
+            let (mut requester, request) = service.split_request(request);
             requester.timeout = Some(DIRECTORY_TIMEOUT);
             // A caller that reads slowly misses some progress.
             let tell = |progress| _ = events.try_send(Ok(DeployEvent { progress, plan: None }));
             let deployments = &*service.features.deployments;
             let machines = &*service.machines;
-            let plan = Submission { deployments, machines, by: requester, check_record: check_project, tell: &tell }
-                .run(request)
-                .await;
+            let plan =
+                Submission { deployments, machines, requester, check_record: check_project, report_progress: &tell }
+                    .run(request)
+                    .await;
             let last = plan.map(|plan| DeployEvent { progress: String::new(), plan: Some(plan) });
             let _ = events.send(last.map_err(Status::from)).await;
         };
         let work = work.boxed().into_stream().filter_map(|()| ready(None));
-        Ok(Response::new(stream::select(never_silent(received, SILENCE_MAX), work).boxed()))
+        Ok(Response::new(stream::select(with_keepalive(received, SILENCE_MAX), work).boxed()))
     }
 
     async fn cancel(&self, request: Request<CancelRevision>) -> Result<Response<Revision>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(cancellation::cancel(&self.machines, &requester, request).await?))
     }
 
     async fn revisions(&self, request: Request<ListRevisions>) -> Result<Response<RevisionList>, Status> {
-        let (requester, request) = self.open(request);
-        Ok(Response::new(shown::list(&self.machines, &requester, request).await?))
+        let (requester, request) = self.split_request(request);
+        Ok(Response::new(reports::list(&self.machines, &requester, request).await?))
     }
 
     async fn drift(&self, request: Request<GetDrift>) -> Result<Response<DeployPlan>, Status> {
-        let (requester, request) = self.open(request);
-        Ok(Response::new(shown::drift(&self.features.deployments, &self.machines, &requester, &request.project).await?))
+        let (requester, request) = self.split_request(request);
+        Ok(Response::new(
+            reports::drift(&self.features.deployments, &self.machines, &requester, &request.project).await?,
+        ))
     }
 }
 
 /// Streams the events of a deployment, and repeats its newest progress whenever there has been none for `silence`.
-fn never_silent(
+fn with_keepalive(
     events: mpsc::Receiver<Result<DeployEvent, Status>>,
     silence: Duration,
 ) -> BoxStream<'static, Result<DeployEvent, Status>> {
@@ -154,8 +157,8 @@ pub fn own_api(host: &HostState, front: Front) -> OwnApi {
     let bounds = host.ports.bounds.clone();
     Box::new(move |who| {
         let front = front.clone();
-        let remote = Remote::of_this_host(Account::new(bounds.clone(), true));
-        Api::new(move |mut request| {
+        let remote = Remote::for_internal_calls(Account::new(bounds.clone(), true));
+        ClusterApi::new(move |mut request| {
             request.extensions_mut().insert(who.clone());
             request.extensions_mut().insert(remote.clone());
             request.extensions_mut().insert(OwnCall);
@@ -199,7 +202,7 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
         return Err("`page` must be a SHA-256 in hexadecimal, and `values` JSON".to_owned());
     }
     let routes =
-        route::checked(routes, &project.machines).map_err(|(place, why)| format!("route {}: {why}", place + 1))?;
+        route::parse_routes(routes, &project.machines).map_err(|(place, why)| format!("route {}: {why}", place + 1))?;
     // A host that does not know a scheme would serve none of the project's routes.
     let has_new_scheme = routes.iter().filter_map(|one| one.signature.as_ref()).any(|one| !one.is_of_level_11());
     if has_new_scheme && !host.directory.current().supports(ClusterFeature::WebhookSenders) {
@@ -216,7 +219,7 @@ mod tests {
     #[tokio::test]
     async fn a_long_check_repeats_its_progress_until_the_plan() {
         let (events, received) = mpsc::channel(1);
-        let mut sent = never_silent(received, Duration::from_millis(1));
+        let mut sent = with_keepalive(received, Duration::from_millis(1));
         let checking = DeployEvent { progress: "dry run on shop".to_owned(), plan: None };
         events.send(Ok(checking.clone())).await.unwrap();
         for _ in 0..3 {

@@ -15,15 +15,15 @@ impl Records for Service {
     type SaveStream = BoxStream<'static, Result<BackupPart, Status>>;
 
     async fn save(&self, request: Request<SaveRecords>) -> Result<Response<Self::SaveStream>, Status> {
-        let (requester, request) = self.open(request);
-        let file = records::file(&self.machines, &self.features.backups.keys, &requester, request).await?;
+        let (requester, request) = self.split_request(request);
+        let file = records::records_file(&self.machines, &self.features.backups.keys, &requester, request).await?;
         let parts: Vec<_> = file.chunks(PART_BYTES).map(|part| BackupPart { data: file.slice_ref(part) }).collect();
         Ok(Response::new(futures::stream::iter(parts).map(Ok).boxed()))
     }
 
     async fn restore(&self, request: Request<Streaming<RecordsPart>>) -> Result<Response<RestoredRecords>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
-        let (requester, mut stream) = self.open(request);
+        let (requester, mut stream) = self.split_request(request);
         let RecordsPart { data, replace, is_copy } = stream.message().await?.unwrap_or_default();
         if is_copy {
             records::hold_new_machines(&requester).await?;

@@ -56,7 +56,7 @@ pub fn oversize(status: &Status) -> Option<Status> {
 
 /// The caller of a request, its time limit, and its message.
 pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
-    (Who::of(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
+    (Who::from_extensions(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
 }
 
 /// Replaces the time limit of a call.

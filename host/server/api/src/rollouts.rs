@@ -18,28 +18,28 @@ impl Service {
 #[tonic::async_trait]
 impl Rollouts for Service {
     async fn start(&self, request: Request<StartRollout>) -> Result<Response<Rollout>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(requests::start(&self.worker(), &requester, request).await?))
     }
 
     async fn revert(&self, request: Request<RevertMachines>) -> Result<Response<Rollout>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(requests::revert(&self.worker(), &requester, request).await?))
     }
 
     async fn change(&self, request: Request<ChangeRollout>) -> Result<Response<Rollout>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(requests::change(&requester, request).await?))
     }
 
     async fn get(&self, request: Request<GetRollout>) -> Result<Response<Rollout>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         let _permit = self.host.ports.bounds.begin_inspection().await?;
         Ok(Response::new(requests::get(&self.worker(), &requester, request).await?))
     }
 
     async fn list(&self, request: Request<ListRollouts>) -> Result<Response<RolloutList>, Status> {
-        let (requester, _) = self.open(request);
+        let (requester, _) = self.split_request(request);
         let _permit = self.host.ports.bounds.begin_inspection().await?;
         Ok(Response::new(RolloutList { rollouts: requests::list(&requester) }))
     }

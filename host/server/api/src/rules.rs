@@ -20,32 +20,32 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Settings for Service {
     async fn get(&self, request: Request<GetSettings>) -> Result<Response<SettingList>, Status> {
-        let machine = self.inspected(request, |request| request.machine).await?;
+        let machine = self.machine_to_inspect(request, |request| request.machine).await?;
         let _permit = self.host.ports.bounds.begin_inspection().await?;
-        Ok(Response::new(settings::of_machine(&machine)?))
+        Ok(Response::new(settings::machine_settings(&machine)?))
     }
 
     async fn change(&self, request: Request<ChangeSettings>) -> Result<Response<SettingList>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Machines, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Machines, &request.machine).await?;
         Ok(Response::new(settings::change(&machine, &requester, request).await?))
     }
 
     async fn get_of_prefix(&self, request: Request<GetPrefixSettings>) -> Result<Response<SettingList>, Status> {
-        let (requester, request) = self.open(request);
-        Ok(Response::new(settings::of_prefix(&self.machines, &requester, &request.machines).await?))
+        let (requester, request) = self.split_request(request);
+        Ok(Response::new(settings::prefix_settings(&self.machines, &requester, &request.machines).await?))
     }
 
     async fn change_of_prefix(
         &self,
         request: Request<ChangePrefixSettings>,
     ) -> Result<Response<ChangedPrefixSettings>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(settings::change_prefix(&requester, request).await?))
     }
 
     async fn wait(&self, request: Request<AwaitSettings>) -> Result<Response<AwaitedSettings>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.machine)?;
         settings::until_taken(&self.machines, &requester, request).await?;
         Ok(Response::new(AwaitedSettings {}))
@@ -55,20 +55,25 @@ impl Settings for Service {
 #[tonic::async_trait]
 impl Destinations for Service {
     async fn allow(&self, request: Request<Destination>) -> Result<Response<Destination>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(rules::allow(&requester, request).await?))
     }
 
     async fn remove(&self, request: Request<Destination>) -> Result<Response<Destination>, Status> {
-        let (requester, Destination { machines, pattern, .. }) = self.open(request);
+        let (requester, Destination { machines, pattern, .. }) = self.split_request(request);
         let pattern = rules::disallow(&requester, machines.clone(), &pattern).await?;
         Ok(Response::new(Destination { machines, pattern, networks: Vec::new() }))
     }
 
     async fn list(&self, request: Request<ListDestinations>) -> Result<Response<DestinationList>, Status> {
-        let (requester, request) = self.open(request);
-        let listed =
-            rules::list(&self.machines, &requester, RuleKind::Destination, &request.machines, rules::destination);
+        let (requester, request) = self.split_request(request);
+        let listed = rules::list(
+            &self.machines,
+            &requester,
+            RuleKind::Destination,
+            &request.machines,
+            rules::destination_message,
+        );
         Ok(Response::new(DestinationList { destinations: listed.await? }))
     }
 }
@@ -76,24 +81,25 @@ impl Destinations for Service {
 #[tonic::async_trait]
 impl Secrets for Service {
     async fn set(&self, request: Request<NewSecret>) -> Result<Response<Secret>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(rules::set_secret(&self.machines, &self.features.calls.keys, &requester, request).await?))
     }
 
     async fn remove(&self, request: Request<RemoveSecret>) -> Result<Response<RemovedSecret>, Status> {
-        let (requester, RemoveSecret { machines, name }) = self.open(request);
+        let (requester, RemoveSecret { machines, name }) = self.split_request(request);
         rules::remove_secret(&requester, machines, name).await?;
         Ok(Response::new(RemovedSecret {}))
     }
 
     async fn list(&self, request: Request<ListSecrets>) -> Result<Response<SecretList>, Status> {
-        let (requester, request) = self.open(request);
-        let listed = rules::list(&self.machines, &requester, RuleKind::Secret, &request.machines, rules::secret);
+        let (requester, request) = self.split_request(request);
+        let listed =
+            rules::list(&self.machines, &requester, RuleKind::Secret, &request.machines, rules::secret_message);
         Ok(Response::new(SecretList { secrets: listed.await? }))
     }
 
     async fn reencrypt(&self, request: Request<ReencryptSecrets>) -> Result<Response<SecretList>, Status> {
-        let (requester, _) = self.open(request);
+        let (requester, _) = self.split_request(request);
         Ok(Response::new(SecretList {
             secrets: rules::reencrypt(&self.machines, &self.features.calls.keys, &requester).await?,
         }))

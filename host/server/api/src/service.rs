@@ -7,7 +7,7 @@ use telegraft_server_backups::Backups;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_calls::Calls;
 use telegraft_server_cluster::{
-    machines::{Machines, named::Named},
+    machines::{Machines, resolved::ResolvedMachine},
     membership::hosts::Hosts,
     requester::Requester,
 };
@@ -15,7 +15,7 @@ use telegraft_server_deployments::Deployments;
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_files::Files;
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::routing::writes::Writes;
+use telegraft_server_replica::routing::writes::WriteRouter;
 use telegraft_server_signin::SignIn;
 use telegraft_wasm::Compiler;
 use tonic::Request;
@@ -30,7 +30,7 @@ pub struct Service {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
     /// Submits writes to the directory.
-    pub directory: Writes,
+    pub directory: WriteRouter,
     /// Adds, drains and removes hosts.
     pub hosts: Hosts,
     /// Checks and compiles modules.
@@ -43,27 +43,31 @@ pub struct Service {
 
 impl Service {
     /// Splits a request into its caller and its message.
-    pub fn open<T>(&self, request: Request<T>) -> (Requester<'_>, T) {
+    pub fn split_request<T>(&self, request: Request<T>) -> (Requester<'_>, T) {
         let (who, timeout, message) = parts(request);
         (Requester { who, timeout, host: &self.host, directory: &self.directory }, message)
     }
 
     /// Finds a machine for a caller that has the permission for it.
-    pub async fn named(
+    pub async fn authorize_machine(
         &self,
         requester: &Requester<'_>,
         permission: Permission,
         machine: &str,
-    ) -> Result<Named, Refusal> {
+    ) -> Result<ResolvedMachine, Refusal> {
         requester.permit(permission, machine)?;
-        self.machines.named(machine).await
+        self.machines.resolve_for_reading(machine).await
     }
 
     /// Finds the machine that a request inspects. For a linearizable one, waits until this host's replica is current.
-    pub async fn inspected<T>(&self, request: Request<T>, name: fn(T) -> String) -> Result<Named, Refusal> {
+    pub async fn machine_to_inspect<T>(
+        &self,
+        request: Request<T>,
+        name: fn(T) -> String,
+    ) -> Result<ResolvedMachine, Refusal> {
         let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|value| value == "linearizable");
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Inspect, &name(request)).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Inspect, &name(request)).await?;
         if catches_up {
             machine.check_not_halted()?;
             machine.until_current(requester.deadline()).await?;

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use telegraft_server_access::guard::Guard;
 use telegraft_server_cluster::{machines::Machines, membership::hosts::Hosts};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::{messages::roster::Roster, routing::writes::Writes, snapshots::fetch::Fetches};
+use telegraft_server_replica::{
+    messages::roster::Roster, routing::writes::WriteRouter, snapshots::fetch::SnapshotFetcher,
+};
 use telegraft_wasm::Compiler;
 
-use crate::{front::for_others::ForOthers, service::Features};
+use crate::{front::relayed_calls::RelayedCalls, service::Features};
 
 /// The parts of the host that the services use. They answer other hosts themselves (`peer`).
 #[derive(Clone)]
@@ -24,13 +26,13 @@ pub struct Services {
     /// Adds, drains and removes hosts.
     pub hosts: Hosts,
     /// Submits writes to the directory.
-    pub directory: Writes,
+    pub directory: WriteRouter,
     /// The features that have state.
     pub features: Features,
     /// Checks and compiles modules.
     pub compiler: Compiler,
     /// Answers the calls that other hosts forward.
-    pub for_others: ForOthers,
+    pub relayed_calls: RelayedCalls,
     /// Fetches snapshots from other hosts.
-    pub fetches: Fetches,
+    pub fetches: SnapshotFetcher,
 }

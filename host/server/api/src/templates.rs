@@ -11,17 +11,17 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Templates for Service {
     async fn set(&self, request: Request<SetTemplate>) -> Result<Response<ChangedTemplate>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(templates::set(&self.machines, &requester, request).await?))
     }
 
     async fn list(&self, request: Request<ListTemplates>) -> Result<Response<TemplateList>, Status> {
-        let (requester, _) = self.open(request);
+        let (requester, _) = self.split_request(request);
         Ok(Response::new(TemplateList { templates: templates::list(&self.machines, &requester).await? }))
     }
 
     async fn drop(&self, request: Request<DropTemplate>) -> Result<Response<Template>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         Ok(Response::new(templates::remove(&self.machines, &requester, request.machines).await?))
     }
 }

@@ -17,10 +17,10 @@ use telegraft_proto::v1::{
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::membership::newcomer::Newcomer;
-use telegraft_server_member::calling::identity::{claimed_address, is_introduced};
+use telegraft_server_member::calling::identity::{claimed_address, has_host_identity};
 use telegraft_server_transport::{
     connections::Ports,
-    listen::{self, Incoming},
+    listen::{self, ConnectionAcceptor},
 };
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tonic::{Request, Response, Status, metadata::MetadataMap, service::Routes};
@@ -33,7 +33,7 @@ const PEER: &str = "/telegraft.internal.v1.Peer/";
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The servers of a host that waits to become a member.
-pub struct Waiting {
+pub struct WaitingServers {
     /// The servers for clients and monitoring.
     servers: Servers,
     /// The server for other hosts; `None` once it has left the port.
@@ -62,7 +62,7 @@ struct Service {
     address: String,
 }
 
-impl Waiting {
+impl WaitingServers {
     /// Starts serving on the host's ports. `address` is where clients reach the host.
     pub fn start(
         newcomer: Arc<Newcomer>,
@@ -84,19 +84,19 @@ impl Waiting {
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
             get(move || {
-                let why = format!("not ready: {}\n", newcomer_for_health.why());
+                let why = format!("not ready: {}\n", newcomer_for_health.wait_reason());
                 async move { (StatusCode::SERVICE_UNAVAILABLE, why) }
             }),
         );
-        let clients = Incoming::new(client, ports.client.clone(), listen::FIRST_BYTE);
-        let monitoring = Incoming::new(http, ports.http.clone(), listen::BETWEEN_REQUESTS);
-        let others = Incoming::new(peer, ports.peer.clone(), listen::FIRST_BYTE);
+        let clients = ConnectionAcceptor::new(client, ports.client.clone(), listen::FIRST_BYTE_LIMIT);
+        let monitoring = ConnectionAcceptor::new(http, ports.http.clone(), listen::MONITORING_IDLE_LIMIT);
+        let others = ConnectionAcceptor::new(peer, ports.peer.clone(), listen::FIRST_BYTE_LIMIT);
         let refuse = move |request| ready(service.refuse_peer(request));
         let for_peers = Routes::from(Router::new().fallback(refuse)).prepare();
         let tasks = vec![
             tokio::spawn(listen::serve_clients(
                 clients,
-                Web::new(Front::of(Routes::from(router)), settings, None),
+                Web::new(Front::from_routes(Routes::from(router)), settings, None),
                 stopped.clone(),
             )),
             tokio::spawn(listen::serve_http(monitoring, health, stopped)),
@@ -121,7 +121,7 @@ impl Waiting {
 
 impl Service {
     fn refusal(&self) -> Refusal {
-        Refusal::new(Cause::NoCluster, self.newcomer.why())
+        Refusal::new(Cause::NoCluster, self.newcomer.wait_reason())
     }
 
     /// The refusal of a call on the peer port. No message is read.
@@ -130,12 +130,12 @@ impl Service {
         match head.uri.path().strip_prefix(PEER) {
             Some("Raft") => {
                 if let Some(address) = claimed_address(&MetadataMap::from_headers(head.headers)) {
-                    self.newcomer.is_called_by(address);
+                    self.newcomer.record_call_from_member(address);
                 }
                 self.refusal()
             }
             Some("Join") if self.newcomer.member().is_some() => {
-                Refusal::new(Cause::Stopping, "it is a member and is still starting")
+                Refusal::new(Cause::StartingOrStopping, "it is a member and is still starting")
             }
             Some("Join") => {
                 let message = "it belongs to no cluster yet. If that host was a member before, its data folder is missing: is \
@@ -143,7 +143,7 @@ impl Service {
                                `telegraft cluster init`";
                 Refusal::new(Cause::NoCluster, message)
             }
-            None if !is_introduced(&head.headers) => {
+            None if !has_host_identity(&head.headers) => {
                 Refusal::new(Cause::WrongCluster, "this port serves only other hosts")
             }
             // Other hosts also relay their clients' calls to this address if a member has had it.
@@ -172,7 +172,7 @@ impl Cluster for Service {
             client_address: self.address.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            waiting: self.newcomer.why(),
+            waiting: self.newcomer.wait_reason(),
             ..HostStatus::default()
         }))
     }

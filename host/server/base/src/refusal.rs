@@ -65,7 +65,7 @@ pub const STATEMENT_DENIED: &str = "STATEMENT_DENIED";
 
 /// Whether a failed write may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Applied {
+pub enum AppliedStatus {
     /// The write took effect.
     Yes,
     /// The write did not take effect, and will not.
@@ -74,7 +74,7 @@ pub enum Applied {
     Unknown,
 }
 
-impl Applied {
+impl AppliedStatus {
     /// The value of [`APPLIED_KEY`].
     pub fn name(self) -> &'static str {
         match self {
@@ -85,7 +85,7 @@ impl Applied {
     }
 
     /// Parses a value of [`APPLIED_KEY`]. A missing or unknown value is [`Self::Unknown`].
-    pub fn of_name(name: Option<&str>) -> Self {
+    pub fn from_name(name: Option<&str>) -> Self {
         match name {
             Some("yes") => Self::Yes,
             Some("no") => Self::No,
@@ -119,7 +119,7 @@ pub enum Cause {
     ClockOff,
     /// The host, or the replica or service on it that the call needs, is not running: it is still starting, or it is
     /// stopping. The caller can try again, or ask another host. Clients see the reason `STOPPING` in both cases.
-    Stopping,
+    StartingOrStopping,
     /// A fault stops the host.
     Fault,
     /// The read failed on this host, which keeps running.
@@ -173,7 +173,7 @@ pub enum Cause {
     /// The call is well-formed, but the present state of the cluster does not allow it. For example, the feature level
     /// is too low, a key for secrets is missing, a name is taken, or the members cannot be changed now. Only the
     /// message says which condition has failed. Clients see the reason `NOT_CHANGED`.
-    NotChanged,
+    PreconditionFailed,
     /// This host belongs to no cluster yet.
     NoCluster,
     /// This host's machine has halted.
@@ -203,7 +203,7 @@ pub enum Cause {
 }
 
 /// The gRPC code and the reason of every cause that has fixed ones.
-const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
+const WIRE_FORMS: &[(Cause, Code, &str)] = &[
     (Cause::NoLeader, Code::Unavailable, "NO_LEADER"),
     (Cause::LeaderChanged, Code::Unavailable, "LEADER_CHANGED"),
     (Cause::Deadline, Code::DeadlineExceeded, "DEADLINE"),
@@ -213,7 +213,7 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::DiskFull, Code::ResourceExhausted, "DISK_FULL"),
     (Cause::QuotaUsed, Code::ResourceExhausted, "QUOTA_USED"),
     (Cause::ClockOff, Code::Unavailable, "CLOCK_OFF"),
-    (Cause::Stopping, Code::Unavailable, "STOPPING"),
+    (Cause::StartingOrStopping, Code::Unavailable, "STOPPING"),
     (Cause::Fault, Code::DataLoss, "STOPPING"),
     (Cause::ReadFailed, Code::Unavailable, "READ_FAILED"),
     (Cause::ReadExhausted, Code::ResourceExhausted, "READ_FAILED"),
@@ -237,7 +237,7 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::WrongCluster, Code::PermissionDenied, "WRONG_CLUSTER"),
     (Cause::NoMember, Code::PermissionDenied, "NO_MEMBER"),
     (Cause::ShutOut, Code::Unavailable, "NO_MEMBER"),
-    (Cause::NotChanged, Code::FailedPrecondition, "NOT_CHANGED"),
+    (Cause::PreconditionFailed, Code::FailedPrecondition, "NOT_CHANGED"),
     (Cause::NoCluster, Code::Unavailable, "NO_CLUSTER"),
     (Cause::Halted, Code::Unavailable, "HALTED"),
     (Cause::Unsettled, Code::Unavailable, "REPLICAS_DIFFER"),
@@ -258,7 +258,7 @@ impl Cause {
     pub fn code(&self) -> Code {
         match self {
             Self::Rejected(code) | Self::CheckFailed(code) | Self::Foreign { code, .. } => *code,
-            known => on_the_wire(known).map_or(Code::Internal, |(code, _)| code),
+            known => wire_form(known).map_or(Code::Internal, |(code, _)| code),
         }
     }
 
@@ -268,7 +268,7 @@ impl Cause {
             Self::Rejected(_) => Some(REJECTED),
             Self::CheckFailed(_) => Some(CHECK_FAILED),
             Self::Foreign { reason, .. } => reason.as_deref(),
-            known => on_the_wire(known).map(|(_, reason)| reason),
+            known => wire_form(known).map(|(_, reason)| reason),
         }
     }
 
@@ -276,16 +276,16 @@ impl Cause {
     /// that two variants keep the names under which they were released, because operators may search for those.
     fn log_name(&self) -> String {
         match self {
-            Self::Stopping => "Stopping".to_owned(),
-            Self::NotChanged => "NotChanged".to_owned(),
+            Self::StartingOrStopping => "Stopping".to_owned(),
+            Self::PreconditionFailed => "NotChanged".to_owned(),
             other => format!("{other:?}"),
         }
     }
 
     /// The cause with this gRPC code and this reason. A pair that this version does not know is [`Self::Foreign`].
-    pub fn of_wire(code: Code, reason: &str) -> Self {
+    pub fn from_wire(code: Code, reason: &str) -> Self {
         let known =
-            ON_THE_WIRE.iter().find(|(_, known_code, known_reason)| (*known_code, *known_reason) == (code, reason));
+            WIRE_FORMS.iter().find(|(_, known_code, known_reason)| (*known_code, *known_reason) == (code, reason));
         match known {
             Some((cause, ..)) => cause.clone(),
             None if reason == REJECTED => Self::Rejected(code),
@@ -296,8 +296,8 @@ impl Cause {
 }
 
 /// The gRPC code and the reason of a cause. `None` if the cause has no fixed ones.
-fn on_the_wire(cause: &Cause) -> Option<(Code, &'static str)> {
-    ON_THE_WIRE.iter().find(|(known, ..)| known == cause).map(|&(_, code, reason)| (code, reason))
+fn wire_form(cause: &Cause) -> Option<(Code, &'static str)> {
+    WIRE_FORMS.iter().find(|(known, ..)| known == cause).map(|&(_, code, reason)| (code, reason))
 }
 
 /// A refused call: the cause, whether the write was applied, and a message for people.
@@ -307,7 +307,7 @@ pub struct Refusal {
     /// The cause, by which callers distinguish refusals.
     pub cause: Cause,
     /// Whether the write may have taken effect.
-    pub applied: Applied,
+    pub applied: AppliedStatus,
     /// For [`Cause::Overloaded`]: the pause before a retry, in milliseconds. 0 if nothing better than the usual is
     /// known.
     pub retry_ms: u32,
@@ -334,14 +334,14 @@ impl Eq for Refusal {}
 impl Refusal {
     /// Creates the refusal of a call that was not applied.
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
-        let applied = Applied::No;
+        let applied = AppliedStatus::No;
         let leader = String::new();
         let metadata = BTreeMap::new();
         Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None }
     }
 
     /// Sets whether the write may have been applied.
-    pub fn with_applied(self, applied: Applied) -> Self {
+    pub fn with_applied(self, applied: AppliedStatus) -> Self {
         Self { applied, ..self }
     }
 
@@ -361,7 +361,7 @@ impl Refusal {
     }
 
     /// Sets [`CAUSE_KEY`] in the metadata.
-    pub fn because(self, name: &str) -> Self {
+    pub fn with_cause_name(self, name: &str) -> Self {
         self.with_metadata(CAUSE_KEY, name)
     }
 
@@ -372,7 +372,7 @@ impl Refusal {
     }
 
     /// The text for a client: the message and all causes.
-    pub fn told(&self) -> String {
+    pub fn full_message(&self) -> String {
         match &self.source {
             Some(source) => format!("{}: {}", self.message, chain(&**source)),
             None => self.message.clone(),
@@ -381,9 +381,9 @@ impl Refusal {
 
     /// Creates the refusal for a call that was carried out, but whose reply does not fit into memory. `no_room` is the
     /// refusal of that memory.
-    pub fn of_dropped_reply(no_room: Self) -> Self {
+    pub fn reply_dropped(no_room: Self) -> Self {
         let message = format!("the call was carried out, but its reply was dropped: {}", no_room.message);
-        Self { message, ..no_room }.with_applied(Applied::Unknown)
+        Self { message, ..no_room }.with_applied(AppliedStatus::Unknown)
     }
 
     /// Creates the refusal of an invalid call, which had no effect.
@@ -404,11 +404,11 @@ impl Refusal {
     /// Creates the refusal of a call that has met its machine's fence.
     pub fn sealed() -> Self {
         let cause = telegraft_ports::Cause::Sealed;
-        Self::new(Cause::Resume, cause.to_string()).because(cause.name())
+        Self::new(Cause::Resume, cause.to_string()).with_cause_name(cause.name())
     }
 
     /// Creates the refusal of a read that failed on this host.
-    pub fn unread(fault: MachineFault) -> Self {
+    pub fn read_failed(fault: MachineFault) -> Self {
         let cause = match fault.kind {
             FaultKind::Damaged => Cause::Halted,
             FaultKind::Exhausted | FaultKind::NoSpace | FaultKind::Oversized => Cause::ReadExhausted,
@@ -421,10 +421,10 @@ impl Refusal {
     /// result, so its effects are undone permanently. The rejection is not a source, because the refusal says
     /// the same.
     pub fn rejected(rejection: Rejection) -> Self {
-        let applied = if rejection.code() == OutcomeCode::DataLoss { Applied::Yes } else { Applied::No };
+        let applied = if rejection.code() == OutcomeCode::DataLoss { AppliedStatus::Yes } else { AppliedStatus::No };
         let code = Code::from_i32(rejection.code() as i32);
         let refusal = Self::new(Cause::Rejected(code), rejection.message()).with_applied(applied);
-        let mut refusal = refusal.because(rejection.cause.name());
+        let mut refusal = refusal.with_cause_name(rejection.cause.name());
         if let Some(limit) = rejection.cause.limit() {
             refusal.metadata.insert(LIMIT_KEY.to_owned(), limit.name().to_owned());
         }
@@ -436,7 +436,7 @@ impl Refusal {
 
     /// Creates the refusal for a bug in Telegraft. Whether the call was applied is unknown.
     pub fn defect(message: impl Into<String>) -> Self {
-        Self::new(Cause::Defect, message).with_applied(Applied::Unknown)
+        Self::new(Cause::Defect, message).with_applied(AppliedStatus::Unknown)
     }
 
     /// Creates the refusal for a task that has panicked. `what` names its work.
@@ -451,10 +451,10 @@ impl Refusal {
 
     /// Adjusts the refusal of a retried write: "not applied" holds only for the last attempt, so it becomes unknown. A
     /// rejection by the machine stays final, since the machine knows the session.
-    pub fn in_doubt(self) -> Self {
+    pub fn with_unknown_outcome(self) -> Self {
         match self.cause {
             Cause::Rejected(_) => self,
-            _ => self.with_applied(Applied::Unknown),
+            _ => self.with_applied(AppliedStatus::Unknown),
         }
     }
 }
@@ -474,7 +474,7 @@ pub fn code_name(number: u32) -> String {
 /// The refusal that ends a subscription which the client can resume.
 ///
 /// `why` completes "the subscription ends because …".
-pub fn ended(cause: Cause, why: &str) -> Refusal {
+pub fn subscription_ended(cause: Cause, why: &str) -> Refusal {
     Refusal::new(cause, format!("the subscription ends because {why}: resume it after its last position, at any host"))
 }
 
@@ -487,15 +487,15 @@ mod tests {
     #[test]
     fn a_refusal_after_an_attempt_in_doubt_is_in_doubt() {
         let refused = Refusal::new(Cause::Overloaded, "too much").with_leader("a:1");
-        let doubtful = refused.clone().in_doubt();
-        assert_eq!(doubtful, Refusal { applied: Applied::Unknown, ..refused });
+        let doubtful = refused.clone().with_unknown_outcome();
+        assert_eq!(doubtful, Refusal { applied: AppliedStatus::Unknown, ..refused });
     }
 
     #[test]
     fn what_the_machine_said_is_final() {
         let said = Refusal::rejected(Rejection::module(OutcomeCode::NotFound, "no such user"));
-        assert_eq!((said.cause.code(), said.applied), (Code::NotFound, Applied::No));
-        assert_eq!(said.clone().in_doubt(), said);
+        assert_eq!((said.cause.code(), said.applied), (Code::NotFound, AppliedStatus::No));
+        assert_eq!(said.clone().with_unknown_outcome(), said);
     }
 
     #[test]
@@ -511,16 +511,16 @@ mod tests {
     #[test]
     fn an_answer_that_is_gone_was_applied() {
         let gone = Refusal::rejected(Why::AnswerNotKept { client: "c".into(), request: 1, first: 2 }.into());
-        assert_eq!((gone.cause.clone(), gone.applied), (Cause::Rejected(Code::DataLoss), Applied::Yes));
+        assert_eq!((gone.cause.clone(), gone.applied), (Cause::Rejected(Code::DataLoss), AppliedStatus::Yes));
     }
 
     #[test]
     fn a_refusal_keeps_the_error_that_it_comes_from() {
         let fault = MachineFault::new("no file is left");
-        let refusal = Refusal::unread(fault.clone()).with_leader("a:1");
+        let refusal = Refusal::read_failed(fault.clone()).with_leader("a:1");
         assert_eq!(refusal.source().map(ToString::to_string), Some(fault.to_string()));
         assert_eq!(
-            refusal.told(),
+            refusal.full_message(),
             "this host cannot read its machine now (ask another host): machine: no file is left"
         );
         assert!(Refusal::bad_call("too large").source().is_none());
@@ -528,12 +528,12 @@ mod tests {
 
     #[test]
     fn code_and_reason_name_one_cause() {
-        for (cause, code, reason) in ON_THE_WIRE {
+        for (cause, code, reason) in WIRE_FORMS {
             assert_eq!((cause.code(), cause.reason()), (*code, Some(*reason)));
-            assert_eq!(Cause::of_wire(*code, reason), *cause);
+            assert_eq!(Cause::from_wire(*code, reason), *cause);
         }
-        assert_eq!(Cause::of_wire(Code::Aborted, REJECTED), Cause::Rejected(Code::Aborted));
-        let newer = Cause::of_wire(Code::NotFound, "NO_SUCH_TENANT");
+        assert_eq!(Cause::from_wire(Code::Aborted, REJECTED), Cause::Rejected(Code::Aborted));
+        let newer = Cause::from_wire(Code::NotFound, "NO_SUCH_TENANT");
         assert_eq!((newer.code(), newer.reason()), (Code::NotFound, Some("NO_SUCH_TENANT")));
     }
 

@@ -8,11 +8,11 @@ use std::{collections::HashMap, time::Duration};
 use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use prost::Message as _;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_KEY, Refusal};
+use crate::refusal::{APPLIED_KEY, AppliedStatus, Cause, DOMAIN, LEADER_KEY, Refusal};
 
 /// Maximum size of a status' headers, in bytes. Many clients accept 8 KiB of headers in all, and report
 /// RESOURCE_EXHAUSTED instead of a longer status; the rest is for the transport's own headers.
@@ -36,7 +36,7 @@ const PUSHBACK_KEY: &str = "grpc-retry-pushback-ms";
 
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
-        let message = refusal.told();
+        let message = refusal.full_message();
         let Refusal { cause, applied, retry_ms, leader, metadata, source, .. } = refusal;
         let retry_ms = (cause == Cause::Overloaded).then_some(retry_ms.max(RETRY_MS_MIN));
         let details = cause.reason().map(|reason| {
@@ -49,13 +49,13 @@ impl From<Refusal> for Status {
             }
             details
         });
-        let mut status = fitting(&message, HEADER_BYTES_MAX, |message| match &details {
+        let mut status = status_that_fits(&message, HEADER_BYTES_MAX, |message| match &details {
             Some(details) => Self::with_error_details(cause.code(), message, details.clone()),
             None => Self::new(cause.code(), message),
         });
         // The pushback makes gRPC's libraries retry by themselves. They do not know whether a write may be repeated, so
         // they get it only for a call that certainly had no effect.
-        if applied == Applied::No
+        if applied == AppliedStatus::No
             && let Some(ms) = retry_ms
         {
             status.metadata_mut().insert(PUSHBACK_KEY, ms.into());
@@ -82,7 +82,7 @@ pub fn fit_for_proxies(headers: &mut HeaderMap) {
     let Some(long) = Status::from_header_map(headers) else { return };
     // Empty bytes would decode as an empty message, and a status without details must not gain any.
     let details = if long.details().is_empty() { None } else { tonic_types::pb::Status::decode(long.details()).ok() };
-    let short = fitting(long.message(), PROXIED_BYTES_MAX, |message| {
+    let short = status_that_fits(long.message(), PROXIED_BYTES_MAX, |message| {
         let details = details.clone().map(|details| tonic_types::pb::Status { message: message.clone(), ..details });
         Status::with_details(long.code(), message, details.map(|all| all.encode_to_vec()).unwrap_or_default().into())
     });
@@ -93,7 +93,7 @@ pub fn fit_for_proxies(headers: &mut HeaderMap) {
 /// Creates a status with the message, shortened if the headers would exceed `bytes_max`. The headers contain
 /// the message twice, percent-encoded and in the details, and clients expect both to be equal, so one character takes
 /// up to 13 bytes.
-fn fitting(message: &str, bytes_max: usize, make_status: impl Fn(String) -> Status) -> Status {
+fn status_that_fits(message: &str, bytes_max: usize, make_status: impl Fn(String) -> Status) -> Status {
     let fits = |status: &Status| header_bytes(status) <= bytes_max;
     if message.len() <= bytes_max {
         let whole = make_status(message.to_owned());
@@ -103,7 +103,7 @@ fn fitting(message: &str, bytes_max: usize, make_status: impl Fn(String) -> Stat
         }
     }
     // A binary search for the longest beginning of the message that fits.
-    let truncated_to = |bytes: usize| make_status(format!("{}…", cut(message, bytes)));
+    let truncated_to = |bytes: usize| make_status(format!("{}…", truncate_text(message, bytes)));
     let mut fitting_length = 0;
     let mut excessive_length = message.len().min(bytes_max);
     while excessive_length - fitting_length > 1 {
@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn a_status_says_why_who_leads_and_whether_it_was_applied() {
-        let refusal = Refusal::new(Cause::LeaderChanged, "it left").with_applied(Applied::Unknown).with_leader("a:1");
+        let refusal =
+            Refusal::new(Cause::LeaderChanged, "it left").with_applied(AppliedStatus::Unknown).with_leader("a:1");
         let status = Status::from(refusal);
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "it left"));
         let info = status.get_details_error_info().unwrap();

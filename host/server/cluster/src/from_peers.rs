@@ -16,7 +16,7 @@ use telegraft_server_base::{
         memory::{Account, CALL_BYTES},
     },
     refusal::{Cause, Refusal},
-    telemetry::context::{Context, Parent, Trace},
+    telemetry::context::{Context, ParentSpan, Trace},
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::deadline::deadline_in;
@@ -31,44 +31,51 @@ const COMMAND_BYTES_MAX: u64 = 1 << 20;
 const UNDER_WAY_MAX: usize = 16_384;
 
 /// A write's log index and the machine's answer; `None` if this host does not lead.
-pub type Answer = Option<Result<(Index, Bytes), Refusal>>;
+pub type ForwardAnswer = Option<Result<(Index, Bytes), Refusal>>;
 
 /// The writes that one host forwards on one stream.
-pub struct FromPeer {
+pub struct PeerWriteStream {
     /// The machines of this host.
     pub machines: Arc<Machines>,
     /// The host that sends the writes.
     pub from: NodeId,
     /// Counts the writes of machines that have no replica there, so that a flood of them leaves room for its followers'
     /// writes.
-    pub of_relayed: Arc<Account>,
+    pub relayed_account: Arc<Account>,
     account: Arc<Account>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl FromPeer {
+impl PeerWriteStream {
     /// Takes writes of the host `from`. They count for `account` until they are answered.
     pub fn new(machines: Arc<Machines>, from: NodeId, account: Arc<Account>) -> Self {
-        Self { machines, from, of_relayed: account.apart(), account, room: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
+        Self {
+            machines,
+            from,
+            relayed_account: account.separate_account(),
+            account,
+            permits: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+        }
     }
 
     /// Waits until another write may be in progress. The write counts until the permit is dropped.
-    pub async fn room(&self) -> Option<OwnedSemaphorePermit> {
-        self.room.clone().acquire_owned().await.ok()
+    pub async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.permits.clone().acquire_owned().await.ok()
     }
 
     /// Waits for room, and proposes a write concurrently with the others. It is in progress until `reply` has ended.
     pub async fn submit<F: Future<Output = ()> + Send>(
         &self,
         request: ForwardRequest,
-        reply: impl FnOnce(Answer) -> F + Send + 'static,
+        reply: impl FnOnce(ForwardAnswer) -> F + Send + 'static,
     ) {
-        let Some(permit) = self.room().await else { return };
+        let Some(permit) = self.acquire_permit().await else { return };
         let group = request.group;
         let deadline = deadline_in(request.timeout_ms);
-        let context = Context { id: None, trace: Parent::of_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
+        let context =
+            Context { id: None, trace: ParentSpan::from_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
         let bytes = CALL_BYTES + request.command.len() as u64;
-        let command = command_of(&self.machines.shared().host, self.from, request);
+        let command = decode_forwarded_command(&self.machines.shared().host, self.from, request);
         let (command, charge) = match command.and_then(|command| Ok((command, self.account.charge(bytes)?))) {
             Ok(admitted) => admitted,
             Err(refusal) => return reply(Some(Err(refusal))).await,
@@ -76,10 +83,10 @@ impl FromPeer {
         let machines = self.machines.clone();
         tokio::spawn(async move {
             // A host on which the group does not run cannot lead it.
-            let replica = machines.replica_soon(group).await;
+            let replica = machines.wait_for_replica(group).await;
             let under_way = replica.as_ref().map(|replica| replica.group.positions.begin_forwarded());
             let answer = match &replica {
-                Some(replica) => context.around(replica.writes.submit_here(command, deadline)).await,
+                Some(replica) => context.scope(replica.writes.submit_if_leader(command, deadline)).await,
                 None => None,
             };
             reply(answer).await;
@@ -89,7 +96,7 @@ impl FromPeer {
 }
 
 /// Decodes the command of a forwarded write. Refuses a kind or a size that a correct host would never forward.
-fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result<Command, Refusal> {
+fn decode_forwarded_command(host: &HostState, from: NodeId, request: ForwardRequest) -> Result<Command, Refusal> {
     let refuse = |what: &str| {
         let message = format!("host {} refuses a command that host {from} has forwarded: {what}", host.id());
         host.ports.bounds.refuse(Bound::PeerCommand, Cause::BadCall, message)

@@ -17,5 +17,5 @@ pub fn check_at_least(needed_level: u32, cluster_level: u32, what: &str) -> Resu
     let message = format!(
         "{what} needs the feature level {needed_level}, and the cluster has {cluster_level}: upgrade all hosts first (docs/operating/upgrade.md)"
     );
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }

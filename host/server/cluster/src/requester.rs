@@ -10,8 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ClusterFeature, DONE, MAIN_NAME, Permission, command, command_of, takes_room};
-use telegraft_ports::{chain, cut};
+use telegraft_directory::{
+    AUDIT_OUTCOME_DONE, ClusterFeature, MAIN_NAME, Permission, command, command_for_tenant, machines_charged_by,
+};
+use telegraft_ports::{chain, truncate_text};
 use telegraft_proto::{
     Selector,
     internal::{
@@ -22,12 +24,12 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_server_access::{
-    credentials::{hash, new_token, now_us},
+    credentials::{hash_token, new_token, now_us},
     who::Who,
 };
-use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::routing::writes::Writes;
+use telegraft_server_replica::routing::writes::WriteRouter;
 
 /// Maximum length of a record's details, in bytes.
 const DETAIL_BYTES_MAX: usize = 256;
@@ -43,7 +45,7 @@ pub struct Requester<'a> {
     /// This host.
     pub host: &'a HostState,
     /// Submits writes to the directory.
-    pub directory: &'a Writes,
+    pub directory: &'a WriteRouter,
 }
 
 impl Requester<'_> {
@@ -63,9 +65,9 @@ impl Requester<'_> {
         let deadline = self.deadline();
         let (index, reply) = self
             .directory
-            .submit(command_of(self.who.actor(), self.tenant(&body), self.who.fence(), body), deadline)
+            .submit(command_for_tenant(self.who.actor(), self.tenant(&body), self.who.fence(), body), deadline)
             .await?;
-        self.host.directory.until(deadline, |state| state.index >= index).await;
+        self.host.directory.wait_until(deadline, |state| state.index >= index).await;
         Ok((index, reply))
     }
 
@@ -73,7 +75,7 @@ impl Requester<'_> {
     /// caller administers. Empty if the caller administers the whole cluster, or if older hosts would not know the
     /// field.
     fn tenant(&self, body: &Body) -> String {
-        let machines = match takes_room(body) {
+        let machines = match machines_charged_by(body) {
             Some(machines) if self.host.directory.current().supports(ClusterFeature::PrefixQuotas) => Some(machines),
             _ => None,
         };
@@ -87,12 +89,12 @@ impl Requester<'_> {
 
     /// Changes destinations, secrets, or the settings of a prefix. Returns the directory's log index.
     pub async fn change_rules(&self, change: ChangeRules) -> Result<Index, Refusal> {
-        self.check_rules_level().await?;
+        self.require_rules().await?;
         Ok(self.change_directory(Body::ChangeRules(change)).await?.0)
     }
 
     /// Refuses settings, destinations, secrets and grants of machines while some hosts of the cluster do not know them.
-    pub async fn check_rules_level(&self) -> Result<(), Refusal> {
+    pub async fn require_rules(&self) -> Result<(), Refusal> {
         self.require_feature(ClusterFeature::Rules, "settings, destinations, secrets and grants of machines").await
     }
 
@@ -109,11 +111,11 @@ impl Requester<'_> {
             return Ok(());
         }
         let message = format!("{things} need all hosts of the cluster to run this version: finish the upgrade first");
-        Err(Refusal::new(Cause::NotChanged, message))
+        Err(Refusal::new(Cause::PreconditionFailed, message))
     }
 
     /// Refuses templates, and webhooks of prefixes, while some hosts of the cluster do not know them.
-    pub async fn check_templates_level(&self) -> Result<(), Refusal> {
+    pub async fn require_templates(&self) -> Result<(), Refusal> {
         self.require_feature(ClusterFeature::Templates, "templates and webhooks of prefixes").await
     }
 
@@ -125,7 +127,7 @@ impl Requester<'_> {
         let issued_us = if self.host.directory.current().supports(ClusterFeature::TokenRotation) { now_us } else { 0 };
         let token = new_token();
         let kind = AccessKind::Token.into();
-        let key = Bytes::copy_from_slice(&hash(&token));
+        let key = Bytes::copy_from_slice(&hash_token(&token));
         let record = AccessRecord { kind, name, grants, key, expires_us, issued_us, ..AccessRecord::default() };
         self.change_directory(Body::PutAccess(record.clone())).await?;
         Ok((token, record))
@@ -136,11 +138,11 @@ impl Requester<'_> {
         if !ClusterFeature::TokenRotation.is_enabled_at(level) {
             let message = "a token can be rotated when all hosts of the cluster run this version. Until then, create one with \
                            another name, or revoke it and create it again";
-            return Err(Refusal::new(Cause::NotChanged, message));
+            return Err(Refusal::new(Cause::PreconditionFailed, message));
         }
         let TokenRotation { name, valid_s, overlap_s, keeps_older } = request;
         let token = new_token();
-        let key = Bytes::copy_from_slice(&hash(&token));
+        let key = Bytes::copy_from_slice(&hash_token(&token));
         let rotation = RotateToken { name, key, issued_us: now_us(), valid_s, overlap_s, keeps_older };
         let (_, reply) = self.change_directory(Body::RotateToken(rotation)).await?;
         Ok((token, AccessRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?))
@@ -152,7 +154,7 @@ impl Requester<'_> {
             return Err(Refusal::bad_call("a token's grants cannot be changed: revoke it, and create another one"));
         }
         if record.kind() == AccessKind::Machine {
-            self.check_rules_level().await?;
+            self.require_rules().await?;
         }
         for permission in Permission::LISTED.into_iter().filter(|one| one.level() > 0) {
             if record.permissions.iter().any(|name| name == permission.name()) {
@@ -190,7 +192,7 @@ impl Requester<'_> {
         // The audit log is bounded, and this line outlasts a caller that floods it.
         let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
         tracing::info!(principal, address, action, machine, detail, "audit");
-        self.recorded(actor, action, machine, detail, work).await
+        self.run_with_audit_record(actor, action, machine, detail, work).await
     }
 
     /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the
@@ -204,12 +206,12 @@ impl Requester<'_> {
     ) -> Result<T, Refusal> {
         let Actor { principal, address, .. } = self.who.actor().unwrap_or_default();
         tracing::info!(principal, address, action, machine, "audit");
-        self.recorded(self.who.actor(), action, machine, detail, work).await
+        self.run_with_audit_record(self.who.actor(), action, machine, detail, work).await
     }
 
     /// Writes the record of an action to the audit log, runs `work`, and then adds the outcome in the background. If it
     /// is unknown whether `work` took effect, the record gets no outcome.
-    async fn recorded<T>(
+    async fn run_with_audit_record<T>(
         &self,
         actor: Option<Actor>,
         action: &str,
@@ -218,9 +220,9 @@ impl Requester<'_> {
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
-        let detail = cut(detail, DETAIL_BYTES_MAX).to_owned();
+        let detail = truncate_text(detail, DETAIL_BYTES_MAX).to_owned();
         let begin = Body::BeginAction(BeginAction { action: action.to_owned(), target, detail });
-        let begin = command_of(actor, String::new(), self.who.fence(), begin);
+        let begin = command_for_tenant(actor, String::new(), self.who.fence(), begin);
         let (_, reply) = self.directory.submit(begin, self.deadline()).await.map_err(|refusal| {
             Refusal::new(refusal.cause.clone(), "nothing was done, because the audit log cannot be written")
                 .caused_by(refusal)
@@ -228,8 +230,8 @@ impl Requester<'_> {
         let number = AuditRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?.number;
         let result = work.await;
         let outcome = match &result {
-            Ok(_) => DONE,
-            Err(refusal) if refusal.applied == Applied::No => "failed",
+            Ok(_) => AUDIT_OUTCOME_DONE,
+            Err(refusal) if refusal.applied == AppliedStatus::No => "failed",
             Err(_) => return result,
         };
         // The caller does not wait for this: its action is over, whatever happens to the record.
@@ -248,7 +250,7 @@ impl Requester<'_> {
 /// or `None` if the call is no step.
 pub(crate) async fn check_fence(host: &HostState, who: &Who) -> Result<Option<Index>, Refusal> {
     let Some(RevisionFence { project, number }) = who.fence() else { return Ok(None) };
-    if let Some(state) = host.confirmations.confirm().await.filter(|state| state.takes_steps_of(&project, number)) {
+    if let Some(state) = host.confirmations.confirm().await.filter(|state| state.accepts_steps_of(&project, number)) {
         return Ok(Some(state.index));
     }
     Err(Refusal::new(Cause::NotCaughtUp, format!("no majority confirms that revision {number} is being deployed")))

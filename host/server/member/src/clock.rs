@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// Smallest jump of this host's clock that counts as the clock being set, in microseconds. On a busy computer, a delay
 /// between the readings of the two clocks looks like a small jump.
-const SET_US_MIN: u64 = 10_000;
+const CLOCK_JUMP_US_MIN: u64 = 10_000;
 
 #[cfg(target_os = "linux")]
 const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
@@ -33,7 +33,7 @@ pub fn since_boot() -> nix::Result<Duration> {
 
 /// Microseconds since the Unix epoch that a clock showed, or would have shown, when this process started. It changes
 /// only if the clock is set, so clocks that were read at different times can be compared.
-pub type Origin = i64;
+pub type ClockOrigin = i64;
 
 /// This host's clock, and the median of all hosts' clocks.
 #[derive(Debug)]
@@ -45,11 +45,11 @@ pub struct HostClock {
     /// The median of the origins of all hosts' clocks, including this one.
     median: AtomicI64,
     /// Whether this clock was last found to be too far from the median.
-    off: AtomicBool,
+    is_off: AtomicBool,
     /// Held while the median is determined, so that the newest knowledge is stored last.
     comparing: Mutex<()>,
     /// The origin of this clock when it was last found to have been set.
-    set_to: watch::Sender<Origin>,
+    origin_after_jump: watch::Sender<ClockOrigin>,
 }
 
 impl Default for HostClock {
@@ -59,11 +59,11 @@ impl Default for HostClock {
             #[cfg(test)]
             simulated_us: AtomicI64::default(),
             median: AtomicI64::default(),
-            off: AtomicBool::default(),
+            is_off: AtomicBool::default(),
             comparing: Mutex::default(),
-            set_to: watch::Sender::default(),
+            origin_after_jump: watch::Sender::default(),
         };
-        clock.compare(Vec::new);
+        clock.update_median(Vec::new);
         clock
     }
 }
@@ -78,13 +78,13 @@ impl HostClock {
     }
 
     /// The origin of a clock that shows `now_us` now.
-    pub fn origin(&self, now_us: u64) -> Origin {
+    pub fn origin(&self, now_us: u64) -> ClockOrigin {
         let elapsed = i64::try_from(self.started.elapsed().as_micros()).unwrap_or(i64::MAX);
         i64::try_from(now_us).unwrap_or(i64::MAX).saturating_sub(elapsed)
     }
 
     /// How far a clock is from the median of all hosts' clocks, in microseconds. Negative if it is behind.
-    pub fn offset_us(&self, origin: Origin) -> i64 {
+    pub fn offset_us(&self, origin: ClockOrigin) -> i64 {
         origin.saturating_sub(self.median.load(Relaxed))
     }
 
@@ -92,12 +92,12 @@ impl HostClock {
     ///
     /// Of two clocks in the middle, the earlier one counts. A machine's time that lags catches up later, but a time
     /// that is too far ahead can never be taken back.
-    pub fn compare(&self, others: impl FnOnce() -> Vec<Origin>) {
+    pub fn update_median(&self, others: impl FnOnce() -> Vec<ClockOrigin>) {
         let _comparing = self.comparing.lock();
         let mut origins = others();
         let own = self.origin(self.now_us());
-        if self.set_to.borrow().abs_diff(own) >= SET_US_MIN {
-            self.set_to.send_replace(own);
+        if self.origin_after_jump.borrow().abs_diff(own) >= CLOCK_JUMP_US_MIN {
+            self.origin_after_jump.send_replace(own);
         }
         origins.push(own);
         origins.sort_unstable();
@@ -107,13 +107,13 @@ impl HostClock {
     }
 
     /// Changes when a comparison finds that this host's clock has been set.
-    pub fn when_set(&self) -> watch::Receiver<Origin> {
-        self.set_to.subscribe()
+    pub fn watch_jumps(&self) -> watch::Receiver<ClockOrigin> {
+        self.origin_after_jump.subscribe()
     }
 
     /// Records whether this clock is too far from the median. Returns whether that has changed.
     pub fn set_off(&self, off: bool) -> bool {
-        self.off.swap(off, Relaxed) != off
+        self.is_off.swap(off, Relaxed) != off
     }
 
     /// Sets this host's clock ahead, for a unit test.
@@ -134,7 +134,7 @@ mod tests {
         let own = || clock.origin(clock.now_us());
         let offset = |others: &[i64]| {
             let now = own();
-            clock.compare(|| others.iter().map(|ahead| now + ahead).collect());
+            clock.update_median(|| others.iter().map(|ahead| now + ahead).collect());
             // Rounded, since time passes between two looks at the clock.
             (clock.offset_us(own()) + HOUR / 2).div_euclid(HOUR)
         };

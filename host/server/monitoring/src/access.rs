@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use telegraft_server_access::{expiry::Due, issuers::Issuers};
+use telegraft_server_access::{expiry::DueTokens, issuers::Issuers};
 use telegraft_server_base::telemetry::page::{Page, labels};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
@@ -17,9 +17,9 @@ impl Feature for Access {
         let host = &machines.shared().host;
         match subject {
             Subject::Host => problems.warnings.extend(self.0.alarms()),
-            Subject::Cluster => {
-                problems.warnings.extend(Due::of(&host.directory.current(), host.settings.access.expiry_alarm).alarms())
-            }
+            Subject::Cluster => problems
+                .warnings
+                .extend(DueTokens::find(&host.directory.current(), host.settings.access.expiry_alarm).alarms()),
             Subject::Machine(_) => {}
         }
     }
@@ -27,10 +27,10 @@ impl Feature for Access {
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let host = &machines.shared().host;
         let directory = host.directory.current();
-        let due = Due::of(&directory, host.settings.access.expiry_alarm);
+        let due = DueTokens::find(&directory, host.settings.access.expiry_alarm);
         let help =
             "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.";
-        page.rows([
+        page.add_rows([
             ("tokens_expiring", help, due.expiring.len() as u64),
             (
                 "tokens_expired",
@@ -38,10 +38,10 @@ impl Feature for Access {
                 due.expired.len() as u64,
             ),
         ]);
-        let failing = self.0.fetched().map(|(issuer, failure)| {
+        let failing = self.0.fetch_failures().map(|(issuer, failure)| {
             (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
         });
-        page.many(
+        page.add_labeled_metric(
             "telegraft_issuer_failing",
             "1 if the newest attempt to fetch an issuer's keys has failed; `telegraft status` says why.",
             failing,

@@ -52,9 +52,9 @@ pub struct Overview {
 
 impl Overview {
     /// Looks at all machines, and chooses at most `shown_max` of them.
-    pub fn of(machines: &Machines, shown_max: usize) -> Self {
+    pub fn collect(machines: &Machines, shown_max: usize) -> Self {
         let main = machines.main_group();
-        let failed = machines.all_failed().len() as u64;
+        let failed = machines.start_failures().len() as u64;
         let mut overview = Self { failed, ..Self::default() };
         let mut ranked = Vec::new();
         overview.contradicted =
@@ -71,11 +71,11 @@ impl Overview {
             overview.leading += u64::from(group.leads());
             overview.quiescent += u64::from(group.is_quiescent());
             overview.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
-            overview.halted += u64::from(group.status.now().needs_repair());
+            overview.halted += u64::from(group.status.current().needs_repair());
             overview.not_ready += u64::from(not_ready);
             overview.apply_lag_max = overview.apply_lag_max.max(lag);
             overview.database_usage_max = overview.database_usage_max.max(usage);
-            let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
+            let has_warning = group.doubts.count() > 0 || !machine.reader.warnings().is_empty();
             let has_problem = not_ready
                 || usage > USAGE_NOTABLE
                 || has_warning
@@ -100,14 +100,14 @@ impl Overview {
 /// What this host and its most notable machines have done so far.
 pub fn activity(machines: &Machines) -> HostActivity {
     let host = &machines.shared().host;
-    let overview = Overview::of(machines, MACHINES_MAX);
+    let overview = Overview::collect(machines, MACHINES_MAX);
     HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
         cpu_us: process::cpu_us(),
         resident_bytes: resident_bytes().unwrap_or_default(),
         disk_free_bytes: host.space.free_bytes(),
-        connections: host.ports.client.open(),
+        connections: host.ports.client.open_connections(),
         writes: METERS.writes.time.count(),
         reads: METERS.reads.time.count(),
         failed: METERS.calls_failed(),
@@ -115,18 +115,18 @@ pub fn activity(machines: &Machines) -> HostActivity {
         log_sync_us: METERS.log_sync.sum_us(),
         machines_running: overview.running,
         machines_leading: overview.leading,
-        not_ready: machines.not_ready().unwrap_or_default(),
-        machines: overview.shown.iter().map(|machine| of_machine(machines, machine)).collect(),
+        not_ready: machines.not_ready_reason().unwrap_or_default(),
+        machines: overview.shown.iter().map(|machine| machine_activity(machines, machine)).collect(),
     }
 }
 
 /// What the features report of a machine, if this host leads it.
-pub fn reported(machines: &Machines, machine: &Machine) -> Problems {
+pub fn feature_problems(machines: &Machines, machine: &Machine) -> Problems {
     if machine.group.leads() { machines.problems(Subject::Machine(machine)) } else { Problems::default() }
 }
 
 /// What a machine has done so far.
-pub fn of_machine(machines: &Machines, machine: &Machine) -> MachineActivity {
+pub fn machine_activity(machines: &Machines, machine: &Machine) -> MachineActivity {
     let group = &machine.group;
     let positions = &machine.group.positions;
     let (database_bytes, database_bytes_max) = machine.database_usage();
@@ -143,6 +143,6 @@ pub fn of_machine(machines: &Machines, machine: &Machine) -> MachineActivity {
         database_bytes_max,
         failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
         quiescent: group.is_quiescent(),
-        notices: reported(machines, machine).all(),
+        notices: feature_problems(machines, machine).all(),
     }
 }

@@ -14,7 +14,7 @@ use nix::sys::{
 use telegraft_ports::memory::{HOST, Holder};
 use telegraft_proto::v1::{HeldMemory, MemoryStatus};
 use telegraft_server_base::{
-    admission::pressure::{of_process, resident_bytes},
+    admission::pressure::{process_status_number, resident_bytes},
     telemetry::{
         histogram::seconds,
         page::{Page, labels},
@@ -43,9 +43,13 @@ pub fn render(host: &HostState, page: &mut Page) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         now.saturating_sub(host.started.elapsed()).as_secs()
     });
-    page.one("process_cpu_seconds_total", "CPU time of this process, in user and system mode.", seconds(cpu_us()));
+    page.add_metric(
+        "process_cpu_seconds_total",
+        "CPU time of this process, in user and system mode.",
+        seconds(cpu_us()),
+    );
     let help = "Lines of the log that were lost, because the reader of stderr is too slow.";
-    page.one("telegraft_log_lines_dropped_total", help, dropped_lines());
+    page.add_metric("telegraft_log_lines_dropped_total", help, dropped_lines());
     let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64);
     for (name, help, value) in [
         ("process_start_time_seconds", "When this host started, since the Unix epoch.", Some(started)),
@@ -53,9 +57,9 @@ pub fn render(host: &HostState, page: &mut Page) {
         (
             "process_virtual_memory_bytes",
             "Address space of this process.",
-            of_process("VmSize:").map(|size| size << 10),
+            process_status_number("VmSize:").map(|size| size << 10),
         ),
-        ("process_threads", "Threads of this process.", of_process("Threads:")),
+        ("process_threads", "Threads of this process.", process_status_number("Threads:")),
         ("process_open_fds", "Open file descriptors.", open),
         (
             "process_max_fds",
@@ -63,17 +67,17 @@ pub fn render(host: &HostState, page: &mut Page) {
             getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft),
         ),
     ] {
-        value.into_iter().for_each(|value| page.one(name, help, value));
+        value.into_iter().for_each(|value| page.add_metric(name, help, value));
     }
     let MemoryStatus { budget_bytes, held, .. } = memory();
-    page.one("telegraft_memory_budget_bytes", "Memory that this host may use (memory_max).", budget_bytes);
+    page.add_metric("telegraft_memory_budget_bytes", "Memory that this host may use (memory_max).", budget_bytes);
     let held = held.iter().map(|held| (labels(&[("holder", &held.holder)]), held.bytes));
-    page.many("telegraft_memory_held_bytes", "Memory that each holder draws on the budget.", held);
+    page.add_labeled_metric("telegraft_memory_held_bytes", "Memory that each holder draws on the budget.", held);
     let help = "0 with enough memory; 1 while caches shrink, 2 while work waits, 3 while calls are refused.";
-    page.one("telegraft_memory_pressure", help, HOST.pressure() as u64);
+    page.add_metric("telegraft_memory_pressure", help, HOST.pressure() as u64);
     let build = labels(&[("version", env!("CARGO_PKG_VERSION")), ("engine", telegraft_machine::engine_name())]);
-    page.many("telegraft_build_info", "Always 1; the labels describe this program.", [(build, 1_u64)]);
+    page.add_labeled_metric("telegraft_build_info", "Always 1; the labels describe this program.", [(build, 1_u64)]);
     let id = host.id().to_string();
     let own = labels(&[("cluster_name", &host.member.cluster), ("host_id", &id), ("zone", &host.settings.zone)]);
-    page.many("telegraft_host_info", "Always 1; the labels describe this host.", [(own, 1_u64)]);
+    page.add_labeled_metric("telegraft_host_info", "Always 1; the labels describe this host.", [(own, 1_u64)]);
 }

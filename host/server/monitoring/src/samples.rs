@@ -14,7 +14,7 @@ use telegraft_server_base::{
     telemetry::{
         histogram::{BOUNDS_US, Histogram, micros},
         meters::{Counter, METERS},
-        methods::OF_MODULES,
+        methods::MODULE_METHODS,
     },
 };
 use telegraft_server_member::host::state::HostState;
@@ -57,7 +57,7 @@ impl Counters {
         Self {
             at: Instant::now(),
             histograms: histograms.map(cumulative),
-            methods: OF_MODULES
+            methods: MODULE_METHODS
                 .all()
                 .iter()
                 .map(|method| {
@@ -91,7 +91,7 @@ impl Counters {
 }
 
 /// Takes samples until the host stops.
-pub async fn take(host: Arc<HostState>) {
+pub async fn run_sampler(host: Arc<HostState>) {
     let mut before = Counters::now();
     loop {
         tokio::time::sleep(INTERVAL).await;

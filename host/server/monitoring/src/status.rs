@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use telegraft_directory::{GroupMembers, Permission, State, is_everywhere};
+use telegraft_directory::{GroupMembers, Permission, State, is_on_all_hosts};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -21,7 +21,7 @@ use telegraft_server_cluster::{
 };
 
 use crate::{
-    overview::{of_machine, reported},
+    overview::{feature_problems, machine_activity},
     troubles::{alarms, troubles},
 };
 
@@ -32,7 +32,7 @@ pub struct Report<'m> {
 
 impl<'m> Report<'m> {
     /// The report of a host.
-    pub fn of(machines: &'m Machines) -> Self {
+    pub fn new(machines: &'m Machines) -> Self {
         Self { machines }
     }
 
@@ -49,7 +49,7 @@ impl<'m> Report<'m> {
             let digest = if request.digest && wants_this_digest() { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
-        let failed = self.machines.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
+        let failed = self.machines.start_failures().into_iter().map(|(group, why)| self.failed_status(group, &why));
         let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
         // A machine may have started between the two looks, and must not be listed twice.
         machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
@@ -67,12 +67,12 @@ impl<'m> Report<'m> {
     /// The status and the activity of those of the named machines that run here, and that `who` may see.
     pub async fn replica_list(&self, who: &Who, names: &[String]) -> ReplicaList {
         let permitted = names.iter().filter(|name| who.may(&self.machines.shared().host, Permission::Inspect, name));
-        let machines: Vec<_> = permitted.filter_map(|name| self.machines.running_as(name)).collect();
+        let machines: Vec<_> = permitted.filter_map(|name| self.machines.by_name(name)).collect();
         futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
         let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
         ReplicaList {
             status: Some(self.host_status(who, status)),
-            activity: machines.iter().map(|machine| of_machine(self.machines, machine)).collect(),
+            activity: machines.iter().map(|machine| machine_activity(self.machines, machine)).collect(),
         }
     }
 
@@ -82,7 +82,7 @@ impl<'m> Report<'m> {
         let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
         let of_cluster = self.machines.directory().group.leads().then_some(Subject::Cluster).into_iter();
         // The summary of failed starts would only repeat the machines that are listed as failed.
-        let failed_starts = self.machines.not_started();
+        let failed_starts = self.machines.start_failures_summary();
         let not_started = if lists_failed { None } else { failed_starts };
         HostStatus {
             cluster: host.member.cluster.clone(),
@@ -102,7 +102,7 @@ impl<'m> Report<'m> {
                 alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())
                     .into_iter()
                     .chain(not_started)
-                    .chain(self.machines.out_of_reach())
+                    .chain(self.machines.unreachable_machines_warning())
                     .chain(of_cluster.flat_map(|cluster| self.machines.problems(cluster).all()))
                     .collect()
             } else {
@@ -118,7 +118,7 @@ impl<'m> Report<'m> {
         let group = &machine.group;
         let reader = &machine.reader;
         let leadership = group.leadership();
-        let reported = reported(self.machines, machine);
+        let reported = feature_problems(self.machines, machine);
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
         // its index.
         let (effects_index, effects) = reader.effect_digest();
@@ -139,8 +139,8 @@ impl<'m> Report<'m> {
         MachineStatus {
             voters: voters.into_iter().collect(),
             wanted_voters: record.map(|record| record.voters.clone()).unwrap_or_default(),
-            cannot_lead_yet: group.applied_ahead() < group.positions.members.get()
-                || group.positions.lacks_due_entries(group.applied_ahead()),
+            cannot_lead_yet: group.newest_applied_index() < group.positions.members.get()
+                || group.positions.lacks_due_entries(group.newest_applied_index()),
             machine: self.machines.shared().host.machine_name(group.id),
             role: role.into(),
             leader_id: leadership.leader,
@@ -153,13 +153,13 @@ impl<'m> Report<'m> {
             peers: others.map(|id| self.peer_status(*id, match_index(*id))).collect(),
             digest,
             halted: group.status.halted().map(|why| why.to_string()).unwrap_or_default(),
-            changes_engine: group.status.now().waits_for_engine(),
+            changes_engine: group.status.current().waits_for_engine(),
             unsettled: group.status.unsettled().is_some(),
             calls: Some(machine.call_summary()),
             effect_digest,
             verified_index: group.digests.verified_index(reader),
             engine: telegraft_machine::engine_name().into(),
-            alarms: group.doubts.warning().into_iter().chain(reader.alarms()).chain(reported.warnings).collect(),
+            alarms: group.doubts.warning().into_iter().chain(reader.warnings()).chain(reported.warnings).collect(),
             troubles: troubles(&shared.host, &shared.damage, group, reader, reported.troubles)
                 .into_iter()
                 .chain(self.machines.directory_trouble(group))
@@ -210,7 +210,7 @@ async fn state_digest(machine: &Machine) -> Result<(Index, String), Refusal> {
         if fault.kind == FaultKind::Damaged {
             machine.group.report_damage(&fault);
         }
-        Refusal::unread(fault)
+        Refusal::read_failed(fault)
     })
 }
 
@@ -227,8 +227,8 @@ pub fn host_infos(machines: &Machines, directory: &State) -> Vec<HostInfo> {
             *votes += u32::from(members.voters.contains(id));
         }
     }
-    groups.retain(|one| directory.machines.get(&one.group).is_some_and(|record| is_everywhere(record)));
-    let hosts = directory.present().map(|host| {
+    groups.retain(|one| directory.machines.get(&one.group).is_some_and(|record| is_on_all_hosts(record)));
+    let hosts = directory.present_hosts().map(|host| {
         let id = host.id;
         let (replicas, votes) = counts.get(&host.id).copied().unwrap_or_default();
         HostInfo {

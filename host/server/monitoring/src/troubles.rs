@@ -7,14 +7,14 @@ use telegraft_server_base::{admission::pressure, disk::space::Level};
 use telegraft_server_cluster::healing::health;
 use telegraft_server_member::{calling::certificate_names, host::state::HostState};
 use telegraft_server_replica::{
-    Shared,
-    group::{damage::Damage, doubts, state::GroupState, status::ReplicaStatus},
+    ReplicaServices,
+    group::{damage::DamageTracker, doubts, state::GroupState, status::ReplicaStatus},
     machine_time,
 };
 
 /// Lists what an operator should know about this host although it is not a problem yet, with what features have
 /// `reported`.
-pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Vec<String> {
+pub fn alarms(ReplicaServices { host, damage, .. }: &ReplicaServices, reported: Vec<String>) -> Vec<String> {
     // At the levels below this one, the lack of space is a trouble, and is reported as such.
     let is_low = host.space.level() == Level::Low;
     let space = if is_low { host.space.describe(&host.settings.disk) } else { None };
@@ -27,7 +27,7 @@ pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Ve
         .chain(pressure::warning())
         .chain(reported)
         .chain(damage)
-        .chain(host.outsiders.duplicates())
+        .chain(host.outsiders.duplicate_warnings())
         .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
         .chain(host.settings.exposures())
         .collect()
@@ -36,25 +36,26 @@ pub fn alarms(Shared { host, damage, .. }: &Shared, reported: Vec<String>) -> Ve
 /// Lists the problems of this host and of one group, with those that features have `reported`. Empty if there are none.
 pub fn troubles(
     host: &HostState,
-    damage: &Damage,
+    damage: &DamageTracker,
     group: &GroupState,
     machine: &MachineReader,
     reported: Vec<String>,
 ) -> Vec<String> {
     let doubt = group.doubts.current().as_ref().map(doubts::describe);
     // A halted machine does not learn whether the difference was settled.
-    let unsettled = match group.status.now() {
+    let unsettled = match group.status.current() {
         ReplicaStatus::Unsettled(why) => Some(why.to_string()),
         _ => None,
     };
-    let moves = group.moves_here(host);
+    let moves = group.pending_engine_change(host);
     let of_group = doubt
         .into_iter()
         .chain(moves)
         .chain(unsettled)
         .chain(group.status.lacks_module())
-        .chain(machine_time::trouble(machine));
-    let refused = host.removal().or_else(|| host.peers.refused()).or_else(|| certificate_names::trouble(host));
+        .chain(machine_time::describe_skew(machine));
+    let refused =
+        host.removal_message().or_else(|| host.peers.refusal_message()).or_else(|| certificate_names::trouble(host));
     refused
         .into_iter()
         .chain(of_group)
@@ -78,7 +79,7 @@ mod tests {
     use telegraft_wasm::{Compiler, CompilerOptions};
 
     use super::*;
-    use telegraft_server_replica::machine_time::{trouble, watch};
+    use telegraft_server_replica::machine_time::{describe_skew, watch};
 
     #[tokio::test]
     async fn a_machine_whose_time_is_ahead_is_reported_in_status_and_log_also_after_a_restart() {
@@ -92,16 +93,20 @@ mod tests {
             machine.apply(&[Entry { term: 1, index, kind: EntryKind::Normal, data }]).unwrap();
         };
         apply(1, now);
-        assert_eq!(trouble(&reader), None);
+        assert_eq!(describe_skew(&reader), None);
         apply(2, now + Duration::from_secs(86_400));
         apply(3, now);
-        assert!(trouble(&reader).unwrap().starts_with("the machine's time is 23h 59m"), "{:?}", trouble(&reader));
+        assert!(
+            describe_skew(&reader).unwrap().starts_with("the machine's time is 23h 59m"),
+            "{:?}",
+            describe_skew(&reader)
+        );
         drop((machine, reader));
         let (_machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
         let expected = "the machine's time is 23h 59m";
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         let group = GroupState::new(1, 3);
-        let reported = troubles(&host, &Damage::default(), &group, &reader, Vec::new());
+        let reported = troubles(&host, &DamageTracker::default(), &group, &reader, Vec::new());
         assert!(reported.iter().any(|trouble| trouble.starts_with(expected)), "{reported:?}");
         let log = folder.path().join("log");
         let lines = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap()).finish();

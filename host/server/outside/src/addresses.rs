@@ -9,7 +9,7 @@ use telegraft_ports::network::{v4, v6};
 pub const LOOPBACK: [Network; 2] = [v4([127, 0, 0, 0], 8), Network::only(IpAddr::V6(Ipv6Addr::LOCALHOST))];
 
 /// The ranges that are not those of public servers (RFC 6890 and its updates), with their kinds.
-const SPECIAL: [(Network, &str); 22] = [
+const SPECIAL_RANGES: [(Network, &str); 22] = [
     (LOOPBACK[0], "loopback"),
     (LOOPBACK[1], "loopback"),
     (v4([10, 0, 0, 0], 8), "private"),
@@ -38,19 +38,19 @@ const RESERVED: &str = "reserved";
 /// All public addresses of IPv6 are in this range.
 const GLOBAL_UNICAST: Network = v6([0x2000, 0], 3);
 /// Addresses that a gateway translates to the IPv4 address in their last bytes (RFC 6052).
-const TRANSLATED: Network = v6([0x64, 0xff9b], 96);
+const NAT64_RANGE: Network = v6([0x64, 0xff9b], 96);
 
 /// The kind of an address that is not public, such as "private". `None` for a public address.
-fn special(address: IpAddr) -> Option<&'static str> {
+fn special_kind(address: IpAddr) -> Option<&'static str> {
     // A NAT64 address is judged by the IPv4 address that it leads to.
     let address = match address {
-        IpAddr::V6(outer) if TRANSLATED.contains(address) => {
+        IpAddr::V6(outer) if NAT64_RANGE.contains(address) => {
             let [.., a, b, c, d] = outer.octets();
             IpAddr::from([a, b, c, d])
         }
         _ => address,
     };
-    let listed = SPECIAL.iter().find(|(network, _)| network.contains(address)).map(|(_, kind)| *kind);
+    let listed = SPECIAL_RANGES.iter().find(|(network, _)| network.contains(address)).map(|(_, kind)| *kind);
     listed.or((address.is_ipv6() && !GLOBAL_UNICAST.contains(address)).then_some(RESERVED))
 }
 
@@ -76,14 +76,14 @@ impl Reach {
         if networks.iter().any(|network| network.contains(address)) {
             return Ok(());
         }
-        match special(address) {
+        match special_kind(address) {
             Some(kind) => Err(OutOfReach(kind)),
             None => Ok(()),
         }
     }
 
     /// Keeps the addresses of a name that are within reach. Fails if the name has addresses, but none within reach.
-    pub(super) fn select(&self, addresses: &[IpAddr]) -> Result<Vec<IpAddr>, OutOfReach> {
+    pub(super) fn reachable_among(&self, addresses: &[IpAddr]) -> Result<Vec<IpAddr>, OutOfReach> {
         let selected: Vec<_> = addresses.iter().copied().filter(|address| self.check(*address).is_ok()).collect();
         match addresses.first() {
             Some(first) if selected.is_empty() => self.check(*first).map(|()| selected),
@@ -133,8 +133,8 @@ mod tests {
     #[test]
     fn a_name_with_several_addresses_keeps_those_within_reach() {
         let [private, public] = ["10.0.0.1", "11.0.0.1"].map(|text| text.parse().unwrap());
-        assert_eq!(reach(&[]).select(&[private, public]), Ok(vec![public]));
-        assert_eq!(reach(&[]).select(&[private]), Err(OutOfReach("private")));
+        assert_eq!(reach(&[]).reachable_among(&[private, public]), Ok(vec![public]));
+        assert_eq!(reach(&[]).reachable_among(&[private]), Err(OutOfReach("private")));
     }
 
     #[test]

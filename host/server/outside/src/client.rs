@@ -27,8 +27,8 @@ use tokio::{sync::OnceCell, task::spawn_blocking, time::timeout_at};
 
 use crate::{
     addresses::{OutOfReach, Reach},
-    codings::{self, Packed},
-    destinations::{address, is_localhost},
+    codings::{self, DecompressError},
+    destinations::{is_localhost, literal_address},
     lookups::{self, Lookups},
 };
 
@@ -38,16 +38,16 @@ const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of a response's headers.
 const HEADERS_MAX: usize = 1_000;
 /// Size of a body that needs no room in the host's budget, and no thread of its own, in bytes.
-pub const SMALL_BYTES: u64 = 16 << 10;
+pub const SMALL_BODY_BYTES: u64 = 16 << 10;
 /// Silence after which an HTTP/2 connection is pinged, and then closed. Without the ping a dead connection would stay
 /// in the pool, because the time limit of an attempt ends only its own stream.
-const PING_TIME: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Bytes that a server may send with HTTP/2 before the body is read.
 const WINDOW_BYTES: u32 = 128 << 10;
 /// Bytes of an unwanted body that are read, only so that its connection can be used again.
 const SKIPPED_BYTES_MAX: usize = 64 << 10;
 /// Time limit for resolving a name, connecting, and the handshake of TLS.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of idle connections to one server.
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// Time for which an idle connection is kept.
@@ -58,7 +58,7 @@ pub(super) const KEPT_SERVERS_MAX: usize = 64;
 /// Maximum number of pools of connections. Each one with TLS has a copy of the system's CAs.
 const POOLS_MAX: usize = 64;
 /// The longest pause that a server can ask for.
-const ASKED_PAUSE_MAX: Duration = Duration::from_hours(24);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(24);
 
 /// Why an attempt has no response. No text has a secret, or a URL's path or query.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -124,27 +124,27 @@ pub struct Response {
 
 impl Response {
     fn codings(&self) -> Vec<String> {
-        codings::listed(
+        codings::parse_content_encoding(
             self.headers.iter().filter(|(name, _)| *name == CONTENT_ENCODING.as_str()).map(|(_, value)| &**value),
         )
     }
 
     /// Whether its body is compressed.
-    pub fn is_packed(&self) -> bool {
+    pub fn is_compressed(&self) -> bool {
         !self.body.is_empty() && !self.codings().is_empty()
     }
 
     /// Decompresses the body, and removes the headers that describe its compressed form. A response whose body cannot
     /// be decompressed is returned unchanged.
-    fn unpacked(mut self) -> Result<Self, Failure> {
-        match codings::unpack(&self.body, &self.codings(), BODY_BYTES_MAX) {
+    fn decompressed(mut self) -> Result<Self, Failure> {
+        match codings::decompress(&self.body, &self.codings(), BODY_BYTES_MAX) {
             Ok(body) => {
                 self.headers
                     .retain(|(name, _)| ![CONTENT_ENCODING.as_str(), CONTENT_LENGTH.as_str()].contains(&&**name));
                 Ok(Self { body: body.into(), ..self })
             }
-            Err(Packed::TooLarge) => Err(Failure::TooLarge(Some(self.status))),
-            Err(Packed::Unreadable) => Ok(self),
+            Err(DecompressError::TooLarge) => Err(Failure::TooLarge(Some(self.status))),
+            Err(DecompressError::Unreadable) => Ok(self),
         }
     }
 }
@@ -155,19 +155,19 @@ type Pool = Arc<OnceCell<reqwest::Client>>;
 
 /// What the requests of a pool have in common.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Kind {
+struct PoolKey {
     reach: Reach,
     has_tls: bool,
     /// Whether their connections stay open for later ones.
-    is_kept: bool,
+    keeps_idle_connections: bool,
 }
 
 /// Sends requests.
 #[derive(Default)]
 pub struct Client {
-    pools: Mutex<BTreeMap<Kind, Pool>>,
+    pools: Mutex<BTreeMap<PoolKey, Pool>>,
     /// The servers of modules that may have idle connections, and when each was last called.
-    kept: Mutex<BTreeMap<String, Instant>>,
+    keep_alive_servers: Mutex<BTreeMap<String, Instant>>,
     lookups: Arc<Lookups>,
 }
 
@@ -178,12 +178,12 @@ impl Client {
     ///
     /// If there is no complete response.
     pub async fn send(&self, attempt: Attempt) -> Result<Response, Failure> {
-        self.send_within(attempt, |_| async {}).await
+        self.send_within_budget(attempt, |_| async {}).await
     }
 
     /// Like [`Self::send`], but accounts for the memory of a large response. Before it reads such a body, it awaits
     /// `reserve_memory` with the number of bytes that it needs. That wait does not count toward the attempt's timeout.
-    pub async fn send_within<F: Future<Output = ()>>(
+    pub async fn send_within_budget<F: Future<Output = ()>>(
         &self,
         attempt: Attempt,
         reserve_memory: impl Fn(u64) -> F,
@@ -193,17 +193,17 @@ impl Client {
         if body.is_empty() && ![Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(&method) {
             headers.insert(CONTENT_LENGTH, 0.into());
         }
-        let pool = self.connections(&url, reach).await?;
+        let pool = self.pool_for(&url, reach).await?;
         let deadline = Instant::now() + timeout;
         let sending = pool.request(method, url).headers(headers).body(body).send();
-        let mut reply = until(deadline, timeout, sending).await?;
+        let mut reply = before_deadline(deadline, timeout, sending).await?;
         let status = reply.status();
-        let retry_after = asked_pause(reply.headers(), SystemTime::now());
+        let retry_after = parse_retry_after(reply.headers(), SystemTime::now());
         let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
         if !wants_content {
             let mut skipped_bytes = 0;
             while skipped_bytes < SKIPPED_BYTES_MAX
-                && let Ok(Some(chunk)) = until(deadline, timeout, reply.chunk()).await
+                && let Ok(Some(chunk)) = before_deadline(deadline, timeout, reply.chunk()).await
             {
                 skipped_bytes += chunk.len();
             }
@@ -218,34 +218,35 @@ impl Client {
         let has_reserved;
         (response.body, has_reserved) =
             read_body(reply, !response.codings().is_empty(), deadline, timeout, &reserve_memory).await?;
-        if !response.is_packed() {
+        if !response.is_compressed() {
             return Ok(response);
         }
         // A small compressed body needed no reservation so far, but may expand to a large one.
         if !has_reserved
-            && codings::unpack(&response.body, &response.codings(), SMALL_BYTES as usize) == Err(Packed::TooLarge)
+            && codings::decompress(&response.body, &response.codings(), SMALL_BODY_BYTES as usize)
+                == Err(DecompressError::TooLarge)
         {
             reserve_memory(BODY_BYTES_MAX as u64).await;
         }
-        spawn_blocking(move || response.unpacked()).await.map_err(|error| Failure::Broken(error.to_string()))?
+        spawn_blocking(move || response.decompressed()).await.map_err(|error| Failure::Broken(error.to_string()))?
     }
 
     /// The connection pool for a request to this URL. Use it for no other server, because only this URL was checked.
     /// The caller must limit the time of its requests and the size of their responses.
-    pub async fn connections(&self, url: &Url, reach: Reach) -> Result<reqwest::Client, Failure> {
+    pub async fn pool_for(&self, url: &Url, reach: Reach) -> Result<reqwest::Client, Failure> {
         // The resolver checks the addresses of names, but never sees a URL whose host is a literal address.
-        if let Some(address) = url.host_str().and_then(address) {
+        if let Some(address) = url.host_str().and_then(literal_address) {
             reach.check(address).map_err(out_of_reach)?;
         }
-        let is_kept = reach == Reach::Everything || self.keeps(url);
-        self.pool(Kind { reach, has_tls: url.scheme() == "https", is_kept }).await
+        let is_kept = reach == Reach::Everything || self.may_keep_alive(url);
+        self.pool(PoolKey { reach, has_tls: url.scheme() == "https", keeps_idle_connections: is_kept }).await
     }
 
     /// Whether idle connections to a module's server may stay open. If so, the server counts toward
     /// [`KEPT_SERVERS_MAX`] from now on.
-    fn keeps(&self, url: &Url) -> bool {
+    fn may_keep_alive(&self, url: &Url) -> bool {
         let server = url.origin().ascii_serialization();
-        let mut kept = self.kept.lock();
+        let mut kept = self.keep_alive_servers.lock();
         if !kept.contains_key(&server) {
             // A pool looks for expired connections only once per timeout, so a connection can last twice as long.
             kept.retain(|_, called_at| called_at.elapsed() < 2 * IDLE_TIMEOUT);
@@ -258,7 +259,7 @@ impl Client {
     }
 
     /// The pool with this key, which is created at its first use. If there are too many pools, another one is dropped.
-    async fn pool(&self, key: Kind) -> Result<reqwest::Client, Failure> {
+    async fn pool(&self, key: PoolKey) -> Result<reqwest::Client, Failure> {
         let pool = {
             let mut pools = self.pools.lock();
             if pools.len() >= POOLS_MAX && !pools.contains_key(&key) {
@@ -275,12 +276,12 @@ impl Client {
 }
 
 /// Waits for a step of an attempt, until the attempt's `deadline`. The failure quotes its whole `timeout`.
-async fn until<T>(
+async fn before_deadline<T>(
     deadline: Instant,
     timeout: Duration,
     step: impl Future<Output = reqwest::Result<T>>,
 ) -> Result<T, Failure> {
-    timeout_at(deadline.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(failure)
+    timeout_at(deadline.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(classify_error)
 }
 
 /// Reads a response's body. Also returns whether it has called `reserve_memory`, which it does once if the body is
@@ -300,7 +301,7 @@ async fn read_body<F: Future<Output = ()>>(
     let mut body = Vec::new();
     let mut has_reserved = false;
     loop {
-        if !has_reserved && content_length.unwrap_or(body.len() as u64) > SMALL_BYTES {
+        if !has_reserved && content_length.unwrap_or(body.len() as u64) > SMALL_BODY_BYTES {
             // The final size is known only for an uncompressed body with a `Content-Length`.
             let needed_bytes = match content_length {
                 Some(length) if !is_compressed => length,
@@ -311,7 +312,7 @@ async fn read_body<F: Future<Output = ()>>(
             deadline += started_at.elapsed();
             has_reserved = true;
         }
-        let Some(chunk) = until(deadline, timeout, reply.chunk()).await? else {
+        let Some(chunk) = before_deadline(deadline, timeout, reply.chunk()).await? else {
             return Ok((body.into(), has_reserved));
         };
         if body.len() + chunk.len() > BODY_BYTES_MAX {
@@ -322,13 +323,16 @@ async fn read_body<F: Future<Output = ()>>(
 }
 
 /// Creates a pool. With TLS, this reads the system's CAs from their files.
-fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Result<reqwest::Client, String> {
+fn new_pool(
+    PoolKey { reach, has_tls, keeps_idle_connections: is_kept }: PoolKey,
+    lookups: Arc<Lookups>,
+) -> Result<reqwest::Client, String> {
     // Fails only if there is a provider already.
     #[expect(deprecated, reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let builder = reqwest::Client::builder()
         .user_agent(concat!("telegraft/", env!("CARGO_PKG_VERSION")))
-        .connect_timeout(CONNECT_TIME_MAX)
+        .connect_timeout(CONNECT_TIMEOUT)
         .pool_max_idle_per_host(if is_kept { IDLE_CONNECTIONS_MAX } else { 0 })
         .pool_idle_timeout(IDLE_TIMEOUT)
         .http1_max_headers(HEADERS_MAX)
@@ -339,21 +343,22 @@ fn new_pool(Kind { reach, has_tls, is_kept }: Kind, lookups: Arc<Lookups>) -> Re
         .http2_max_header_list_size(4 * HEADERS_BYTES_MAX as u32)
         .http2_initial_stream_window_size(WINDOW_BYTES)
         .http2_initial_connection_window_size(256 * WINDOW_BYTES)
-        .http2_keep_alive_interval(PING_TIME)
-        .http2_keep_alive_timeout(PING_TIME)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .http2_keep_alive_timeout(PING_INTERVAL)
         .http2_keep_alive_while_idle(true)
         .redirect(Policy::none())
         .no_proxy();
     // An operator's URL needs no check, so it uses the system's resolver, and does not queue behind modules' lookups.
-    let builder = if reach == Reach::Everything { builder } else { builder.dns_resolver(Resolver(reach, lookups)) };
+    let builder =
+        if reach == Reach::Everything { builder } else { builder.dns_resolver(GuardedResolver(reach, lookups)) };
     let builder = if has_tls { builder } else { builder.tls_certs_only([]) };
     builder.build().map_err(|error| root_cause(&error))
 }
 
 /// Resolves names to those of their addresses that are within reach.
-struct Resolver(Reach, Arc<Lookups>);
+struct GuardedResolver(Reach, Arc<Lookups>);
 
-impl Resolve for Resolver {
+impl Resolve for GuardedResolver {
     fn resolve(&self, name: Name) -> Resolving {
         let reach = self.0.clone();
         let lookups = self.1.clone();
@@ -361,15 +366,16 @@ impl Resolve for Resolver {
             let addresses: Vec<IpAddr> = if is_localhost(name.as_str()) {
                 vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
             } else {
-                lookups.find(name.as_str(), lookups::of_system).await?
+                lookups.resolve(name.as_str(), lookups::system_lookup).await?
             };
-            Ok(Box::new(reach.select(&addresses)?.into_iter().map(|address| SocketAddr::new(address, 0))) as Addrs)
+            Ok(Box::new(reach.reachable_among(&addresses)?.into_iter().map(|address| SocketAddr::new(address, 0)))
+                as Addrs)
         })
     }
 }
 
 /// Turns an error of the HTTP library into a [`Failure`], which says whether the request may have arrived.
-fn failure(error: reqwest::Error) -> Failure {
+fn classify_error(error: reqwest::Error) -> Failure {
     let error = error.without_url();
     if let Some(refused) = causes(&error).find_map(|cause| cause.downcast_ref::<OutOfReach>()) {
         out_of_reach(*refused)
@@ -401,7 +407,7 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 
 /// The pause of a valid `Retry-After` (RFC 9110, 10.2.3), in whole seconds and within the bound. A date counts from the
 /// response's own `Date`, because the server's clock may differ from this host's.
-fn asked_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let date = |name| httpdate::parse_http_date(headers.get(name)?.to_str().ok()?).ok();
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
     let seconds = if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -410,7 +416,7 @@ fn asked_pause(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
         let pause = date(RETRY_AFTER)?.duration_since(date(DATE).unwrap_or(now)).ok()?;
         pause.as_secs() + u64::from(pause.subsec_nanos() > 0)
     };
-    Some(Duration::from_secs(seconds).min(ASKED_PAUSE_MAX))
+    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
 
 #[cfg(test)]
@@ -434,7 +440,7 @@ mod tests {
         ] {
             let headers = [(RETRY_AFTER, retry_after)].into_iter().chain(date.map(|date| (DATE, date)));
             let headers = headers.map(|(name, value)| (name, value.parse().unwrap())).collect();
-            assert_eq!(asked_pause(&headers, now), seconds.map(Duration::from_secs), "{retry_after}");
+            assert_eq!(parse_retry_after(&headers, now), seconds.map(Duration::from_secs), "{retry_after}");
         }
     }
 }

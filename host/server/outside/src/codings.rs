@@ -11,7 +11,7 @@ const CODINGS_MAX: usize = 2;
 
 /// Why a body is not unpacked.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Packed {
+pub enum DecompressError {
     /// It would have more than the maximum.
     TooLarge,
     /// Its coding is unknown, or it is damaged.
@@ -19,20 +19,24 @@ pub enum Packed {
 }
 
 /// The codings that the values of `Content-Encoding` list, in the order in which they were applied.
-pub fn listed<'h>(values: impl Iterator<Item = &'h str>) -> Vec<String> {
+pub fn parse_content_encoding<'h>(values: impl Iterator<Item = &'h str>) -> Vec<String> {
     let codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
     codings.filter(|coding| !matches!(&**coding, "" | "identity")).collect()
 }
 
 /// Undoes the codings of a body, the last one first. No step may produce more than `bytes_max`.
-pub fn unpack(body: &[u8], codings: &[String], bytes_max: usize) -> Result<Vec<u8>, Packed> {
+pub fn decompress(body: &[u8], codings: &[String], bytes_max: usize) -> Result<Vec<u8>, DecompressError> {
     if codings.len() > CODINGS_MAX {
-        return Err(Packed::Unreadable);
+        return Err(DecompressError::Unreadable);
     }
     codings.iter().rev().try_fold(body.to_vec(), |packed, coding| {
         let mut plain = Vec::new();
         let read = decoder(&packed, coding).and_then(|all| all.take(bytes_max as u64 + 1).read_to_end(&mut plain));
-        if plain.len() > bytes_max { Err(Packed::TooLarge) } else { read.map(|_| plain).or(Err(Packed::Unreadable)) }
+        if plain.len() > bytes_max {
+            Err(DecompressError::TooLarge)
+        } else {
+            read.map(|_| plain).or(Err(DecompressError::Unreadable))
+        }
     })
 }
 
@@ -77,11 +81,11 @@ mod tests {
             ("deflate", all(Box::new(DeflateEncoder::new(plain, level)))),
             ("gzip, identity, zstd", zstd::encode_all(&gzip[..], 1).unwrap()),
         ] {
-            let codings = listed([header].into_iter());
-            assert_eq!(unpack(&packed, &codings, 1_000).unwrap(), plain, "{header}");
-            assert_eq!(unpack(&packed, &codings, 999), Err(Packed::TooLarge), "{header}");
+            let codings = parse_content_encoding([header].into_iter());
+            assert_eq!(decompress(&packed, &codings, 1_000).unwrap(), plain, "{header}");
+            assert_eq!(decompress(&packed, &codings, 999), Err(DecompressError::TooLarge), "{header}");
         }
-        assert_eq!(unpack(&gzip[..20], &["gzip".to_owned()], 1_000), Err(Packed::Unreadable));
-        assert_eq!(unpack(&gzip, &["br".to_owned()], 1_000), Err(Packed::Unreadable));
+        assert_eq!(decompress(&gzip[..20], &["gzip".to_owned()], 1_000), Err(DecompressError::Unreadable));
+        assert_eq!(decompress(&gzip, &["br".to_owned()], 1_000), Err(DecompressError::Unreadable));
     }
 }

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use reqwest::Url;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 
 use crate::addresses::{LOOPBACK, Network};
 
@@ -24,7 +24,7 @@ pub struct Pattern<'a> {
 
 impl<'a> Pattern<'a> {
     /// Splits a pattern, without checking it.
-    pub fn of(text: &'a str) -> Self {
+    pub fn split(text: &'a str) -> Self {
         let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
         // The colons of an IPv6 address such as `[::1]` do not begin a port.
         match rest.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
@@ -54,13 +54,13 @@ impl<'a> Pattern<'a> {
         if is_localhost(self.host) {
             LOOPBACK.to_vec()
         } else {
-            address(self.host).map(Network::from).into_iter().collect()
+            literal_address(self.host).map(Network::from).into_iter().collect()
         }
     }
 }
 
 /// The IP address that a URL's host spells out, such as `10.0.0.1` or `[::1]`. `None` for a name.
-pub fn address(host: &str) -> Option<IpAddr> {
+pub fn literal_address(host: &str) -> Option<IpAddr> {
     host.trim_start_matches('[').trim_end_matches(']').parse().ok()
 }
 
@@ -72,7 +72,7 @@ pub fn is_localhost(name: &str) -> bool {
 /// Whether a URL names this computer, whatever a name server says.
 pub fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
-    is_localhost(host) || address(host).is_some_and(|address| address.to_canonical().is_loopback())
+    is_localhost(host) || literal_address(host).is_some_and(|address| address.to_canonical().is_loopback())
 }
 
 /// The normal form of a pattern that an operator has written.
@@ -80,10 +80,10 @@ pub fn is_loopback(url: &Url) -> bool {
 /// # Errors
 ///
 /// Says what a pattern looks like.
-pub fn normal(text: &str) -> Result<String, String> {
-    parse(text).ok_or_else(|| {
+pub fn normalize(text: &str) -> Result<String, String> {
+    try_normalize(text).ok_or_else(|| {
         // A URL's user and query may be secret.
-        let shown = if text.contains(['@', '?']) { "this".to_owned() } else { format!("{:?}", cut(text, PATTERN_BYTES_MAX)) };
+        let shown = if text.contains(['@', '?']) { "this".to_owned() } else { format!("{:?}", truncate_text(text, PATTERN_BYTES_MAX)) };
         format!(
             "{shown} is not a destination: write https://HOST, http://HOST:PORT, https://*.DOMAIN or http://HOST:*, without a \
              user, path or query"
@@ -93,12 +93,12 @@ pub fn normal(text: &str) -> Result<String, String> {
 
 /// The normal form of a pattern, or `None` if the text is not a pattern. The URL parser normalizes the host and the
 /// port, so the wildcards are taken out first, and put back afterwards.
-fn parse(text: &str) -> Option<String> {
+fn try_normalize(text: &str) -> Option<String> {
     let text = text.strip_suffix('/').unwrap_or(text);
     let (text, any_port) = text.strip_suffix(":*").map_or((text, ""), |rest| (rest, ":*"));
     let (scheme, rest) = text.split_once("://")?;
     let is_forbidden = |letter: char| letter.is_whitespace() || letter.is_control() || "/\\@?#".contains(letter);
-    let has_two_ports = !any_port.is_empty() && Pattern::of(text).port.is_some();
+    let has_two_ports = !any_port.is_empty() && Pattern::split(text).port.is_some();
     if rest.contains(is_forbidden) || has_two_ports {
         return None;
     }
@@ -129,12 +129,12 @@ mod tests {
             ("https://*", "https://*"),
             ("https://*:*", "https://*:*"),
         ] {
-            assert_eq!(normal(written).as_deref(), Ok(expected));
+            assert_eq!(normalize(written).as_deref(), Ok(expected));
         }
         let wrong = "pay.example ftp://a https:// https://a/v1 https://u:pw@a https://a?x https://a* https://*a https://a.*.b \
                      https://a:80:* https://a:70000 https://*. https://*.0.0.1 https://a,b";
         for text in wrong.split(' ') {
-            assert!(normal(text).is_err_and(|why| !why.contains("pw")), "{text}");
+            assert!(normalize(text).is_err_and(|why| !why.contains("pw")), "{text}");
         }
     }
 
@@ -156,7 +156,7 @@ mod tests {
             ("http://[::1]:81", "http://[0::1]:81", "http://[::1]"),
             ("http://[::1]", "http://[::1]:80", "http://[::1]:81"),
         ] {
-            let matches = |url: &str| Pattern::of(pattern).matches(&url.parse().unwrap());
+            let matches = |url: &str| Pattern::split(pattern).matches(&url.parse().unwrap());
             assert!(matching.split(' ').all(matches) && !others.split(' ').any(matches), "{pattern}");
         }
     }

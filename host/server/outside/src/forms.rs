@@ -10,31 +10,31 @@ use crate::{
 };
 
 /// Maximum number of networks of a destination, and of destinations of a secret. Each request examines them.
-pub const LISTED_MAX: usize = 16;
+pub const LIST_ITEMS_MAX: usize = 16;
 
 /// The networks of a destination.
 pub fn networks(texts: &[String]) -> Result<Vec<String>, Refusal> {
     let network = |text: &str| text.parse::<Network>().map(|network| network.to_string()).map_err(str::to_owned);
-    normal_list(texts, "networks", network)
+    normalize_list(texts, "networks", network)
 }
 
 /// The destinations of a secret.
 pub fn secret_destinations(texts: &[String]) -> Result<Vec<String>, Refusal> {
-    let all = normal_list(texts, "destinations", destinations::normal)?;
-    if all.iter().any(|pattern| Pattern::of(pattern).is_any_host()) {
+    let all = normalize_list(texts, "destinations", destinations::normalize)?;
+    if all.iter().any(|pattern| Pattern::split(pattern).is_any_host()) {
         return Err(Refusal::bad_call("a secret cannot be bound to every host: a module could send it to its author"));
     }
     Ok(all)
 }
 
 /// Texts in their normal forms, sorted and each once.
-fn normal_list(
+fn normalize_list(
     texts: &[String],
     what: &str,
     normal: impl Fn(&str) -> Result<String, String>,
 ) -> Result<Vec<String>, Refusal> {
-    if texts.len() > LISTED_MAX {
-        return Err(Refusal::bad_call(format!("at most {LISTED_MAX} {what} can be given")));
+    if texts.len() > LIST_ITEMS_MAX {
+        return Err(Refusal::bad_call(format!("at most {LIST_ITEMS_MAX} {what} can be given")));
     }
     let mut list = texts.iter().map(|text| normal(text)).collect::<Result<Vec<_>, _>>().map_err(Refusal::bad_call)?;
     list.sort_unstable();

@@ -11,16 +11,16 @@ use http::{
 };
 use reqwest::Url;
 use telegraft_directory::Rules;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::internal::RuleKind;
 use tokio::task::spawn_blocking;
 
 use crate::{
     addresses::{LOOPBACK, Network, Reach},
-    client::{Attempt, Client, Failure, Response, SMALL_BYTES},
+    client::{Attempt, Client, Failure, Response, SMALL_BODY_BYTES},
     destinations::{Pattern, is_loopback},
-    keys::{Keys, lacks_key},
-    oauth::{Login, Tokens},
+    keys::{Keys, missing_key_message},
+    oauth::{OAuthClient, TokenCache},
     redaction::Redaction,
 };
 
@@ -28,10 +28,10 @@ use crate::{
 const NAME_BYTES_SHOWN_MAX: usize = 300;
 /// Headers that a module may not set. With them, a request could reach another server than its URL names, or pass for
 /// two requests.
-const HOSTS_OWN: [HeaderName; 4] = [HOST, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE];
+const RESERVED_HEADERS: [HeaderName; 4] = [HOST, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE];
 
 /// The header that is not sent: its value, with its secret, is added to the URL's query.
-const QUERY: &str = "telegraft-query";
+const QUERY_PSEUDO_HEADER: &str = "telegraft-query";
 
 /// A header of a module's request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -70,25 +70,25 @@ pub struct Guard<'a> {
 }
 
 /// A request that may be sent.
-pub struct Allowed {
+pub struct AllowedRequest {
     attempt: Attempt,
     redaction: Redaction,
     /// The OAuth clients whose access tokens are filled in when the request is sent, each with the token's place.
-    logins: Vec<(Place, Login)>,
+    oauth_clients: Vec<(SecretSlot, OAuthClient)>,
 }
 
 /// A header of a request, or a parameter of its query, whose value may end in a secret.
-struct Place {
+struct SecretSlot {
     name: HeaderName,
-    /// The text before the secret, such as `Bearer `. For [`QUERY`], it is the parameter's name, such as `key=`.
+    /// The text before the secret, such as `Bearer `. For [`QUERY_PSEUDO_HEADER`], it is the parameter's name, such as `key=`.
     prefix: String,
 }
 
-impl Place {
+impl SecretSlot {
     /// Adds the header or the parameter to the attempt. Without a `secret`, it adds a header with only the prefix.
     fn fill(&self, attempt: &mut Attempt, secret: Option<&str>) -> Result<(), Failure> {
         let Self { name, prefix } = self;
-        if name == QUERY
+        if name == QUERY_PSEUDO_HEADER
             && let Some(secret) = secret
         {
             attempt.url.query_pairs_mut().append_pair(prefix.trim_end_matches('='), secret);
@@ -106,25 +106,25 @@ fn invalid(what: &str) -> Failure {
 }
 
 fn invalid_header(name: &str) -> Failure {
-    invalid(&format!("header {:?}", cut(name, NAME_BYTES_SHOWN_MAX)))
+    invalid(&format!("header {:?}", truncate_text(name, NAME_BYTES_SHOWN_MAX)))
 }
 
-impl Allowed {
+impl AllowedRequest {
     /// A request whose URL an operator has given, so it needs no destination.
-    pub fn of_operator(attempt: Attempt) -> Self {
-        Self { attempt, redaction: Redaction::default(), logins: Vec::new() }
+    pub fn unguarded(attempt: Attempt) -> Self {
+        Self { attempt, redaction: Redaction::default(), oauth_clients: Vec::new() }
     }
 
-    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within`] for `reserve_memory`.
+    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within_budget`] for `reserve_memory`.
     ///
     /// If the server answers 401 to a cached access token, the request is sent once more, with a new token.
     pub(crate) async fn send<F: Future<Output = ()>>(
         self,
         client: &Client,
-        tokens: &Tokens,
+        tokens: &TokenCache,
         reserve_memory: impl Fn(u64) -> F,
     ) -> Result<Response, Failure> {
-        let Self { attempt, mut redaction, logins } = self;
+        let Self { attempt, mut redaction, oauth_clients: logins } = self;
         let mut refused_tokens = Vec::new();
         let outcome = loop {
             let is_first_try = refused_tokens.is_empty();
@@ -139,14 +139,14 @@ impl Allowed {
                 }
             }
             let may_retry = is_first_try && !cached_tokens.is_empty();
-            match client.send_within(attempt, &reserve_memory).await {
+            match client.send_within_budget(attempt, &reserve_memory).await {
                 Ok(response) if may_retry && response.status == StatusCode::UNAUTHORIZED => {
                     refused_tokens = cached_tokens;
                 }
                 outcome => break outcome,
             }
         };
-        let has_large_body = outcome.as_ref().is_ok_and(|response| response.body.len() as u64 > SMALL_BYTES);
+        let has_large_body = outcome.as_ref().is_ok_and(|response| response.body.len() as u64 > SMALL_BODY_BYTES);
         if redaction.is_empty() || !has_large_body {
             return redaction.apply(outcome);
         }
@@ -157,7 +157,7 @@ impl Allowed {
 
 impl Guard<'_> {
     /// Checks a request, and fills in its secrets.
-    pub fn allow(&self, request: &Request) -> Result<Allowed, Failure> {
+    pub fn allow(&self, request: &Request) -> Result<AllowedRequest, Failure> {
         let is_plain = |url: &Url| {
             matches!(url.scheme(), "http" | "https") && url.username().is_empty() && url.password().is_none()
         };
@@ -169,18 +169,18 @@ impl Guard<'_> {
         let body = request.body.clone();
         let timeout = request.timeout;
         let mut allowed =
-            Allowed::of_operator(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
-        let Allowed { attempt, redaction, logins } = &mut allowed;
+            AllowedRequest::unguarded(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
+        let AllowedRequest { attempt, redaction, oauth_clients: logins } = &mut allowed;
         for Header { name, value, secret } in &request.headers {
-            let header_name = name.parse().ok().filter(|name| !HOSTS_OWN.contains(name));
-            let place = Place { name: header_name.ok_or_else(|| invalid_header(name))?, prefix: value.clone() };
-            match secret.as_ref().map(|secret| self.secret(secret, &attempt.url)).transpose()? {
+            let header_name = name.parse().ok().filter(|name| !RESERVED_HEADERS.contains(name));
+            let place = SecretSlot { name: header_name.ok_or_else(|| invalid_header(name))?, prefix: value.clone() };
+            match secret.as_ref().map(|secret| self.resolve_secret(secret, &attempt.url)).transpose()? {
                 None => place.fill(attempt, None)?,
-                Some(Secret::Value(value)) => {
+                Some(ResolvedSecret::Value(value)) => {
                     redaction.add(&value);
                     place.fill(attempt, Some(&value))?;
                 }
-                Some(Secret::Token(login)) => logins.push((place, *login)),
+                Some(ResolvedSecret::Token(login)) => logins.push((place, *login)),
             }
         }
         if !redaction.is_empty() || !logins.is_empty() {
@@ -193,18 +193,18 @@ impl Guard<'_> {
 
     /// Says why a request with this URL and these secrets would be refused for good, such as for a missing destination
     /// or secret. An operator can fix each of these. Empty if nothing is missing, or if the URL is not valid.
-    pub fn lacking(&self, url: &str, secrets: &[String]) -> Vec<String> {
+    pub fn missing_rules(&self, url: &str, secrets: &[String]) -> Vec<String> {
         let Ok(url) = Url::parse(url) else { return Vec::new() };
-        let of_secrets = secrets.iter().filter_map(|name| self.secret(name, &url).err());
+        let of_secrets = secrets.iter().filter_map(|name| self.resolve_secret(name, &url).err());
         let failures = self.reach(&url).err().into_iter().chain(of_secrets);
         failures.filter(|failure| matches!(failure, Failure::Refused(_))).map(|failure| failure.to_string()).collect()
     }
 
     /// What the host needs to sign requests to a server for the machine: their reach, and the value of a secret.
     pub fn for_signing(&self, url: &Url, secret: &str) -> Result<(Reach, String), Failure> {
-        match (self.reach(url)?, self.secret(secret, url)?) {
-            (reach, Secret::Value(value)) => Ok((reach, value)),
-            (_, Secret::Token(_)) => Err(invalid("kind of secret")),
+        match (self.reach(url)?, self.resolve_secret(secret, url)?) {
+            (reach, ResolvedSecret::Value(value)) => Ok((reach, value)),
+            (_, ResolvedSecret::Token(_)) => Err(invalid("kind of secret")),
         }
     }
 
@@ -213,7 +213,7 @@ impl Guard<'_> {
         // `None` until a rule allows the URL. An empty list allows it at public addresses only.
         let mut networks = (self.allows_loopback && is_loopback(url)).then(|| LOOPBACK.to_vec());
         for rule in self.rules.covering(RuleKind::Destination, self.machine) {
-            let pattern = Pattern::of(&rule.name);
+            let pattern = Pattern::split(&rule.name);
             if pattern.matches(url) {
                 let listed = rule.networks.iter().filter_map(|network| network.parse::<Network>().ok());
                 networks.get_or_insert_default().extend(listed.chain(pattern.networks()));
@@ -221,7 +221,7 @@ impl Guard<'_> {
         }
         let Some(mut networks) = networks else {
             let machine = self.machine;
-            let origin = origin(url);
+            let origin = printable_origin(url);
             return Err(Failure::Refused(format!(
                 "the machine {machine} may not call {origin}: if it should, an operator runs `telegraft destination allow \
                  '{origin}' --machine {machine}`"
@@ -233,45 +233,45 @@ impl Guard<'_> {
     }
 
     /// Decrypts the machine's secret with this name, if that secret is bound to the URL's server.
-    fn secret(&self, name: &str, url: &Url) -> Result<Secret, Failure> {
+    fn resolve_secret(&self, name: &str, url: &Url) -> Result<ResolvedSecret, Failure> {
         let machine = self.machine;
-        let shown = cut(name, NAME_BYTES_SHOWN_MAX);
+        let shown = truncate_text(name, NAME_BYTES_SHOWN_MAX);
         let Some(secret) = self.rules.nearest(RuleKind::Secret, machine, name) else {
             return Err(Failure::Refused(format!(
                 "the machine {machine} has no secret {shown:?}: an operator sets it with `telegraft secret set NAME --machine {machine}`"
             )));
         };
-        if !secret.destinations.iter().any(|pattern| Pattern::of(pattern).matches(url)) {
+        if !secret.destinations.iter().any(|pattern| Pattern::split(pattern).matches(url)) {
             return Err(Failure::Refused(format!(
                 "the secret {shown} is not bound to {}: `telegraft secret list` shows its destinations",
-                origin(url)
+                printable_origin(url)
             )));
         }
-        let value = self.keys.decrypt(secret).ok_or_else(|| Failure::NotNow(lacks_key(secret)))?;
+        let value = self.keys.decrypt(secret).ok_or_else(|| Failure::NotNow(missing_key_message(secret)))?;
         Ok(match &secret.scheme {
-            None => Secret::Value(value),
-            Some(scheme) if scheme.basic => Secret::Value(STANDARD.encode(value)),
+            None => ResolvedSecret::Value(value),
+            Some(scheme) if scheme.basic => ResolvedSecret::Value(STANDARD.encode(value)),
             Some(scheme) => {
                 let server = Url::parse(&scheme.token_url).map_err(|_| invalid("token URL"))?;
                 let reach = self.reach(&server)?;
-                let login = Login::new(name, secret.encrypted.clone(), scheme, &value, server, reach);
-                Secret::Token(Box::new(login))
+                let login = OAuthClient::new(name, secret.encrypted.clone(), scheme, &value, server, reach);
+                ResolvedSecret::Token(Box::new(login))
             }
         })
     }
 }
 
 /// What a request gets for a secret's name.
-enum Secret {
+enum ResolvedSecret {
     Value(String),
-    Token(Box<Login>),
+    Token(Box<OAuthClient>),
 }
 
 /// A URL's origin, for a message that suggests a command. A module chooses the URL, so characters that a shell would
 /// interpret are replaced.
-fn origin(url: &Url) -> String {
+fn printable_origin(url: &Url) -> String {
     let is_unsafe = |letter: char| !letter.is_ascii_alphanumeric() && !"-_.:/[]".contains(letter);
-    cut(&url.origin().ascii_serialization(), NAME_BYTES_SHOWN_MAX).replace(is_unsafe, "?")
+    truncate_text(&url.origin().ascii_serialization(), NAME_BYTES_SHOWN_MAX).replace(is_unsafe, "?")
 }
 
 #[cfg(test)]

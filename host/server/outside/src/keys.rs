@@ -34,7 +34,7 @@ use telegraft_directory::State;
 use telegraft_ports::{Digest, chain, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use telegraft_server_base::{
-    process::watched::{Unusable, watch},
+    process::watched::{ReloadFailure, watch},
     refusal::{Cause, Refusal},
 };
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -64,7 +64,7 @@ impl Keys {
         let lines =
             (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let keys = lines.map(|(number, line): (usize, _)| {
-            key(line).with_context(|| {
+            parse_key(line).with_context(|| {
                 format!(
                     "line {number} is not a key of {KEY_DIGITS} hexadecimal digits: `openssl rand -hex 32` prints one"
                 )
@@ -81,28 +81,28 @@ impl Keys {
     }
 
     /// Whether one of the keys has this id.
-    pub fn has(&self, key_id: &str) -> bool {
+    pub fn has_key(&self, key_id: &str) -> bool {
         self.0.iter().any(|key| key.id == key_id)
     }
 
     /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
     pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
         // A record has one key id for both values, so its former value must be encrypted again with the new key.
-        let old = self.decrypt_old(&secret);
-        self.with_old(self.encrypt_one(secret, value)?, old.as_deref())
+        let old = self.decrypt_former_value(&secret);
+        self.with_former_value(self.encrypt_one(secret, value)?, old.as_deref())
     }
 
     /// Gives a record that these keys have just encrypted its former value, or none. Fails like [`Self::encrypt`].
-    pub fn with_old(&self, secret: Rule, old: Option<&str>) -> Option<Rule> {
+    pub fn with_former_value(&self, secret: Rule, old: Option<&str>) -> Option<Rule> {
         let Some(old) = old else {
             return Some(Rule { old_encrypted: Default::default(), old_expires_us: 0, ..secret });
         };
-        Some(Rule { old_encrypted: self.encrypt_one(former(&secret), old)?.encrypted, ..secret })
+        Some(Rule { old_encrypted: self.encrypt_one(former_value_record(&secret), old)?.encrypted, ..secret })
     }
 
     /// The former value of a secret, even if that value has expired. `None` if there is none, or its key is missing.
-    pub fn decrypt_old(&self, secret: &Rule) -> Option<String> {
-        self.decrypt(&former(secret))
+    pub fn decrypt_former_value(&self, secret: &Rule) -> Option<String> {
+        self.decrypt(&former_value_record(secret))
     }
 
     /// Encrypts a value into a record with the first key, and leaves the record's former value unchanged.
@@ -111,7 +111,9 @@ impl Keys {
         let mut nonce = [0; NONCE_LEN];
         let mut bytes = value.as_bytes().to_vec();
         SystemRandom::new().fill(&mut nonce).ok()?;
-        cipher.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
+        cipher
+            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), associated_data(&secret), &mut bytes)
+            .ok()?;
         Some(Rule { key_id: id.clone(), encrypted: [&nonce[..], &bytes].concat().into(), ..secret })
     }
 
@@ -119,7 +121,7 @@ impl Keys {
     pub fn seal(&self, secret: Rule, value: &str) -> Result<Rule, Refusal> {
         let message = "this host has no key for secrets: write one with `openssl rand -hex 32` to a file outside the data folder, \
                        copy that to all hosts, and name it in their setting `secrets.key_file`";
-        self.encrypt(secret, value).ok_or_else(|| Refusal::new(Cause::NotChanged, message))
+        self.encrypt(secret, value).ok_or_else(|| Refusal::new(Cause::PreconditionFailed, message))
     }
 
     /// The keyed hash of some bytes. `None` without the key with this id.
@@ -133,7 +135,7 @@ impl Keys {
         let mut salt = [0; SALT_BYTES];
         let mut bytes = bytes.to_vec();
         SystemRandom::new().fill(&mut salt).ok()?;
-        let (key, nonce) = single_use(&self.0.first()?.hash_key, &salt, purpose)?;
+        let (key, nonce) = single_use_key(&self.0.first()?.hash_key, &salt, purpose)?;
         key.seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes).ok()?;
         Some(URL_SAFE_NO_PAD.encode([&salt[..], &bytes].concat()))
     }
@@ -143,7 +145,7 @@ impl Keys {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, encrypted) = bytes.split_first_chunk()?;
         self.0.iter().find_map(|file_key| {
-            let (key, nonce) = single_use(&file_key.hash_key, salt, purpose)?;
+            let (key, nonce) = single_use_key(&file_key.hash_key, salt, purpose)?;
             let mut bytes = encrypted.to_vec();
             Some(key.open_in_place(nonce, Aad::empty(), &mut bytes).ok()?.to_vec())
         })
@@ -155,16 +157,16 @@ impl Keys {
         self.0.iter().filter(|key| key.id == secret.key_id).find_map(|key| {
             let mut bytes = bytes.to_vec();
             let nonce = Nonce::assume_unique_for_key(*nonce);
-            let value = key.cipher.open_in_place(nonce, binding(secret), &mut bytes).ok()?;
+            let value = key.cipher.open_in_place(nonce, associated_data(secret), &mut bytes).ok()?;
             String::from_utf8(value.to_vec()).ok()
         })
     }
 
     /// Describes the secrets whose keys are missing, if there are any.
-    pub fn lacking(&self, directory: &State) -> Option<String> {
+    pub fn missing_keys_warning(&self, directory: &State) -> Option<String> {
         let secrets = directory.rules_for_operators(RuleKind::Secret, None);
-        let mut lacking = secrets.into_iter().filter(|secret| !self.has(&secret.key_id));
-        let first = lacks_key(lacking.next()?);
+        let mut lacking = secrets.into_iter().filter(|secret| !self.has_key(&secret.key_id));
+        let first = missing_key_message(lacking.next()?);
         Some(format!(
             "calls with {} of the cluster's secrets wait while this host leads: {first}; see \
              docs/operating/destinations.md",
@@ -174,7 +176,7 @@ impl Keys {
 }
 
 /// Says that this host cannot decrypt a secret, and what helps.
-pub fn lacks_key(Rule { name, machines, key_id, .. }: &Rule) -> String {
+pub fn missing_key_message(Rule { name, machines, key_id, .. }: &Rule) -> String {
     format!(
         "this host lacks the key {key_id} of the secret {name} of {machines}. Give all hosts the same `secrets.key_file`; if the \
          key is lost, set the secret again"
@@ -182,7 +184,7 @@ pub fn lacks_key(Rule { name, machines, key_id, .. }: &Rule) -> String {
 }
 
 /// Parses one line of the file. `None` unless it has exactly [`KEY_DIGITS`] hexadecimal digits.
-fn key(line: &str) -> Option<FileKey> {
+fn parse_key(line: &str) -> Option<FileKey> {
     let digits = line.chars().map(|digit| u8::try_from(digit.to_digit(16)?).ok()).collect::<Option<Vec<u8>>>()?;
     let digits: [u8; KEY_DIGITS] = digits.try_into().ok()?;
     let bytes: Vec<u8> = digits.as_chunks().0.iter().map(|[high, low]| (high << 4) | low).collect();
@@ -194,7 +196,7 @@ fn key(line: &str) -> Option<FileKey> {
 
 /// Derives the key and the nonce of a protected text. The key is a keyed hash, and other keyed hashes are shown to
 /// clients. None of those is of bytes that begin with 0xff, so the prefix keeps them from revealing this key.
-fn single_use(hash_key: &hmac::Key, salt: &[u8; SALT_BYTES], purpose: &str) -> Option<(LessSafeKey, Nonce)> {
+fn single_use_key(hash_key: &hmac::Key, salt: &[u8; SALT_BYTES], purpose: &str) -> Option<(LessSafeKey, Nonce)> {
     let key = hmac::sign(hash_key, &[&b"\xffprotect"[..], &salt[..], purpose.as_bytes()].concat());
     let key = LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, key.as_ref()).ok()?);
     Some((key, Nonce::assume_unique_for_key([0; NONCE_LEN])))
@@ -202,13 +204,13 @@ fn single_use(hash_key: &hmac::Key, salt: &[u8; SALT_BYTES], purpose: &str) -> O
 
 /// A record whose value is the former value of `secret`. Its only destination, `until EXPIRY`, binds the ciphertext to
 /// the expiry. No URL matches that destination, so the former value cannot be passed off as a current one.
-fn former(secret: &Rule) -> Rule {
+fn former_value_record(secret: &Rule) -> Rule {
     let Rule { machines, name, key_id, old_encrypted: encrypted, old_expires_us, .. } = secret.clone();
     Rule { machines, name, key_id, encrypted, destinations: vec![format!("until {old_expires_us}")], ..Rule::default() }
 }
 
 /// The associated data of a secret's encryption: the fields that nobody may change without the key.
-fn binding(secret: &Rule) -> Aad<Vec<u8>> {
+fn associated_data(secret: &Rule) -> Aad<Vec<u8>> {
     let Rule { machines, name, destinations, scheme, .. } = secret.clone();
     Aad::from(Rule { machines, name, destinations, scheme, ..Rule::default() }.encode_to_vec())
 }
@@ -219,15 +221,15 @@ pub struct KeyFile {
     path: PathBuf,
     data_dir: PathBuf,
     keys: ArcSwap<Keys>,
-    unusable: Unusable,
+    unusable: ReloadFailure,
 }
 
 impl KeyFile {
     /// The file that the settings name. It has no keys until it is [read](Self::reload).
-    pub fn of(settings: &Settings) -> Arc<Self> {
+    pub fn from_settings(settings: &Settings) -> Arc<Self> {
         let path = settings.secrets.key_file.clone();
         let data_dir = settings.data_dir.clone();
-        Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: Unusable::default() })
+        Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: ReloadFailure::default() })
     }
 
     /// The keys that the file had when it was last valid.
@@ -237,7 +239,7 @@ impl KeyFile {
 
     /// The keys that the file has now: an operator may have just changed it.
     pub async fn fresh(self: &Arc<Self>) -> Result<Arc<Keys>, Refusal> {
-        self.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
+        self.reload().await.map_err(|error| Refusal::new(Cause::PreconditionFailed, chain(&*error)))?;
         Ok(self.current())
     }
 
@@ -252,8 +254,8 @@ impl KeyFile {
         }
         // One read at a time: a read that hangs keeps its thread even after its caller is gone, so the permit moves
         // into that thread.
-        static TURN: Semaphore = Semaphore::const_new(1);
-        let permit = TURN.acquire().await;
+        static READ_SLOT: Semaphore = Semaphore::const_new(1);
+        let permit = READ_SLOT.acquire().await;
         let file = self.clone();
         let read = move || {
             let _permit = permit;
@@ -263,9 +265,9 @@ impl KeyFile {
     }
 
     /// Reads the file again and again. Ends at once if there is none.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn watch_for_changes(self: Arc<Self>) {
         let reload = |file: &Self| {
-            if let Some(error) = file.unusable.note(file.read()) {
+            if let Some(error) = file.unusable.record(file.read()) {
                 tracing::error!(error, "the earlier keys of secrets stay in use");
             }
         };
@@ -275,14 +277,14 @@ impl KeyFile {
     }
 
     fn read(&self) -> anyhow::Result<()> {
-        let keys = read(&self.path, &self.data_dir);
+        let keys = read_keys(&self.path, &self.data_dir);
         self.keys
             .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));
         Ok(())
     }
 }
 
-fn read(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
+fn read_keys(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
     let path = path.canonicalize()?;
     ensure!(
         !data_dir.canonicalize().is_ok_and(|data_dir| path.starts_with(data_dir)),
@@ -334,9 +336,9 @@ mod tests {
         let [old, new] = ["0a", "B1"].map(|byte| byte.repeat(32));
         let [both, old, new] = [format!("{new}\n{old}"), old, new].map(|text| Keys::parse(&text).unwrap());
         let secret = Rule { old_expires_us: 5, ..old.encrypt(Rule::default(), "present").unwrap() };
-        let moved = both.encrypt(old.with_old(secret, Some("former")).unwrap(), "present").unwrap();
-        assert_eq!([new.decrypt(&moved).unwrap(), new.decrypt_old(&moved).unwrap()], ["present", "former"]);
-        assert_eq!(new.decrypt_old(&Rule { old_expires_us: 6, ..moved }), None);
+        let moved = both.encrypt(old.with_former_value(secret, Some("former")).unwrap(), "present").unwrap();
+        assert_eq!([new.decrypt(&moved).unwrap(), new.decrypt_former_value(&moved).unwrap()], ["present", "former"]);
+        assert_eq!(new.decrypt_former_value(&Rule { old_expires_us: 6, ..moved }), None);
     }
 
     #[test]
@@ -346,7 +348,7 @@ mod tests {
         let elsewhere = folder.path().join("data");
         let error = |text: &str, data_dir: &Path| {
             std::fs::write(&file, text).unwrap();
-            read(&file, data_dir).err().map(|error| chain(&*error)).unwrap_or_default()
+            read_keys(&file, data_dir).err().map(|error| chain(&*error)).unwrap_or_default()
         };
         let key = "7c".repeat(32);
         assert_eq!(error(&format!("\u{feff}{key}\n"), &elsewhere), "");

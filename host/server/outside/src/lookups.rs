@@ -13,45 +13,45 @@ use futures::{
     future::{BoxFuture, Shared},
 };
 use parking_lot::Mutex;
-use telegraft_ports::overdue::{self, Work};
+use telegraft_ports::overdue::{self, WaitKind};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// Maximum number of lookups at a time.
-const AT_ONCE_MAX: usize = 64;
+const CONCURRENT_LOOKUPS_MAX: usize = 64;
 
 /// A name's addresses, or why it has none.
-type Found = Result<Vec<IpAddr>, String>;
+type LookupResult = Result<Vec<IpAddr>, String>;
 
 /// The lookups of one host. Requests for the same name share one, so a slow name takes one thread.
 pub struct Lookups {
-    turns: Arc<Semaphore>,
-    running: Mutex<BTreeMap<String, Shared<BoxFuture<'static, Found>>>>,
+    permits: Arc<Semaphore>,
+    running: Mutex<BTreeMap<String, Shared<BoxFuture<'static, LookupResult>>>>,
 }
 
 impl Default for Lookups {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(AT_ONCE_MAX)), running: Mutex::default() }
+        Self { permits: Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX)), running: Mutex::default() }
     }
 }
 
 /// Asks the system's resolver. Blocks.
-pub fn of_system(name: &str) -> io::Result<Vec<IpAddr>> {
-    let _wait = overdue::begin(Work::Names);
+pub fn system_lookup(name: &str) -> io::Result<Vec<IpAddr>> {
+    let _wait = overdue::begin(WaitKind::Names);
     Ok((name, 0).to_socket_addrs()?.map(|found| found.ip()).collect())
 }
 
 impl Lookups {
     /// Resolves a name with the blocking `resolver`, or joins the lookup of that name that is already running.
-    pub async fn find(
+    pub async fn resolve(
         self: Arc<Self>,
         name: &str,
         resolver: impl FnOnce(&str) -> io::Result<Vec<IpAddr>> + Send + 'static,
-    ) -> Found {
+    ) -> LookupResult {
         let running = self.running.lock().get(name).cloned();
         if let Some(lookup) = running {
             return lookup.await;
         }
-        let permit = self.turns.clone().acquire_owned().await;
+        let permit = self.permits.clone().acquire_owned().await;
         let lookups = self.clone();
         let owned_name = name.to_owned();
         let look_up = move || {
@@ -87,14 +87,14 @@ mod tests {
                 drop(gate.blocking_read());
                 Ok(vec![Ipv4Addr::LOCALHOST.into()])
             };
-            unconstrained(async move { lookups.find(&name, ask).await })
+            unconstrained(async move { lookups.resolve(&name, ask).await })
         };
-        for (names, turns_left) in [(1, AT_ONCE_MAX - 1), (2 * AT_ONCE_MAX, 0)] {
-            for number in 0..2 * AT_ONCE_MAX {
+        for (names, turns_left) in [(1, CONCURRENT_LOOKUPS_MAX - 1), (2 * CONCURRENT_LOOKUPS_MAX, 0)] {
+            for number in 0..2 * CONCURRENT_LOOKUPS_MAX {
                 assert_eq!(find((number % names).to_string()).now_or_never(), None);
             }
-            assert_eq!(lookups.turns.available_permits(), turns_left);
-            assert_eq!(lookups.running.lock().len(), AT_ONCE_MAX - turns_left);
+            assert_eq!(lookups.permits.available_permits(), turns_left);
+            assert_eq!(lookups.running.lock().len(), CONCURRENT_LOOKUPS_MAX - turns_left);
         }
         drop(closed);
         for name in ["0", "another"] {

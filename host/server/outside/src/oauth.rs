@@ -25,7 +25,7 @@ use telegraft_proto::internal::SecretScheme;
 use crate::{
     addresses::Reach,
     client::{Attempt, Client, Failure},
-    redaction::MARK,
+    redaction::REDACTION_MARK,
 };
 
 /// Time limit of each request for a token.
@@ -35,11 +35,11 @@ const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_mins(5);
 /// The longest lifetime that a server can give a token.
 const TOKEN_LIFETIME_MAX: Duration = Duration::from_hours(24);
 /// How long a failure answers all calls that need the token.
-const FAILURE_LIFE: Duration = Duration::from_secs(1);
+const FAILURE_CACHE_TIME: Duration = Duration::from_secs(1);
 /// Maximum length of a token, in bytes.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// The errors of RFC 6749, 5.2. No other text of a token server is shown.
-const ERRORS: [&str; 6] = [
+const OAUTH_ERRORS: [&str; 6] = [
     "invalid_request",
     "invalid_client",
     "invalid_grant",
@@ -49,7 +49,7 @@ const ERRORS: [&str; 6] = [
 ];
 
 /// How the token of one secret is fetched.
-pub struct Login {
+pub struct OAuthClient {
     /// The secret's name.
     name: String,
     /// The secret's ciphertext. As the key of the cache, it tells the secret from others, and from its own earlier
@@ -61,26 +61,26 @@ pub struct Login {
 }
 
 /// A token and how long it may be used, or the final refusal of a token server.
-type Outcome = Result<(String, Duration), Refusal>;
+type TokenResponse = Result<(String, Duration), TokenRefusal>;
 
-/// The status of a response without a token, and which of the [`ERRORS`] it has.
-struct Refusal(StatusCode, Option<&'static str>);
+/// The status of a response without a token, and which of the [`OAUTH_ERRORS`] it has.
+struct TokenRefusal(StatusCode, Option<&'static str>);
 
-impl Refusal {
+impl TokenRefusal {
     /// Whether the server may have missed the credentials. Servers say that in many ways, even with the status 200.
     fn may_concern_credentials(&self) -> bool {
         !self.0.is_redirection() && self.0 != StatusCode::NOT_FOUND && self.1 != Some("invalid_scope")
     }
 }
 
-impl Display for Refusal {
+impl Display for TokenRefusal {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(to, "{}", self.0)?;
         self.1.map_or(Ok(()), |error| write!(to, " ({error})"))
     }
 }
 
-impl Login {
+impl OAuthClient {
     /// Prepares the token requests of the secret `name`, whose encrypted form is `id` and whose value is `secret`.
     pub(crate) fn new(name: &str, id: Bytes, scheme: &SecretScheme, secret: &str, url: Url, reach: Reach) -> Self {
         let encoded = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
@@ -116,20 +116,20 @@ impl Login {
         Self { name: name.to_owned(), id, basic, in_body }
     }
 
-    fn told(&self, why: &dyn Display) -> String {
+    fn failure_message(&self, why: &dyn Display) -> String {
         format!("the secret {} has got no access token: {why}", self.name)
     }
 
     /// Returns a new token, and how long it may be used. `in_body` says whether the credentials are first tried in the
     /// body or in the header. It is flipped if only the other way works.
     async fn fetch(&self, client: &Client, in_body: &mut bool) -> Result<(String, Duration), Failure> {
-        let first = match self.ask(client, *in_body).await? {
+        let first = match self.request_token(client, *in_body).await? {
             Ok(token) => return Ok(token),
             Err(refusal) => refusal,
         };
         let mut why = format!("its token server answers {first}, without one");
         if first.may_concern_credentials() {
-            match self.ask(client, !*in_body).await? {
+            match self.request_token(client, !*in_body).await? {
                 Ok(token) => {
                     *in_body = !*in_body;
                     return Ok(token);
@@ -138,22 +138,23 @@ impl Login {
                 Err(second) => why = format!("{why}, and {second} to credentials in the body"),
             }
         }
-        Err(Failure::Refused(format!("{}; see `telegraft secret list`", self.told(&why))))
+        Err(Failure::Refused(format!("{}; see `telegraft secret list`", self.failure_message(&why))))
     }
 
     /// Sends one request for a token. The outer error is a failure to get an answer, or a temporary one such as a 503.
     /// The inner error is the server's refusal, after which the other way of sending the credentials may work.
-    async fn ask(&self, client: &Client, in_body: bool) -> Result<Outcome, Failure> {
+    async fn request_token(&self, client: &Client, in_body: bool) -> Result<TokenResponse, Failure> {
         let request = if in_body { &self.in_body } else { &self.basic };
         let response = client.send(request.clone()).await.map_err(|failure| match failure {
-            Failure::Refused(why) => Failure::Refused(self.told(&why)),
-            Failure::NotNow(why) => Failure::NotNow(self.told(&why)),
-            other => Failure::NotConnected(self.told(&other)),
+            Failure::Refused(why) => Failure::Refused(self.failure_message(&why)),
+            Failure::NotNow(why) => Failure::NotNow(self.failure_message(&why)),
+            other => Failure::NotConnected(self.failure_message(&other)),
         })?;
         let status = response.status;
         let answer = serde_json::from_slice::<Value>(&response.body).unwrap_or_default();
         let is_valid = |token: &&str| {
-            (MARK.len()..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic())
+            (REDACTION_MARK.len()..=TOKEN_BYTES_MAX).contains(&token.len())
+                && token.bytes().all(|byte| byte.is_ascii_graphic())
         };
         if status.is_success()
             && let Some(token) = answer["access_token"].as_str().filter(is_valid)
@@ -166,9 +167,11 @@ impl Login {
             };
             return Ok(Ok((token.to_owned(), lifetime)));
         }
-        let refusal = Refusal(status, ERRORS.into_iter().find(|error| answer["error"] == *error));
+        let refusal = TokenRefusal(status, OAUTH_ERRORS.into_iter().find(|error| answer["error"] == *error));
         if status.is_server_error() || matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT) {
-            return Err(Failure::NotConnected(self.told(&format!("its token server answers {refusal}, without one"))));
+            return Err(Failure::NotConnected(
+                self.failure_message(&format!("its token server answers {refusal}, without one")),
+            ));
         }
         Ok(Err(refusal))
     }
@@ -176,33 +179,33 @@ impl Login {
 
 /// What a host knows of a secret's token server.
 #[derive(Default)]
-struct Known {
+struct TokenCacheEntry {
     /// What it has last answered, and until when that is used.
     last: Option<(Result<String, Failure>, Instant)>,
     /// Whether it has last taken the credentials in the body.
     in_body: bool,
 }
 
-type Answer = tokio::sync::Mutex<Known>;
+type LockedCacheEntry = tokio::sync::Mutex<TokenCacheEntry>;
 
 /// The tokens of a host.
 #[derive(Default)]
-pub struct Tokens(Mutex<HashMap<Bytes, Arc<Answer>>>);
+pub struct TokenCache(Mutex<HashMap<Bytes, Arc<LockedCacheEntry>>>);
 
-impl Tokens {
+impl TokenCache {
     /// A token that is not among the `refused` ones. Calls that need the same token share one request. Also returns
     /// whether it was fetched for this call.
     pub(crate) async fn get(
         &self,
         client: &Client,
-        login: &Login,
+        login: &OAuthClient,
         refused: &[String],
     ) -> Result<(String, bool), Failure> {
         let entry = {
             let mut entries = self.0.lock();
             // Expired entries are removed only when the map would otherwise grow.
             if entries.len() == entries.capacity() {
-                let has_expired = |entry: &Answer| {
+                let has_expired = |entry: &LockedCacheEntry| {
                     entry
                         .try_lock()
                         .is_ok_and(|entry| entry.last.as_ref().is_none_or(|(_, until)| *until <= Instant::now()))
@@ -220,7 +223,7 @@ impl Tokens {
             return cached.clone().map(|token| (token, false));
         }
         let fetched = login.fetch(client, &mut entry.in_body).await;
-        let lifetime = fetched.as_ref().map_or(FAILURE_LIFE, |(_, lifetime)| *lifetime);
+        let lifetime = fetched.as_ref().map_or(FAILURE_CACHE_TIME, |(_, lifetime)| *lifetime);
         let fetched = fetched.map(|(token, _)| token);
         entry.last = Some((fetched.clone(), Instant::now() + lifetime));
         fetched.map(|token| (token, true))

@@ -15,10 +15,10 @@ use memchr::{memchr, memmem};
 use crate::client::{Failure, Response};
 
 /// Takes the place of a secret. No secret is shorter, so a response never grows.
-pub const MARK: &str = "[secret]";
+pub const REDACTION_MARK: &str = "[secret]";
 
 /// Minimum length of a secret, in bytes.
-const SECRET_BYTES_MIN: usize = MARK.len();
+const SECRET_BYTES_MIN: usize = REDACTION_MARK.len();
 /// Maximum length of a secret, in bytes. Servers accept headers of about 8 KiB.
 pub const SECRET_BYTES_MAX: usize = 8 << 10;
 
@@ -39,17 +39,17 @@ pub fn check_secret(value: &str) -> Result<(), String> {
 }
 
 /// How often a text may have been escaped.
-const DEPTH_MAX: u32 = 2;
+const ESCAPE_DEPTH_MAX: u32 = 2;
 
 /// Reads the escape of an ASCII character, from what follows its first byte. Returns the character, and how many bytes
 /// it has read.
 type Escape = fn(&[u8]) -> Option<(u8, usize)>;
 
 const ESCAPES: [(u8, Escape); 5] =
-    [(b'\\', in_json), (b'%', in_url), (b'&', in_html), (b'\n', line_break), (b'\r', line_break)];
+    [(b'\\', json_escape), (b'%', url_escape), (b'&', html_escape), (b'\n', line_break), (b'\r', line_break)];
 
 /// What services want as the password if the key is the user.
-const PLACEHOLDERS: [&str; 2] = ["api_token", "x-oauth-basic"];
+const PLACEHOLDER_PASSWORDS: [&str; 2] = ["api_token", "x-oauth-basic"];
 
 /// The byte strings to search a response for: the request's secrets, and their forms in encodings that change every
 /// character, such as base64. All are in lowercase, because the search ignores case.
@@ -66,20 +66,20 @@ impl Redaction {
         let decoded = STANDARD.decode(secret).ok().and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         if let Some((user, password)) = decoded.split_once(':') {
             self.add_forms(&decoded);
-            self.add_forms(if password.len() < MARK.len() || PLACEHOLDERS.contains(&password) {
+            self.add_forms(if password.len() < REDACTION_MARK.len() || PLACEHOLDER_PASSWORDS.contains(&password) {
                 user
             } else {
                 password
             });
         }
-        self.0.retain(|form| form.len() >= MARK.len());
+        self.0.retain(|form| form.len() >= REDACTION_MARK.len());
         self.0.sort_unstable();
         self.0.dedup();
     }
 
     /// Adds a text as it is, with `+` for spaces, in hexadecimal, in UTF-16 and in base64.
     fn add_forms(&mut self, secret: &str) {
-        if secret.len() < MARK.len() {
+        if secret.len() < REDACTION_MARK.len() {
             return;
         }
         let hexadecimal = secret.bytes().map(|byte| format!("{byte:02x}")).collect();
@@ -101,16 +101,16 @@ impl Redaction {
 
     /// Removes the secrets from the outcome of an attempt. A large body takes milliseconds.
     pub fn apply(&self, outcome: Result<Response, Failure>) -> Result<Response, Failure> {
-        let text = |text: &str| String::from_utf8_lossy(&self.bytes(text.as_bytes())).into_owned();
+        let text = |text: &str| String::from_utf8_lossy(&self.redact_bytes(text.as_bytes())).into_owned();
         match outcome {
             Ok(response) if !self.is_empty() => {
                 let headers = response.headers.iter().map(|(name, value)| (text(name), text(value))).collect();
                 // A body that could not be decompressed cannot be searched, so all of it is replaced. If it is valid
                 // UTF-8, it is plain text with a wrong `Content-Encoding`.
-                let body = if response.is_packed() && str::from_utf8(&response.body).is_err() {
-                    MARK.into()
+                let body = if response.is_compressed() && str::from_utf8(&response.body).is_err() {
+                    REDACTION_MARK.into()
                 } else {
-                    self.bytes(&response.body)
+                    self.redact_bytes(&response.body)
                 };
                 Ok(Response { headers, body: body.into(), ..response })
             }
@@ -119,16 +119,16 @@ impl Redaction {
         }
     }
 
-    /// Replaces each occurrence of a secret with [`MARK`]. Occurrences that overlap get one mark together.
-    fn bytes(&self, text: &[u8]) -> Vec<u8> {
+    /// Replaces each occurrence of a secret with [`REDACTION_MARK`]. Occurrences that overlap get one mark together.
+    fn redact_bytes(&self, text: &[u8]) -> Vec<u8> {
         let mut matches = Vec::new();
-        self.find(&text.to_ascii_lowercase(), &|at| at, DEPTH_MAX, &mut matches);
+        self.find(&text.to_ascii_lowercase(), &|at| at, ESCAPE_DEPTH_MAX, &mut matches);
         matches.sort_unstable_by_key(|range| range.start);
         let mut redacted = Vec::with_capacity(text.len());
         let mut copied_up_to = 0;
         for Range { start, end } in matches {
             if let Some(before) = text.get(copied_up_to..start) {
-                redacted.extend([before, MARK.as_bytes()].concat());
+                redacted.extend([before, REDACTION_MARK.as_bytes()].concat());
             }
             copied_up_to = copied_up_to.max(end);
         }
@@ -188,16 +188,16 @@ fn unescape(mut rest: &[u8], first: u8, escape: Escape) -> (Vec<u8>, Vec<EscapeS
     (plain, shifts)
 }
 
-fn number(digits: &[u8], radix: u32) -> Option<u8> {
+fn parse_byte(digits: &[u8], radix: u32) -> Option<u8> {
     u8::from_str_radix(str::from_utf8(digits).ok().filter(|digits| !digits.starts_with('+'))?, radix).ok()
 }
 
 /// Reads an escape after a backslash, as in JSON, JavaScript and Python. `\n` before a letter or digit counts as a line
 /// break in base64, so it yields that next character.
-fn in_json(rest: &[u8]) -> Option<(u8, usize)> {
+fn json_escape(rest: &[u8]) -> Option<(u8, usize)> {
     match rest.split_first()? {
-        (b'u', digits) => Some((number(digits.get(..4)?, 16)?, 5)),
-        (b'x', digits) => Some((number(digits.get(..2)?, 16)?, 3)),
+        (b'u', digits) => Some((parse_byte(digits.get(..4)?, 16)?, 5)),
+        (b'x', digits) => Some((parse_byte(digits.get(..2)?, 16)?, 3)),
         (b'n', [next, ..]) if next.is_ascii_alphanumeric() => Some((*next, 2)),
         (byte, _) => byte.is_ascii_punctuation().then_some((*byte, 1)),
     }
@@ -210,16 +210,16 @@ fn line_break(rest: &[u8]) -> Option<(u8, usize)> {
 }
 
 /// Reads the two hexadecimal digits after a `%`.
-fn in_url(rest: &[u8]) -> Option<(u8, usize)> {
-    Some((number(rest.get(..2)?, 16)?, 2))
+fn url_escape(rest: &[u8]) -> Option<(u8, usize)> {
+    Some((parse_byte(rest.get(..2)?, 16)?, 2))
 }
 
 /// Reads a character reference after a `&`, such as `#x2f;` or `amp;`.
-fn in_html(rest: &[u8]) -> Option<(u8, usize)> {
+fn html_escape(rest: &[u8]) -> Option<(u8, usize)> {
     let end = rest.iter().take(10).position(|byte| *byte == b';')?;
     let byte = match &rest[..end] {
-        [b'#', b'x', digits @ ..] => number(digits, 16)?,
-        [b'#', digits @ ..] => number(digits, 10)?,
+        [b'#', b'x', digits @ ..] => parse_byte(digits, 16)?,
+        [b'#', digits @ ..] => parse_byte(digits, 10)?,
         b"amp" => b'&',
         b"lt" => b'<',
         b"gt" => b'>',
@@ -255,7 +255,7 @@ mod tests {
     fn redacted(secret: &str, text: &str) -> String {
         let mut redaction = Redaction::default();
         redaction.add(secret);
-        String::from_utf8(redaction.bytes(text.as_bytes())).unwrap()
+        String::from_utf8(redaction.redact_bytes(text.as_bytes())).unwrap()
     }
 
     #[test]
@@ -280,7 +280,7 @@ mod tests {
     fn base64_is_found_at_each_offset_and_so_is_the_password_of_basic_authentication() {
         for before in ["", "a", "ab"] {
             let left = redacted("sk_live_0123456789", &STANDARD.encode(format!("{before}sk_live_0123456789!")));
-            assert!(left.contains(MARK) && left.len() <= MARK.len() + 8, "{left}");
+            assert!(left.contains(REDACTION_MARK) && left.len() <= REDACTION_MARK.len() + 8, "{left}");
         }
         assert_eq!(
             redacted(&STANDARD.encode("customer1:hunter2hunter2"), "customer1, hunter2hunter2"),
@@ -302,11 +302,11 @@ mod tests {
         for text in
             [utf16, lines.replace("\r\n", "\\n").into(), lines.into(), url.into(), Vec::from("the-key-as-a-user")]
         {
-            assert!(memmem::find(&redaction.bytes(&text), MARK.as_bytes()).is_some(), "{text:?}");
+            assert!(memmem::find(&redaction.redact_bytes(&text), REDACTION_MARK.as_bytes()).is_some(), "{text:?}");
         }
         let headers = vec![("content-encoding".to_owned(), "br".to_owned())];
         let packed =
             Response { status: http::StatusCode::OK, headers, body: vec![0x8b, 0xff].into(), retry_after: None };
-        assert_eq!(redaction.apply(Ok(packed)).unwrap().body, MARK);
+        assert_eq!(redaction.apply(Ok(packed)).unwrap().body, REDACTION_MARK);
     }
 }

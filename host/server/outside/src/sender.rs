@@ -1,5 +1,5 @@
 //! The one sender of what machines send by HTTP: the calls of modules, and webhooks. It limits the requests of all
-//! machines of this host, and reports how an attempt has ended. [`Retries`](telegraft_machine::Retries) decides what
+//! machines of this host, and reports how an attempt has ended. [`RetryState`](telegraft_machine::RetryState) decides what
 //! follows.
 
 use std::{
@@ -15,9 +15,9 @@ use telegraft_proto::v1::{HttpHeader, HttpResponse};
 use telegraft_server_base::telemetry::histogram::micros;
 
 use crate::{
-    client::{Client, Failure, Response, SMALL_BYTES},
-    guarded::Allowed,
-    oauth::Tokens,
+    client::{Client, Failure, Response, SMALL_BODY_BYTES},
+    guarded::AllowedRequest,
+    oauth::TokenCache,
     shares::{Share, Shares},
 };
 
@@ -28,17 +28,17 @@ const DESTINATION_IN_FLIGHT_MAX: u64 = 128;
 /// Sends the requests of all machines.
 pub struct Sender {
     client: Client,
-    tokens: Tokens,
-    turns: Arc<Shares>,
+    tokens: TokenCache,
+    in_flight: Arc<Shares>,
     destinations: Mutex<HashMap<String, Weak<Shares>>>,
     /// The memory for large bodies. Requests and responses have separate budgets, so that a request that is in flight
     /// never waits for memory that unsent requests hold.
-    requests: Arc<Shares>,
-    responses: Arc<Shares>,
+    request_bytes: Arc<Shares>,
+    response_bytes: Arc<Shares>,
 }
 
 /// The right to have one request in flight.
-pub struct Turn {
+pub struct SendPermit {
     machine: Arc<str>,
     _shares: [Option<Share>; 3],
 }
@@ -51,32 +51,33 @@ impl Default for Sender {
         Self {
             client,
             tokens,
-            turns: Shares::of_turns(IN_FLIGHT_MAX),
+            in_flight: Shares::of_slots(IN_FLIGHT_MAX),
             destinations,
-            requests: bytes(),
-            responses: bytes(),
+            request_bytes: bytes(),
+            response_bytes: bytes(),
         }
     }
 }
 
 impl Sender {
     /// Waits until a machine may send a body of so many bytes to a destination.
-    pub async fn turn(&self, machine: Arc<str>, destination: &str, body_bytes: u64) -> Turn {
+    pub async fn acquire_permit(&self, machine: Arc<str>, destination: &str, body_bytes: u64) -> SendPermit {
         // The destination's slot comes first, so that requests that queue for a slow server hold nothing that requests
         // to other servers need.
-        let destination_slot = self.turns_of(destination).take(&machine, 1).await;
-        let body = if body_bytes > SMALL_BYTES { self.requests.take(&machine, body_bytes).await } else { None };
-        Turn { _shares: [destination_slot, body, self.turns.take(&machine, 1).await], machine }
+        let destination_slot = self.destination_slots(destination).take(&machine, 1).await;
+        let body =
+            if body_bytes > SMALL_BODY_BYTES { self.request_bytes.take(&machine, body_bytes).await } else { None };
+        SendPermit { _shares: [destination_slot, body, self.in_flight.take(&machine, 1).await], machine }
     }
 
     /// The slots of one destination. They exist only while a request holds or awaits one.
-    fn turns_of(&self, destination: &str) -> Arc<Shares> {
+    fn destination_slots(&self, destination: &str) -> Arc<Shares> {
         let mut destinations = self.destinations.lock();
         destinations.get(destination).and_then(Weak::upgrade).unwrap_or_else(|| {
             if destinations.len() == destinations.capacity() {
                 destinations.retain(|_, turns| turns.strong_count() > 0);
             }
-            let turns = Shares::of_turns(DESTINATION_IN_FLIGHT_MAX);
+            let turns = Shares::of_slots(DESTINATION_IN_FLIGHT_MAX);
             destinations.insert(destination.to_owned(), Arc::downgrade(&turns));
             turns
         })
@@ -84,12 +85,12 @@ impl Sender {
 
     /// Makes one attempt of a request. If the guard has refused the request, reports that as the attempt's end. A large
     /// response comes with its share of memory, which counts until it is dropped.
-    pub async fn send(&self, permit: Turn, request: Result<Allowed, Failure>) -> (Attempt, Option<Share>) {
+    pub async fn send(&self, permit: SendPermit, request: Result<AllowedRequest, Failure>) -> (Attempt, Option<Share>) {
         let memory = Mutex::new(None);
         let reserve_memory = |bytes| {
             // The request may be repeated with a new access token. Free the first response's memory before waiting.
             *memory.lock() = None;
-            let responses = &self.responses;
+            let responses = &self.response_bytes;
             let machine = &permit.machine;
             let memory = &memory;
             async move {
@@ -101,11 +102,11 @@ impl Sender {
             Ok(request) => request.send(&self.client, &self.tokens, reserve_memory).await,
             Err(failure) => Err(failure),
         };
-        (attempt(outcome), memory.lock().take())
+        (to_attempt(outcome), memory.lock().take())
     }
 }
 
-fn attempt(outcome: Result<Response, Failure>) -> Attempt {
+fn to_attempt(outcome: Result<Response, Failure>) -> Attempt {
     let failure = match outcome {
         Ok(Response { status, headers, body, retry_after }) => {
             let headers = headers.into_iter().map(|(name, value)| HttpHeader { name, value }).collect();
@@ -134,7 +135,9 @@ mod tests {
     #[test]
     fn slow_machines_leave_another_one_turns_with_their_servers_and_with_others() {
         let sender = Sender::default();
-        let take = |machine: &str, server| sender.turn(machine.into(), &format!("http://{server}"), 0).now_or_never();
+        let take = |machine: &str, server| {
+            sender.acquire_permit(machine.into(), &format!("http://{server}"), 0).now_or_never()
+        };
         let all =
             |machine| (0..8).flat_map(|server| std::iter::from_fn(move || take(machine, server))).collect::<Vec<_>>();
         let slow = ["a", "b"].map(all);

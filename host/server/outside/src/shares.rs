@@ -39,19 +39,19 @@ struct State {
     prefixes: HashMap<String, u64>,
     waiting: HashMap<Arc<str>, VecDeque<Waiter>>,
     /// The machines that wait, in the order of their turns.
-    order: VecDeque<Arc<str>>,
+    round_robin: VecDeque<Arc<str>>,
 }
 
 /// What a machine has taken. It is returned on drop.
 pub struct Share {
-    of: Arc<Shares>,
+    pool: Arc<Shares>,
     machine: Arc<str>,
     amount: u64,
 }
 
 impl State {
     /// Applies `update` to the total in use, and to what the machine and its prefix hold.
-    fn change(&mut self, machine: &str, update: impl Fn(u64) -> u64) {
+    fn update_holdings(&mut self, machine: &str, update: impl Fn(u64) -> u64) {
         self.used = update(self.used);
         for (holdings, name) in [(&mut self.machines, machine), (&mut self.prefixes, first_prefix(machine))] {
             match update(holdings.get(name).copied().unwrap_or(0)) {
@@ -64,7 +64,7 @@ impl State {
 
 impl Shares {
     /// So many turns.
-    pub fn of_turns(limit: u64) -> Arc<Self> {
+    pub fn of_slots(limit: u64) -> Arc<Self> {
         Arc::new(Self { limit, unit: 1, holder: None, state: Mutex::default() })
     }
 
@@ -82,7 +82,7 @@ impl Shares {
                 if let Some(share) = self.try_take(&mut state, machine, amount) {
                     return Some(share);
                 }
-                state.order.push_back(machine.clone());
+                state.round_robin.push_back(machine.clone());
             }
             let (sender, receiver) = oneshot::channel();
             state.waiting.entry(machine.clone()).or_default().push_back((amount, sender));
@@ -101,9 +101,9 @@ impl Shares {
         if (self.limit - state.used).min(offered) < amount + steps * self.limit / STEPS {
             return None;
         }
-        state.change(machine, |held| held + amount);
+        state.update_holdings(machine, |held| held + amount);
         self.holder.inspect(|holder| HOST.count(*holder, amount));
-        Some(Share { of: self.clone(), machine: machine.clone(), amount })
+        Some(Share { pool: self.clone(), machine: machine.clone(), amount })
     }
 
     /// Returns `amount`, and hands it on to waiting machines, one request of each in turn.
@@ -112,12 +112,12 @@ impl Shares {
         let mut state = self.state.lock();
         let mut grants = Vec::new();
         let mut ungranted = amount;
-        state.change(machine, |held| held - amount);
+        state.update_holdings(machine, |held| held - amount);
         let mut skipped_machines = 0;
         // Stops when as much was granted as was released, or when a whole round of machines could take nothing.
         while ungranted > 0
-            && skipped_machines < state.order.len()
-            && let Some(next) = state.order.pop_front()
+            && skipped_machines < state.round_robin.len()
+            && let Some(next) = state.round_robin.pop_front()
         {
             let mut queue = state.waiting.remove(&next).unwrap_or_default();
             while queue.pop_front_if(|(_, sender)| sender.is_closed()).is_some() {}
@@ -130,7 +130,7 @@ impl Shares {
             }
             if !queue.is_empty() {
                 state.waiting.insert(next.clone(), queue);
-                state.order.push_back(next);
+                state.round_robin.push_back(next);
             }
         }
         // Unlock first: if a waiter is gone, its share is dropped here, and that takes the lock again.
@@ -148,7 +148,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.of.release(&self.machine, self.amount);
+        self.pool.release(&self.machine, self.amount);
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn slow_machines_and_a_whole_prefix_of_them_leave_turns_for_others() {
-        let shares = Shares::of_turns(512);
+        let shares = Shares::of_slots(512);
         let slow = ["a/1", "a/2", "a/3"].map(|machine| take_all(&shares, machine));
         assert_eq!(slow.each_ref().map(Vec::len), [384, 6, 6]);
         let more: Vec<_> = (4..1_000).flat_map(|number| take_all(&shares, &format!("a/{number}"))).collect();
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn machines_that_wait_take_turns_and_one_that_gave_up_is_passed_over() {
-        let shares = Shares::of_turns(2);
+        let shares = Shares::of_slots(2);
         let names = ["a", "b", "c", "d", "e"].map(Arc::<str>::from);
         let [a, b, c, d, e] = names.each_ref();
         let mut held = [a, b].map(|machine| shares.take(machine, 1).now_or_never().flatten());

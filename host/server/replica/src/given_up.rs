@@ -1,5 +1,5 @@
 //! What this host still knows of the replicas that it has given up, because the directory has placed their machines on
-//! other hosts: their promises, which a new replica must keep if the machine returns ([`Promised`]).
+//! other hosts: their promises, which a new replica must keep if the machine returns ([`ReplicaPromises`]).
 //!
 //! Each group has a file in the folder `given-up` of the data folder.
 
@@ -7,7 +7,7 @@ use std::{fs, io, path::Path};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use telegraft_node::Promised;
+use telegraft_node::ReplicaPromises;
 use telegraft_ports::LogReader;
 use telegraft_raft::{Index, Term};
 use telegraft_server_base::disk::files::replace_file;
@@ -17,7 +17,7 @@ pub const FOLDER: &str = "given-up";
 
 /// The promises of a replica that was given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GivenUp {
+pub struct RemovedReplica {
     /// The newest term in which the replica may have voted.
     pub term: Term,
     /// Term of the last entry in its log.
@@ -28,17 +28,18 @@ pub struct GivenUp {
     pub is_removed: bool,
 }
 
-impl GivenUp {
+impl RemovedReplica {
     /// The promises of the replica with this log, which no longer runs, and those of an `earlier` one that it had not
     /// caught up with.
-    pub fn of(log: &impl LogReader, earlier: Option<Self>) -> anyhow::Result<Self> {
-        let Promised { term, last_entry: (log_term, log_index) } = Promised::of(log, earlier.map(Self::promised))?;
+    pub fn from_log(log: &impl LogReader, earlier: Option<Self>) -> anyhow::Result<Self> {
+        let ReplicaPromises { term, last_entry: (log_term, log_index) } =
+            ReplicaPromises::from_log(log, earlier.map(Self::promised))?;
         Ok(Self { term, log_term, log_index, is_removed: false })
     }
 
     /// The promises, as a node takes them.
-    pub fn promised(self) -> Promised {
-        Promised { term: self.term, last_entry: (self.log_term, self.log_index) }
+    pub fn promised(self) -> ReplicaPromises {
+        ReplicaPromises { term: self.term, last_entry: (self.log_term, self.log_index) }
     }
 
     /// Reads the promises that this host made in a group. `None` if it has given up no replica of it.
@@ -80,7 +81,7 @@ pub fn forget(data_dir: &Path, group: u64) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use telegraft_ports::{ConfAt, LogWrite, LogWriter as _};
+    use telegraft_ports::{IndexedConfState, LogWrite, LogWriter as _};
     use telegraft_raft::{Entry, EntryKind, HardState};
 
     use super::*;
@@ -89,29 +90,32 @@ mod tests {
     fn promises_are_kept_until_the_group_is_gone() {
         let (store, mut writer) = telegraft_log::memory();
         let log = store.group(7);
-        let nothing = GivenUp { term: 0, log_term: 0, log_index: 0, is_removed: false };
-        assert_eq!(GivenUp::of(&log, None).unwrap(), nothing);
+        let nothing = RemovedReplica { term: 0, log_term: 0, log_index: 0, is_removed: false };
+        assert_eq!(RemovedReplica::from_log(&log, None).unwrap(), nothing);
         let entries = (1..=2).map(|index| Entry { term: 3, index, kind: EntryKind::Normal, data: Bytes::new() });
         let write = LogWrite {
             group: 7,
             hard_state: Some(HardState { term: 5, vote: 2, commit: 1 }),
             entries: entries.collect(),
-            conf_state: Some(ConfAt::default()),
+            conf_state: Some(IndexedConfState::default()),
             must_sync: true,
             ..LogWrite::default()
         };
         writer.write(&[write]).unwrap();
-        let given_up = GivenUp::of(&log, Some(nothing)).unwrap();
-        assert_eq!(given_up, GivenUp { term: 5, log_term: 3, log_index: 2, is_removed: false });
-        let more = GivenUp { term: 4, log_term: 3, log_index: 9, is_removed: true };
-        assert_eq!(GivenUp::of(&log, Some(more)).unwrap(), GivenUp { log_index: 9, ..given_up });
+        let given_up = RemovedReplica::from_log(&log, Some(nothing)).unwrap();
+        assert_eq!(given_up, RemovedReplica { term: 5, log_term: 3, log_index: 2, is_removed: false });
+        let more = RemovedReplica { term: 4, log_term: 3, log_index: 9, is_removed: true };
+        assert_eq!(RemovedReplica::from_log(&log, Some(more)).unwrap(), RemovedReplica { log_index: 9, ..given_up });
 
         let data_dir = tempfile::tempdir().unwrap();
-        assert_eq!(GivenUp::read(data_dir.path(), 7).unwrap(), None);
+        assert_eq!(RemovedReplica::read(data_dir.path(), 7).unwrap(), None);
         given_up.write(data_dir.path(), 7).unwrap();
-        assert_eq!((GivenUp::read(data_dir.path(), 7).unwrap(), groups(data_dir.path())), (Some(given_up), vec![7]));
+        assert_eq!(
+            (RemovedReplica::read(data_dir.path(), 7).unwrap(), groups(data_dir.path())),
+            (Some(given_up), vec![7])
+        );
         fs::write(data_dir.path().join(FOLDER).join("7"), "{").unwrap();
-        assert!(GivenUp::read(data_dir.path(), 7).is_err());
+        assert!(RemovedReplica::read(data_dir.path(), 7).is_err());
         forget(data_dir.path(), 7);
         assert!(groups(data_dir.path()).is_empty());
     }

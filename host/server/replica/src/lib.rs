@@ -38,7 +38,7 @@ use std::{sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use telegraft_directory::{DIRECTORY_GROUP, first_leader};
-use telegraft_node::{Beginning, Node};
+use telegraft_node::{Node, StartContext};
 use telegraft_ports::{LogReader, Machine};
 use telegraft_proto::internal::Resumption;
 use telegraft_raft::{Config, Index, NodeId, Raft};
@@ -53,27 +53,27 @@ use telegraft_server_member::host::state::HostState;
 use tokio::{sync::mpsc, task::AbortHandle};
 
 use self::{
-    given_up::GivenUp,
+    given_up::RemovedReplica,
     group::{
-        damage::Damage,
+        damage::DamageTracker,
         groups::Groups,
         inbox::{NodeHandle, Waiter},
-        moves::Moves,
+        moves::MoveLimiter,
         state::GroupState,
     },
     integrity::{
         checkpoints, damaged_log,
-        forks::{self, Forks},
+        forks::{self, ForkDetector},
     },
     process::crashes::Crashes,
-    routing::{forward::Forward, halts, reads::until_linearizable, writes::Writes},
-    tasks::{Parts, Pools, Tasks, log::LogThread, observers::Observers, open::OpenMachines, reader::GroupReader},
-    transfer::Transfers,
+    routing::{forward::Forwarder, halts, reads::until_linearizable, writes::WriteRouter},
+    tasks::{Pools, TaskParts, Tasks, log::LogThread, observers::Observers, open::OpenMachines, reader::GroupReader},
+    transfer::LeadershipTransfers,
 };
 
 /// The parts that all groups of this host share. Cheap to clone.
 #[derive(Clone)]
-pub struct Shared {
+pub struct ReplicaServices {
     /// This host.
     pub host: Arc<HostState>,
     /// Routes peers' messages to the groups.
@@ -83,15 +83,15 @@ pub struct Shared {
     /// The threads that run the nodes and the machines.
     pub pools: Pools,
     /// Forwards writes to their leaders.
-    pub forward: Forward,
+    pub forward: Forwarder,
     /// Receives faults that stop the host.
     pub faults: Faults,
     /// The crashes of this host's earlier processes.
     pub crashes: Arc<Crashes>,
     /// The damage that was found in this host's data.
-    pub damage: Arc<Damage>,
+    pub damage: Arc<DamageTracker>,
     /// The groups that this host leads, and in which a new voter is catching up.
-    pub moves: Arc<Moves>,
+    pub moves: Arc<MoveLimiter>,
 }
 
 /// What a replica starts from, apart from its log and its machine.
@@ -101,7 +101,7 @@ pub struct ReplicaSetup<'a> {
     /// The voters with which the group was created.
     pub first_voters: &'a [NodeId],
     /// The promises of an earlier replica of the group on this host.
-    pub given_up: Option<GivenUp>,
+    pub given_up: Option<RemovedReplica>,
     /// An operator's orders to resume the machine after crashes.
     pub resumption: Option<Resumption>,
 }
@@ -120,11 +120,11 @@ pub struct Replica {
     /// Sends inputs to the group's node.
     pub node: NodeHandle,
     /// Submits writes to the group.
-    pub writes: Writes,
+    pub writes: WriteRouter,
     /// Transfers the group's leadership.
-    pub transfers: Transfers,
+    pub transfers: LeadershipTransfers,
     /// Compares the group's log with those of the other hosts.
-    pub forks: Forks,
+    pub forks: ForkDetector,
     /// The callbacks that run after each change of the machine.
     pub observers: Observers,
     /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
@@ -143,19 +143,20 @@ impl Replica {
     ///
     /// Fails if log and machine do not belong together, or if the system lacks a resource.
     pub fn start<S: LogReader>(
-        shared: &Shared,
+        shared: &ReplicaServices,
         setup: ReplicaSetup<'_>,
         reader: S,
         mut machine: Box<dyn Machine>,
     ) -> anyhow::Result<Self> {
         let ReplicaSetup { group_id: id, first_voters, given_up, resumption } = setup;
-        let Shared { host, groups, log, pools, forward, faults, damage, moves, .. } = shared;
+        let ReplicaServices { host, groups, log, pools, forward, faults, damage, moves, .. } = shared;
         let applied = machine.applied_index();
-        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default(), damage.clone());
-        let promised = given_up.map(GivenUp::promised);
-        let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
-        start::prepare_log(&reader, beginning.clone(), &mut |write| log.write_now(&group, write))?;
-        if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
+        let group = GroupState::with_resumption(id, applied, resumption.unwrap_or_default(), damage.clone());
+        let promised = given_up.map(RemovedReplica::promised);
+        let beginning =
+            StartContext { first_voters, applied, restored_from: machine.restored_from(), promises: promised };
+        start::prepare_log(&reader, beginning.clone(), &mut |write| log.write_and_wait(&group, write))?;
+        if let Some(why) = forks::recorded_fork(&host.settings.data_dir, id)? {
             group.status.halt_forked(why);
         }
         damaged_log::check_if_recorded(host, &group, &reader);
@@ -168,15 +169,15 @@ impl Replica {
         let node = new_node(host, &group, reader, beginning, is_new)?;
         let (proposals, proposed) = mpsc::channel(checkpoints::PROPOSALS_MAX);
         let place = match id {
-            DIRECTORY_GROUP => Some(OpenMachines::outside(&group)),
-            _ => pools.open.try_enter(&group),
+            DIRECTORY_GROUP => Some(OpenMachines::unlimited_slot(&group)),
+            _ => pools.open_machines.try_acquire(&group),
         };
         // Too many machines are open. This one opens its files again when it has work.
         if place.is_none() {
             machine.close()?;
         }
         let observers = Observers::default();
-        let parts = Parts {
+        let parts = TaskParts {
             node,
             log: log.clone(),
             machine,
@@ -188,10 +189,10 @@ impl Replica {
         let (running, node) = Tasks::start(parts, pools, host.clone(), group.clone());
         groups.add(id, node.clone());
 
-        let writes = Writes::new(host.clone(), group.clone(), node.clone(), forward.clone());
-        let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
-        let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
-        let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
+        let writes = WriteRouter::new(host.clone(), group.clone(), node.clone(), forward.clone());
+        let transfers = LeadershipTransfers::new(host.clone(), group.clone(), node.clone());
+        let forks = ForkDetector::new(host.clone(), group.clone(), log_reader.clone());
+        let proposals = checkpoints::submit_proposals(host.clone(), writes.clone(), proposed);
         let follow =
             members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone(), moves.clone());
         // Each group has these tasks, which almost always wait. They box their rare work, so that their futures are
@@ -199,8 +200,8 @@ impl Replica {
         let tasks = vec![
             spawn_task("proposals", faults.clone(), proposals),
             spawn_task("members", faults.clone(), follow),
-            spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
-            spawn_task("halts", faults.clone(), halts::announce(host.clone(), group.clone())),
+            spawn_task("unfit", faults.clone(), transfers.clone().transfer_while_unfit()),
+            spawn_task("halts", faults.clone(), halts::announce_halts(host.clone(), group.clone())),
             spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
         ];
         let behind_until = given_up.map_or(0, |old| old.log_index);
@@ -216,7 +217,7 @@ impl Replica {
 
     /// Whether this host, whose id is `own_id`, is a voter of the group, and so has nearly all entries. A replica that
     /// has returned to this host counts only once it has caught up with the earlier one.
-    pub fn votes(&self, own_id: NodeId) -> bool {
+    pub fn is_voter(&self, own_id: NodeId) -> bool {
         self.group.applied_index() >= self.behind_until && self.group.members().voters.contains(&own_id)
     }
 
@@ -233,7 +234,7 @@ impl Replica {
     }
 
     /// Has all entries of the log read in the background, and the replica quarantined if one is damaged.
-    pub fn check_log(&self, shared: &Shared) {
+    pub fn check_log(&self, shared: &ReplicaServices) {
         let check = damaged_log::check_later(shared.host.clone(), self.group.clone(), self.log_reader.clone());
         self.add_task(spawn_task("log's check", shared.faults.clone(), check));
     }
@@ -266,7 +267,7 @@ fn new_node<S: LogReader>(
     host: &HostState,
     group: &Arc<GroupState>,
     reader: S,
-    Beginning { first_voters, applied, promised, .. }: Beginning<'_>,
+    StartContext { first_voters, applied, promises: promised, .. }: StartContext<'_>,
     is_new: bool,
 ) -> anyhow::Result<Node<GroupReader<S>, Waiter>> {
     let conf_index = reader.conf_index();
@@ -282,6 +283,6 @@ fn new_node<S: LogReader>(
     }
     let mut node = Node::new(raft, conf_index, start::node_config(&host.settings));
     // Writes that are further apart would each find the group quiescent anyway.
-    node.take_writes_as_lone_after(host.settings.raft.tick * ticks::quiesce_after_ticks(&host.settings.raft));
+    node.set_lone_write_pause(host.settings.raft.tick * ticks::quiesce_after_ticks(&host.settings.raft));
     Ok(node)
 }

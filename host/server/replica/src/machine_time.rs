@@ -12,17 +12,17 @@ use tokio::sync::watch;
 const AHEAD_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum time between two comparisons.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far the machine's time is ahead of this host's clock; zero if it is not ahead.
-pub fn ahead(machine: &MachineReader) -> Duration {
+pub fn time_ahead(machine: &MachineReader) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Duration::from_micros(machine.time_us()).saturating_sub(now)
 }
 
 /// Describes the problem if the clocks differ too much, and what to do.
-pub fn trouble(machine: &MachineReader) -> Option<String> {
-    let ahead = ahead(machine);
+pub fn describe_skew(machine: &MachineReader) -> Option<String> {
+    let ahead = time_ahead(machine);
     (ahead > AHEAD_MAX).then(|| {
         format!(
             "the machine's time is {} ahead of this host's clock: a leader's clock was ahead, or this one is behind. Until \
@@ -39,7 +39,7 @@ pub async fn watch(machine: MachineReader, mut applied: watch::Receiver<Index>) 
     let mut was_ahead = false;
     loop {
         applied.mark_unchanged();
-        let problem = trouble(&machine);
+        let problem = describe_skew(&machine);
         match &problem {
             Some(problem) if !was_ahead => tracing::error!("{problem}"),
             None if was_ahead => tracing::info!("the machine's time is no longer ahead of this host's clock"),
@@ -49,6 +49,6 @@ pub async fn watch(machine: MachineReader, mut applied: watch::Receiver<Index>) 
         if !was_ahead {
             let _ = applied.changed().await;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Makes the members of a group follow the directory: the group's leader changes them, one step at a time, until they
 //! are those that the directory wants. Owns when a step is taken, and which moves are urgent or paused;
-//! [`Leader::next_step`] decides which one.
+//! [`LeaderView::next_step`] decides which one.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -9,7 +9,7 @@ use std::{
 };
 
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, Step, is_everywhere};
+use telegraft_directory::{DIRECTORY_GROUP, LeaderView, Members, MembershipStep, is_on_all_hosts};
 use telegraft_node::{ReadOutcome, WriteOutcome};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_member::host::state::HostState;
@@ -18,16 +18,16 @@ use tokio::sync::SemaphorePermit;
 use crate::{
     group::{
         groups::Groups,
-        inbox::{Answer, NodeHandle, Refused},
-        moves::{Moves, Paced},
+        inbox::{EnqueueError, NodeAnswer, NodeHandle},
+        moves::{MoveLimiter, PacedMove},
         state::GroupState,
     },
     start::database_bytes,
-    transfer::Transfers,
+    transfer::LeadershipTransfers,
 };
 
 /// Interval at which a leader checks for the next step while there is one.
-const INTERVAL: Duration = Duration::from_millis(100);
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for one step. After that the step is attempted again if it is still needed.
 const STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -83,7 +83,7 @@ pub async fn follow_directory(
     group: Arc<GroupState>,
     node: NodeHandle,
     groups: Groups,
-    moves: Arc<Moves>,
+    moves: Arc<MoveLimiter>,
 ) {
     let mut leadership = group.watch_leadership();
     let mut moving: Option<ActiveMove<'_>> = None;
@@ -91,7 +91,7 @@ pub async fn follow_directory(
     let mut log_ends = VecDeque::new();
     loop {
         match &mut moving {
-            _ if !gets_a_voter(&host, &group) => moving = None,
+            _ if !is_adding_voter(&host, &group) => moving = None,
             // A paused move returns its permit, and waits for a new one in the next round.
             Some(_) if is_paused(&host, &group) => {
                 moving = None;
@@ -102,14 +102,14 @@ pub async fn follow_directory(
                 moving = Some(ActiveMove { started_at: Instant::now(), permit });
             }
             // More moves would only share the same rate, so this one keeps its permit however long it takes.
-            Some(_) if shares_the_rate(&host, &group, &moves) => {}
+            Some(_) if is_slowed_by_rate_limit(&host, &group, &moves) => {}
             Some(active) => {
                 if active.permit.is_some() && active.is_overdue() {
                     active.permit = None;
                 }
             }
         }
-        choose_pace(&host, &group, !moving.as_ref().is_some_and(ActiveMove::is_overdue));
+        publish_pace(&host, &group, !moving.as_ref().is_some_and(ActiveMove::is_overdue));
         log_ends.push_front(group.positions.last.get());
         log_ends.truncate(INTERVALS_BEHIND_MAX);
         // A learner has caught up when it has what the leader had at the oldest of those checks.
@@ -118,20 +118,21 @@ pub async fn follow_directory(
         let step = || next_step(&host, &group, catch_up_index, &|_| Some(0));
         let is_due = group.leads() && step().is_some();
         // Check that the directory is current: an outdated copy could add a host that has left.
-        let mut next = if is_due && Box::pin(is_current(&groups)).await { step() } else { None };
-        if matches!(next, Some(Step::Transfer(_))) {
-            let applied = Box::pin(successors(&host, &group, &node)).await;
+        let mut next = if is_due && Box::pin(is_directory_current(&groups)).await { step() } else { None };
+        if matches!(next, Some(MembershipStep::Transfer(_))) {
+            let applied = Box::pin(successor_applied_indexes(&host, &group, &node)).await;
             next = next_step(&host, &group, catch_up_index, &|id| applied.get(&id).copied());
         }
-        let busy =
-            is_due || moving.is_some() || (group.leads() && wanted(&host, &group).is_some_and(|w| !has(&group, &w)));
+        let busy = is_due
+            || moving.is_some()
+            || (group.leads() && wanted_members(&host, &group).is_some_and(|w| !has_members(&group, &w)));
         if let Some(next) = next
-            && !Box::pin(take(&group, &node, next)).await
+            && !Box::pin(take_step(&group, &node, next)).await
         {
             return;
         }
         // Without anything to do, sleep until the group's record, members or leader change.
-        let pause = if busy { INTERVAL } else { Duration::MAX };
+        let pause = if busy { STEP_INTERVAL } else { Duration::MAX };
         if !busy {
             log_ends = VecDeque::new();
         }
@@ -144,15 +145,15 @@ pub async fn follow_directory(
 
 /// Whether a move may be slow only because the host's moves use up their rate. That does not hold if a learner's disk
 /// is full: it is sent the same bytes again and again, without progress.
-fn shares_the_rate(host: &HostState, group: &GroupState, moves: &Moves) -> bool {
+fn is_slowed_by_rate_limit(host: &HostState, group: &GroupState, moves: &MoveLimiter) -> bool {
     let is_full = |id: &NodeId| host.peer(*id).is_some_and(|peer| peer.is_full());
     group.change.paced().is_some() && moves.are_sending(Instant::now()) && !group.members().learners.iter().any(is_full)
 }
 
 /// Publishes how a new voter gets its data. A large machine moves by snapshot. `is_young` says that the move has not
 /// exceeded [`MOVE_TIME_MAX`]; if there still is no snapshot after that, the new voter gets the log instead.
-fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
-    let paced = is_unhurried(host, group).then(|| Paced {
+fn publish_pace(host: &HostState, group: &GroupState, is_young: bool) {
+    let paced = is_paced_move(host, group).then(|| PacedMove {
         by_snapshot: (is_young || group.snapshots.index() > 0) && is_large(host, group),
         is_paused: is_paused(host, group),
     });
@@ -167,14 +168,14 @@ fn is_large(host: &HostState, group: &GroupState) -> bool {
 }
 
 /// Waits until a move may begin, and returns its permit.
-async fn begin_move<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> Option<SemaphorePermit<'m>> {
+async fn begin_move<'m>(host: &HostState, group: &GroupState, moves: &'m MoveLimiter) -> Option<SemaphorePermit<'m>> {
     loop {
         // The group may have a learner already: from before a pause, or from an earlier leader.
-        choose_pace(host, group, true);
+        publish_pace(host, group, true);
         while is_paused(host, group) {
             tokio::time::sleep(URGENCY_INTERVAL).await;
         }
-        let permit = permit(host, group, moves).await;
+        let permit = acquire_move_permit(host, group, moves).await;
         if !is_paused(host, group) {
             return permit;
         }
@@ -182,9 +183,13 @@ async fn begin_move<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) 
 }
 
 /// Waits until few enough other moves are under way.
-async fn permit<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> Option<SemaphorePermit<'m>> {
+async fn acquire_move_permit<'m>(
+    host: &HostState,
+    group: &GroupState,
+    moves: &'m MoveLimiter,
+) -> Option<SemaphorePermit<'m>> {
     let until_urgent = async {
-        while is_unhurried(host, group) {
+        while is_paced_move(host, group) {
             tokio::time::sleep(URGENCY_INTERVAL).await;
         }
     };
@@ -194,20 +199,20 @@ async fn permit<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> O
         permit = moves.begin_paced() => return permit,
     }
     // The move may also have been canceled, or have another leader.
-    if gets_a_voter(host, group) { moves.begin_urgent().await } else { None }
+    if is_adding_voter(host, group) { moves.begin_urgent().await } else { None }
 }
 
 /// Whether this host leads a machine with a move that is not urgent: its voters are to change, but it has as many as it
 /// should, and no voter that is to leave is down, lost or far behind.
-fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
+fn is_paced_move(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
-    let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record))
+    let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_on_all_hosts(record))
     else {
         return false;
     };
     let voters = group.members().voters;
     let is_failing =
-        |id: &NodeId| host.is_missed(*id) || directory.lost_hosts.contains(id) || group.change.is_late(*id);
+        |id: &NodeId| host.is_down_or_stalled(*id) || directory.lost_hosts.contains(id) || group.change.is_late(*id);
     let is_replaced = |id: &NodeId| !record.voters.contains(id) && is_failing(id);
     voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
 }
@@ -216,26 +221,26 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
 /// remaining voters, which a copy would slow down. A move that replaces the voter never waits.
 fn is_paused(host: &HostState, group: &GroupState) -> bool {
     let voters = group.members().voters;
-    let up = voters.iter().filter(|id| !host.is_missed(**id)).count();
-    up < voters.len() && up <= voters.len() / 2 + 1 && is_unhurried(host, group) && gets_a_voter(host, group)
+    let up = voters.iter().filter(|id| !host.is_down_or_stalled(**id)).count();
+    up < voters.len() && up <= voters.len() / 2 + 1 && is_paced_move(host, group) && is_adding_voter(host, group)
 }
 
 /// The members that the directory wants for the group. `None` if it does not know the group.
-fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
+fn wanted_members(host: &HostState, group: &GroupState) -> Option<Members> {
     host.directory.current().machines.get(&group.id).map(|machine| Members::from(&**machine))
 }
 
 /// Whether this host leads a machine that is moving to a host that is not down. The directory and `main` never wait for
 /// others.
-fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
+fn is_adding_voter(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
-    let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_missed(*id);
-    let record = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record));
+    let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_down_or_stalled(*id);
+    let record = directory.machines.get(&group.id).filter(|record| group.leads() && !is_on_all_hosts(record));
     record.is_some_and(|record| record.voters.iter().any(is_coming))
 }
 
 /// Whether the group's members already are those wanted.
-fn has(group: &GroupState, wanted: &Members) -> bool {
+fn has_members(group: &GroupState, wanted: &Members) -> bool {
     let current = group.members();
     let are_equal =
         |ids: &[NodeId], wanted: &std::collections::BTreeSet<NodeId>| ids.iter().copied().eq(wanted.iter().copied());
@@ -245,18 +250,23 @@ fn has(group: &GroupState, wanted: &Members) -> bool {
 }
 
 /// Whether this host's copy of the directory contains everything committed up to now.
-async fn is_current(groups: &Groups) -> bool {
+async fn is_directory_current(groups: &Groups) -> bool {
     let Some(directory) = groups.get(DIRECTORY_GROUP) else { return false };
     let Ok(answer) = directory.read(Instant::now() + STEP_TIME_MAX) else { return false };
     let answer = tokio::time::timeout(STEP_TIME_MAX, answer).await;
-    matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
+    matches!(answer, Ok(Ok(NodeAnswer::Outcome(ReadOutcome::At { .. }))))
 }
 
 /// Asks the other voters for their condition, and returns the applied index of each one that could lead.
-async fn successors(host: &Arc<HostState>, group: &Arc<GroupState>, node: &NodeHandle) -> BTreeMap<NodeId, Index> {
-    let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
-    let others = group.members().voters.into_iter().filter(|id| *id != host.id() && !host.is_missed(*id));
-    let answers = futures::future::join_all(others.map(|id| transfers.condition(id))).await.into_iter().flatten();
+async fn successor_applied_indexes(
+    host: &Arc<HostState>,
+    group: &Arc<GroupState>,
+    node: &NodeHandle,
+) -> BTreeMap<NodeId, Index> {
+    let transfers = LeadershipTransfers::new(host.clone(), group.clone(), node.clone());
+    let others = group.members().voters.into_iter().filter(|id| *id != host.id() && !host.is_down_or_stalled(*id));
+    let answers =
+        futures::future::join_all(others.map(|id| transfers.request_condition(id))).await.into_iter().flatten();
     answers.filter(|(_, other)| transfers.can_lead(other)).map(|(id, other)| (id, other.applied_index)).collect()
 }
 
@@ -268,11 +278,11 @@ fn next_step(
     group: &GroupState,
     catch_up_index: Index,
     applied: &dyn Fn(NodeId) -> Option<Index>,
-) -> Option<Step> {
+) -> Option<MembershipStep> {
     let learners = group.members().learners;
     // `None` for a host that is unknown or down.
     let match_index = |id| {
-        if host.peer(id).is_none() || host.is_missed(id) {
+        if host.peer(id).is_none() || host.is_down_or_stalled(id) {
             return None;
         }
         let index = group.match_index(id);
@@ -281,38 +291,39 @@ fn next_step(
     };
     let members = &group.members();
     let last_index = group.positions.last.get();
-    let step = Leader { id: host.id(), members, last_index, match_index: &match_index, applied }
-        .next_step(&wanted(host, group)?)?;
+    let step = LeaderView { id: host.id(), members, last_index, match_index: &match_index, applied }
+        .next_step(&wanted_members(host, group)?)?;
     // A move that is not urgent does not add a host that is down. The move would begin without a permit when that host
     // is back, together with those of all other groups.
     let is_absent = |id: NodeId| !members.voters.contains(&id) && !learners.contains(&id) && match_index(id).is_none();
-    let adds_absent = matches!(&step, Step::Change(change) if change.changes.iter().any(|one| is_absent(one.node)));
-    let must_wait = adds_absent && is_unhurried(host, group) && !gets_a_voter(host, group);
+    let adds_absent =
+        matches!(&step, MembershipStep::Change(change) if change.changes.iter().any(|one| is_absent(one.node)));
+    let must_wait = adds_absent && is_paced_move(host, group) && !is_adding_voter(host, group);
     if must_wait { None } else { Some(step) }
 }
 
 /// Takes one step. Returns `false` if the group has stopped.
-async fn take(group: &GroupState, node: &NodeHandle, step: Step) -> bool {
+async fn take_step(group: &GroupState, node: &NodeHandle, step: MembershipStep) -> bool {
     let change = match step {
-        Step::Change(change) => change,
-        Step::Transfer(to) => {
-            let handed = node.hand_over(Some(to)).await;
+        MembershipStep::Change(change) => change,
+        MembershipStep::Transfer(to) => {
+            let handed = node.transfer_leadership(Some(to)).await;
             tracing::info!(
                 group = group.id,
                 ?handed,
                 "this host is to leave the group, and transfers leadership first"
             );
-            return handed != Err(Refused::Stopped);
+            return handed != Err(EnqueueError::Stopped);
         }
     };
     tracing::info!(group = group.id, changes = ?change.changes, "changing the members");
     let Ok(answer) = node.change_members(change).await else { return false };
     match tokio::time::timeout(STEP_TIME_MAX, answer).await {
         Ok(Err(_)) => false,
-        Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. }))) => {
+        Ok(Ok(NodeAnswer::Outcome(WriteOutcome::Applied { .. }))) => {
             // The others apply the change later. Until then a new voter would ignore a transfer, during which all
             // writes wait.
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(STEP_INTERVAL).await;
             true
         }
         // The step is attempted again if it is still needed.

@@ -6,9 +6,9 @@ use std::{fs, path::Path};
 use anyhow::{Context as _, bail};
 use telegraft_config::settings::Settings;
 use telegraft_directory::ModuleFiles;
-use telegraft_log::KEEP_DATA;
+use telegraft_log::KEEP_DATA_ADVICE;
 use telegraft_machine::{MachineOptions, MachineReader, SqliteMachine};
-use telegraft_node::{Beginning, NodeConfig, UnusableLog};
+use telegraft_node::{NodeConfig, StartContext, UnusableLog};
 use telegraft_ports::{LogReader, LogWrite, anchor};
 use telegraft_raft::{Config, Index, NodeId, ReadOnly};
 pub use telegraft_server_base::disk::{LOG_FOLDER, MACHINES_FOLDER};
@@ -34,7 +34,7 @@ pub fn database_bytes(settings: &Settings, group: u64) -> u64 {
 /// # Errors
 ///
 /// Fails if the folder has or had a durable log, or has data that no such run has left. Then nothing is removed.
-pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
+pub fn remove_volatile_data(data_dir: &Path) -> anyhow::Result<()> {
     if data_dir.join(LOG_FOLDER).exists() {
         bail!(
             "{} holds a durable log, which a host with its log in memory would ignore: it would forget what it has \
@@ -61,7 +61,7 @@ pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
         }
     }
     // Last, because it shows that the rest may be removed.
-    Identity::forget(data_dir)
+    Identity::remove_file(data_dir)
 }
 
 /// Refuses a data folder that has data but no file `identity`: a new member would use the data as its own.
@@ -84,7 +84,7 @@ pub fn refuse_unidentified_data(data_dir: &Path) -> anyhow::Result<()> {
 
 /// The files of the directory's modules in a data folder.
 pub fn module_files(data_dir: &Path) -> ModuleFiles {
-    ModuleFiles::of(&anchor::resolve(&data_dir.join(DIRECTORY_FOLDER)))
+    ModuleFiles::in_folder(&anchor::resolve(&data_dir.join(DIRECTORY_FOLDER)))
 }
 
 /// Opens the machine in the folder `path`, which is created if it does not exist.
@@ -105,13 +105,13 @@ pub fn open_machine(
 /// Fails if log and machine do not belong together, or if `write` fails.
 pub fn prepare_log(
     reader: &impl LogReader,
-    beginning: Beginning<'_>,
+    beginning: StartContext<'_>,
     write: &mut dyn FnMut(LogWrite) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let writes = match telegraft_node::prepare_log(reader, beginning) {
         Err(behind @ UnusableLog::Behind { .. }) => bail!(
             "{behind}: the log lost entries, or log and machine are not of the same host (then put those together that are). \
-             {KEEP_DATA}"
+             {KEEP_DATA_ADVICE}"
         ),
         writes => writes?,
     };
@@ -161,7 +161,7 @@ pub fn node_config(settings: &Settings) -> NodeConfig {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use telegraft_node::Promised;
+    use telegraft_node::ReplicaPromises;
     use telegraft_ports::{LogWriter as _, chain};
     use telegraft_raft::{ConfState, Entry, EntryKind, HardState, SnapshotMeta, Storage};
     use telegraft_wasm::CompilerOptions;
@@ -172,8 +172,8 @@ mod tests {
         SnapshotMeta { conf_state: ConfState { voters: vec![1], ..ConfState::default() }, index, term }
     }
 
-    fn new_group() -> Beginning<'static> {
-        Beginning { first_voters: &[1], ..Beginning::default() }
+    fn new_group() -> StartContext<'static> {
+        StartContext { first_voters: &[1], ..StartContext::default() }
     }
 
     fn entries(indexes: std::ops::RangeInclusive<Index>, term: u64) -> Vec<Entry> {
@@ -191,7 +191,7 @@ mod tests {
         prepare_log(&reader, new_group(), &mut |write| Ok(writer.write(&[write])?))?;
         let hard_state = Some(HardState { term: 2, vote: 3, commit: 1 });
         writer.write(&[LogWrite { hard_state, entries: entries(held, 2), must_sync: true, ..LogWrite::default() }])?;
-        prepare_log(&reader, Beginning { applied, restored_from, ..new_group() }, &mut |write| {
+        prepare_log(&reader, StartContext { applied, restored_from, ..new_group() }, &mut |write| {
             Ok(writer.write(&[write])?)
         })?;
         let (hard_state, conf_state) = reader.initial_state()?;
@@ -206,15 +206,18 @@ mod tests {
         let log = folder.path().join(LOG_FOLDER);
         fs::create_dir(&machines).unwrap();
         fs::create_dir(&log).unwrap();
-        assert!(forget(folder.path()).is_err() && machines.exists());
+        assert!(remove_volatile_data(folder.path()).is_err() && machines.exists());
         fs::remove_dir(&log).unwrap();
-        assert!(forget(folder.path()).is_err() && machines.exists(), "it is unknown whose they are");
+        assert!(remove_volatile_data(folder.path()).is_err() && machines.exists(), "it is unknown whose they are");
         let mut identity = Identity::new();
         identity.has_log = true;
         identity.write(folder.path()).unwrap();
-        assert!(forget(folder.path()).is_err() && machines.exists(), "they may be all that is left of a host");
+        assert!(
+            remove_volatile_data(folder.path()).is_err() && machines.exists(),
+            "they may be all that is left of a host"
+        );
         Identity::new().write(folder.path()).unwrap();
-        forget(folder.path()).unwrap();
+        remove_volatile_data(folder.path()).unwrap();
         assert!(!machines.exists());
     }
 
@@ -247,9 +250,11 @@ mod tests {
         let reader = store.group(0);
         prepare_log(&reader, new_group(), &mut |write| Ok(writer.write(&[write])?)).unwrap();
         for (promised_term, term) in [(7, 8), (7, 8), (8, 9)] {
-            let promised = Some(Promised { term: promised_term, last_entry: (6, 9) });
-            prepare_log(&reader, Beginning { promised, ..new_group() }, &mut |write| Ok(writer.write(&[write])?))
-                .unwrap();
+            let promised = Some(ReplicaPromises { term: promised_term, last_entry: (6, 9) });
+            prepare_log(&reader, StartContext { promises: promised, ..new_group() }, &mut |write| {
+                Ok(writer.write(&[write])?)
+            })
+            .unwrap();
             assert_eq!(reader.initial_state().unwrap().0, HardState { term, vote: 0, commit: 0 });
         }
     }

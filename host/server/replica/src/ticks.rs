@@ -19,13 +19,13 @@ use std::{
 use telegraft_config::settings::RaftSettings;
 use telegraft_server_base::process::{
     faults::{Faults, spawn_task},
-    simulated::Simulated,
+    simulated::SimulatedConditions,
 };
 use telegraft_server_member::{host::state::HostState, peers::list::STRETCH_MAX};
 use tokio::sync::mpsc;
 
 use crate::{
-    blocked::{self, Blocked},
+    blocked::{self, BlockedLeaderDetector},
     group::{inbox::Bell, state::GroupState},
 };
 
@@ -51,23 +51,23 @@ pub fn quiesce_after_ticks(raft: &RaftSettings) -> u32 {
 }
 
 /// A node for which time passes.
-struct Awake {
+struct AwakeNode {
     group: Arc<GroupState>,
     bell: Bell,
 }
 
 /// Registers the nodes for which time passes. Cheap to clone.
 #[derive(Clone)]
-pub struct Clock {
+pub struct TickClock {
     // Has at most one message for each change of a node from quiescent to awake.
-    woken: mpsc::UnboundedSender<Awake>,
+    woken: mpsc::UnboundedSender<AwakeNode>,
     /// Whether more than [`FEW_NODES`] are awake.
     has_many: Arc<AtomicBool>,
     /// Whether the I/O threads have had little time to spare lately.
     is_busy: Arc<AtomicBool>,
 }
 
-impl Clock {
+impl TickClock {
     /// Starts the task. Must be called within the runtime.
     pub fn start(host: Arc<HostState>, faults: &Faults) -> Self {
         let (woken, newly_awake) = mpsc::unbounded_channel();
@@ -89,7 +89,7 @@ impl Clock {
 
     /// Lets time pass for a node until it is quiescent.
     pub fn wake(&self, group: &Arc<GroupState>, bell: &Bell) {
-        let _ = self.woken.send(Awake { group: group.clone(), bell: bell.clone() });
+        let _ = self.woken.send(AwakeNode { group: group.clone(), bell: bell.clone() });
     }
 }
 
@@ -103,7 +103,7 @@ struct Stretch {
 impl Stretch {
     /// Returns the factor for this number of awake nodes. It falls by at most one per [`STRETCH_HOLD`].
     fn update(&mut self, awake: usize, now: Instant) -> u32 {
-        let step = Simulated::at_start().nodes_per_stretch.map_or(NODES_PER_STRETCH, NonZero::get);
+        let step = SimulatedConditions::at_start().nodes_per_stretch.map_or(NODES_PER_STRETCH, NonZero::get);
         let needed = u32::try_from(awake / step).unwrap_or(u32::MAX).clamp(1, STRETCH_MAX);
         if needed >= self.factor || now - self.since >= STRETCH_HOLD {
             *self = Self { factor: needed.max(self.factor - 1), since: now };
@@ -113,7 +113,7 @@ impl Stretch {
 }
 
 /// The total time that the I/O threads have worked, including their waits for a core, and the number of those threads.
-fn worked() -> (Duration, u32) {
+fn io_busy_time() -> (Duration, u32) {
     let metrics = tokio::runtime::Handle::current().metrics();
     let threads = metrics.num_workers();
     ((0..threads).map(|thread| metrics.worker_total_busy_duration(thread)).sum(), u32::try_from(threads).unwrap_or(1))
@@ -123,28 +123,28 @@ fn worked() -> (Duration, u32) {
 /// and checks for blocked leaders. Otherwise it sleeps until a node wakes.
 async fn run(
     host: Arc<HostState>,
-    mut newly_awake: mpsc::UnboundedReceiver<Awake>,
+    mut newly_awake: mpsc::UnboundedReceiver<AwakeNode>,
     has_many: Arc<AtomicBool>,
     is_busy: Arc<AtomicBool>,
 ) {
     let mut window_start = Instant::now();
-    let mut busy_time_at_start = worked().0;
+    let mut busy_time_at_start = io_busy_time().0;
     let tick = host.settings.raft.tick;
     let mut own_stretch = Stretch { factor: 1, since: Instant::now() };
     let mut round = 0_u64;
-    let mut blocked = Blocked::default();
+    let mut blocked = BlockedLeaderDetector::default();
     let mut blocked_checked_at = Instant::now();
     while let Some(first) = newly_awake.recv().await {
         let mut awake = BTreeMap::from([(first.group.id, first)]);
-        while !awake.is_empty() || own_stretch.factor > 1 || blocked.is_busy() {
+        while !awake.is_empty() || own_stretch.factor > 1 || blocked.is_stepping_down() {
             tokio::time::sleep(if awake.len() > FEW_NODES { tick * 2 } else { tick }).await;
             awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
-            awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
+            awake.retain(|_, node| !node.group.is_quiescent() && node.bell.has_listener());
             has_many.store(awake.len() > FEW_NODES, Relaxed);
-            host.peers.want_stretch(own_stretch.update(awake.len(), Instant::now()));
+            host.peers.set_own_stretch(own_stretch.update(awake.len(), Instant::now()));
             let stretch = u64::from(host.peers.stretch());
             if window_start.elapsed() >= BUSY_WINDOW {
-                let (busy_time, threads) = worked();
+                let (busy_time, threads) = io_busy_time();
                 is_busy.store(
                     stretch > 1
                         || (busy_time - busy_time_at_start) * 100 > window_start.elapsed() * threads * BUSY_PERCENT,
@@ -153,14 +153,14 @@ async fn run(
                 window_start = Instant::now();
                 busy_time_at_start = busy_time;
             }
-            if blocked_checked_at.elapsed() >= blocked::INTERVAL * host.peers.stretch() {
+            if blocked_checked_at.elapsed() >= blocked::CHECK_INTERVAL * host.peers.stretch() {
                 blocked_checked_at = Instant::now();
                 blocked.check(&host, awake.values().map(|node| &node.group));
             }
             round += 1;
             // With a stretch of `n`, each node is rung in every `n`th round, and the nodes are spread over the rounds.
             let is_due =
-                |node: &&Awake| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);
+                |node: &&AwakeNode| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);
             awake.values().filter(is_due).for_each(|node| node.bell.ring());
         }
     }

@@ -7,13 +7,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::WaitsFor;
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::{ConditionReply, ConditionRequest, TransferReply, TransferRequest};
 use telegraft_raft::{NodeId, Role, Term};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{
     calling::{
-        client::{AT_ONCE, Call, Failure},
+        client::{Call, Failure, URGENT_TIMEOUT},
         refusals,
     },
     host::{condition, state::HostState},
@@ -22,11 +22,11 @@ use telegraft_server_member::{
 use crate::group::{
     inbox::NodeHandle,
     state::{GroupState, Leadership},
-    successor::Unfit,
+    successor::TransferError,
 };
 
 /// Pause before the request is forwarded to a leader again.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Pause before a leader that should not lead looks again for another host.
 const UNFIT_PAUSE: Duration = Duration::from_millis(500);
@@ -37,7 +37,7 @@ const OFFER_LAG_MAX: u64 = 1_000;
 
 /// A completed transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transferred {
+pub struct CompletedTransfer {
     /// The new leader.
     pub leader: NodeId,
     /// The term in which the new leader leads.
@@ -48,35 +48,35 @@ pub struct Transferred {
 
 /// Transfers the leadership of one group. Cheap to clone.
 #[derive(Clone)]
-pub struct Transfers {
+pub struct LeadershipTransfers {
     host: Arc<HostState>,
     group: Arc<GroupState>,
     node: NodeHandle,
 }
 
-impl Transfers {
+impl LeadershipTransfers {
     /// Creates the transfers of `group`.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle) -> Self {
         Self { host, group, node }
     }
 
     /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
-    pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
+    pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<CompletedTransfer, Refusal> {
         let mut leadership = self.group.watch_leadership();
         loop {
             let current = *leadership.borrow_and_update();
             if deadline <= Instant::now() {
-                return Err(self.no_leader(current));
+                return Err(self.no_leader_refusal(current));
             }
             let answer = match current {
-                Leadership { role: Role::Leader, .. } => self.transfer_here(to, deadline).await,
+                Leadership { role: Role::Leader, .. } => self.transfer_if_leader(to, deadline).await,
                 Leadership { leader: 0, .. } => None,
-                _ => self.ask_leader(current, to, deadline).await,
+                _ => self.forward_to_leader(current, to, deadline).await,
             };
             if let Some(answer) = answer {
                 return answer;
             }
-            let pause = Instant::now() + PAUSE;
+            let pause = Instant::now() + RETRY_PAUSE;
             let wait = if current.leader == 0 { deadline } else { pause.min(deadline) };
             let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
         }
@@ -84,79 +84,87 @@ impl Transfers {
 
     /// Transfers leadership if this host leads, and returns `None` if it does not. For requests that other hosts
     /// forward.
-    pub async fn transfer_here(&self, to: Option<NodeId>, deadline: Instant) -> Option<Result<Transferred, Refusal>> {
+    pub async fn transfer_if_leader(
+        &self,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> Option<Result<CompletedTransfer, Refusal>> {
         let before = self.group.leadership();
-        let chosen = match self.node.hand_over(to).await {
+        let chosen = match self.node.transfer_leadership(to).await {
             Err(_) => {
                 let message = "this host is stopping, or busy with other transfers: try again";
-                return Some(Err(self.led(Refusal::new(Cause::Stopping, message))));
+                return Some(Err(self.with_leader_address(Refusal::new(Cause::StartingOrStopping, message))));
             }
-            Ok(Err(Unfit::NotLeader)) => return None,
-            Ok(Err(unfit)) => return Some(Err(self.unfit(unfit))),
+            Ok(Err(TransferError::NotLeader)) => return None,
+            Ok(Err(unfit)) => return Some(Err(self.refusal_for(unfit))),
             Ok(Ok(chosen)) => chosen,
         };
         let me = self.host.id();
         if chosen == me {
-            return Some(Ok(Transferred { leader: me, term: before.term, previous: me }));
+            return Some(Ok(CompletedTransfer { leader: me, term: before.term, previous: me }));
         }
         // The core gives up after an election timeout. An election that began just before that may take another one.
         let raft = &self.host.settings.raft;
         let end = deadline.min(Instant::now() + raft.election_min + raft.election_max);
         Some(match self.until_another_leads(end).await {
-            Some(now) if now.leader == chosen => Ok(Transferred { leader: now.leader, term: now.term, previous: me }),
-            Some(now) => Err(self.not_transferred(format!(
+            Some(now) if now.leader == chosen => {
+                Ok(CompletedTransfer { leader: now.leader, term: now.term, previous: me })
+            }
+            Some(now) => Err(self.not_transferred_refusal(format!(
                 "host {chosen} was chosen to lead, but host {} won the election and leads now: try again",
                 now.leader
             ))),
-            None => Err(self.not_transferred(format!(
+            None => Err(self.not_transferred_refusal(format!(
                 "host {chosen} did not take over leadership in time: it may be far behind, slow or disconnected"
             ))),
         })
     }
 
     /// Forwards the request to the leader. Returns `None` if that host does not lead or cannot be reached.
-    async fn ask_leader(
+    async fn forward_to_leader(
         &self,
         before: Leadership,
         to: Option<NodeId>,
         deadline: Instant,
-    ) -> Option<Result<Transferred, Refusal>> {
+    ) -> Option<Result<CompletedTransfer, Refusal>> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let request = TransferRequest { group: self.group.id, to: to.unwrap_or(0), timeout_ms };
-        match Call::to(&self.host, before.leader).within(timeout).transfer(request).await {
+        match Call::to(&self.host, before.leader).with_timeout(timeout).transfer(request).await {
             Ok(TransferReply { not_leader, leader_id, term, previous_leader_id }) => {
-                let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
+                let done = CompletedTransfer { leader: leader_id, term, previous: previous_leader_id };
                 (!not_leader).then_some(Ok(done))
             }
             // The leader's refusal of the transfer is passed to the client unchanged.
             Err(Failure::Status(status)) => {
-                match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
+                match refusals::from_status_if_shut_out(&status)
+                    .or_else(|| refusals::from_status_if_sent_by_host(&status))
+                {
                     Some(refusal) => Some(Err(refusal)),
-                    None => self.seen(before, to).map(Ok),
+                    None => self.observed_transfer(before, to).map(Ok),
                 }
             }
-            Err(Failure::Unknown | Failure::TimedOut) => self.seen(before, to).map(Ok),
+            Err(Failure::Unknown | Failure::TimedOut) => self.observed_transfer(before, to).map(Ok),
         }
     }
 
     /// Returns the transfer if it happened although the leader's answer was lost. Without `to`, any new leader counts.
-    fn seen(&self, before: Leadership, to: Option<NodeId>) -> Option<Transferred> {
+    fn observed_transfer(&self, before: Leadership, to: Option<NodeId>) -> Option<CompletedTransfer> {
         let current = self.group.leadership();
         let has_moved =
             current.leader != 0 && current.leader != before.leader && to.is_none_or(|to| to == current.leader);
-        has_moved.then_some(Transferred { leader: current.leader, term: current.term, previous: before.leader })
+        has_moved.then_some(CompletedTransfer { leader: current.leader, term: current.term, previous: before.leader })
     }
 
     /// Transfers leadership before a planned stop, within two election timeouts. Clients are served meanwhile. Returns
     /// whether this host led.
-    pub async fn before_stop(&self) -> bool {
+    pub async fn transfer_before_stop(&self) -> bool {
         if !self.group.leads() {
             return false;
         }
         let deadline = Instant::now() + self.host.settings.raft.election_max * 2;
         while self.group.leads() && Instant::now() < deadline {
-            match self.node.hand_over(None).await {
+            match self.node.transfer_leadership(None).await {
                 Ok(Ok(to)) => {
                     // The core gives up after an election timeout. By then another host may be suitable.
                     let end = deadline.min(Instant::now() + self.host.settings.raft.election_max);
@@ -183,9 +191,9 @@ impl Transfers {
     /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it
     /// should not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as
     /// the group.
-    pub async fn pass_on_while_unfit(self) {
+    pub async fn transfer_while_unfit(self) {
         let mut leadership = self.group.watch_leadership();
-        let mut unfit = self.host.leading.unfit();
+        let mut unfit = self.host.leading.watch_unfit();
         loop {
             tokio::select! {
                 _ = self.group.status.until_halted() => {}
@@ -198,7 +206,7 @@ impl Transfers {
             let is_halted = self.group.status.halted().is_some();
             let is_unfit = is_halted || *unfit.borrow();
             if is_unfit {
-                Box::pin(self.pass_on(is_halted)).await;
+                Box::pin(self.transfer_to_best_voter(is_halted)).await;
                 // Without a pause, two unfit hosts that each consider the other one fit would pass leadership back and
                 // forth.
                 tokio::time::sleep(UNFIT_PAUSE).await;
@@ -213,13 +221,15 @@ impl Transfers {
     /// 2. if `is_halted`: other voters whose machines run, since even an unfit leader is better than a halted one;
     /// 3. if `is_halted`: voters whose machines only wait for the entry that sets their engine, which they can propose
     ///    as the leader. These are left out if this host's machine waits for just that too.
-    async fn pass_on(&self, is_halted: bool) {
-        let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
+    async fn transfer_to_best_voter(&self, is_halted: bool) {
+        let may_set_engine = self.group.status.waits_for() == Some(WaitReason::Entry);
         let peers = self.host.peers.all();
-        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
+        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit_to_lead(&self.host, peer));
         let voters = self.group.members().voters;
-        let requests =
-            peers.keys().filter(|id| voters.contains(id) && (is_halted || is_fit(id))).map(|id| self.condition(*id));
+        let requests = peers
+            .keys()
+            .filter(|id| voters.contains(id) && (is_halted || is_fit(id)))
+            .map(|id| self.request_condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
             futures::future::join_all(requests).await.into_iter().flatten().collect();
         others.retain(|(_, other)| self.can_lead(other) || (is_halted && other.awaits_engine && !may_set_engine));
@@ -227,7 +237,7 @@ impl Transfers {
             (other.halted, !is_fit(id), std::cmp::Reverse(other.applied_index), *id)
         });
         for (id, _) in others {
-            match self.node.hand_over(Some(id)).await {
+            match self.node.transfer_leadership(Some(id)).await {
                 Ok(Ok(_)) => {
                     // The core gives up after an election timeout.
                     let end = Instant::now() + self.host.settings.raft.election_max;
@@ -256,10 +266,10 @@ impl Transfers {
 
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
-        let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
+        let needed = self.group.newest_applied_index().saturating_sub(OFFER_LAG_MAX).max(1);
         let has_kept_up = |(_, other): (NodeId, ConditionReply)| self.can_lead(&other) && other.applied_index >= needed;
-        if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
-            let _ = self.node.hand_over(Some(id)).await;
+        if self.group.match_index(id) >= needed && self.request_condition(id).await.is_some_and(has_kept_up) {
+            let _ = self.node.transfer_leadership(Some(id)).await;
         }
     }
 
@@ -278,7 +288,7 @@ impl Transfers {
         let mut is_known = voters.iter().all(|id| *id == self.host.id());
         for _ in 0..CONDITION_ATTEMPTS {
             let others = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
-            let conditions = futures::future::join_all(others.map(|id| self.condition(id))).await;
+            let conditions = futures::future::join_all(others.map(|id| self.request_condition(id))).await;
             is_known |= conditions.iter().any(Option::is_some);
             if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
                 return Some(true);
@@ -295,46 +305,45 @@ impl Transfers {
     }
 
     /// The condition of another host's machine. `None` if the host does not answer.
-    pub(crate) async fn condition(&self, id: NodeId) -> Option<(NodeId, ConditionReply)> {
+    pub(crate) async fn request_condition(&self, id: NodeId) -> Option<(NodeId, ConditionReply)> {
         let request = ConditionRequest { group: self.group.id, ..ConditionRequest::default() };
-        Some((id, Call::to(&self.host, id).within(AT_ONCE).condition(request).await.ok()?))
+        Some((id, Call::to(&self.host, id).with_timeout(URGENT_TIMEOUT).condition(request).await.ok()?))
     }
 
-    fn unfit(&self, unfit: Unfit) -> Refusal {
+    fn refusal_for(&self, unfit: TransferError) -> Refusal {
         match unfit {
-            Unfit::NotLeader => self.not_transferred("this host no longer leads: try again"),
-            Unfit::Unknown(id) => {
+            TransferError::NotLeader => self.not_transferred_refusal("this host no longer leads: try again"),
+            TransferError::Unknown(id) => {
                 let voters: Vec<String> = self.group.members().voters.iter().map(NodeId::to_string).collect();
                 let message = format!("host {id} has no replica of this machine; its voters are {}", voters.join(", "));
-                self.led(Refusal::new(Cause::NoSuchTarget, message))
+                self.with_leader_address(Refusal::new(Cause::NoSuchTarget, message))
             }
-            Unfit::Learner(id) => {
+            TransferError::Learner(id) => {
                 let message = format!("host {id} is a learner: it has no vote and cannot lead");
-                self.led(Refusal::new(Cause::NoVote, message))
+                self.with_leader_address(Refusal::new(Cause::NoVote, message))
             }
-            Unfit::Silent(id) => {
-                self.not_transferred(format!("host {id} has not been heard from lately: is it up and connected?"))
-            }
-            Unfit::Alone => self.not_transferred("this host has heard from no other voter lately"),
+            TransferError::Silent(id) => self
+                .not_transferred_refusal(format!("host {id} has not been heard from lately: is it up and connected?")),
+            TransferError::Alone => self.not_transferred_refusal("this host has heard from no other voter lately"),
         }
     }
 
-    fn no_leader(&self, leadership: Leadership) -> Refusal {
+    fn no_leader_refusal(&self, leadership: Leadership) -> Refusal {
         if leadership.leader == 0 {
             let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
-            self.led(Refusal::new(Cause::NoLeader, message))
+            self.with_leader_address(Refusal::new(Cause::NoLeader, message))
         } else {
             let message = "the leader could not be reached until the deadline";
-            self.led(Refusal::new(Cause::LeaderChanged, message))
+            self.with_leader_address(Refusal::new(Cause::LeaderChanged, message))
         }
     }
 
-    fn not_transferred(&self, message: impl Into<String>) -> Refusal {
-        self.led(Refusal::new(Cause::NotTransferred, message))
+    fn not_transferred_refusal(&self, message: impl Into<String>) -> Refusal {
+        self.with_leader_address(Refusal::new(Cause::NotTransferred, message))
     }
 
     /// Adds the leader's address to a refusal.
-    fn led(&self, refusal: Refusal) -> Refusal {
+    fn with_leader_address(&self, refusal: Refusal) -> Refusal {
         refusal.with_leader(&self.host.client_address(self.group.leader()))
     }
 }

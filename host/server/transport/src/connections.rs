@@ -20,7 +20,7 @@ use crate::port_tls::{self, PortTls};
 
 /// Files reserved for the host itself: about 150 of the log, temporary files, copies for trials, and the connections of
 /// the other ports.
-const OWN_FILES: u64 = 384;
+const RESERVED_FILES: u64 = 384;
 /// Number of files that is enough for everything except machines' databases.
 const OTHER_FILES: u64 = 10_000;
 /// Files of a machine's database: the database itself, its write-ahead log, and the index of that log.
@@ -34,13 +34,13 @@ const PEER_CONNECTIONS_MAX: u64 = 512;
 /// Maximum number of connections for monitoring.
 const HTTP_CONNECTIONS_MAX: u64 = 32;
 /// The name of the port for other hosts.
-const PEER: &str = "peer";
+const PEER_PORT_NAME: &str = "peer";
 /// Pause between two log lines about refused connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Raises the limit of open files to the hard limit, and returns it. Shells and service managers set a lower limit for
 /// programs that use select(2).
-pub fn raise_open_files() -> io::Result<u64> {
+pub fn raise_open_files_limit() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // macOS reports no hard limit, but may refuse more than its OPEN_MAX (setrlimit(2)).
     let most = if cfg!(target_os = "macos") { hard.min(10_240) } else { hard };
@@ -68,14 +68,14 @@ impl Ports {
     /// Creates the ports, with limits from the settings and the limit of open files.
     pub fn new(settings: &Settings) -> Self {
         let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft);
-        let machines = OpenMachines::new(open_files, &settings.machine);
-        let reserved_files = OWN_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
+        let machines = OpenMachinesBudget::new(open_files, &settings.machine);
+        let reserved_files = RESERVED_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
         let client_connections_max = clients_max(open_files, reserved_files, settings.requests.connections_max);
         let bounds = Bounds::new(settings.overload.clone());
         Self {
-            client: Port::within(&bounds, "client", client_connections_max),
-            peer: Port::within(&bounds, PEER, PEER_CONNECTIONS_MAX.min(open_files / 8)),
-            http: Port::within(&bounds, "http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
+            client: Port::with_bounds(&bounds, "client", client_connections_max),
+            peer: Port::with_bounds(&bounds, PEER_PORT_NAME, PEER_CONNECTIONS_MAX.min(open_files / 8)),
+            http: Port::with_bounds(&bounds, "http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
             open_machines_max: machines.max,
             bounds,
         }
@@ -111,12 +111,12 @@ pub fn idle_readers(settings: &MachineSettings) -> usize {
 }
 
 /// How many machines may be open, and the files reserved for them.
-struct OpenMachines {
+struct OpenMachinesBudget {
     max: usize,
     files: u64,
 }
 
-impl OpenMachines {
+impl OpenMachinesBudget {
     /// Allows as many open machines as `machine.open_max` says, as far as their files fit. Machines may use a quarter
     /// of the limit `open_files`, or all but [`OTHER_FILES`] of it, whichever is more.
     fn new(open_files: u64, settings: &MachineSettings) -> Self {
@@ -147,21 +147,21 @@ pub struct Port {
     pub bounds: Arc<Bounds>,
     open: AtomicU64,
     refused: AtomicU64,
-    logged: Mutex<Option<Instant>>,
+    last_logged_at: Mutex<Option<Instant>>,
     tls: OnceLock<Arc<PortTls>>,
     keeps_alive: AtomicBool,
 }
 
 impl Port {
     /// Creates a port without connections.
-    fn within(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
+    fn with_bounds(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
         Arc::new(Self {
             name,
             max,
             bounds: bounds.clone(),
             open: AtomicU64::new(0),
             refused: AtomicU64::new(0),
-            logged: Mutex::new(None),
+            last_logged_at: Mutex::new(None),
             tls: OnceLock::new(),
             keeps_alive: AtomicBool::new(true),
         })
@@ -170,11 +170,11 @@ impl Port {
     /// Creates a port with the default bounds, for tests.
     #[doc(hidden)]
     pub fn new(name: &'static str, max: u64) -> Arc<Self> {
-        Self::within(&Bounds::new(Settings::default().overload), name, max)
+        Self::with_bounds(&Bounds::new(Settings::default().overload), name, max)
     }
 
     /// Creates the account of a new connection.
-    pub fn account(&self) -> Arc<Account> {
+    pub fn new_account(&self) -> Arc<Account> {
         Account::new(self.bounds.clone(), self.is_for_peers())
     }
 
@@ -185,7 +185,7 @@ impl Port {
 
     /// Whether this is the port for other hosts.
     pub fn is_for_peers(&self) -> bool {
-        self.name == PEER
+        self.name == PEER_PORT_NAME
     }
 
     /// From now on, has each response of HTTP/1.1 close its connection, because the port is about to close.
@@ -199,19 +199,19 @@ impl Port {
     }
 
     /// Number of open connections.
-    pub fn open(&self) -> u64 {
+    pub fn open_connections(&self) -> u64 {
         self.open.load(Relaxed)
     }
 
     /// Number of connections refused since the start.
-    pub fn refused(&self) -> u64 {
+    pub fn refused_connections(&self) -> u64 {
         self.refused.load(Relaxed)
     }
 
     /// Reserves a slot for a connection. Returns `None` if the limit is reached, and counts the connection as refused.
-    pub fn admit(self: &Arc<Self>) -> Option<Place> {
+    pub fn admit(self: &Arc<Self>) -> Option<ConnectionSlot> {
         if self.open.fetch_add(1, Relaxed) < self.max {
-            return Some(Place(self.clone()));
+            return Some(ConnectionSlot(self.clone()));
         }
         self.open.fetch_sub(1, Relaxed);
         self.refused.fetch_add(1, Relaxed);
@@ -219,7 +219,7 @@ impl Port {
             tracing::warn!(
                 port = self.name,
                 open = self.max,
-                refused = self.refused(),
+                refused = self.refused_connections(),
                 advice = self.advice(),
                 "connections are refused: the limit is reached"
             );
@@ -240,7 +240,7 @@ impl Port {
     /// Whether enough time has passed for another log line about this port. If so, the caller is expected to log one,
     /// and the interval begins again.
     pub fn may_log(&self) -> bool {
-        let mut logged = self.logged.lock();
+        let mut logged = self.last_logged_at.lock();
         let due = logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if due {
             *logged = Some(Instant::now());
@@ -250,9 +250,9 @@ impl Port {
 }
 
 /// One of a port's limited slots for connections. The slot is free again when this is dropped.
-pub struct Place(Arc<Port>);
+pub struct ConnectionSlot(Arc<Port>);
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Relaxed);
     }
@@ -274,7 +274,7 @@ mod tests {
     fn machines_leave_files_for_connections() {
         let settings = Settings::default().machine;
         let of = |open_files| {
-            let machines = OpenMachines::new(open_files, &settings);
+            let machines = OpenMachinesBudget::new(open_files, &settings);
             (machines.max, machines.files)
         };
         assert_eq!(of(1 << 20), (1_000, 7_000));
@@ -287,15 +287,15 @@ mod tests {
         let port = Port::new("client", 2);
         let places = [port.admit(), port.admit()];
         assert!(places.iter().all(Option::is_some) && port.admit().is_none());
-        assert_eq!((port.open(), port.refused()), (2, 1));
+        assert_eq!((port.open_connections(), port.refused_connections()), (2, 1));
         drop(places);
         assert!(port.admit().is_some());
-        assert_eq!((port.open(), port.refused()), (0, 1));
+        assert_eq!((port.open_connections(), port.refused_connections()), (0, 1));
     }
 
     #[test]
     fn the_limit_of_open_files_is_raised_as_far_as_it_may_be() {
-        let raised = raise_open_files().unwrap();
+        let raised = raise_open_files_limit().unwrap();
         assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), (raised, raised));
     }
 }

@@ -16,20 +16,20 @@ use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use telegraft_config::{
-    settings::{Plaintext, PortTlsSettings, PublicSettings, TlsSettings, format_roughly},
+    settings::{Plaintext, PortTlsSettings, PublicCertificateSettings, TlsSettings, format_roughly},
     tls::{
-        credentials::{Audience, Credentials, Files},
-        pem::{Facts, Pem, date},
+        credentials::{Audience, Credentials, PortFiles},
+        pem::{CertificateInfo, Pem, format_date},
     },
 };
 use telegraft_ports::chain;
-use telegraft_server_base::process::watched::{Unusable, watch};
+use telegraft_server_base::process::watched::{ReloadFailure, watch};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::names::Names;
+use crate::names::AcmeDomains;
 
 /// How long the files must have been the same before they are used.
-const SETTLING: Duration = Duration::from_millis(500);
+const FILES_SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// Interval at which the log repeats that a certificate expires.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -46,8 +46,8 @@ pub struct PortTls {
     /// The port's files, and what it does about plaintext.
     pub settings: PortTlsSettings,
     /// The certificates that the cluster has ordered. Only the client port has these, and `public` ones.
-    pub names: Names,
-    public: PublicSettings,
+    pub names: AcmeDomains,
+    public: PublicCertificateSettings,
     failed_handshakes: AtomicU64,
     plaintext_connections: AtomicU64,
     /// The threads on which handshakes run.
@@ -56,10 +56,10 @@ pub struct PortTls {
     current: ArcSwap<Credentials>,
     reloads: AtomicU64,
     /// The result of the last reading of the files, and since when each reading has had that result.
-    seen: Mutex<Option<(Result<Files, String>, Instant)>>,
-    broken: Unusable,
+    last_read: Mutex<Option<(Result<PortFiles, String>, Instant)>>,
+    reload_failure: ReloadFailure,
     /// What the log has last said about expiry, and when.
-    warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
+    last_expiry_warning: Mutex<Option<(Vec<Expiry>, Instant)>>,
 }
 
 /// When a certificate expires, and whether it has expired already.
@@ -87,13 +87,13 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
         load("http", Audience::Monitoring, http)?,
     ];
     for tls in all.iter().flatten() {
-        tls.check_apart(&tls.current(), &all)?;
-        tracing::info!(port = tls.port, expires = date(tls.current().own.expires), "this port uses TLS");
+        tls.check_separate_authorities(&tls.current(), &all)?;
+        tracing::info!(port = tls.port, expires = format_date(tls.current().own.expires), "this port uses TLS");
         tls.warn_of_expiry();
-        tls.open().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+        tls.plaintext_warning().iter().for_each(|alarm| tracing::warn!("{alarm}"));
     }
     if all.iter().any(Option::is_some) {
-        tokio::spawn(watch(Arc::new(all.clone()), follow));
+        tokio::spawn(watch(Arc::new(all.clone()), reload_all));
     }
     Ok(all)
 }
@@ -108,22 +108,22 @@ fn handshake_threads() -> anyhow::Result<Handle> {
 }
 
 /// Reloads the files of all ports if they have changed, and warns of certificates that expire.
-fn follow(all: &AllPorts) {
+fn reload_all(all: &AllPorts) {
     for tls in all.iter().flatten() {
-        tls.follow_files(all);
+        tls.reload_if_settled(all);
         tls.warn_of_expiry();
     }
 }
 
-fn read(settings: &PortTlsSettings, public: &PublicSettings) -> anyhow::Result<Files> {
+fn read_files(settings: &PortTlsSettings, public: &PublicCertificateSettings) -> anyhow::Result<PortFiles> {
     let ca = settings.ca().map(Pem::read).transpose()?;
     let pair = |(cert, key): (&String, &String)| anyhow::Ok((Pem::read(Path::new(cert))?, Pem::read(Path::new(key))?));
     let public = public.certs.iter().zip(&public.keys).map(pair).collect::<anyhow::Result<_>>()?;
-    Ok(Files { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca, public })
+    Ok(PortFiles { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca, public })
 }
 
 /// The certificates that a port presents from files, with their paths.
-fn presented(credentials: &Credentials) -> impl Iterator<Item = (&Path, &Facts)> {
+fn presented_certificates(credentials: &Credentials) -> impl Iterator<Item = (&Path, &CertificateInfo)> {
     let public = credentials.files.public.iter().zip(&credentials.public);
     let public = public.map(|((cert, _), public)| (cert.path.as_path(), &public.facts));
     [(credentials.files.cert.path.as_path(), &credentials.own)].into_iter().chain(public)
@@ -138,11 +138,11 @@ impl PortTls {
         all: &TlsSettings,
     ) -> anyhow::Result<Arc<Self>> {
         let (public, names) = match audience {
-            Audience::Clients { .. } => (all.public.clone(), Names::new(&all.acme.domains)),
-            Audience::Peers | Audience::Monitoring => (PublicSettings::default(), Names::new(&[])),
+            Audience::Clients { .. } => (all.public.clone(), AcmeDomains::new(&all.acme.domains)),
+            Audience::Peers | Audience::Monitoring => (PublicCertificateSettings::default(), AcmeDomains::new(&[])),
         };
         Ok(Arc::new(Self {
-            current: ArcSwap::from_pointee(Credentials::new(read(&settings, &public)?, audience)?),
+            current: ArcSwap::from_pointee(Credentials::new(read_files(&settings, &public)?, audience)?),
             port,
             audience,
             settings,
@@ -153,9 +153,9 @@ impl PortTls {
             threads: handshake_threads()?,
             expiry_alarm: all.expiry_alarm,
             reloads: AtomicU64::new(0),
-            seen: Mutex::default(),
-            broken: Unusable::default(),
-            warned: Mutex::default(),
+            last_read: Mutex::default(),
+            reload_failure: ReloadFailure::default(),
+            last_expiry_warning: Mutex::default(),
         }))
     }
 
@@ -166,7 +166,7 @@ impl PortTls {
 
     /// When the first of the certificates expires that the port presents from files.
     pub fn expires(&self) -> Option<SystemTime> {
-        presented(&self.current()).map(|(_, facts)| facts.expires).min()
+        presented_certificates(&self.current()).map(|(_, facts)| facts.expires).min()
     }
 
     /// Number of reloads since the start. A later call of [`current`](Self::current) includes at least these reloads.
@@ -198,28 +198,28 @@ impl PortTls {
 
     /// Whether the files have changed and cannot be used.
     pub fn is_broken(&self) -> bool {
-        self.broken.why().is_some()
+        self.reload_failure.message().is_some()
     }
 
     /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
-    fn follow_files(&self, all: &AllPorts) {
-        let files = read(&self.settings, &self.public).map_err(|error| chain(&*error));
-        let mut last_read = self.seen.lock();
+    fn reload_if_settled(&self, all: &AllPorts) {
+        let files = read_files(&self.settings, &self.public).map_err(|error| chain(&*error));
+        let mut last_read = self.last_read.lock();
         last_read.take_if(|(before, _)| *before != files);
         let (_, unchanged_since) = last_read.get_or_insert_with(|| (files.clone(), Instant::now()));
-        if unchanged_since.elapsed() < SETTLING {
+        if unchanged_since.elapsed() < FILES_SETTLING_TIME {
             return;
         }
         let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));
-        if let Some(why) = self.broken.note(reloaded) {
-            tracing::error!("{}", self.not_reloaded(&why));
+        if let Some(why) = self.reload_failure.record(reloaded) {
+            tracing::error!("{}", self.reload_failure_message(&why));
         }
     }
 
     /// Replaces the port's credentials by those in `files`, unless they are unchanged. Fails, and keeps the old ones,
     /// if a new certificate is not valid now, if the peer certificate has another name, or if hosts and clients would
     /// share a CA.
-    fn reload(&self, files: Files, all: &AllPorts) -> anyhow::Result<()> {
+    fn reload(&self, files: PortFiles, all: &AllPorts) -> anyhow::Result<()> {
         let old = self.current();
         if files == old.files {
             return Ok(());
@@ -229,9 +229,16 @@ impl PortTls {
         let now = SystemTime::now();
         // Only changed certificates are checked. A change of the CAs alone must take effect even if the port's own
         // certificate has expired.
-        for ((path, facts), _) in presented(&new).zip(presented(&old)).filter(|(new, old)| new != old) {
-            ensure!(facts.begins <= now, "{} is not valid before {}", path.display(), date(facts.begins));
-            ensure!(facts.expires > now, "{} expired at {}", path.display(), date(facts.expires));
+        for ((path, facts), _) in
+            presented_certificates(&new).zip(presented_certificates(&old)).filter(|(new, old)| new != old)
+        {
+            ensure!(
+                facts.valid_from <= now,
+                "{} is not valid before {}",
+                path.display(),
+                format_date(facts.valid_from)
+            );
+            ensure!(facts.expires > now, "{} expired at {}", path.display(), format_date(facts.expires));
         }
         let name = new.own.name.as_deref().unwrap_or_default();
         let previous_name = old.own.name.as_deref().unwrap_or_default();
@@ -239,8 +246,8 @@ impl PortTls {
             self.audience != Audience::Peers || name == previous_name,
             "{cert} has the name `{name}`, but the other hosts know this one as `{previous_name}`"
         );
-        self.check_apart(&new, all)?;
-        let expires = date(new.own.expires);
+        self.check_separate_authorities(&new, all)?;
+        let expires = format_date(new.own.expires);
         self.current.store(Arc::new(new));
         self.reloads.fetch_add(1, Release);
         tracing::info!(port = self.port, expires, "the TLS files were reloaded");
@@ -248,11 +255,12 @@ impl PortTls {
     }
 
     /// Refuses a CA that is trusted both for hosts and for others.
-    fn check_apart(&self, new: &Credentials, all: &AllPorts) -> anyhow::Result<()> {
+    fn check_separate_authorities(&self, new: &Credentials, all: &AllPorts) -> anyhow::Result<()> {
         let is_peer = |tls: &Self| tls.audience == Audience::Peers;
         for other in all.iter().flatten().filter(|other| is_peer(other) != is_peer(self)) {
             let theirs = other.current();
-            let is_shared = |ours: &Facts| theirs.authorities.iter().any(|ca| ca.public_key == ours.public_key);
+            let is_shared =
+                |ours: &CertificateInfo| theirs.authorities.iter().any(|ca| ca.public_key == ours.public_key);
             ensure!(
                 !new.authorities.iter().any(is_shared),
                 "{} and {} have the same CA, so a client could join the cluster: give the hosts a CA of their own",
@@ -263,7 +271,7 @@ impl PortTls {
         Ok(())
     }
 
-    fn not_reloaded(&self, why: &str) -> String {
+    fn reload_failure_message(&self, why: &str) -> String {
         format!(
             "the {} port keeps its old certificates, because its files cannot be used now: {why} \
              (docs/operating/tls.md)",
@@ -273,31 +281,31 @@ impl PortTls {
 
     /// What an operator should know about this port.
     pub fn alarms(&self) -> Vec<String> {
-        let broken = self.broken.why().map(|why| self.not_reloaded(&why));
-        self.expiring().into_iter().chain(self.open()).chain(broken).collect()
+        let broken = self.reload_failure.message().map(|why| self.reload_failure_message(&why));
+        self.expiry_warnings().into_iter().chain(self.plaintext_warning()).chain(broken).collect()
     }
 
     /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
     fn warn_of_expiry(&self) {
         let current = self.current();
         let now = SystemTime::now();
-        let all = presented(&current).map(|(_, facts)| facts).chain(&current.authorities);
-        let due = all.filter(|facts| self.expiry(facts).is_some());
+        let all = presented_certificates(&current).map(|(_, facts)| facts).chain(&current.authorities);
+        let due = all.filter(|facts| self.describe_expiry(facts).is_some());
         let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
-        let mut warned = self.warned.lock();
+        let mut warned = self.last_expiry_warning.lock();
         if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
             *warned = Some((due, Instant::now()));
             drop(warned);
-            self.expiring().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+            self.expiry_warnings().iter().for_each(|alarm| tracing::warn!("{alarm}"));
         }
     }
 
     /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its
     /// life.
-    pub fn expiring(&self) -> Vec<String> {
+    pub fn expiry_warnings(&self) -> Vec<String> {
         let current = self.current();
         let port = self.port;
-        let own = self.expiry(&current.own).map(|when| {
+        let own = self.describe_expiry(&current.own).map(|when| {
             format!(
                 "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
                  (docs/operating/tls.md)",
@@ -305,22 +313,22 @@ impl PortTls {
             )
         });
         let authorities = current.authorities.iter().filter_map(|ca| {
-            let when = self.expiry(ca)?;
+            let when = self.describe_expiry(ca)?;
             let name = ca.name.as_deref().unwrap_or_default();
             Some(format!(
                 "the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)",
                 self.settings.ca.display()
             ))
         });
-        let public = presented(&current).skip(1).filter_map(|(path, facts)| {
-            let when = self.expiry(facts)?;
+        let public = presented_certificates(&current).skip(1).filter_map(|(path, facts)| {
+            let when = self.describe_expiry(facts)?;
             Some(format!("the public certificate {} {when}: replace it (docs/operating/tls.md)", path.display()))
         });
         own.into_iter().chain(public).chain(authorities).collect()
     }
 
     /// The warning that the port also accepts plaintext. `None` if it does not, or if it is the HTTP port.
-    fn open(&self) -> Option<String> {
+    fn plaintext_warning(&self) -> Option<String> {
         let port = self.port;
         // The HTTP port may stay open for probes: it changes nothing.
         let is_open = self.settings.plaintext != Plaintext::Refuse && self.audience != Audience::Monitoring;
@@ -330,17 +338,17 @@ impl PortTls {
     }
 
     /// Describes when a certificate expires, if that is soon or has happened.
-    fn expiry(&self, facts: &Facts) -> Option<String> {
+    fn describe_expiry(&self, facts: &CertificateInfo) -> Option<String> {
         let Ok(remaining) = facts.expires.duration_since(SystemTime::now()) else {
-            return Some(format!("expired at {}", date(facts.expires)));
+            return Some(format!("expired at {}", format_date(facts.expires)));
         };
         // Programs renew short-lived certificates when about a third of their life is left.
-        let lifetime = facts.expires.duration_since(facts.begins).unwrap_or_default();
+        let lifetime = facts.expires.duration_since(facts.valid_from).unwrap_or_default();
         (remaining < self.expiry_alarm.min(lifetime / 4)).then(|| {
             format!(
                 "expires in {}, at {}",
                 format_roughly(Duration::from_secs(remaining.as_secs())),
-                date(facts.expires)
+                format_date(facts.expires)
             )
         })
     }

@@ -48,7 +48,7 @@ impl Slowness {
 
     /// The factor that a `user-agent` names. The last one counts, because a relayed call begins with the text of its
     /// client. Older hosts name none.
-    pub fn of_user_agent(user_agent: &str) -> Self {
+    pub fn from_user_agent(user_agent: &str) -> Self {
         let factor = user_agent.rsplit(' ').find_map(|word| word.strip_prefix(USER_AGENT_PREFIX)?.parse().ok());
         factor.map_or(Self::NONE, Self).clamp(Self::NONE, Self::MAX)
     }
@@ -70,9 +70,9 @@ mod tests {
     #[test]
     fn only_the_host_that_connects_decides_the_factor() {
         let relayed = format!("{} {} tonic/0.14", Slowness::MAX.user_agent(), Slowness(4).user_agent());
-        assert_eq!(Slowness::of_user_agent(&relayed), Slowness(4));
-        assert_eq!(Slowness::of_user_agent("tonic/0.14"), Slowness::NONE);
-        assert_eq!(Slowness::of_user_agent("telegraft-slowness/0"), Slowness::NONE);
-        assert_eq!(Slowness::of_user_agent("telegraft-slowness/999"), Slowness::MAX);
+        assert_eq!(Slowness::from_user_agent(&relayed), Slowness(4));
+        assert_eq!(Slowness::from_user_agent("tonic/0.14"), Slowness::NONE);
+        assert_eq!(Slowness::from_user_agent("telegraft-slowness/0"), Slowness::NONE);
+        assert_eq!(Slowness::from_user_agent("telegraft-slowness/999"), Slowness::MAX);
     }
 }

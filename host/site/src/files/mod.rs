@@ -16,7 +16,7 @@ mod tests;
 
 pub use self::{
     link::{FileId, Link, PATH},
-    offer::{Offer, true_type},
-    served::Served,
+    offer::{UploadRequest, detect_type},
+    served::FileDownload,
     storage::{check, is_name},
 };

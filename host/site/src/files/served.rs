@@ -8,11 +8,11 @@ use std::ops::Range;
 
 use http::{HeaderName, HeaderValue, Response, StatusCode, header, request::Parts};
 
-use super::offer::{UNKNOWN, plain_type};
-use crate::page_file::{is_expected, is_known, range};
+use super::offer::{UNKNOWN_TYPE, sanitize_type};
+use crate::page_file::{is_cached_by_client, passes_if_match, requested_range};
 
 /// A file that a link names.
-pub struct Served<'f> {
+pub struct FileDownload<'f> {
     /// Its name.
     pub name: &'f str,
     /// Its type.
@@ -24,10 +24,10 @@ pub struct Served<'f> {
     /// Whether the link asks to save it.
     pub is_download: bool,
     /// For how many more seconds the link is valid.
-    pub left_s: u64,
+    pub remaining_s: u64,
 }
 
-impl Served<'_> {
+impl FileDownload<'_> {
     /// The response to a request, with the offsets of the bytes that a GET gets.
     #[must_use]
     pub fn response(&self, request: &Parts) -> Response<Range<u64>> {
@@ -43,9 +43,9 @@ impl Served<'_> {
             "sandbox; default-src 'none'; media-src 'self'; style-src 'unsafe-inline'",
         );
         set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");
-        let (status, bytes) = match range(request, &tag, size) {
-            _ if !is_expected(&request.headers, &tag) => (StatusCode::PRECONDITION_FAILED, 0..0),
-            _ if is_known(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, 0..0),
+        let (status, bytes) = match requested_range(request, &tag, size) {
+            _ if !passes_if_match(&request.headers, &tag) => (StatusCode::PRECONDITION_FAILED, 0..0),
+            _ if is_cached_by_client(&request.headers, &tag) => (StatusCode::NOT_MODIFIED, 0..0),
             Ok(None) => (StatusCode::OK, 0..size),
             Ok(Some(part)) => {
                 set(header::CONTENT_RANGE, &format!("bytes {}-{}/{size}", part.start, part.end - 1));
@@ -57,11 +57,11 @@ impl Served<'_> {
             }
         };
         if !status.is_client_error() {
-            set(header::CACHE_CONTROL, &format!("private, max-age={}", self.left_s));
+            set(header::CACHE_CONTROL, &format!("private, max-age={}", self.remaining_s));
         }
         if status.is_success() {
-            let kind = plain_type(self.content_type);
-            let (kind, may_show) = for_browsers(&kind);
+            let kind = sanitize_type(self.content_type);
+            let (kind, may_show) = safe_content_type(&kind);
             set(header::CONTENT_TYPE, kind);
             set(header::CONTENT_DISPOSITION, &disposition(self.name, may_show && !self.is_download));
             set(header::CONTENT_LENGTH, &(bytes.end - bytes.start).to_string());
@@ -73,14 +73,14 @@ impl Served<'_> {
 }
 
 /// The type under which a file is served, and whether a browser may show it as a document.
-fn for_browsers(kind: &str) -> (&str, bool) {
+fn safe_content_type(kind: &str) -> (&str, bool) {
     let is_media = ["image/", "audio/", "video/"].iter().any(|start| kind.starts_with(start));
     match kind {
         "text/plain" => ("text/plain; charset=utf-8", true),
         // An <img> needs the type, and ignores the disposition. Browsers show no PDF in a sandbox.
         "image/svg+xml" | "application/pdf" => (kind, false),
         _ if is_media && !kind.contains("xml") => (kind, true),
-        _ => (UNKNOWN, false),
+        _ => (UNKNOWN_TYPE, false),
     }
 }
 

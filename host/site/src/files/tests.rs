@@ -3,10 +3,10 @@
 use http::{Request, request::Parts};
 use telegraft_proto::v1::{FileStorage, UploadMethod};
 
-use super::{Offer, Served, check, true_type};
+use super::{FileDownload, UploadRequest, check, detect_type};
 
-const FILE: Served<'static> =
-    Served { name: "a", content_type: "video/mp4", sha256: "ab", size: 10, is_download: false, left_s: 5 };
+const FILE: FileDownload<'static> =
+    FileDownload { name: "a", content_type: "video/mp4", sha256: "ab", size: 10, is_download: false, remaining_s: 5 };
 
 fn head(uri: &str, headers: &[(&str, &str)]) -> Parts {
     let request = headers.iter().fold(Request::get(uri), |request, (name, value)| request.header(*name, *value));
@@ -15,36 +15,36 @@ fn head(uri: &str, headers: &[(&str, &str)]) -> Parts {
 
 #[test]
 fn a_name_stays_text() {
-    let name = |given: &str| Offer::read(&head(&format!("/?check=1&name={given}"), &[])).unwrap().name;
+    let name = |given: &str| UploadRequest::read(&head(&format!("/?check=1&name={given}"), &[])).unwrap().name;
     assert_eq!(name("..%2Fup%5Ca%0D%0Ab%E2%80%AE.txt"), "ab.txt");
     assert_eq!([name(""), name("..")], ["file", "file"]);
     assert_eq!(name(&format!("{}.png", "%C3%A9".repeat(300))), format!("{}.png", "é".repeat(125)));
-    let response = Served { name: "é \"+;*.mp4", is_download: true, ..FILE }.response(&head("/", &[]));
+    let response = FileDownload { name: "é \"+;*.mp4", is_download: true, ..FILE }.response(&head("/", &[]));
     let expected = "attachment; filename=\"_ ____.mp4\"; filename*=UTF-8''%C3%A9%20%22%2B%3B%2A.mp4";
     assert_eq!(response.headers()["content-disposition"], expected);
-    assert!(Offer::read(&head("/?name=a", &[])).is_err(), "it has no size");
+    assert!(UploadRequest::read(&head("/?name=a", &[])).is_err(), "it has no size");
 }
 
 #[test]
 fn no_wrapping_is_taken_for_the_file() {
     for wrapping in [("content-type", "multipart/form-data; boundary=a"), ("content-encoding", "gzip")] {
-        let (status, _) = Offer::read(&head("/", &[("content-length", "9"), wrapping])).unwrap_err();
+        let (status, _) = UploadRequest::read(&head("/", &[("content-length", "9"), wrapping])).unwrap_err();
         assert_eq!(status.as_u16(), 415);
     }
 }
 
 #[test]
 fn the_bytes_decide_the_type_where_they_can() {
-    assert_eq!(true_type("text/html", b"GIF89a<script>"), "image/gif");
-    assert_eq!(true_type("image/png", b"<html>"), "application/octet-stream");
-    assert_eq!(true_type("text/csv", b""), "text/csv");
+    assert_eq!(detect_type("text/html", b"GIF89a<script>"), "image/gif");
+    assert_eq!(detect_type("image/png", b"<html>"), "application/octet-stream");
+    assert_eq!(detect_type("text/csv", b""), "text/csv");
 }
 
 #[test]
 fn nothing_that_could_run_is_shown() {
     let active = ["text/html", "text/javascript", "text/css", "image/x+XML", "image/png,text/html", "image/svg+xml"];
     for content_type in active {
-        let response = Served { content_type, ..FILE }.response(&head("/", &[]));
+        let response = FileDownload { content_type, ..FILE }.response(&head("/", &[]));
         let text = |name: &str| response.headers()[name].to_str().unwrap();
         let expected = if content_type == "image/svg+xml" { content_type } else { "application/octet-stream" };
         assert_eq!(text("content-type"), expected);
@@ -56,7 +56,7 @@ fn nothing_that_could_run_is_shown() {
 #[test]
 fn a_player_gets_the_range_that_it_asks_for() {
     let get = |size: u64, headers: &[(&str, &str)]| {
-        let response = Served { size, ..FILE }.response(&head("/", headers));
+        let response = FileDownload { size, ..FILE }.response(&head("/", headers));
         (response.status().as_u16(), response.into_body())
     };
     assert_eq!(get(10, &[("range", "bytes=0-1")]), (206, 0..2));

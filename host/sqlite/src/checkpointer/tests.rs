@@ -10,42 +10,42 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// About ten commits of [`Rig::write`].
+/// About ten commits of [`TestWriter::write`].
 const CHECKPOINT_BYTES: u64 = 500_000;
 
 /// The tests with a checkpointer run one at a time, because they share the threads of the process.
-pub(crate) static TURN: Mutex<()> = Mutex::new(());
+pub(crate) static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 /// A writing connection with its checkpointer.
-struct Rig {
+struct TestWriter {
     conn: Connection,
     checkpointer: Checkpointer,
     folder: TempDir,
     _turn: MutexGuard<'static, ()>,
 }
 
-fn copy(path: &Path, job: &Job) -> Copied {
+fn copy(path: &Path, job: &CheckpointJob) -> CopyResult {
     let conn = Connection::open(path).unwrap();
     conn.execute_batch("SELECT count(*) FROM t").unwrap();
     job.run(&conn).map(Some)
 }
 
 /// Ends only when it must hurry, and copies nothing.
-fn dawdle(_: &Path, job: &Job) -> Copied {
+fn wait_for_hurry(_: &Path, job: &CheckpointJob) -> CopyResult {
     while !job.hurry.load(Relaxed) {
         thread::sleep(Duration::from_millis(1));
     }
     Ok(None)
 }
 
-impl Rig {
-    fn new(run_job: RunJob) -> Rig {
-        let turn = TURN.lock();
+impl TestWriter {
+    fn new(run_job: RunJob) -> TestWriter {
+        let turn = TEST_LOCK.lock();
         let folder = tempfile::tempdir().unwrap();
         crate::checksums::register();
         let conn = Connection::open(folder.path().join("machine.db")).unwrap();
         conn.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; CREATE TABLE t (data)").unwrap();
-        Rig { checkpointer: Checkpointer::new(&conn, CHECKPOINT_BYTES, run_job), conn, folder, _turn: turn }
+        TestWriter { checkpointer: Checkpointer::new(&conn, CHECKPOINT_BYTES, run_job), conn, folder, _turn: turn }
     }
 
     fn state(&self) -> &'static str {
@@ -105,7 +105,7 @@ impl Rig {
 
 #[test]
 fn a_thread_copies_most_pages_and_the_writer_the_rest_and_the_wal_begins_from_its_start() {
-    let mut rig = Rig::new(copy);
+    let mut rig = TestWriter::new(copy);
     for _ in 0..2 {
         assert_eq!(rig.next_states(), [("copying", false), ("finishing", true)]);
         assert!(rig.file_has_all_rows());
@@ -121,7 +121,7 @@ fn a_large_last_transaction_is_left_to_a_second_thread_but_not_to_a_third_or_bey
     let beyond = 2 * CHECKPOINT_BYTES as i64;
     for transactions in [&[small][..], &[large, small], &[large, large], &[beyond]] {
         // It only claims to have copied all pages, so the WAL cannot begin from its start before the writer finishes.
-        let mut rig = Rig::new(|_, job| Ok(Some(job.length.pages())));
+        let mut rig = TestWriter::new(|_, job| Ok(Some(job.length.pages())));
         rig.next_states::<1>();
         for bytes in transactions {
             assert_eq!(rig.state(), "copying", "{transactions:?}");
@@ -138,7 +138,7 @@ fn a_large_last_transaction_is_left_to_a_second_thread_but_not_to_a_third_or_bey
 
 #[test]
 fn the_pages_of_one_large_transaction_are_left_to_a_thread_that_pauses() {
-    let mut rig = Rig::new(dawdle);
+    let mut rig = TestWriter::new(wait_for_hurry);
     rig.conn.execute("INSERT INTO t VALUES (zeroblob(?1))", [4 * CHECKPOINT_BYTES as i64]).unwrap();
     assert!(!rig.checkpointer.after_commit(&rig.conn).unwrap() && !rig.write().unwrap());
     assert!(rig.state() == "copying" && !rig.is_hurrying());
@@ -149,7 +149,7 @@ fn the_pages_of_one_large_transaction_are_left_to_a_thread_that_pauses() {
 #[test]
 fn the_failure_of_a_second_thread_is_reported_instead_of_durability() {
     static IS_SECOND: AtomicBool = AtomicBool::new(false);
-    let mut rig = Rig::new(|_, job| {
+    let mut rig = TestWriter::new(|_, job| {
         if IS_SECOND.swap(true, Relaxed) {
             Err(MachineFault::new("the sync has failed"))
         } else {
@@ -162,7 +162,7 @@ fn the_failure_of_a_second_thread_is_reported_instead_of_durability() {
 
 #[test]
 fn the_writer_finishes_as_soon_as_a_short_read_has_ended() {
-    let mut rig = Rig::new(copy);
+    let mut rig = TestWriter::new(copy);
     let reader = rig.begin_read();
     assert_eq!(rig.next_states(), [("copying", false), ("finishing", false)]);
     assert!(!rig.write().unwrap());
@@ -173,7 +173,7 @@ fn the_writer_finishes_as_soon_as_a_short_read_has_ended() {
 
 #[test]
 fn the_writer_leaves_the_pages_behind_a_long_read_to_a_thread() {
-    let mut rig = Rig::new(copy);
+    let mut rig = TestWriter::new(copy);
     let reader = rig.begin_read();
     assert_eq!(rig.next_states(), ["copying", "finishing", "copying", "blocked"].map(|state| (state, false)));
     drop(reader);
@@ -183,7 +183,7 @@ fn the_writer_leaves_the_pages_behind_a_long_read_to_a_thread() {
 
 #[test]
 fn the_writer_stops_finishing_if_a_read_stays_in_the_way() {
-    let mut rig = Rig::new(copy);
+    let mut rig = TestWriter::new(copy);
     let _reader = rig.begin_read();
     rig.next_states::<2>();
     for _ in 0..FINISHING_COMMITS {
@@ -196,7 +196,7 @@ fn the_writer_stops_finishing_if_a_read_stays_in_the_way() {
 
 #[test]
 fn a_thread_that_is_outrun_stops_pausing_and_the_next_one_does_not_begin_to() {
-    let mut rig = Rig::new(dawdle);
+    let mut rig = TestWriter::new(wait_for_hurry);
     rig.next_states::<1>();
     assert!(!rig.is_hurrying());
     // Waiting for it is not being outrun.
@@ -213,8 +213,8 @@ fn a_thread_that_is_outrun_stops_pausing_and_the_next_one_does_not_begin_to() {
 
 #[test]
 fn the_writer_waits_for_a_thread_at_the_limit_and_later_for_one_with_the_pages_behind_a_long_read() {
-    for (behind, new_max) in [(0, Sizes::of(CHECKPOINT_BYTES).max()), (1_000, 500)] {
-        let mut rig = Rig::new(|_, _| Ok(None));
+    for (behind, new_max) in [(0, CheckpointSizes::from_bytes(CHECKPOINT_BYTES).max()), (1_000, 500)] {
+        let mut rig = TestWriter::new(|_, _| Ok(None));
         while rig.checkpointer.length.pages() <= behind {
             rig.conn.execute("INSERT INTO t VALUES (zeroblob(40000))", []).unwrap();
         }
@@ -238,15 +238,15 @@ fn the_writer_waits_for_a_thread_at_the_limit_and_later_for_one_with_the_pages_b
 
 #[test]
 fn a_writer_without_a_thread_copies_all_pages_at_the_limit() {
-    let mut rig = Rig::new(copy);
-    let _slots: Vec<Slot> = std::iter::from_fn(Slot::take).collect();
+    let mut rig = TestWriter::new(copy);
+    let _slots: Vec<ThreadSlot> = std::iter::from_fn(ThreadSlot::take).collect();
     assert_eq!(rig.next_states(), [("finishing", true)]);
     assert!(rig.checkpointer.length.pages() >= rig.checkpointer.sizes.max() && rig.file_has_all_rows());
 }
 
 #[test]
 fn the_failure_of_a_thread_is_reported_instead_of_durability() {
-    let mut rig = Rig::new(|_, _| Err(MachineFault::new("the sync has failed")));
+    let mut rig = TestWriter::new(|_, _| Err(MachineFault::new("the sync has failed")));
     rig.next_states::<1>();
     assert!(rig.checkpointer.wait().is_err());
     rig.next_states::<1>();

@@ -16,7 +16,7 @@ const WRITE_BYTES: usize = 64 << 10;
 
 /// Bytes that are not written yet, and their place in the file.
 #[derive(Default)]
-struct Gathered {
+struct WriteBuffer {
     /// The address of SQLite's handle of that file.
     file_address: usize,
     bytes: Vec<u8>,
@@ -25,16 +25,16 @@ struct Gathered {
 
 thread_local! {
     /// `None` unless this thread commits.
-    static GATHERED: Cell<Option<Gathered>> = const { Cell::new(None) };
+    static WRITE_BUFFER: Cell<Option<WriteBuffer>> = const { Cell::new(None) };
 }
 
 /// Takes this thread's buffer; `None` if the thread does not commit. A connection may be closed while its thread ends,
 /// when the thread-local variable is gone already.
-fn take() -> Option<Gathered> {
-    GATHERED.try_with(Cell::take).ok().flatten()
+fn take_buffer() -> Option<WriteBuffer> {
+    WRITE_BUFFER.try_with(Cell::take).ok().flatten()
 }
 
-impl Gathered {
+impl WriteBuffer {
     fn flush(&mut self, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
         let code = if self.bytes.is_empty() { SQLITE_OK } else { to_file(&self.bytes, self.offset) };
         self.bytes.clear();
@@ -43,36 +43,36 @@ impl Gathered {
 }
 
 /// Gathers this thread's writes until it is dropped. The thread must do nothing but commit on one connection meanwhile.
-pub(crate) struct Gathering(());
+pub(crate) struct GatherGuard(());
 
-impl Gathering {
-    pub(crate) fn begin() -> Gathering {
-        GATHERED.set(Some(Gathered::default()));
-        Gathering(())
+impl GatherGuard {
+    pub(crate) fn begin() -> GatherGuard {
+        WRITE_BUFFER.set(Some(WriteBuffer::default()));
+        GatherGuard(())
     }
 }
 
-impl Drop for Gathering {
+impl Drop for GatherGuard {
     fn drop(&mut self) {
         // Only a commit that has failed leaves bytes.
-        drop(take());
+        drop(take_buffer());
     }
 }
 
-/// Writes what is gathered for a file, so that it can be read. Returns SQLite's code, as `to_file` does.
+/// Writes what is gathered for a file, so that it can be read. Returns SQLite's code, as `receive_into_file` does.
 ///
 /// The bytes of another file stay. When a dry run's commit fails, its rollback reads the live machine's WAL, which must
 /// not get them.
 pub(super) fn flush(file_address: usize, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
-    let Some(mut gathered) = take() else { return SQLITE_OK };
+    let Some(mut gathered) = take_buffer() else { return SQLITE_OK };
     let code = if gathered.file_address == file_address { gathered.flush(to_file) } else { SQLITE_OK };
-    GATHERED.set(Some(gathered));
+    WRITE_BUFFER.set(Some(gathered));
     code
 }
 
-/// Writes bytes at an offset, now or with later ones. Returns SQLite's code, as `to_file` does.
+/// Writes bytes at an offset, now or with later ones. Returns SQLite's code, as `receive_into_file` does.
 pub(super) fn write(file_address: usize, bytes: &[u8], offset: i64, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
-    let Some(mut gathered) = take() else { return to_file(bytes, offset) };
+    let Some(mut gathered) = take_buffer() else { return to_file(bytes, offset) };
     gathered.file_address = file_address;
     if offset != gathered.offset + gathered.bytes.len() as i64 || gathered.bytes.len() >= WRITE_BYTES {
         let code = gathered.flush(&to_file);
@@ -90,7 +90,7 @@ pub(super) fn write(file_address: usize, bytes: &[u8], offset: i64, to_file: imp
         // Such as the file's header, which is synced next.
         _ => gathered.flush(to_file),
     };
-    GATHERED.set(Some(gathered));
+    WRITE_BUFFER.set(Some(gathered));
     code
 }
 
@@ -105,7 +105,7 @@ mod tests {
     /// Writes 40 frames to a new WAL, until the write with the number `failing`. Returns the last code and the writes.
     fn commit(failing: usize) -> (c_int, Vec<(i64, usize)>) {
         let writes = RefCell::new(Vec::new());
-        let _gathering = Gathering::begin();
+        let _gathering = GatherGuard::begin();
         let to_file = |bytes: &[u8], offset: i64| {
             writes.borrow_mut().push((offset, bytes.len()));
             if writes.borrow().len() == failing { SQLITE_FULL } else { SQLITE_OK }
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn a_read_of_another_file_does_not_write_the_gathered_bytes_there() {
-        let _gathering = Gathering::begin();
+        let _gathering = GatherGuard::begin();
         let written_bytes = Cell::new(0);
         let to_file = |bytes: &[u8], _: i64| {
             written_bytes.set(written_bytes.get() + bytes.len());
@@ -159,7 +159,7 @@ mod tests {
                  SELECT 2 AS v, zeroblob(3000) FROM n; UPDATE t SET v = 3"
             );
             conn.execute_batch(&sql).unwrap();
-            let gathering = Gathering::begin();
+            let gathering = GatherGuard::begin();
             conn.execute_batch("COMMIT").unwrap();
             drop(gathering);
             fs::copy(path("live"), path("copy")).unwrap();

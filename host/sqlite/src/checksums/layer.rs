@@ -13,13 +13,13 @@ pub(super) type Open =
     unsafe extern "C" fn(*mut sqlite3_vfs, sqlite3_filename, *mut sqlite3_file, c_int, *mut c_int) -> c_int;
 
 /// The system's own layer.
-pub(super) struct System {
+pub(super) struct SystemVfs {
     pub open: Open,
     /// Size of what it keeps about an open file, rounded up for a pointer after it.
     pub file_bytes: usize,
 }
 
-pub(super) static SYSTEM: OnceLock<System> = OnceLock::new();
+pub(super) static SYSTEM: OnceLock<SystemVfs> = OnceLock::new();
 
 /// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as two
 /// pointers.
@@ -27,19 +27,19 @@ pub(super) static SYSTEM: OnceLock<System> = OnceLock::new();
 /// # Safety
 ///
 /// SQLite must have allocated the file for this layer, which has asked for that room.
-pub(super) unsafe fn place<T>(file: *mut sqlite3_file) -> *mut T {
+pub(super) unsafe fn layer_data<T>(file: *mut sqlite3_file) -> *mut T {
     // SAFETY: see above.
     unsafe { file.byte_add(SYSTEM.get().map_or(0, |system| system.file_bytes)).cast() }
 }
 
 /// A part of a database that does not fit its checksum, with its number, from 1.
 #[derive(Clone, Copy)]
-pub(crate) enum Damaged {
+pub(crate) enum Damage {
     Page(u64),
     Frame(usize),
 }
 
-impl Damaged {
+impl Damage {
     /// Keeps this for the error's message, and returns the error's code.
     pub(super) fn report(self) -> c_int {
         let _ = DAMAGED.try_with(|damaged| damaged.set(Some(self)));
@@ -47,7 +47,7 @@ impl Damaged {
     }
 }
 
-impl fmt::Display for Damaged {
+impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Page(number) => write!(f, "page {number} does not fit its checksum"),
@@ -58,10 +58,10 @@ impl fmt::Display for Damaged {
 
 thread_local! {
     /// The last page that this thread found damaged.
-    static DAMAGED: Cell<Option<Damaged>> = const { Cell::new(None) };
+    static DAMAGED: Cell<Option<Damage>> = const { Cell::new(None) };
 }
 
 /// The page whose checksum has caused this thread's last error, if that was the cause.
-pub(crate) fn take_damaged() -> Option<Damaged> {
+pub(crate) fn take_damage() -> Option<Damage> {
     DAMAGED.take()
 }

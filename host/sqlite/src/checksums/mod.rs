@@ -12,7 +12,7 @@
 //! The layer is the default of the process, so that no connection can write a page without its checksum. Pages in the
 //! write-ahead log are checked by `wal`. Neither results nor charges depend on the layout of pages.
 //!
-//! The layer also reports the writes to a [`Watched`] file, refuses those for which that has no [room](crate::Room),
+//! The layer also reports the writes to a [`WatchedFile`] file, refuses those for which that has no [room](crate::Room),
 //! and reads the holes of an overlay from its image.
 
 #![allow(
@@ -41,22 +41,22 @@ use rusqlite::{
 };
 use telegraft_ports::{FaultKind, MachineFault, overdue};
 
-use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System, place};
-pub(crate) use self::{gather::Gathering, layer::take_damaged};
+use self::layer::{Damage, PAGE_BYTES, SYSTEM, SystemVfs, layer_data};
+pub(crate) use self::{gather::GatherGuard, layer::take_damage};
 use crate::{
     image::CHUNK_BYTES,
-    watched::{Watched, chunks_of},
+    watched::{WatchedFile, chunks_of},
 };
 
-const SUM_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
-/// What this layer keeps about an open database file, in the file's [`place`].
-struct Known {
+/// What this layer keeps about an open database file, in the file's [`layer_data`].
+struct DatabaseFile {
     /// Whether its header was seen, and has room for checksums.
     has_checksums: bool,
-    watched: Option<Arc<Watched>>,
+    watched: Option<Arc<WatchedFile>>,
 }
 
 /// The I/O methods of database files.
@@ -65,7 +65,7 @@ struct Methods {
     ours: sqlite3_io_methods,
 }
 
-fn sum(number: u64, content: &[u8]) -> [u8; SUM_BYTES] {
+fn page_checksum(number: u64, content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), content).to_le_bytes()
 }
 
@@ -82,13 +82,13 @@ pub fn seal(database: &mut [u8]) {
 /// # Errors
 ///
 /// If the file cannot be read, or is shorter than a page.
-pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result<Option<u64>> {
+pub fn first_damaged_page(mut file: impl Read, mut pause: impl FnMut()) -> io::Result<Option<u64>> {
     /// SQLite leaves out the page on which it takes its locks
     /// (<https://www.sqlite.org/fileformat2.html#the_lock_byte_page>).
     const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES as u64 + 1;
     let mut page = [0; PAGE_BYTES];
     file.read_exact(&mut page)?;
-    if !says_checksums(&page) {
+    if !header_has_checksums(&page) {
         return Ok(None);
     }
     // The header has the number of pages at offset 28.
@@ -101,7 +101,9 @@ pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result
                 read => read?,
             }
         }
-        if number != LOCK_PAGE && page.split_last_chunk().is_some_and(|(content, end)| sum(number, content) != *end) {
+        if number != LOCK_PAGE
+            && page.split_last_chunk().is_some_and(|(content, end)| page_checksum(number, content) != *end)
+        {
             return Ok(Some(number));
         }
         if number.is_multiple_of(64) {
@@ -113,22 +115,22 @@ pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result
 
 /// Whether the header of a file says that its pages have checksums.
 #[must_use]
-pub fn says_checksums(header: &[u8]) -> bool {
+pub fn header_has_checksums(header: &[u8]) -> bool {
     let Some(&[high, low, _, _, reserved]) = header.get(16..21) else { return false };
-    usize::from(u16::from_be_bytes([high, low])) == PAGE_BYTES && usize::from(reserved) == SUM_BYTES
+    usize::from(u16::from_be_bytes([high, low])) == PAGE_BYTES && usize::from(reserved) == CHECKSUM_BYTES
 }
 
 /// Gives a page of 4,096 bytes the checksum that fits its bytes and its number, from 1.
 pub fn seal_page(number: u64, page: &mut [u8]) {
     if let Some((content, end)) = page.split_last_chunk_mut() {
-        *end = sum(number, content);
+        *end = page_checksum(number, content);
     }
 }
 
 /// Reserves room for a checksum in each page of a database that is still empty. Does nothing to a database that has
 /// pages.
 pub(crate) fn reserve(conn: &Connection) {
-    let mut bytes = SUM_BYTES as c_int;
+    let mut bytes = CHECKSUM_BYTES as c_int;
     // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite reads and writes one number.
     unsafe {
         ffi::sqlite3_file_control(
@@ -142,23 +144,23 @@ pub(crate) fn reserve(conn: &Connection) {
 
 /// The query of a URI with which VACUUM INTO creates a file with checksums.
 pub(crate) fn query_of_new_file() -> String {
-    format!("?reserve={SUM_BYTES}")
+    format!("?reserve={CHECKSUM_BYTES}")
 }
 
 /// Whether the pages of this connection's file have checksums.
 #[must_use]
-pub fn are_in(conn: &Connection) -> bool {
-    is_known_as(conn, |file| file.has_checksums)
+pub fn are_enabled(conn: &Connection) -> bool {
+    test_database_file(conn, |file| file.has_checksums)
 }
 
 /// Whether this connection's writes would be reported to `watched`.
-pub(crate) fn is_watched_by(conn: &Connection, watched: &Arc<Watched>) -> bool {
-    is_known_as(conn, |file| file.watched.as_ref().is_some_and(|own| Arc::ptr_eq(own, watched)))
+pub(crate) fn is_watched_by(conn: &Connection, watched: &Arc<WatchedFile>) -> bool {
+    test_database_file(conn, |file| file.watched.as_ref().is_some_and(|own| Arc::ptr_eq(own, watched)))
 }
 
 /// Applies `test` to what this layer keeps about the connection's database file. Returns `false` if this layer has not
 /// opened it.
-fn is_known_as(conn: &Connection, test: impl FnOnce(&Known) -> bool) -> bool {
+fn test_database_file(conn: &Connection, test: impl FnOnce(&DatabaseFile) -> bool) -> bool {
     let mut file: *mut sqlite3_file = ptr::null_mut();
     // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection. A file
     // with our methods was opened by `open`.
@@ -171,7 +173,7 @@ fn is_known_as(conn: &Connection, test: impl FnOnce(&Known) -> bool) -> bool {
         );
         let file_methods = file.as_ref().map(|file| file.pMethods);
         METHODS.get().is_some_and(|methods| file_methods == Some(&raw const methods.ours))
-            && test(&*place::<Known>(file))
+            && test(&*layer_data::<DatabaseFile>(file))
     }
 }
 
@@ -192,9 +194,10 @@ pub fn register() -> c_int {
         else {
             return ffi::SQLITE_NOTFOUND;
         };
-        let file_bytes = (system.szOsFile.unsigned_abs() as usize).next_multiple_of(align_of::<Arc<wal::Sums>>());
-        SYSTEM.get_or_init(|| System { open: system_open, file_bytes });
-        let layer_file_bytes = (file_bytes + size_of::<Known>()) as c_int;
+        let file_bytes =
+            (system.szOsFile.unsigned_abs() as usize).next_multiple_of(align_of::<Arc<wal::WalChecksums>>());
+        SYSTEM.get_or_init(|| SystemVfs { open: system_open, file_bytes });
+        let layer_file_bytes = (file_bytes + size_of::<DatabaseFile>()) as c_int;
         let name = c"telegraft-checksums".as_ptr();
         let ours = sqlite3_vfs {
             szOsFile: layer_file_bytes,
@@ -215,7 +218,7 @@ unsafe extern "C" fn open(
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
-    let Some(System { open: system_open, .. }) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
+    let Some(SystemVfs { open: system_open, .. }) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: the arguments are SQLite's, passed on unchanged. An open file has its methods, which live forever. What
     // the system keeps about the file follows the pointer to them, and is not touched.
     unsafe {
@@ -249,10 +252,10 @@ unsafe extern "C" fn open(
             return ffi::SQLITE_CANTOPEN;
         }
         // The target of VACUUM INTO gets pages before its header.
-        let has_checksums = ffi::sqlite3_uri_int64(name, c"reserve".as_ptr(), 0) == SUM_BYTES as i64;
+        let has_checksums = ffi::sqlite3_uri_int64(name, c"reserve".as_ptr(), 0) == CHECKSUM_BYTES as i64;
         let path = (!name.is_null()).then(|| Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes())));
-        let watched = path.and_then(Watched::named).inspect(|watched| watched.opened());
-        place::<Known>(file).write(Known { has_checksums, watched });
+        let watched = path.and_then(WatchedFile::find).inspect(|watched| watched.note_opened());
+        layer_data::<DatabaseFile>(file).write(DatabaseFile { has_checksums, watched });
         (*file).pMethods = &raw const methods.ours;
         code
     }
@@ -264,10 +267,10 @@ unsafe extern "C" fn open(
 /// # Safety
 ///
 /// The file must have been opened as a database by [`open`].
-unsafe fn page_of(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<u64> {
+unsafe fn checksummed_page_number(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<u64> {
     // SAFETY: SQLite uses a file on one thread at a time.
-    let has_checksums = unsafe { &mut (*place::<Known>(file)).has_checksums };
-    *has_checksums |= offset == 0 && says_checksums(bytes);
+    let has_checksums = unsafe { &mut (*layer_data::<DatabaseFile>(file)).has_checksums };
+    *has_checksums |= offset == 0 && header_has_checksums(bytes);
     let is_page = *has_checksums && bytes.len() == PAGE_BYTES;
     is_page.then(|| offset.unsigned_abs() / PAGE_BYTES as u64 + 1)
 }
@@ -277,27 +280,27 @@ unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `open` has written the value, and SQLite closes a file once. The argument is SQLite's, passed on
     // unchanged.
     unsafe {
-        let _database_file = place::<Known>(file).read();
+        let _database_file = layer_data::<DatabaseFile>(file).read();
         system_close.map_or(ffi::SQLITE_IOERR_CLOSE, |system_close| system_close(file))
     }
 }
 
 /// SQLite's code for an image that cannot be read.
-fn code_of(fault: &MachineFault) -> c_int {
+fn image_error_code(fault: &MachineFault) -> c_int {
     if fault.kind == FaultKind::Damaged { ffi::SQLITE_CORRUPT } else { ffi::SQLITE_IOERR_READ }
 }
 
 /// Records a write that is about to be made, and returns SQLite's code. Refuses the write if the disk has no room for
 /// it. The first write to a chunk of an overlay copies that chunk from the image with `write`, because the whole chunk
 /// is then read from the file.
-fn before_write(watched: &Watched, offset: u64, bytes: usize, write: impl Fn(&[u8], i64) -> c_int) -> c_int {
+fn before_write(watched: &WatchedFile, offset: u64, bytes: usize, write: impl Fn(&[u8], i64) -> c_int) -> c_int {
     if !watched.room().admits_page(offset, bytes as u64, watched.base().is_some()) {
         return ffi::SQLITE_FULL;
     }
     for number in chunks_of(offset, bytes) {
-        let code = match watched.below(number).map(|base| base.chunk(number)) {
+        let code = match watched.image_for_chunk(number).map(|base| base.chunk(number)) {
             Some(Ok(chunk)) => write(&chunk, number as i64 * CHUNK_BYTES as i64),
-            Some(Err(fault)) => code_of(&fault),
+            Some(Err(fault)) => image_error_code(&fault),
             None => ffi::SQLITE_OK,
         };
         if code != ffi::SQLITE_OK {
@@ -328,15 +331,15 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read
     // with zeros.
     let (code, bytes, number) = unsafe {
-        let watched = (*place::<Known>(file)).watched.as_deref();
+        let watched = (*layer_data::<DatabaseFile>(file)).watched.as_deref();
         let start = offset.unsigned_abs();
-        let code = match watched.and_then(|watched| watched.below(chunks_of(start, 0).start)) {
+        let code = match watched.and_then(|watched| watched.image_for_chunk(chunks_of(start, 0).start)) {
             Some(base) => {
                 let length = usize::try_from(amount).unwrap_or(0);
                 to.cast::<u8>().write_bytes(0, length);
                 let image_bytes = base.bytes().saturating_sub(start).min(length as u64) as usize;
                 let read = base.read(start, slice::from_raw_parts_mut(to.cast(), image_bytes));
-                read.map_or_else(|fault| code_of(&fault), |()| ffi::SQLITE_OK)
+                read.map_or_else(|fault| image_error_code(&fault), |()| ffi::SQLITE_OK)
             }
             None => system_read(file, to, amount, offset),
         };
@@ -344,10 +347,10 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
             return code;
         }
         let bytes = slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
-        (code, bytes, page_of(file, bytes, offset))
+        (code, bytes, checksummed_page_number(file, bytes, offset))
     };
     match number.zip(bytes.split_last_chunk()) {
-        Some((number, (content, stored))) if sum(number, content) != *stored => Damaged::Page(number).report(),
+        Some((number, (content, stored))) if page_checksum(number, content) != *stored => Damage::Page(number).report(),
         _ => code,
     }
 }
@@ -367,15 +370,15 @@ unsafe extern "C" fn write(
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
         let write = |bytes: &[u8], at| {
-            quota::code_of_write(file, system_write(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
+            quota::map_write_error(file, system_write(file, bytes.as_ptr().cast(), bytes.len() as c_int, at))
         };
-        if let Some(watched) = &(*place::<Known>(file)).watched {
+        if let Some(watched) = &(*layer_data::<DatabaseFile>(file)).watched {
             let code = before_write(watched, offset.unsigned_abs(), bytes.len(), write);
             if code != ffi::SQLITE_OK {
                 return code;
             }
         }
-        match page_of(file, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
+        match checksummed_page_number(file, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
             Some((number, mut page)) => {
                 seal_page(number, &mut page);
                 write(&page, offset)

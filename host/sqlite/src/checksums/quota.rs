@@ -11,7 +11,7 @@ use rusqlite::ffi::{self, sqlite3_file};
 /// # Safety
 ///
 /// The file must be open.
-pub(super) unsafe fn code_of_write(file: *mut sqlite3_file, code: c_int) -> c_int {
+pub(super) unsafe fn map_write_error(file: *mut sqlite3_file, code: c_int) -> c_int {
     if code != ffi::SQLITE_IOERR_WRITE {
         return code;
     }

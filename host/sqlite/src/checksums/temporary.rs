@@ -1,4 +1,4 @@
-//! Reports the growth of a writer's temporary files to the [`Room`] of its database. They hold sorts, temporary tables,
+//! Reports the growth of a writer's temporary files to the [`SpaceGuard`] of its database. They hold sorts, temporary tables,
 //! and the old pages with which an entry can be undone, so they can be as large as the data.
 
 use std::{
@@ -11,8 +11,8 @@ use std::{
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods};
 
-use super::{layer::place, quota};
-use crate::room::Room;
+use super::{layer::layer_data, quota};
+use crate::space::SpaceGuard;
 
 /// The kinds of temporary files (<https://www.sqlite.org/tempfiles.html>).
 pub(super) const KINDS: c_int = ffi::SQLITE_OPEN_TEMP_DB
@@ -23,10 +23,10 @@ pub(super) const KINDS: c_int = ffi::SQLITE_OPEN_TEMP_DB
 /// The system's methods for these files, and ours.
 static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
 
-/// What the [`place`] of a temporary file has.
+/// What the [`layer_data`] of a temporary file has.
 struct TemporaryFile {
     /// `None` for the file of a read, which its SQL steps bound.
-    room: Option<Arc<Room>>,
+    room: Option<Arc<SpaceGuard>>,
     bytes: u64,
 }
 
@@ -43,7 +43,7 @@ pub(super) unsafe fn watch(file: *mut sqlite3_file) {
         let ours = sqlite3_io_methods { xWrite: Some(write), xClose: Some(close), ..*system };
         let (first_seen, ours) = METHODS.get_or_init(|| (system, ours));
         if ptr::eq(*first_seen, system) {
-            place::<TemporaryFile>(file).write(TemporaryFile { room: Room::of_this_thread(), bytes: 0 });
+            layer_data::<TemporaryFile>(file).write(TemporaryFile { room: SpaceGuard::of_this_thread(), bytes: 0 });
             (*file).pMethods = ours;
         }
     }
@@ -69,7 +69,7 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
-    let temporary = unsafe { &mut *place::<TemporaryFile>(file) };
+    let temporary = unsafe { &mut *layer_data::<TemporaryFile>(file) };
     let end = offset.unsigned_abs() + u64::from(amount.unsigned_abs());
     let growth = end.saturating_sub(temporary.bytes);
     temporary.bytes += growth;
@@ -77,12 +77,12 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_FULL;
     }
     // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { quota::code_of_write(file, system_write(file, from, amount, offset)) }
+    unsafe { quota::map_write_error(file, system_write(file, from, amount, offset)) }
 }
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
-    let temporary = unsafe { place::<TemporaryFile>(file).read() };
+    let temporary = unsafe { layer_data::<TemporaryFile>(file).read() };
     if let Some(room) = temporary.room {
         room.release_temporary(temporary.bytes);
     }

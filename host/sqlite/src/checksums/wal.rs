@@ -19,50 +19,50 @@ use telegraft_ports::overdue;
 
 use super::{
     gather,
-    layer::{Damaged, FRAME_HEAD_BYTES, PAGE_BYTES, place},
+    layer::{Damage, FRAME_HEAD_BYTES, PAGE_BYTES, layer_data},
     quota,
 };
-use crate::{room::Frame, watched::Watched};
+use crate::{space::WalFrame, watched::WatchedFile};
 
 /// Bytes before the first frame.
-const HEAD_BYTES: usize = 32;
+const WAL_HEADER_BYTES: usize = 32;
 const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_BYTES;
 
 /// The checksums of one WAL file, which all connections to that file share.
-pub(super) struct Sums {
+pub(super) struct WalChecksums {
     /// Device and inode.
     id: (u64, u64),
     /// By the frame's number, from 0. `None` for a frame that this process has neither written nor recovered.
-    of_frames: Mutex<Vec<Option<NonZeroU32>>>,
-    database: Weak<Watched>,
+    by_frame: Mutex<Vec<Option<NonZeroU32>>>,
+    database: Weak<WatchedFile>,
 }
 
 /// The files that are open.
-static OPEN: Mutex<BTreeMap<(u64, u64), Arc<Sums>>> = Mutex::new(BTreeMap::new());
+static OPEN_FILES: Mutex<BTreeMap<(u64, u64), Arc<WalChecksums>>> = Mutex::new(BTreeMap::new());
 /// The system's methods for these files, and ours.
 static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
 
-fn sum(page: &[u8]) -> NonZeroU32 {
+fn page_checksum(page: &[u8]) -> NonZeroU32 {
     NonZeroU32::new(crc32c::crc32c(page)).unwrap_or(NonZeroU32::MAX)
 }
 
 /// The number of the frame, from 0, and its page, if these bytes of the file are a page or a whole frame.
-fn page_in(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
+fn frame_and_page(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
     let head = [0, FRAME_HEAD_BYTES].into_iter().find(|head| bytes.len() == head + PAGE_BYTES)?;
-    let start = (usize::try_from(offset).ok()? + head).checked_sub(HEAD_BYTES + FRAME_HEAD_BYTES)?;
+    let start = (usize::try_from(offset).ok()? + head).checked_sub(WAL_HEADER_BYTES + FRAME_HEAD_BYTES)?;
     start.is_multiple_of(FRAME_BYTES).then_some((start / FRAME_BYTES, bytes.get(head..)?))
 }
 
 /// The frame whose header these bytes of the file are. A header begins with the number of its page, and with the number
 /// of the database's pages if the frame is a commit.
-fn frame_of_header(bytes: &[u8], offset: i64) -> Option<Frame> {
+fn frame_of_header(bytes: &[u8], offset: i64) -> Option<WalFrame> {
     if bytes.len() != FRAME_HEAD_BYTES {
         return None;
     }
     let &[page_number, committed_pages, ..] = bytes.as_chunks::<4>().0 else { return None };
     let is_commit = committed_pages != [0; 4];
     let pages = u32::from_be_bytes(if is_commit { committed_pages } else { page_number });
-    Some(Frame {
+    Some(WalFrame {
         offset: offset.unsigned_abs(),
         bytes: FRAME_BYTES as u64,
         database_bytes: u64::from(pages) * PAGE_BYTES as u64,
@@ -70,10 +70,10 @@ fn frame_of_header(bytes: &[u8], offset: i64) -> Option<Frame> {
     })
 }
 
-impl Sums {
+impl WalChecksums {
     fn record(&self, frame: usize, page: &[u8]) {
-        let sum = sum(page);
-        let mut all = self.of_frames.lock();
+        let sum = page_checksum(page);
+        let mut all = self.by_frame.lock();
         if all.len() <= frame {
             all.resize(frame + 1, None);
         }
@@ -82,9 +82,9 @@ impl Sums {
 
     /// Whether this page differs from the one that was recorded for the frame. A frame without a record counts as
     /// sound.
-    fn contradict(&self, frame: usize, page: &[u8]) -> bool {
-        let recorded = self.of_frames.lock().get(frame).copied().flatten();
-        recorded.is_some_and(|recorded| recorded != sum(page))
+    fn is_damaged(&self, frame: usize, page: &[u8]) -> bool {
+        let recorded = self.by_frame.lock().get(frame).copied().flatten();
+        recorded.is_some_and(|recorded| recorded != page_checksum(page))
     }
 }
 
@@ -112,10 +112,11 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
             return ffi::SQLITE_CANTOPEN;
         }
         let id = (metadata.dev(), metadata.ino());
-        let database = name.strip_suffix(b"-wal").and_then(|name| Watched::named(Path::new(OsStr::from_bytes(name))));
+        let database =
+            name.strip_suffix(b"-wal").and_then(|name| WatchedFile::find(Path::new(OsStr::from_bytes(name))));
         let database = database.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let new = || Arc::new(Sums { id, of_frames: Mutex::default(), database });
-        place::<Arc<Sums>>(file).write(Arc::clone(OPEN.lock().entry(id).or_insert_with(new)));
+        let new = || Arc::new(WalChecksums { id, by_frame: Mutex::default(), database });
+        layer_data::<Arc<WalChecksums>>(file).write(Arc::clone(OPEN_FILES.lock().entry(id).or_insert_with(new)));
         (*file).pMethods = ours;
     }
     ffi::SQLITE_OK
@@ -123,8 +124,8 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
-    let sums = unsafe { place::<Arc<Sums>>(file).read() };
-    let mut open = OPEN.lock();
+    let sums = unsafe { layer_data::<Arc<WalChecksums>>(file).read() };
+    let mut open = OPEN_FILES.lock();
     // The last connection holds one reference, and the map the other.
     if Arc::strong_count(&sums) == 2 {
         open.remove(&sums.id);
@@ -160,11 +161,15 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
         }
-        (code, slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0)), &*place::<Arc<Sums>>(file))
+        (
+            code,
+            slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0)),
+            &*layer_data::<Arc<WalChecksums>>(file),
+        )
     };
-    match page_in(bytes, offset) {
+    match frame_and_page(bytes, offset) {
         Some((frame, page)) if bytes.len() == FRAME_BYTES => sums.record(frame, page),
-        Some((frame, page)) if sums.contradict(frame, page) => return Damaged::Frame(frame + 1).report(),
+        Some((frame, page)) if sums.is_damaged(frame, page) => return Damage::Frame(frame + 1).report(),
         _ => {}
     }
     code
@@ -181,14 +186,14 @@ unsafe extern "C" fn write(
     // SAFETY: SQLite passes an open file and a buffer of this length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
-        let sums = &*place::<Arc<Sums>>(file);
+        let sums = &*layer_data::<Arc<WalChecksums>>(file);
         // A header is written before its page, so a commit that is refused here leaves no valid commit frame.
         if let Some(frame) = frame_of_header(bytes, offset)
             && sums.database.upgrade().is_some_and(|database| !database.room().admits_frame(&frame))
         {
             return ffi::SQLITE_FULL;
         }
-        if let Some((frame, page)) = page_in(bytes, offset) {
+        if let Some((frame, page)) = frame_and_page(bytes, offset) {
             sums.record(frame, page);
         }
         gather::write(file.addr(), bytes, offset, |bytes, offset| write_now(file, bytes, offset))
@@ -206,5 +211,5 @@ unsafe fn write_now(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> c_int
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: the file is open, and the buffer has this length.
-    unsafe { quota::code_of_write(file, system_write(file, bytes.as_ptr().cast(), amount, offset)) }
+    unsafe { quota::map_write_error(file, system_write(file, bytes.as_ptr().cast(), amount, offset)) }
 }

@@ -37,7 +37,7 @@ const CLAUSES: &[(&str, Clause)] = &[
 ];
 
 /// Splits the parts of a SELECT into items, at its keywords and commas. The first item belongs to `clause`.
-pub(super) fn items<'p>(parts: &[&'p Part<'p>], mut clause: Clause) -> Vec<(Clause, Vec<&'p Part<'p>>)> {
+pub(super) fn split_items<'p>(parts: &[&'p Part<'p>], mut clause: Clause) -> Vec<(Clause, Vec<&'p Part<'p>>)> {
     let mut clause_items = Vec::new();
     let mut item = Vec::new();
     let mut has_seen_tables = clause == Clause::Tables;
@@ -77,7 +77,7 @@ fn add_item<'p>(clause: Clause, mut item: Vec<&'p Part<'p>>, clause_items: &mut 
     match item.first().and_then(|part| part.group()) {
         // Tables in parentheses.
         Some(inside) if clause == Clause::Tables && !is_query(&inside) => {
-            clause_items.extend(items(&inside, Clause::Tables));
+            clause_items.extend(split_items(&inside, Clause::Tables));
             clause_items.push((Clause::On, item.split_off(1)));
         }
         _ if item.is_empty() => (),
@@ -108,7 +108,7 @@ pub(super) struct Cte<'p> {
     pub(super) renames: bool,
     pub(super) query: Vec<&'p Part<'p>>,
     /// Number of parts that define it, including the comma after it.
-    pub(super) parts: usize,
+    pub(super) part_count: usize,
 }
 
 impl<'p> Cte<'p> {
@@ -123,6 +123,6 @@ impl<'p> Cte<'p> {
         let hints = parts.iter().skip(word + 1).take_while(|part| part.is_any(&["not", "materialized"])).count();
         let query = word + 1 + hints;
         let comma = parts.get(query + 1).is_some_and(|part| part.is_sign(b','));
-        Some(Cte { name, renames, query: parts.get(query)?.group()?, parts: query + 1 + usize::from(comma) })
+        Some(Cte { name, renames, query: parts.get(query)?.group()?, part_count: query + 1 + usize::from(comma) })
     }
 }

@@ -1,6 +1,6 @@
 //! The cost of compiling a statement. SQLite counts no steps for this work, and has done most of it when it finds an
 //! error. So the cost is computed before SQLite sees the statement, from texts alone: the statement's own, and those of
-//! the views and triggers that it may use ([`super::written`]). The cost is the same on every replica, whether the
+//! the views and triggers that it may use ([`super::expansion`]). The cost is the same on every replica, whether the
 //! statement is compiled, comes from a cache, or fails to compile.
 
 use std::{
@@ -12,8 +12,8 @@ use rusqlite::Connection;
 use telegraft_guest_text::LIFT;
 
 use super::{
+    expansion::{Relation, Schema, Work, dependency_order, measure_text},
     tokens::{Token, Tokens},
-    written::{Relation, Schema, Work, in_order, read},
 };
 use crate::bounds::COMPILING_STEPS_CACHED_MAX;
 
@@ -31,34 +31,34 @@ const LEVELS_MAX: u64 = 4000;
 const TABLE_BYTES_FREE: u64 = 2 << 10;
 
 /// Maximum number of statements whose costs are cached.
-const KNOWN_MAX: usize = 256;
+const CACHED_COSTS_MAX: usize = 256;
 
 /// The costs that a schema adds to the compilation of statements. All names are in lower case.
 #[derive(Debug, Default)]
 pub(crate) struct Definitions {
     schema: Schema,
     /// The triggers and tables that a write to a table or view may reach, by its name.
-    fired: BTreeMap<String, Fired>,
+    write_targets: BTreeMap<String, WriteTargets>,
     /// The names in each view.
     views: BTreeMap<String, BTreeSet<String>>,
     /// The views and triggers, which ALTER TABLE compiles.
-    compiled: Vec<Compiled>,
+    views_and_triggers: Vec<ViewOrTrigger>,
     /// Cached costs, by the text of the statement.
-    known: HashMap<String, u64>,
+    cached_costs: HashMap<String, u64>,
     longest_token: usize,
 }
 
 /// The triggers and tables that a write to a table may reach.
 #[derive(Debug, Default)]
-struct Fired {
+struct WriteTargets {
     triggers: Work,
     /// Tables that the triggers, or foreign keys, may write to.
-    reaches: BTreeSet<String>,
+    reachable_tables: BTreeSet<String>,
 }
 
 /// A view or a trigger, which ALTER TABLE compiles.
 #[derive(Clone, Debug)]
-pub(crate) struct Compiled {
+pub(crate) struct ViewOrTrigger {
     /// `view` or `trigger`.
     pub(crate) kind: String,
     pub(crate) name: String,
@@ -85,24 +85,24 @@ impl Definitions {
         let rows = statement.query_map([], |row| {
             Ok(Definition { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
         })?;
-        Ok(Definitions::of(&rows.collect::<rusqlite::Result<Vec<Definition>>>()?))
+        Ok(Definitions::from_rows(&rows.collect::<rusqlite::Result<Vec<Definition>>>()?))
     }
 
     /// Measures all definitions. Tables and their indexes come first, then each view after the views that it uses, and
     /// triggers last, because each measurement includes those of the names in its text.
-    fn of(all: &[Definition]) -> Definitions {
+    fn from_rows(all: &[Definition]) -> Definitions {
         let longest_token = all.iter().map(|definition| longest_token(&definition.sql)).max().unwrap_or_default();
         let mut schema = Definitions { longest_token, ..Definitions::default() };
         let of_kind = |kind: &'static str| all.iter().filter(move |definition| definition.kind == kind);
         let mut bytes: BTreeMap<&str, u64> = BTreeMap::new();
         for Definition { table, sql, .. } in of_kind("table") {
-            schema.schema.insert(table.clone(), Arc::new(read(sql, &schema.schema)));
+            schema.schema.insert(table.clone(), Arc::new(measure_text(sql, &schema.schema)));
             schema.add_references(table, sql);
         }
         for Definition { kind, table, sql, .. } in of_kind("table").chain(of_kind("index")) {
             *bytes.entry(table).or_default() += sql.len() as u64;
             if kind == "index" {
-                let work = read(sql, &schema.schema).work;
+                let work = measure_text(sql, &schema.schema).work;
                 Arc::make_mut(schema.schema.entry(table.clone()).or_default()).work.add(work);
             }
         }
@@ -113,8 +113,8 @@ impl Definitions {
         let views: BTreeMap<&str, &str> =
             of_kind("view").map(|view| (view.table.as_str(), view.sql.as_str())).collect();
         schema.views = views.iter().map(|(name, sql)| ((*name).to_owned(), names(sql))).collect();
-        for name in in_order(&schema.views.clone()) {
-            let relation = views.get(name).map(|sql| schema.define(sql)).unwrap_or_default();
+        for name in dependency_order(&schema.views.clone()) {
+            let relation = views.get(name).map(|sql| schema.measure_definition(sql)).unwrap_or_default();
             schema.schema.insert(name.to_owned(), Arc::new(relation));
         }
         for Definition { kind, name, table, sql } in all {
@@ -123,36 +123,40 @@ impl Definitions {
                 "trigger" => schema.add_trigger(table, sql),
                 _ => continue,
             };
-            schema.compiled.push(Compiled { kind: kind.clone(), name: name.clone(), steps: steps(work) });
+            schema.views_and_triggers.push(ViewOrTrigger {
+                kind: kind.clone(),
+                name: name.clone(),
+                steps: steps(work),
+            });
         }
         schema
     }
 
     /// Measures a definition, for statements that name it.
-    fn define(&self, sql: &str) -> Relation {
-        let mut relation = read(sql, &self.schema);
+    fn measure_definition(&self, sql: &str) -> Relation {
+        let mut relation = measure_text(sql, &self.schema);
         relation.work.add(Work::of_bytes(sql.len() as u64));
         relation
     }
 
     /// Records that a write to each table that `sql` refers to by a foreign key may reach `table`.
     fn add_references(&mut self, table: &str, sql: &str) {
-        let mut tokens = Tokens::of(sql);
+        let mut tokens = Tokens::new(sql);
         while tokens.any(|token| token.is("references")) {
             if let Some(parent) = tokens.next().and_then(|token| token.name()) {
-                self.fired.entry(parent).or_default().reaches.insert(table.to_owned());
+                self.write_targets.entry(parent).or_default().reachable_tables.insert(table.to_owned());
             }
         }
     }
 
     /// Records a trigger of `table`, and returns the work of compiling it.
     fn add_trigger(&mut self, table: &str, sql: &str) -> Work {
-        let work = self.define(sql).work;
+        let work = self.measure_definition(sql).work;
         // `LIFT` is a function and no table. It is listed so that `used` shows that the trigger runs a text search.
         let reaches: Vec<String> = names(sql).into_iter().filter(|name| self.has(name) || name == LIFT).collect();
-        let fired = self.fired.entry(table.to_owned()).or_default();
+        let fired = self.write_targets.entry(table.to_owned()).or_default();
         fired.triggers.add(work);
-        fired.reaches.extend(reaches);
+        fired.reachable_tables.extend(reaches);
         work
     }
 
@@ -162,43 +166,43 @@ impl Definitions {
     }
 
     /// The views and triggers, by name.
-    pub(crate) fn compiled(&self) -> &[Compiled] {
-        &self.compiled
+    pub(crate) fn views_and_triggers(&self) -> &[ViewOrTrigger] {
+        &self.views_and_triggers
     }
 
-    /// The cost of compiling a statement, in steps, in addition to its text ([`of_text`]); `None` if it is too complex.
+    /// The cost of compiling a statement, in steps, in addition to its text ([`text_steps`]); `None` if it is too complex.
     pub(crate) fn steps(&mut self, sql: &str) -> Option<u64> {
-        if let Some(cached) = self.known.get(sql) {
+        if let Some(cached) = self.cached_costs.get(sql) {
             return Some(*cached);
         }
-        let measured = steps(self.statement(sql))?;
-        if of_text(sql) <= COMPILING_STEPS_CACHED_MAX {
-            if self.known.len() >= KNOWN_MAX {
-                self.known.clear();
+        let measured = steps(self.statement_work(sql))?;
+        if text_steps(sql) <= COMPILING_STEPS_CACHED_MAX {
+            if self.cached_costs.len() >= CACHED_COSTS_MAX {
+                self.cached_costs.clear();
             }
-            self.known.insert(sql.to_owned(), measured);
+            self.cached_costs.insert(sql.to_owned(), measured);
         }
         Some(measured)
     }
 
     /// The work of compiling a statement, without its own bytes, but with the triggers that it may run.
-    fn statement(&self, sql: &str) -> Work {
+    fn statement_work(&self, sql: &str) -> Work {
         if is_drop(sql) {
             return Work::default();
         }
-        let mut work = read(sql, &self.schema).work;
-        if self.fired.is_empty() || !may_write(sql) {
+        let mut work = measure_text(sql, &self.schema).work;
+        if self.write_targets.is_empty() || !may_write(sql) {
             return work;
         }
         let statement_names = names(sql);
         let mut pending: Vec<&String> = statement_names.iter().collect();
         let mut seen = BTreeSet::new();
         while let Some(name) = pending.pop() {
-            if let Some(targets) = self.fired.get(name)
+            if let Some(targets) = self.write_targets.get(name)
                 && seen.insert(name)
             {
                 work.add(targets.triggers);
-                pending.extend(targets.reaches.iter());
+                pending.extend(targets.reachable_tables.iter());
             }
         }
         work
@@ -211,15 +215,15 @@ impl Definitions {
 
     /// The tables that a statement may use, itself or through views, triggers and foreign keys. The result also has all
     /// other names in these texts, such as those of columns and keywords.
-    pub(crate) fn used(&self, sql: &str) -> BTreeSet<String> {
+    pub(crate) fn used_names(&self, sql: &str) -> BTreeSet<String> {
         let writes = may_write(sql);
         let mut pending: Vec<String> = names(sql).into_iter().collect();
         let mut used = BTreeSet::new();
         while let Some(name) = pending.pop() {
             if !used.contains(&name) {
                 // Triggers and foreign keys matter only if the statement writes.
-                let targets = if writes { self.fired.get(&name) } else { None };
-                let written_tables = targets.map(|targets| &targets.reaches);
+                let targets = if writes { self.write_targets.get(&name) } else { None };
+                let written_tables = targets.map(|targets| &targets.reachable_tables);
                 pending.extend(written_tables.into_iter().chain(self.views.get(&name)).flatten().cloned());
                 used.insert(name);
             }
@@ -235,28 +239,28 @@ fn steps(work: Work) -> Option<u64> {
 }
 
 /// The cost of compiling the text of a statement, in steps.
-pub(crate) fn of_text(sql: &str) -> u64 {
+pub(crate) fn text_steps(sql: &str) -> u64 {
     sql.len() as u64 / TEXT_BYTES_PER_STEP
 }
 
 /// Length of the longest name or literal in a text, in bytes.
 pub(crate) fn longest_token(sql: &str) -> usize {
-    Tokens::of(sql).map(|token| token.bytes()).max().unwrap_or_default()
+    Tokens::new(sql).map(|token| token.bytes()).max().unwrap_or_default()
 }
 
 /// Whether the statement may change rows.
 fn may_write(sql: &str) -> bool {
-    Tokens::of(sql).any(|token| token.is("into") || token.is("update") || token.is("delete"))
+    Tokens::new(sql).any(|token| token.is("into") || token.is("update") || token.is("delete"))
 }
 
 /// All words and quoted names in a text.
 pub(crate) fn names(sql: &str) -> BTreeSet<String> {
-    Tokens::of(sql).filter_map(|token| token.name()).collect()
+    Tokens::new(sql).filter_map(|token| token.name()).collect()
 }
 
 /// Whether the statement is only a DROP. Nothing is compiled for it, so a view that is too complex can be dropped.
 fn is_drop(sql: &str) -> bool {
     let end = Token::Sign(b';');
-    let mut tokens = Tokens::of(sql);
+    let mut tokens = Tokens::new(sql);
     tokens.next().is_some_and(|first| first.is("drop")) && tokens.skip_while(|t| *t != end).all(|t| t == end)
 }

@@ -26,15 +26,15 @@ const KEYS_FREE_BYTES: usize = 1 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     tables: BTreeMap<String, Table>,
-    any_untold: bool,
+    has_opaque_indexes: bool,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     /// Whether the table is WITHOUT ROWID, so that each whole row is a key.
-    is_index: bool,
+    is_without_rowid: bool,
     /// Names of indexes whose keys cannot be computed from the row.
-    untold: Vec<String>,
+    opaque_indexes: Vec<String>,
     /// Name and columns of each index.
     indexes: Vec<(String, Vec<usize>)>,
 }
@@ -51,7 +51,7 @@ impl Keys {
         while let Some(row) = rows.next()? {
             let name: String = row.get(0)?;
             let has_virtual: bool = row.get(1)?;
-            let mut table = Table { is_index: is_without_rowid(conn, &name)?, ..Table::default() };
+            let mut table = Table { is_without_rowid: is_without_rowid(conn, &name)?, ..Table::default() };
             let mut statement = conn.prepare_cached(
                 "SELECT l.name, x.cid FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x \
                  WHERE x.key ORDER BY l.seq, x.seqno -- _telegraft_",
@@ -63,8 +63,8 @@ impl Keys {
                 // SQLite reports -2 for an expression, and -1 for the row id. The hook's columns do not line up with
                 // these numbers in a table with a virtual column, so none of that table's keys are computed.
                 if has_virtual || column < -1 {
-                    if table.untold.last() != Some(&index) {
-                        table.untold.push(index);
+                    if table.opaque_indexes.last() != Some(&index) {
+                        table.opaque_indexes.push(index);
                     }
                     continue;
                 }
@@ -77,13 +77,13 @@ impl Keys {
             }
             tables.insert(name, table);
         }
-        let any_untold = tables.values().any(|table| !table.untold.is_empty());
-        Ok(Keys { tables, any_untold })
+        let any_untold = tables.values().any(|table| !table.opaque_indexes.is_empty());
+        Ok(Keys { tables, has_opaque_indexes: any_untold })
     }
 
     /// Whether a row of this length may cost steps.
     pub(crate) fn may_cost(&self, bytes: usize) -> bool {
-        self.any_untold || bytes > KEYS_FREE_BYTES
+        self.has_opaque_indexes || bytes > KEYS_FREE_BYTES
     }
 
     /// The cost, in steps, of finding a row's position in its table's indexes, beyond that of short keys.
@@ -95,17 +95,22 @@ impl Keys {
     ) -> u64 {
         let Some(table_keys) = self.tables.get(table) else { return 0 };
         let key_bytes = |columns: &[usize]| {
-            columns.iter().filter_map(|column| i32::try_from(*column).ok()).map(|i| bytes(value(i))).sum::<usize>()
+            columns
+                .iter()
+                .filter_map(|column| i32::try_from(*column).ok())
+                .map(|i| value_bytes(value(i)))
+                .sum::<usize>()
         };
         // Keys that cannot be computed count as the longest allowed.
-        let opaque_bytes = table_keys.untold.len() * usize::try_from(KEY_BYTES_MAX).unwrap_or_default();
+        let opaque_bytes = table_keys.opaque_indexes.len() * usize::try_from(KEY_BYTES_MAX).unwrap_or_default();
         let computed_bytes: usize = table_keys.indexes.iter().map(|(_, columns)| key_bytes(columns)).sum();
-        let row_bytes: usize = if table_keys.is_index { (0..columns).map(|i| bytes(value(i))).sum() } else { 0 };
+        let row_bytes: usize =
+            if table_keys.is_without_rowid { (0..columns).map(|i| value_bytes(value(i))).sum() } else { 0 };
         (opaque_bytes + computed_bytes + row_bytes) as u64 / KEY_BYTES_PER_STEP
     }
 
     /// The key because of which a row cannot be written; `None` if all its keys are short enough.
-    pub(crate) fn refuse<'v>(
+    pub(crate) fn find_long_key<'v>(
         &self,
         table: &str,
         columns: i32,
@@ -114,22 +119,25 @@ impl Keys {
         let table_keys = self.tables.get(table)?;
         let name = || table.to_owned();
         let max = KEY_BYTES_MAX.unsigned_abs().into();
-        if let Some(index) = table_keys.untold.first() {
+        if let Some(index) = table_keys.opaque_indexes.first() {
             return Some(LongKey::Computed { table: name(), index: index.clone(), max });
         }
-        if table_keys.is_index {
-            let row: usize = (0..columns).map(|i| bytes(value(i))).sum();
+        if table_keys.is_without_rowid {
+            let row: usize = (0..columns).map(|i| value_bytes(value(i))).sum();
             return (!fits(row)).then(|| LongKey::Row { table: name(), bytes: row as u64, max });
         }
         table_keys.indexes.iter().find_map(|(index, key_columns)| {
-            let key: usize =
-                key_columns.iter().filter_map(|column| i32::try_from(*column).ok()).map(|i| bytes(value(i))).sum();
+            let key: usize = key_columns
+                .iter()
+                .filter_map(|column| i32::try_from(*column).ok())
+                .map(|i| value_bytes(value(i)))
+                .sum();
             (!fits(key)).then(|| LongKey::Index { index: index.clone(), table: name(), bytes: key as u64, max })
         })
     }
 }
 
-fn bytes(value: rusqlite::Result<ValueRef<'_>>) -> usize {
+fn value_bytes(value: rusqlite::Result<ValueRef<'_>>) -> usize {
     match value {
         Ok(ValueRef::Text(bytes) | ValueRef::Blob(bytes)) => bytes.len(),
         _ => 8,

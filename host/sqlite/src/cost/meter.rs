@@ -33,7 +33,7 @@ pub(crate) struct Meter {
     charged: AtomicI64,
     steps_max: AtomicI64,
     /// Bytes that this thread had written to temporary files when counting began.
-    written: AtomicU64,
+    written_at_start: AtomicU64,
     exhausted: AtomicBool,
     /// Whether the last tick found the limit exceeded.
     over_at_tick: AtomicBool,
@@ -50,13 +50,13 @@ pub(crate) struct Meter {
 
 impl Meter {
     /// The meter of a read-only connection.
-    pub(crate) fn of_queries() -> Meter {
+    pub(crate) fn for_queries() -> Meter {
         Meter { cancellation: Some(Mutex::default()), ..Meter::default() }
     }
 
     /// Makes statements end once `cancellation` is canceled, as if they had exceeded their limit. Only on a read-only
     /// connection.
-    pub(crate) fn end_when(&self, cancellation: &Cancellation) {
+    pub(crate) fn set_cancellation(&self, cancellation: &Cancellation) {
         if let Some(place) = &self.cancellation {
             *place.lock() = cancellation.clone();
         }
@@ -73,7 +73,7 @@ impl Meter {
         self.reach.store(reach, Relaxed);
         self.offset.store(0, Relaxed);
         self.allowance.store(0, Relaxed);
-        self.written.store(temporary::written(), Relaxed);
+        self.written_at_start.store(temporary::written_bytes(), Relaxed);
         self.ticks.store(0, Relaxed);
         self.skipped.store(0, Relaxed);
         self.host_steps.store(0, Relaxed);
@@ -85,7 +85,7 @@ impl Meter {
     }
 
     /// Charges work that was done. An exceeded limit is noticed at the next tick, or at the end.
-    pub(crate) fn add(&self, steps: u64) {
+    pub(crate) fn charge_afterward(&self, steps: u64) {
         if steps > 0 && self.counting.load(Relaxed) {
             let charged = self.charged.load(Relaxed);
             self.charged.store(charged.saturating_add(i64::try_from(steps).unwrap_or(i64::MAX)), Relaxed);
@@ -94,17 +94,17 @@ impl Meter {
 
     /// Records that the statement may use a table with this offset. All its steps are weighted by the longest one, also
     /// earlier steps.
-    pub(crate) fn may_read_at(&self, offset: i64) {
+    pub(crate) fn raise_offset(&self, offset: i64) {
         self.offset.fetch_max(offset, Relaxed);
     }
 
     /// Lets the statement's offset add so many steps for free.
-    pub(crate) fn allow(&self, steps: i64) {
+    pub(crate) fn set_allowance(&self, steps: i64) {
         self.allowance.store(steps, Relaxed);
     }
 
     /// Leaves out the statement's next `ticks`.
-    pub(crate) fn skip(&self, ticks: i64) {
+    pub(crate) fn skip_ticks(&self, ticks: i64) {
         self.skipped.fetch_add(ticks, Relaxed);
     }
 
@@ -116,7 +116,7 @@ impl Meter {
         self.host_steps.store(earlier_steps + steps, Relaxed);
         let more_ticks = ticks_for(earlier_steps + steps) - ticks_for(earlier_steps);
         if more_ticks > 0 {
-            self.skip(more_ticks);
+            self.skip_ticks(more_ticks);
         }
     }
 
@@ -131,45 +131,45 @@ impl Meter {
     }
 
     /// The part of the allowance that so many VM steps use.
-    pub(crate) fn waived(&self, steps: i64) -> i64 {
+    pub(crate) fn waived_steps(&self, steps: i64) -> i64 {
         steps.saturating_mul(offsets::weight(self.offset.load(Relaxed))).min(self.allowance.load(Relaxed))
     }
 
     /// What so many VM steps cost.
     pub(crate) fn cost(&self, steps: i64) -> i64 {
-        steps.saturating_mul(self.weight()) - self.waived(steps)
+        steps.saturating_mul(self.weight()) - self.waived_steps(steps)
     }
 
     /// The VM steps of all ticks since counting began.
-    pub(crate) fn stepped(&self) -> i64 {
+    pub(crate) fn ticked_steps(&self) -> i64 {
         self.ticks.load(Relaxed).saturating_mul(STEPS_PER_TICK)
     }
 
     /// What the VM steps of all ticks cost.
-    pub(crate) fn ticked(&self) -> i64 {
-        self.cost(self.stepped())
+    pub(crate) fn ticked_cost(&self) -> i64 {
+        self.cost(self.ticked_steps())
     }
 
     /// Ends counting. Returns the steps that were charged in addition to VM steps.
     pub(crate) fn end(&self) -> i64 {
         self.counting.store(false, Relaxed);
-        self.charged()
+        self.charged_steps()
     }
 
     /// The steps that functions, row changes and temporary files have cost so far.
-    fn charged(&self) -> i64 {
-        let written = temporary::written().saturating_sub(self.written.load(Relaxed));
+    fn charged_steps(&self) -> i64 {
+        let written = temporary::written_bytes().saturating_sub(self.written_at_start.load(Relaxed));
         self.charged.load(Relaxed).saturating_add_unsigned(written / TEMPORARY_BYTES_PER_STEP)
     }
 
     /// Whether a function's charge exceeded the limit.
-    pub(crate) fn exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.exhausted.load(Relaxed)
     }
 
     /// Whether the statement has exceeded its limit, or was canceled.
-    fn over(&self) -> bool {
-        self.ticked().saturating_add(self.charged()) > self.steps_max.load(Relaxed) || self.is_canceled()
+    fn is_over_limit(&self) -> bool {
+        self.ticked_cost().saturating_add(self.charged_steps()) > self.steps_max.load(Relaxed) || self.is_canceled()
     }
 
     pub(crate) fn is_counting(&self) -> bool {
@@ -186,7 +186,7 @@ impl Meter {
             return false;
         }
         self.ticks.fetch_add(1, Relaxed);
-        self.is_canceled() || (self.over() && self.over_at_tick.swap(true, Relaxed))
+        self.is_canceled() || (self.is_over_limit() && self.over_at_tick.swap(true, Relaxed))
     }
 
     /// Charges work that is about to be done. If that exceeds the limit, returns an error that ends the statement.
@@ -197,7 +197,7 @@ impl Meter {
         }
         let charged = self.charged.load(Relaxed);
         self.charged.store(charged.saturating_add(i64::try_from(steps).unwrap_or(i64::MAX)), Relaxed);
-        if self.over() {
+        if self.is_over_limit() {
             self.exhausted.store(true, Relaxed);
             return Err(SqlError::UserFunctionError("the SQL step limit is exceeded".into()));
         }

@@ -3,6 +3,7 @@
 
 mod clauses;
 pub(crate) mod compiling;
+mod expansion;
 pub(crate) mod keys;
 pub(crate) mod meter;
 pub(crate) mod offsets;
@@ -10,4 +11,3 @@ pub(crate) mod pages;
 pub(crate) mod reach;
 pub(crate) mod temporary;
 pub(crate) mod tokens;
-mod written;

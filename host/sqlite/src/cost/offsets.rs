@@ -41,7 +41,7 @@ pub(crate) fn allowance(steps: i64) -> i64 {
 impl Offsets {
     /// Reads the recorded offsets.
     pub(crate) fn read(conn: &Connection) -> rusqlite::Result<Offsets> {
-        if !exists(conn)? {
+        if !table_exists(conn)? {
             return Ok(Offsets(None));
         }
         let mut statement = conn.prepare_cached("SELECT name, bytes FROM _telegraft_offsets")?;
@@ -59,21 +59,21 @@ impl Offsets {
     }
 
     /// The offset of a table, by its name in lower case.
-    pub(crate) fn of(&self, table: &str) -> i64 {
+    pub(crate) fn of_table(&self, table: &str) -> i64 {
         self.0.as_ref().and_then(|offsets| offsets.get(table)).copied().unwrap_or_default()
     }
 }
 
-fn exists(conn: &Connection) -> rusqlite::Result<bool> {
+fn table_exists(conn: &Connection) -> rusqlite::Result<bool> {
     let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_offsets')";
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
 /// Records the offset of a table, or removes it if it is 0. Returns whether this changed the schema.
 pub(crate) fn record(conn: &Connection, table: &str, offset: i64) -> rusqlite::Result<bool> {
-    let created = !exists(conn)?;
+    let created = !table_exists(conn)?;
     if created {
-        create(conn)?;
+        create_table(conn)?;
     }
     if offset == 0 {
         conn.prepare_cached("DELETE FROM _telegraft_offsets WHERE name = ?1")?.execute([table])?;
@@ -84,7 +84,7 @@ pub(crate) fn record(conn: &Connection, table: &str, offset: i64) -> rusqlite::R
     Ok(created)
 }
 
-fn create(conn: &Connection) -> rusqlite::Result<()> {
+fn create_table(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute_batch(
         "CREATE TABLE _telegraft_offsets(name TEXT PRIMARY KEY, bytes INTEGER NOT NULL) STRICT, WITHOUT ROWID",
     )
@@ -96,7 +96,7 @@ fn create(conn: &Connection) -> rusqlite::Result<()> {
 ///
 /// The errors of SQLite.
 pub fn copy_offsets(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
-    if exists(to)? {
+    if table_exists(to)? {
         to.execute_batch("DELETE FROM _telegraft_offsets")?;
     }
     for (table, offset) in Offsets::read(from)?.0.unwrap_or_default() {
@@ -124,6 +124,6 @@ mod tests {
         record(&kept, "old", 1 << 15).unwrap();
         copy_offsets(&kept, &now).unwrap();
         let offsets = Offsets::read(&now).unwrap();
-        assert_eq!([offsets.of("old"), offsets.of("new")], [1 << 15, 0]);
+        assert_eq!([offsets.of_table("old"), offsets.of_table("new")], [1 << 15, 0]);
     }
 }

@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use super::meter::STEPS_PER_TICK;
 
 /// The number of ticks that a check of this table reports for its pages.
-pub(crate) fn ticks(conn: &Connection, table: &str) -> rusqlite::Result<i64> {
+pub(crate) fn quick_check_ticks(conn: &Connection, table: &str) -> rusqlite::Result<i64> {
     let count = |sql, params: &[&dyn rusqlite::ToSql]| conn.query_row(sql, params, |row| row.get::<_, i64>(0));
     if count("PRAGMA page_count -- _telegraft_", &[])? < STEPS_PER_TICK {
         return Ok(0);

@@ -17,7 +17,7 @@
 pub(crate) const REACH_MIN: i32 = 2 << 10;
 
 /// The ratio of each reach to the previous one.
-const FACTOR: i32 = 4;
+const REACH_FACTOR: i32 = 4;
 
 /// The smallest reach for values of this length, at most `max`.
 pub(crate) fn reach(bytes: usize, max: i32) -> i32 {
@@ -30,7 +30,7 @@ pub(crate) fn reach(bytes: usize, max: i32) -> i32 {
 
 /// The next larger reach, at most `max`.
 pub(crate) fn next(reach: i32, max: i32) -> i32 {
-    reach.saturating_mul(FACTOR).min(max)
+    reach.saturating_mul(REACH_FACTOR).min(max)
 }
 
 /// The weight of a VM step within this reach.

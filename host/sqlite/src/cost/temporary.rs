@@ -33,7 +33,7 @@ const NAME: &CStr = c"telegraft";
 
 /// The kinds of temporary files that are counted (<https://www.sqlite.org/c3ref/c_open_autoproxy.html>). The file of a
 /// sort is a "temporary journal".
-const COUNTED: i32 = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
+const COUNTED_KINDS: i32 = ffi::SQLITE_OPEN_TEMP_DB | ffi::SQLITE_OPEN_TRANSIENT_DB | ffi::SQLITE_OPEN_TEMP_JOURNAL;
 
 thread_local! {
     /// Bytes that this thread has written. SQLite works in the thread that calls it, and has no others.
@@ -44,7 +44,7 @@ type Open = unsafe extern "C" fn(*mut sqlite3_vfs, sqlite3_filename, *mut sqlite
 type Write = unsafe extern "C" fn(*mut sqlite3_file, *const std::ffi::c_void, i32, sqlite3_int64) -> i32;
 
 /// The system's own function for opening files.
-static OPEN: OnceLock<Open> = OnceLock::new();
+static SYSTEM_OPEN: OnceLock<Open> = OnceLock::new();
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
 /// The I/O methods of temporary files.
@@ -59,7 +59,7 @@ struct Methods {
 }
 
 /// Bytes that this thread has ever written to temporary files.
-pub(crate) fn written() -> u64 {
+pub(crate) fn written_bytes() -> u64 {
     WRITTEN.get()
 }
 
@@ -114,7 +114,7 @@ fn register() -> i32 {
         let Some(system_open) = system.xOpen else {
             return ffi::SQLITE_NOTFOUND;
         };
-        OPEN.get_or_init(|| system_open);
+        SYSTEM_OPEN.get_or_init(|| system_open);
         let ours = sqlite3_vfs { zName: NAME.as_ptr(), pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
         ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 0)
     }
@@ -129,12 +129,12 @@ unsafe extern "C" fn open(
     flags: i32,
     out_flags: *mut i32,
 ) -> i32 {
-    let Some(system) = OPEN.get() else {
+    let Some(system) = SYSTEM_OPEN.get() else {
         return ffi::SQLITE_CANTOPEN;
     };
     // SAFETY: the arguments are SQLite's, passed on unchanged.
     let code = unsafe { system(vfs, name, file, flags, out_flags) };
-    if code != ffi::SQLITE_OK || flags & COUNTED == 0 {
+    if code != ffi::SQLITE_OK || flags & COUNTED_KINDS == 0 {
         return code;
     }
     // SAFETY: the file was just opened, so it has its methods, which live forever; they are copied,
@@ -190,12 +190,12 @@ mod tests {
     use super::*;
 
     fn sort(conn: &Connection, rows: u32) -> u64 {
-        let before = written();
+        let before = written_bytes();
         let sql = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < ?1) \
                    SELECT max(length(x)) FROM (SELECT hex(zeroblob(500)) || n AS x FROM c ORDER BY x LIMIT -1 OFFSET 1)";
         let longest: u32 = conn.query_row(sql, [rows], |row| row.get(0)).unwrap();
         assert!(longest > 1000);
-        written() - before
+        written_bytes() - before
     }
 
     #[test]
@@ -209,10 +209,10 @@ mod tests {
         assert!((100_000_000..1_000_000_000).contains(&large), "{large}");
         assert_eq!(sort(&conn, 100_000), large, "the same again");
 
-        let before = written();
+        let before = written_bytes();
         conn.execute_batch("CREATE TABLE t (x); INSERT INTO t VALUES (hex(zeroblob(1000000)));").unwrap();
         conn.execute_batch("UPDATE t SET x = x || 1; DELETE FROM t;").unwrap();
-        assert_eq!(written(), before);
+        assert_eq!(written_bytes(), before);
     }
 
     /// This test sets a variable of the whole process.

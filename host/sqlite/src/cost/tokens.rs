@@ -58,10 +58,10 @@ pub(crate) enum Part<'s> {
 
 impl<'s> Part<'s> {
     /// The parts of a text; `None` if its parentheses are too deep.
-    pub(crate) fn all(sql: &'s str) -> Option<Vec<Part<'s>>> {
+    pub(crate) fn parse(sql: &'s str) -> Option<Vec<Part<'s>>> {
         let mut current_group = Vec::new();
         let mut enclosing_groups = Vec::new();
-        for token in Tokens::of(sql) {
+        for token in Tokens::new(sql) {
             match token {
                 Token::Sign(b'(') if enclosing_groups.len() == LEVELS_MAX => return None,
                 Token::Sign(b'(') => enclosing_groups.push(mem::take(&mut current_group)),
@@ -119,7 +119,7 @@ pub(crate) struct Tokens<'s> {
 }
 
 impl<'s> Tokens<'s> {
-    pub(crate) fn of(sql: &'s str) -> Tokens<'s> {
+    pub(crate) fn new(sql: &'s str) -> Tokens<'s> {
         Tokens { rest: sql }
     }
 
@@ -143,7 +143,7 @@ impl<'s> Tokens<'s> {
     }
 
     /// Takes a quoted text. In it the closing quote is written twice, unless it is a bracket.
-    fn quoted(&mut self, close: char) -> Cow<'s, str> {
+    fn take_quoted(&mut self, close: char) -> Cow<'s, str> {
         self.take(1);
         let text = self.rest;
         let mut end = 0;
@@ -180,11 +180,11 @@ impl<'s> Iterator for Tokens<'s> {
                 }
                 b'-' if self.rest.starts_with("--") => self.skip_to("\n"),
                 b'/' if self.rest.starts_with("/*") => self.skip_to("*/"),
-                b'\'' => return Some(Token::Text(self.quoted('\''))),
-                b'"' | b'`' => return Some(Token::Quoted(self.quoted(char::from(first)))),
-                b'[' => return Some(Token::Quoted(self.quoted(']'))),
-                _ if in_word(first) => {
-                    let end = self.rest.bytes().position(|byte| !in_word(byte)).unwrap_or(self.rest.len());
+                b'\'' => return Some(Token::Text(self.take_quoted('\''))),
+                b'"' | b'`' => return Some(Token::Quoted(self.take_quoted(char::from(first)))),
+                b'[' => return Some(Token::Quoted(self.take_quoted(']'))),
+                _ if is_word_byte(first) => {
+                    let end = self.rest.bytes().position(|byte| !is_word_byte(byte)).unwrap_or(self.rest.len());
                     return Some(Token::Word(self.take(end)));
                 }
                 _ => {
@@ -197,7 +197,7 @@ impl<'s> Iterator for Tokens<'s> {
 }
 
 /// Whether SQLite allows this byte in a name.
-pub(super) fn in_word(byte: u8) -> bool {
+pub(super) fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || !byte.is_ascii()
 }
 
@@ -209,7 +209,7 @@ mod tests {
     fn names_are_found_in_every_kind_of_quotes_and_never_in_comments() {
         let quoted = |name: &'static str| Token::Quoted(Cow::Borrowed(name));
         let text = |text: &'static str| Token::Text(Cow::Borrowed(text));
-        let tokens = |sql: &'static str| Tokens::of(sql).collect::<Vec<_>>();
+        let tokens = |sql: &'static str| Tokens::new(sql).collect::<Vec<_>>();
         assert_eq!(tokens("a, é$1"), [Token::Word("a"), Token::Sign(b','), Token::Word("é$1")]);
         assert_eq!(tokens("\u{feff}a -- b\n/* c */ d"), [Token::Word("a"), Token::Word("d")]);
         assert_eq!(tokens("'a''b' \"c\" `d` [e\"]"), [text("a'b"), quoted("c"), quoted("d"), quoted("e\"")]);
@@ -222,10 +222,10 @@ mod tests {
     fn parentheses_make_groups_up_to_a_depth() {
         let word = |word: &'static str| Part::Token(Token::Word(word));
         let expected = vec![word("a"), Part::Group(vec![word("b"), Part::Group(vec![])]), word("c")];
-        assert_eq!(Part::all("a (b ()) c"), Some(expected));
-        assert_eq!(Part::all("Main.a"), Some(vec![word("a")]));
-        assert_eq!(Part::all("a (b"), Some(vec![word("a"), Part::Group(vec![word("b")])]));
-        assert!(Part::all(&"(".repeat(LEVELS_MAX)).is_some());
-        assert_eq!(Part::all(&"(".repeat(LEVELS_MAX + 1)), None);
+        assert_eq!(Part::parse("a (b ()) c"), Some(expected));
+        assert_eq!(Part::parse("Main.a"), Some(vec![word("a")]));
+        assert_eq!(Part::parse("a (b"), Some(vec![word("a"), Part::Group(vec![word("b")])]));
+        assert!(Part::parse(&"(".repeat(LEVELS_MAX)).is_some());
+        assert_eq!(Part::parse(&"(".repeat(LEVELS_MAX + 1)), None);
     }
 }

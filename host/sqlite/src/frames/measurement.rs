@@ -25,7 +25,7 @@ use super::{
     registers::{Frame, Register},
 };
 use crate::{
-    footprint::{Reserve, block_bytes},
+    footprint::{MemoryEstimate, block_bytes},
     vdbe::{Instruction, Program, StoredProgram, Vdbe, op},
 };
 
@@ -41,7 +41,7 @@ const ALLOWANCE_SHARE: u32 = 32;
 
 /// How a measurement gets to read the frames while a program runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Method {
+pub(crate) enum MeasurementMethod {
     /// From SQLite's progress handler. This leaves the statement unchanged, so it can stay in the cache. But whole
     /// programs may run between two readings, so it suits only small ones.
     Sampling,
@@ -49,10 +49,10 @@ pub(crate) enum Method {
     Probes,
 }
 
-impl Method {
+impl MeasurementMethod {
     /// The method for a statement with this reach and this bound. Returns `None` if its estimate is small, and cannot
     /// grow.
-    pub(crate) fn choose(reserve: Reserve, reach: i32, bound_bytes: u32, is_ddl: bool) -> Option<Self> {
+    pub(crate) fn choose(reserve: MemoryEstimate, reach: i32, bound_bytes: u32, is_ddl: bool) -> Option<Self> {
         let own_bytes = reserve.own_bytes(reach);
         if own_bytes > i64::from(bound_bytes / ESTIMATED_SHARE) {
             return Some(Self::Probes);
@@ -74,7 +74,7 @@ impl Method {
 
 /// The most bytes that subprograms load between two samples, except on their ways out, if one step loads at most
 /// `step_bytes`.
-fn unseen_by_sampling(reserve: Reserve, reach: i32, step_bytes: i64) -> i64 {
+fn unseen_by_sampling(reserve: MemoryEstimate, reach: i32, step_bytes: i64) -> i64 {
     i64::from(STEPS_PER_MEASUREMENT) * step_bytes + 2 * reserve.called_bytes(reach)
 }
 
@@ -89,9 +89,9 @@ struct FrameState {
 
 /// The measurement of one run of a statement.
 pub(crate) struct Measurement {
-    method: Method,
+    method: MeasurementMethod,
     reach: i32,
-    reserve: Reserve,
+    reserve: MemoryEstimate,
     bound_bytes: u32,
     /// Whether the frames are read. Sampling begins to read them only when the estimate has become large.
     is_needed: bool,
@@ -115,9 +115,9 @@ pub(crate) struct Measurement {
 
 impl Measurement {
     /// A measurement by sampling, for a statement with this reach and this bound.
-    pub(crate) fn by_sampling(reserve: Reserve, reach: i32, bound_bytes: u32) -> Self {
+    pub(crate) fn by_sampling(reserve: MemoryEstimate, reach: i32, bound_bytes: u32) -> Self {
         Self {
-            method: Method::Sampling,
+            method: MeasurementMethod::Sampling,
             reach,
             reserve,
             bound_bytes,
@@ -135,10 +135,10 @@ impl Measurement {
     }
 
     /// A measurement by the probes that were inserted into a statement. `program` is the statement's own.
-    pub(crate) fn by_probes(program: Program<'_>, reserve: Reserve, reach: i32, bound_bytes: u32) -> Self {
+    pub(crate) fn by_probes(program: Program<'_>, reserve: MemoryEstimate, reach: i32, bound_bytes: u32) -> Self {
         let outline = Outline::with_probes(program, reach);
         Self {
-            method: Method::Probes,
+            method: MeasurementMethod::Probes,
             is_needed: true,
             frames_bytes: outline.initial_bytes(),
             own_outline: Some(outline),
@@ -146,7 +146,7 @@ impl Measurement {
         }
     }
 
-    pub(crate) fn method(&self) -> Method {
+    pub(crate) fn method(&self) -> MeasurementMethod {
         self.method
     }
 
@@ -154,17 +154,17 @@ impl Measurement {
     /// read.
     pub(super) fn bytes(&self) -> Option<i64> {
         let unseen_bytes = match self.method {
-            Method::Sampling => unseen_by_sampling(self.reserve, self.reach, self.step_bytes),
+            MeasurementMethod::Sampling => unseen_by_sampling(self.reserve, self.reach, self.step_bytes),
             // No probe announces the cursors that the innermost frame opens, nor the next frame, which exists before it
             // is reported.
-            Method::Probes => self.allowance_bytes + 2 * self.reserve.called_fixed_bytes(),
+            MeasurementMethod::Probes => self.allowance_bytes + 2 * self.reserve.called_fixed_bytes(),
         };
         self.is_needed.then_some(self.frames_bytes + unseen_bytes)
     }
 
     /// Whether the running program of the statement is the one that was outlined. SQLite compiles a statement again if
     /// it has expired, and the new program has no probes.
-    pub(super) fn fits(&self, program: Program<'_>) -> bool {
+    pub(super) fn matches_program(&self, program: Program<'_>) -> bool {
         self.own_outline.as_ref().is_none_or(|outline| outline.instruction_count == program.instructions.len())
     }
 
@@ -176,7 +176,7 @@ impl Measurement {
     /// As for [`Measurement::begin_frame`].
     pub(super) unsafe fn allow_load(&mut self, vdbe: &Vdbe, load: &Instruction, estimated_bytes: i64) {
         // SAFETY: the caller ensures it.
-        let load_bytes = unsafe { self.load_bytes(Frame::of(vdbe), load) };
+        let load_bytes = unsafe { self.load_bytes(Frame::running_in(vdbe), load) };
         if load_bytes > self.unused_allowance_bytes {
             // SAFETY: the caller ensures it.
             unsafe { self.continue_in(vdbe, estimated_bytes) };
@@ -210,7 +210,7 @@ impl Measurement {
     ///
     /// The statement runs, and waits for this call. All calls are for one run of it.
     pub(super) unsafe fn begin_frame(&mut self, vdbe: &Vdbe, estimated_bytes: i64) {
-        let frame = Frame::of(vdbe);
+        let frame = Frame::running_in(vdbe);
         let is_own = self.stack.is_empty();
         if !is_own {
             // SAFETY: only the first frame is no subprogram's.
@@ -243,7 +243,7 @@ impl Measurement {
         if !self.is_needed {
             return;
         }
-        let address = Frame::of(vdbe).address();
+        let address = Frame::running_in(vdbe).address();
         // Otherwise this frame is about to begin, which is reported next.
         if self.frames.get(&address).is_some_and(|tracked| tracked.role != FrameRole::EndedSubprogram) {
             self.return_to(address);
@@ -282,8 +282,8 @@ impl Measurement {
                 // SAFETY: a statement keeps its subprograms.
                 let program = unsafe { tracked.program.get() };
                 let outline = || match self.method {
-                    Method::Sampling => Outline::without_probes(program, self.reach),
-                    Method::Probes => Outline::with_probes(program, self.reach),
+                    MeasurementMethod::Sampling => Outline::without_probes(program, self.reach),
+                    MeasurementMethod::Probes => Outline::with_probes(program, self.reach),
                 };
                 &*self.outlines.entry(program.instructions.as_ptr().addr()).or_insert_with(outline)
             };

@@ -67,7 +67,7 @@ impl Outline {
 
     /// `length_max` returns the length of the longest value that a register can get.
     fn new(program: Program<'_>, reach: i32, length_max: impl Fn(usize) -> i64) -> Self {
-        let footprint = Footprint::of(program);
+        let footprint = Footprint::of_program(program);
         let cursor_count = i64::from(program.cursors);
         let sorts = program.instructions.iter().filter(|instruction| instruction.opcode == op::SORTER_OPEN);
         let sort_bytes: i64 = sorts.map(|_| SHORT_BYTES_MAX).sum();
@@ -89,7 +89,7 @@ impl Outline {
         Self {
             watched,
             kept_bytes,
-            running_bytes: column_bytes + sort_bytes + documents(program) * document_bytes,
+            running_bytes: column_bytes + sort_bytes + document_count(program) * document_bytes,
             cursor_count,
             instruction_count: program.instructions.len(),
             step_bytes: 0,
@@ -145,7 +145,7 @@ pub(super) enum FrameRole {
 
 /// The number of JSON documents that a running program may keep: in the cache of its functions, and in each
 /// `json_each`.
-fn documents(program: Program<'_>) -> i64 {
+fn document_count(program: Program<'_>) -> i64 {
     let mut calls = 0;
     let mut tables = 0;
     for instruction in program.instructions {

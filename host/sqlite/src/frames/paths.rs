@@ -31,7 +31,7 @@ struct Graph {
 }
 
 impl Graph {
-    fn of(program: Program<'_>) -> Self {
+    fn of_program(program: Program<'_>) -> Self {
         let instruction_count = program.instructions.len();
         let mut graph =
             Self { successors: vec![Vec::new(); instruction_count], instruction_count, junctions: BTreeMap::new() };
@@ -120,7 +120,7 @@ impl Graph {
     }
 
     /// The nodes, each before its successors. Returns `None` if there is a cycle.
-    fn sorted(&self) -> Option<Vec<usize>> {
+    fn topological_order(&self) -> Option<Vec<usize>> {
         let mut predecessors = vec![0_usize; self.successors.len()];
         for successor in self.successors.iter().flatten() {
             predecessors[*successor] += 1;
@@ -164,9 +164,9 @@ fn coroutines(program: Program<'_>) -> BTreeMap<c_int, Coroutine> {
 
 /// The most bytes that the program loads on its way out. `loaded_bytes` has what each instruction loads.
 pub(super) fn heaviest_exit(program: Program<'_>, loaded_bytes: &[i64]) -> i64 {
-    let graph = Graph::of(program);
+    let graph = Graph::of_program(program);
     // An instruction that runs again replaces what it has loaded, so no path loads more than all instructions together.
-    let Some(sorted) = graph.sorted() else { return loaded_bytes.iter().sum() };
+    let Some(sorted) = graph.topological_order() else { return loaded_bytes.iter().sum() };
     // For each node, the most bytes that a path has loaded when it arrives there.
     let mut arriving_bytes: Vec<Option<i64>> = vec![None; graph.successors.len()];
     for (address, instruction) in program.instructions.iter().enumerate() {

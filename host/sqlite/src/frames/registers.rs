@@ -171,7 +171,7 @@ pub(super) struct Frame {
 
 impl Frame {
     /// The frame that runs.
-    pub(super) fn of(vdbe: &Vdbe) -> Self {
+    pub(super) fn running_in(vdbe: &Vdbe) -> Self {
         let program = vdbe.program();
         Self {
             registers: vdbe.first_register().cast(),

@@ -15,9 +15,9 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::{scalar::scalar, stored};
+use super::{scalar::register_scalar, stored};
 use crate::{
-    answer::{Answer, too_big},
+    answer::{FunctionResult, too_big},
     call::GuestCall,
 };
 
@@ -36,17 +36,17 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
     match name {
-        "random" => scalar(conn, name, arguments, flags, move |_| -> rusqlite::Result<Answer> {
+        "random" => register_scalar(conn, name, arguments, flags, move |_| -> rusqlite::Result<FunctionResult> {
             call.meter.charge(1)?;
             let mut bytes = [0; 8];
             call.entry.fill(&mut bytes);
             // Like SQLite, never returns the one number that has no absolute value.
-            Ok(Answer::Integer(i64::from_le_bytes(bytes).max(-i64::MAX)))
+            Ok(FunctionResult::Integer(i64::from_le_bytes(bytes).max(-i64::MAX)))
         }),
-        "randomblob" => scalar(conn, name, arguments, flags, move |ctx| random_blob(&call, ctx)),
+        "randomblob" => register_scalar(conn, name, arguments, flags, move |ctx| random_blob(&call, ctx)),
         "current_date" | "current_time" | "current_timestamp" => {
             let function = DateFunction::named(name);
-            scalar(conn, name, arguments, flags, move |_| function.answer(&call, &[], false))
+            register_scalar(conn, name, arguments, flags, move |_| function.answer(&call, &[], false))
         }
         _ => {
             let function = DateFunction::named(name);
@@ -67,12 +67,12 @@ pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>], is_st
     }
 }
 
-fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
+fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     // Let SQLite convert the value to a number.
     let wanted = match ctx.get_raw(0) {
         ValueRef::Integer(i) => i,
         other => match call.entry.compute("SELECT CAST(?1 AS INTEGER)", &[other])? {
-            Answer::Integer(i) => i,
+            FunctionResult::Integer(i) => i,
             _ => 0,
         },
     };
@@ -83,7 +83,7 @@ fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> 
     call.meter.charge(1 + bytes / RANDOM_BYTES_PER_STEP)?;
     let mut blob = vec![0; usize::try_from(bytes).map_err(|_| too_big())?];
     call.entry.fill(&mut blob);
-    Ok(Answer::Blob(blob))
+    Ok(FunctionResult::Blob(blob))
 }
 
 /// A date or time function: the original that computes it, and the meaning of its arguments.
@@ -91,9 +91,9 @@ fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> 
 struct DateFunction {
     original: &'static str,
     /// Number of arguments before the first time value.
-    before: usize,
+    leading_arguments: usize,
     /// Number of time values. The arguments after them are modifiers.
-    times: usize,
+    time_values: usize,
 }
 
 impl DateFunction {
@@ -107,15 +107,15 @@ impl DateFunction {
             "timediff" => ("timediff", 0, 2),
             _ => ("datetime", 0, 1),
         };
-        DateFunction { original, before: leading_arguments, times: time_values }
+        DateFunction { original, leading_arguments, time_values }
     }
 
     /// Why a call with these arguments is refused; `None` if it is not.
     fn refusal(self, arguments: &[ValueRef<'_>], is_stored: bool) -> Option<String> {
         let is_now = |time: &ValueRef<'_>| ["now", "subsec", "subsecond"].iter().any(|word| is_word(*time, word));
         // Without a time value, a date function uses the current time.
-        let reads_clock =
-            arguments.len() == self.before || arguments.iter().skip(self.before).take(self.times).any(is_now);
+        let reads_clock = arguments.len() == self.leading_arguments
+            || arguments.iter().skip(self.leading_arguments).take(self.time_values).any(is_now);
         if is_stored && reads_clock {
             return Some(format!(
                 "{}() cannot read the clock in an index or a generated column, whose values must stay the same: give it a \
@@ -123,7 +123,7 @@ impl DateFunction {
                 self.original
             ));
         }
-        let modifiers = arguments.get(self.before + self.times..)?;
+        let modifiers = arguments.get(self.leading_arguments + self.time_values..)?;
         let zone = ["localtime", "utc"].into_iter().find(|zone| modifiers.iter().any(|m| is_word(*m, zone)))?;
         Some(format!(
             "the modifier '{zone}' of {}() is not available to a module: it depends on the host's time zone; all times \
@@ -133,15 +133,15 @@ impl DateFunction {
     }
 
     /// Computes a call with SQLite's original function, after replacing each use of the clock by the entry's time.
-    fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>], is_stored: bool) -> rusqlite::Result<Answer> {
+    fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>], is_stored: bool) -> rusqlite::Result<FunctionResult> {
         if arguments.len() > ARGUMENTS_MAX {
             let why = format!("{}() takes at most {ARGUMENTS_MAX} arguments here", self.original);
             return Err(rusqlite::Error::UserFunctionError(why.into()));
         }
         let size: u64 = arguments.iter().map(|value| bytes_of(*value).map_or(0, |bytes| bytes.len() as u64)).sum();
         call.meter.charge(DATE_STEPS + size / DATE_BYTES_PER_STEP)?;
-        if arguments.len() < self.before {
-            return Ok(Answer::Null);
+        if arguments.len() < self.leading_arguments {
+            return Ok(FunctionResult::Null);
         }
         if let Some(why) = self.refusal(arguments, is_stored) {
             return Err(call.refuse(why));
@@ -151,17 +151,17 @@ impl DateFunction {
         let now = ValueRef::Text(now.as_bytes());
         let mut rewritten_arguments: Vec<ValueRef<'_>> = arguments.to_vec();
         let mut subsecond = false;
-        if rewritten_arguments.len() == self.before {
+        if rewritten_arguments.len() == self.leading_arguments {
             rewritten_arguments.push(now);
         }
-        for time in rewritten_arguments.iter_mut().skip(self.before).take(self.times) {
+        for time in rewritten_arguments.iter_mut().skip(self.leading_arguments).take(self.time_values) {
             if is_word(*time, "now") {
                 *time = now;
             } else if is_word(*time, "subsec") || is_word(*time, "subsecond") {
                 *time = now;
                 // This modifier only selects how much is shown, so it may come last. A difference always shows
                 // milliseconds.
-                subsecond = self.times == 1;
+                subsecond = self.time_values == 1;
             }
         }
         if subsecond {
@@ -170,7 +170,7 @@ impl DateFunction {
         let placeholders = vec!["?"; rewritten_arguments.len()].join(",");
         let answer = entry.compute(&format!("SELECT {}({placeholders})", self.original), &rewritten_arguments)?;
         drop(entry);
-        if let Answer::Text(text) = &answer {
+        if let FunctionResult::Text(text) = &answer {
             call.meter.charge(text.len() as u64 / DATE_BYTES_PER_STEP)?;
         }
         Ok(answer)

@@ -11,7 +11,7 @@ use std::{
 use rusqlite::{Connection, ffi};
 
 /// Bytes that are compared at once: as many as processors do.
-const AT_ONCE: usize = 32;
+const CHUNK_BYTES: usize = 32;
 
 /// What SQLite calls with two texts, each as its length and its first byte.
 type Compare = unsafe extern "C" fn(*mut c_void, c_int, *const c_void, c_int, *const c_void) -> c_int;
@@ -47,7 +47,7 @@ unsafe extern "C" fn compare_without_case(
     right: *const c_void,
 ) -> c_int {
     // SAFETY: the arguments are those that SQLite passes.
-    unsafe { without_case(text(left_bytes, left), text(right_bytes, right)) as c_int }
+    unsafe { compare_ignoring_case(text(left_bytes, left), text(right_bytes, right)) as c_int }
 }
 
 #[allow(unsafe_code, reason = "SQLite calls it; see `text`")]
@@ -59,7 +59,9 @@ unsafe extern "C" fn compare_without_spaces(
     right: *const c_void,
 ) -> c_int {
     // SAFETY: the arguments are those that SQLite passes.
-    unsafe { trimmed(text(left_bytes, left)).cmp(trimmed(text(right_bytes, right))) as c_int }
+    unsafe {
+        without_trailing_spaces(text(left_bytes, left)).cmp(without_trailing_spaces(text(right_bytes, right))) as c_int
+    }
 }
 
 /// A text that SQLite has passed.
@@ -78,13 +80,13 @@ unsafe fn text<'a>(bytes: c_int, first: *const c_void) -> &'a [u8] {
 
 /// Compares like SQLite's NOCASE: ASCII letters are equal in both cases. If the texts are equal up to a NUL, or up to
 /// the end of one of them, the shorter text comes first.
-fn without_case(left: &[u8], right: &[u8]) -> Ordering {
-    let same = |(left, right): &(&[u8; AT_ONCE], &[u8; AT_ONCE])| {
+fn compare_ignoring_case(left: &[u8], right: &[u8]) -> Ordering {
+    let same = |(left, right): &(&[u8; CHUNK_BYTES], &[u8; CHUNK_BYTES])| {
         // Without a branch for each byte, so that the compiler takes them all at once.
         let differ = |(l, r): (&u8, &u8)| u8::from(!l.eq_ignore_ascii_case(r)) | u8::from(*l == 0);
         left.iter().zip(*right).map(differ).fold(0, |all, one| all | one) == 0
     };
-    let skipped = AT_ONCE * left.as_chunks().0.iter().zip(right.as_chunks().0).take_while(same).count();
+    let skipped = CHUNK_BYTES * left.as_chunks().0.iter().zip(right.as_chunks().0).take_while(same).count();
     for (l, r) in left.iter().zip(right).skip(skipped) {
         let order = l.to_ascii_lowercase().cmp(&r.to_ascii_lowercase());
         if order.is_ne() {
@@ -98,9 +100,10 @@ fn without_case(left: &[u8], right: &[u8]) -> Ordering {
 }
 
 /// Without the spaces at its end.
-fn trimmed(text: &[u8]) -> &[u8] {
-    let spaces = text.as_rchunks::<AT_ONCE>().1.iter().rev().take_while(|chunk| **chunk == [b' '; AT_ONCE]).count();
-    let rest = text.get(..text.len() - AT_ONCE * spaces).unwrap_or_default();
+fn without_trailing_spaces(text: &[u8]) -> &[u8] {
+    let spaces =
+        text.as_rchunks::<CHUNK_BYTES>().1.iter().rev().take_while(|chunk| **chunk == [b' '; CHUNK_BYTES]).count();
+    let rest = text.get(..text.len() - CHUNK_BYTES * spaces).unwrap_or_default();
     let end = rest.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);
     rest.get(..end).unwrap_or_default()
 }

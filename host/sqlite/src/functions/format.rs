@@ -9,8 +9,8 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::scalar::scalar;
-use crate::{answer::Answer, call::GuestCall};
+use super::scalar::register_scalar;
+use crate::{answer::FunctionResult, call::GuestCall};
 
 /// Bytes of arguments, and of the answer, for one step.
 const BYTES_PER_STEP: u64 = 256;
@@ -24,10 +24,10 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     let call = Arc::clone(call);
     let function_name = name.to_owned();
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
-    scalar(conn, name, arguments, flags, move |ctx| answer(&call, &function_name, ctx))
+    register_scalar(conn, name, arguments, flags, move |ctx| answer(&call, &function_name, ctx))
 }
 
-fn answer(call: &GuestCall, name: &str, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
+fn answer(call: &GuestCall, name: &str, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let values: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
     let texts = || values.iter().filter_map(|value| value.as_bytes().ok());
     let bytes: u64 = texts().map(|text| text.len() as u64).sum();
@@ -35,7 +35,7 @@ fn answer(call: &GuestCall, name: &str, ctx: &Context<'_>) -> rusqlite::Result<A
     call.meter.charge(1 + bytes / BYTES_PER_STEP + places as u64 / PLACES_PER_STEP)?;
     let sql = format!("SELECT {name}({})", vec!["?"; values.len()].join(","));
     let answer = call.entry.compute_within(&sql, &values, call.meter.value_bytes())?;
-    if let Answer::Text(text) = &answer {
+    if let FunctionResult::Text(text) = &answer {
         call.meter.charge(text.len() as u64 / BYTES_PER_STEP)?;
     }
     Ok(answer)

@@ -14,11 +14,11 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::{scalar::scalar, text};
+use super::{scalar::register_scalar, text};
 use crate::{
-    answer::{Answer, too_big},
+    answer::{FunctionResult, too_big},
     bounds::FUNCTION_ARGUMENTS_MAX,
-    budget::{self, Held},
+    budget::{self, FunctionMemory},
     call::GuestCall,
 };
 
@@ -42,7 +42,7 @@ const WITH_PATHS: &[&str] = &[
 const CHARGED_ARGUMENTS: std::ops::RangeInclusive<i32> = 4..=FUNCTION_ARGUMENTS_MAX;
 
 /// The subtype with which SQLite marks text that is known to be JSON.
-const JSON: SubType = Some(b'J' as u32);
+const JSON_SUBTYPE: SubType = Some(b'J' as u32);
 
 /// Bytes that are read or copied for one step.
 const BYTES_PER_STEP: u64 = 256;
@@ -68,16 +68,19 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
         return register_with_paths(conn, &call, name, flags);
     }
     match name {
-        "json_pretty" => scalar(conn, name, arguments, flags, move |ctx| pretty(&call, ctx)),
+        "json_pretty" => register_scalar(conn, name, arguments, flags, move |ctx| pretty(&call, ctx)),
         "json_patch" | "jsonb_patch" | "unhex" => {
-            let subtype = if name == "json_patch" { JSON } else { None };
+            let subtype = if name == "json_patch" { JSON_SUBTYPE } else { None };
             let places = vec!["?"; usize::try_from(arguments).unwrap_or(1)].join(",");
             let sql = format!("SELECT {name}({places})");
             let pairs_per_step = if name == "unhex" { UNHEX_PAIRS_PER_STEP } else { PATCH_PAIRS_PER_STEP };
-            scalar(conn, name, arguments, flags, move |ctx| Ok((computed(&call, ctx, &sql, pairs_per_step)?, subtype)))
+            register_scalar(conn, name, arguments, flags, move |ctx| {
+                Ok((charge_and_compute(&call, ctx, &sql, pairs_per_step)?, subtype))
+            })
         }
         _ => {
-            let collection = Collection { call, pairs: name.ends_with("object"), binary: name.starts_with("jsonb") };
+            let collection =
+                JsonAggregate { call, is_object: name.ends_with("object"), is_jsonb: name.starts_with("jsonb") };
             conn.create_window_function(name, arguments, flags, collection)
         }
     }
@@ -90,12 +93,12 @@ fn register_with_paths(
     name: &'static str,
     flags: FunctionFlags,
 ) -> rusqlite::Result<()> {
-    let result_subtype = if name.starts_with("jsonb") { None } else { JSON };
+    let result_subtype = if name.starts_with("jsonb") { None } else { JSON_SUBTYPE };
     // Whether each path is followed by a value.
     let takes_values = !name.ends_with("extract") && !name.ends_with("remove");
     for arguments in CHARGED_ARGUMENTS {
         let call = Arc::clone(call);
-        scalar(conn, name, arguments, flags, move |ctx| {
+        register_scalar(conn, name, arguments, flags, move |ctx| {
             let arguments_of_call: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
             let document_bytes = arguments_of_call.first().map_or(0, |json| size(*json));
             let total_bytes = arguments_of_call.iter().map(|value| size(*value)).sum::<u64>();
@@ -103,7 +106,8 @@ fn register_with_paths(
                 1 + (total_bytes + document_bytes.saturating_mul(arguments_of_call.len() as u64)) / BYTES_PER_STEP,
             )?;
             // The original must also treat a value as JSON if it is known to be JSON.
-            let is_json = |i: usize| takes_values && i > 0 && i.is_multiple_of(2) && Some(ctx.get_subtype(i)) == JSON;
+            let is_json =
+                |i: usize| takes_values && i > 0 && i.is_multiple_of(2) && Some(ctx.get_subtype(i)) == JSON_SUBTYPE;
             let placeholders: Vec<&str> =
                 (0..arguments_of_call.len()).map(|i| if is_json(i) { "json(?)" } else { "?" }).collect();
             let sql = format!("SELECT {name}({})", placeholders.join(","));
@@ -121,7 +125,12 @@ fn size(value: ValueRef<'_>) -> u64 {
 }
 
 /// Charges for the product of the arguments' sizes, then calls the original.
-fn computed(call: &GuestCall, ctx: &Context<'_>, sql: &str, pairs_per_step: u64) -> rusqlite::Result<Answer> {
+fn charge_and_compute(
+    call: &GuestCall,
+    ctx: &Context<'_>,
+    sql: &str,
+    pairs_per_step: u64,
+) -> rusqlite::Result<FunctionResult> {
     let arguments: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
     let sizes = arguments.iter().map(|value| size(*value));
     let (sum, product) = sizes.fold((0, 1_u64), |(sum, product), size| (sum + size, product.saturating_mul(size)));
@@ -129,15 +138,17 @@ fn computed(call: &GuestCall, ctx: &Context<'_>, sql: &str, pairs_per_step: u64)
     call.entry.compute(sql, &arguments)
 }
 
-fn pretty(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
+fn pretty(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let json = ctx.get_raw(0);
     call.meter.charge(1 + size(json) / BYTES_PER_STEP)?;
-    let Answer::Text(json) = call.entry.compute("SELECT json(?1)", &[json])? else { return Ok(Answer::Null) };
-    let indent = if ctx.len() > 1 { text::text(call, ctx.get_raw(1))? } else { None };
+    let FunctionResult::Text(json) = call.entry.compute("SELECT json(?1)", &[json])? else {
+        return Ok(FunctionResult::Null);
+    };
+    let indent = if ctx.len() > 1 { text::as_text(call, ctx.get_raw(1))? } else { None };
     let indent = indent.as_deref().map_or(INDENT, super::pattern::until_nul);
     let answer = indented(&json, indent, call.meter.value_bytes())?;
     call.meter.charge(answer.len() as u64 / BYTES_PER_STEP)?;
-    Ok(Answer::Text(answer))
+    Ok(FunctionResult::Text(answer))
 }
 
 /// Formats JSON that has no white space like SQLite's `json_pretty`, with one element on each line.
@@ -191,11 +202,11 @@ fn indented(json: &[u8], indent: &[u8], bytes_max: u64) -> rusqlite::Result<Vec<
 }
 
 /// An aggregate function that builds a JSON text.
-struct Collection {
+struct JsonAggregate {
     call: Arc<GuestCall>,
     /// Whether the function takes names and values, not only values.
-    pairs: bool,
-    binary: bool,
+    is_object: bool,
+    is_jsonb: bool,
 }
 
 /// The state of a group.
@@ -208,38 +219,38 @@ struct Group {
     /// Lengths of the members. A pair without a name has length zero, and is left out.
     sizes: VecDeque<usize>,
     /// Counts `text` and `sizes` toward the statement's memory.
-    held: Held,
+    memory: FunctionMemory,
 }
 
-impl Collection {
+impl JsonAggregate {
     /// Appends the member for one row: a value, or a name and a value. Appends nothing if the name is NULL.
-    fn member(&self, ctx: &Context<'_>, out: &mut Vec<u8>) -> rusqlite::Result<()> {
-        if !self.pairs {
-            return self.value(ctx, 0, out);
+    fn append_member(&self, ctx: &Context<'_>, out: &mut Vec<u8>) -> rusqlite::Result<()> {
+        if !self.is_object {
+            return self.append_value(ctx, 0, out);
         }
-        let Some(name) = text::text(&self.call, ctx.get_raw(0))? else { return Ok(()) };
-        self.quoted(super::pattern::until_nul(&name), out)?;
+        let Some(name) = text::as_text(&self.call, ctx.get_raw(0))? else { return Ok(()) };
+        self.append_string(super::pattern::until_nul(&name), out)?;
         out.push(b':');
-        self.value(ctx, 1, out)
+        self.append_value(ctx, 1, out)
     }
 
     /// Appends a value as SQLite writes it into JSON.
-    fn value(&self, ctx: &Context<'_>, at: usize, out: &mut Vec<u8>) -> rusqlite::Result<()> {
+    fn append_value(&self, ctx: &Context<'_>, at: usize, out: &mut Vec<u8>) -> rusqlite::Result<()> {
         match ctx.get_raw(at) {
             ValueRef::Null => out.extend_from_slice(b"null"),
             ValueRef::Integer(i) => out.extend_from_slice(i.to_string().as_bytes()),
-            ValueRef::Text(json) if Some(ctx.get_subtype(at)) == JSON => out.extend_from_slice(json),
-            ValueRef::Text(text) => self.quoted(text, out)?,
-            other => self.asked(other, out)?,
+            ValueRef::Text(json) if Some(ctx.get_subtype(at)) == JSON_SUBTYPE => out.extend_from_slice(json),
+            ValueRef::Text(text) => self.append_string(text, out)?,
+            other => self.append_quoted_by_sqlite(other, out)?,
         }
         Ok(())
     }
 
     /// Appends a text as a JSON string. If it may need escapes, SQLite writes it, so that the escapes are the same as
     /// SQLite's.
-    fn quoted(&self, text: &[u8], out: &mut Vec<u8>) -> rusqlite::Result<()> {
+    fn append_string(&self, text: &[u8], out: &mut Vec<u8>) -> rusqlite::Result<()> {
         if text.iter().any(|byte| matches!(byte, 0..=0x1f | b'"' | b'\'' | b'\\' | 0x7f)) {
-            return self.asked(ValueRef::Text(text), out);
+            return self.append_quoted_by_sqlite(ValueRef::Text(text), out);
         }
         out.push(b'"');
         out.extend_from_slice(text);
@@ -247,16 +258,16 @@ impl Collection {
         Ok(())
     }
 
-    fn asked(&self, value: ValueRef<'_>, out: &mut Vec<u8>) -> rusqlite::Result<()> {
+    fn append_quoted_by_sqlite(&self, value: ValueRef<'_>, out: &mut Vec<u8>) -> rusqlite::Result<()> {
         match self.call.entry.compute("SELECT json_quote(?1)", &[value])? {
-            Answer::Text(text) => out.extend_from_slice(&text),
+            FunctionResult::Text(text) => out.extend_from_slice(&text),
             _ => out.extend_from_slice(b"null"),
         }
         Ok(())
     }
 
-    fn answer(&self, group: Option<&Group>) -> rusqlite::Result<(Answer, SubType)> {
-        let (open, close) = if self.pairs { (b'{', b'}') } else { (b'[', b']') };
+    fn answer(&self, group: Option<&Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
+        let (open, close) = if self.is_object { (b'{', b'}') } else { (b'[', b']') };
         let mut out = vec![open];
         if let Some(group) = group {
             self.call.meter.charge((group.text.len() - group.start) as u64 / BYTES_PER_STEP)?;
@@ -272,24 +283,24 @@ impl Collection {
             }
         }
         out.push(close);
-        if self.binary {
+        if self.is_jsonb {
             return Ok((self.call.entry.compute("SELECT jsonb(?1)", &[ValueRef::Text(&out)])?, None));
         }
-        Ok((Answer::Text(out), JSON))
+        Ok((FunctionResult::Text(out), JSON_SUBTYPE))
     }
 }
 
-impl Aggregate<Group, (Answer, SubType)> for Collection {
+impl Aggregate<Group, (FunctionResult, SubType)> for JsonAggregate {
     fn init(&self, _ctx: &mut Context<'_>) -> rusqlite::Result<Group> {
         Ok(Group::default())
     }
 
     fn step(&self, ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {
         let before = group.text.len();
-        budget::unrefused(|| {
-            self.member(ctx, &mut group.text)?;
+        budget::without_refusing(|| {
+            self.append_member(ctx, &mut group.text)?;
             // The lengths count, and not the capacities, which would depend on the version of Rust.
-            group.held.set(group.text.len() + group.sizes.len() * size_of::<u64>());
+            group.memory.set(group.text.len() + group.sizes.len() * size_of::<u64>());
             Ok(())
         })?;
         let size = group.text.len() - before;
@@ -299,14 +310,14 @@ impl Aggregate<Group, (Answer, SubType)> for Collection {
         if all > self.call.meter.value_bytes() { Err(too_big()) } else { Ok(()) }
     }
 
-    fn finalize(&self, _ctx: &mut Context<'_>, group: Option<Group>) -> rusqlite::Result<(Answer, SubType)> {
-        budget::unrefused(|| self.answer(group.as_ref()))
+    fn finalize(&self, _ctx: &mut Context<'_>, group: Option<Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
+        budget::without_refusing(|| self.answer(group.as_ref()))
     }
 }
 
-impl WindowAggregate<Group, (Answer, SubType)> for Collection {
-    fn value(&self, group: Option<&mut Group>) -> rusqlite::Result<(Answer, SubType)> {
-        budget::unrefused(|| self.answer(group.as_deref()))
+impl WindowAggregate<Group, (FunctionResult, SubType)> for JsonAggregate {
+    fn value(&self, group: Option<&mut Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
+        budget::without_refusing(|| self.answer(group.as_deref()))
     }
 
     fn inverse(&self, _ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {

@@ -11,8 +11,8 @@ use rusqlite::{
 pub(super) use telegraft_guest_math::FUNCTIONS;
 use telegraft_guest_math::{Formula, NUMBER_OF_TEXT, Number};
 
-use super::scalar::scalar;
-use crate::{answer::Answer, call::GuestCall};
+use super::scalar::register_scalar;
+use crate::{answer::FunctionResult, call::GuestCall};
 
 /// Bytes of text that are read as a number for one step.
 const BYTES_PER_STEP: u64 = 256;
@@ -26,17 +26,17 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     for (name, formula) in FUNCTIONS {
         let call = Arc::clone(call);
-        scalar(conn, name, formula.arguments(), flags, move |ctx| answer(*formula, &call, ctx))?;
+        register_scalar(conn, name, formula.arguments(), flags, move |ctx| answer(*formula, &call, ctx))?;
     }
     Ok(())
 }
 
-fn answer(formula: Formula, call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
+fn answer(formula: Formula, call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     Ok(match formula.compute(|at| number(call, ctx.get_raw(at)))? {
-        None => Answer::Null,
-        Some(Number::Integer(i)) => Answer::Integer(i),
+        None => FunctionResult::Null,
+        Some(Number::Integer(i)) => FunctionResult::Integer(i),
         // SQLite returns NULL instead of NaN.
-        Some(Number::Real(x)) => Answer::Real(x),
+        Some(Number::Real(x)) => FunctionResult::Real(x),
     })
 }
 
@@ -49,8 +49,8 @@ fn number(call: &GuestCall, value: ValueRef<'_>) -> rusqlite::Result<Option<Numb
         ValueRef::Text(text) => {
             call.meter.charge(1 + text.len() as u64 / BYTES_PER_STEP)?;
             match call.entry.compute(NUMBER_OF_TEXT, &[value])? {
-                Answer::Integer(i) => Some(Number::Integer(i)),
-                Answer::Real(x) => Some(Number::Real(x)),
+                FunctionResult::Integer(i) => Some(Number::Integer(i)),
+                FunctionResult::Real(x) => Some(Number::Real(x)),
                 _ => None,
             }
         }

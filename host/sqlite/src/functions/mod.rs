@@ -227,7 +227,7 @@ const UNSAFE_USE: &str = "unsafe use of ";
 
 /// SQLite's messages, before a name, for mistakes that no change of the schema can correct: a module defines neither
 /// functions nor collations.
-const LASTING: [&str; 6] = [
+const PERMANENT_ERROR_PREFIXES: [&str; 6] = [
     NO_SUCH_FUNCTION,
     "wrong number of arguments to function ",
     "misuse of aggregate function ",
@@ -237,14 +237,14 @@ const LASTING: [&str; 6] = [
 ];
 
 /// The function or collation, in lower case, that SQLite's message says can never be used as it is written.
-pub(crate) fn unusable_in(message: &str) -> Option<String> {
-    let name = LASTING.iter().find_map(|before| message.strip_prefix(before))?;
+pub(crate) fn unusable_name_in(message: &str) -> Option<String> {
+    let name = PERMANENT_ERROR_PREFIXES.iter().find_map(|before| message.strip_prefix(before))?;
     Some(name.trim_end_matches("()").trim_matches(['"', '`', '[', ']']).to_ascii_lowercase())
 }
 
 /// The refusal that replaces SQLite's own message if that says that a function does not exist (this build of SQLite
 /// lacks some of [`REFUSED`]), or that a view or virtual table may not use it.
-pub(crate) fn refusal_of(message: &str) -> Option<String> {
+pub(crate) fn refusal_for_message(message: &str) -> Option<String> {
     if let Some((_, what)) = message.split_once(UNSAFE_USE) {
         let table = || what.strip_prefix("virtual table \"")?.strip_suffix('"').map(refusal_of_table);
         return what.strip_suffix("()").map(refusal).or_else(table);

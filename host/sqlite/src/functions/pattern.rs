@@ -33,21 +33,21 @@ impl Pattern {
         let mut rest = until_nul(pattern);
         let mut tokens = Vec::with_capacity(rest.len());
         let never = Pattern { tokens: None, folds_case: true };
-        while let Some(c) = next(&mut rest) {
+        while let Some(c) = next_char(&mut rest) {
             if Some(c) == escape {
-                let Some(c) = next(&mut rest) else { return never };
+                let Some(c) = next_char(&mut rest) else { return never };
                 tokens.push(Token::Char(c));
             } else if c == u32::from(b'%') {
                 tokens.push(Token::Any);
             } else if c == u32::from(b'_') {
                 tokens.push(Token::One);
             } else {
-                tokens.push(Token::Char(fold(c)));
+                tokens.push(Token::Char(fold_case(c)));
             }
         }
         for token in &mut tokens {
             if let Token::Char(c) = token {
-                *c = fold(*c);
+                *c = fold_case(*c);
             }
         }
         Pattern { tokens: Some(tokens), folds_case: true }
@@ -56,11 +56,11 @@ impl Pattern {
     pub(super) fn glob(pattern: &[u8]) -> Pattern {
         let mut rest = until_nul(pattern);
         let mut tokens = Vec::with_capacity(rest.len());
-        while let Some(c) = next(&mut rest) {
+        while let Some(c) = next_char(&mut rest) {
             tokens.push(match u8::try_from(c) {
                 Ok(b'*') => Token::Any,
                 Ok(b'?') => Token::One,
-                Ok(b'[') => match set(&mut rest) {
+                Ok(b'[') => match parse_set(&mut rest) {
                     Some(set) => set,
                     None => return Pattern { tokens: None, folds_case: false },
                 },
@@ -99,10 +99,10 @@ impl Pattern {
                 }
                 Some(single) => {
                     // Each token takes one character, so a later start would leave too few characters as well.
-                    let Some(c) = next(&mut after) else { break false };
+                    let Some(c) = next_char(&mut after) else { break false };
                     let fits = match single {
                         Token::Any | Token::One => true,
-                        Token::Char(wanted) => *wanted == if self.folds_case { fold(c) } else { c },
+                        Token::Char(wanted) => *wanted == if self.folds_case { fold_case(c) } else { c },
                         Token::Set { ranges, inverted } => {
                             work += ranges.len() as u64;
                             ranges.iter().any(|(first, last)| (*first..=*last).contains(&c)) != *inverted
@@ -117,7 +117,7 @@ impl Pattern {
             }
             // A mismatch: the newest `Any` takes one more character, and the tokens after it are tried again.
             let Some((retry_token, mut retry_text)) = retry else { break false };
-            if next(&mut retry_text).is_none() {
+            if next_char(&mut retry_text).is_none() {
                 break false;
             }
             token = retry_token;
@@ -130,24 +130,24 @@ impl Pattern {
 }
 
 /// Parses a set after its `[`.
-fn set(rest: &mut &[u8]) -> Option<Token> {
+fn parse_set(rest: &mut &[u8]) -> Option<Token> {
     let mut ranges = Vec::new();
-    let mut c = next(rest)?;
+    let mut c = next_char(rest)?;
     let inverted = c == u32::from(b'^');
     if inverted {
-        c = next(rest)?;
+        c = next_char(rest)?;
     }
     if c == u32::from(b']') {
         // In the first position, `]` is literal and does not begin a range.
         ranges.push((c, c));
-        c = next(rest)?;
+        c = next_char(rest)?;
     }
     let mut first = None;
     while c != u32::from(b']') {
         let ends_here = matches!(rest.first(), None | Some(b']'));
         match first {
             Some(from) if c == u32::from(b'-') && !ends_here => {
-                ranges.push((from, next(rest)?));
+                ranges.push((from, next_char(rest)?));
                 first = None;
             }
             _ => {
@@ -155,13 +155,13 @@ fn set(rest: &mut &[u8]) -> Option<Token> {
                 first = Some(c);
             }
         }
-        c = next(rest)?;
+        c = next_char(rest)?;
     }
     Some(Token::Set { ranges, inverted })
 }
 
 /// An ASCII letter in lower case; other characters unchanged.
-fn fold(c: u32) -> u32 {
+fn fold_case(c: u32) -> u32 {
     u8::try_from(c).map_or(c, |byte| u32::from(byte.to_ascii_lowercase()))
 }
 
@@ -171,7 +171,7 @@ pub(super) fn until_nul(text: &[u8]) -> &[u8] {
 }
 
 /// The next character as SQLite reads it: UTF-8, with fixed results for invalid bytes.
-pub(super) fn next(rest: &mut &[u8]) -> Option<u32> {
+pub(super) fn next_char(rest: &mut &[u8]) -> Option<u32> {
     let (&lead, mut after) = rest.split_first()?;
     let mut c = match lead {
         // A continuation byte without a first byte counts as one character.

@@ -8,12 +8,12 @@ use rusqlite::{
 use crate::budget;
 
 /// Registers a function.
-pub(super) fn scalar<T: SqlFnOutput>(
+pub(super) fn register_scalar<T: SqlFnOutput>(
     conn: &Connection,
     name: &str,
     arguments: i32,
     flags: FunctionFlags,
     answer: impl Fn(&Context<'_>) -> rusqlite::Result<T> + Send + 'static,
 ) -> rusqlite::Result<()> {
-    conn.create_scalar_function(name, arguments, flags, move |ctx| budget::unrefused(|| answer(ctx)))
+    conn.create_scalar_function(name, arguments, flags, move |ctx| budget::without_refusing(|| answer(ctx)))
 }

@@ -14,7 +14,7 @@ use rusqlite::{
 };
 use telegraft_guest_text::{FUNCTIONS, KEYS, LIFT};
 
-use super::scalar::scalar;
+use super::scalar::register_scalar;
 use crate::call::GuestCall;
 
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Result<()> {
@@ -23,7 +23,7 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
     for function in &FUNCTIONS {
         let call = Arc::clone(call);
         let is_lifted = Arc::clone(&is_lifted);
-        scalar(conn, function.name, -1, flags, move |ctx| {
+        register_scalar(conn, function.name, -1, flags, move |ctx| {
             let rules = call.text_rules();
             let reach = call.meter.value_bytes();
             // `LIFT` raises the limit for one read of a long text. The next call of any of these functions lowers it
@@ -42,7 +42,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
                     Ok(Value::Null)
                 }
                 (KEYS, 1)
-                    if call.postpones() && ctx.get_raw(0).as_str().is_ok_and(|words| call.postponed.note(words)) =>
+                    if call.postpones_words()
+                        && ctx.get_raw(0).as_str().is_ok_and(|words| call.postponed.note(words)) =>
                 {
                     Ok(Value::Text("[]".to_owned()))
                 }

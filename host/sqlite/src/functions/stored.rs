@@ -14,32 +14,32 @@ use std::{
 use rusqlite::{Connection, Error as SqlError, ffi, types::ValueRef};
 
 use crate::{
-    answer::{Answer, sqlite_error},
+    answer::{FunctionResult, sqlite_error},
     budget,
     vdbe::Vdbe,
 };
 
 /// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an
 /// index.
-const STORED: u16 = 0x02 | 0x08 | 0x20;
+const STORED_VALUE_FLAGS: u16 = 0x02 | 0x08 | 0x20;
 
 /// The beginning of `sqlite3_context`, in `vdbeInt.h`.
 #[repr(C)]
-struct Call {
+struct ContextHead {
     before: [*const c_void; 3],
     program: *const Vdbe,
     instruction: c_int,
 }
 
 /// Answers a call from its arguments, and from whether its value is stored.
-type Function = Box<dyn Fn(&[ValueRef<'_>], bool) -> rusqlite::Result<Answer> + Send>;
+type Function = Box<dyn Fn(&[ValueRef<'_>], bool) -> rusqlite::Result<FunctionResult> + Send>;
 
 /// Registers a function that SQLite allows in indexes and generated columns.
 pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: Function) -> rusqlite::Result<()> {
     let name = CString::new(name)?;
     let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC;
     let data = Box::into_raw(Box::new(function)).cast();
-    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `forget`
+    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `drop_function`
     // once.
     let code = unsafe {
         ffi::sqlite3_create_function_v2(
@@ -51,13 +51,13 @@ pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: 
             Some(call),
             None,
             None,
-            Some(forget),
+            Some(drop_function),
         )
     };
     if code == ffi::SQLITE_OK { Ok(()) } else { Err(sqlite_error(code)) }
 }
 
-unsafe extern "C" fn forget(data: *mut c_void) {
+unsafe extern "C" fn drop_function(data: *mut c_void) {
     // SAFETY: it is the pointer from `register`.
     drop(unsafe { Box::from_raw(data.cast::<Function>()) });
 }
@@ -70,8 +70,8 @@ unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, valu
             let values = (0..count.unsigned_abs() as usize).map(|at| value(*values.add(at)));
             function(&values.collect::<Vec<_>>(), is_stored(context))
         };
-        let answer = catch_unwind(AssertUnwindSafe(|| budget::unrefused(answer)));
-        give(context, answer.unwrap_or(Err(SqlError::UnwindingPanic)));
+        let answer = catch_unwind(AssertUnwindSafe(|| budget::without_refusing(answer)));
+        set_result(context, answer.unwrap_or(Err(SqlError::UnwindingPanic)));
     }
 }
 
@@ -81,10 +81,10 @@ unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, valu
 unsafe fn is_stored(context: *const ffi::sqlite3_context) -> bool {
     // SAFETY: the structures begin with these fields. A call has no program only while the planner estimates its value.
     unsafe {
-        let Call { program, instruction, .. } = *context.cast::<Call>();
-        program
-            .as_ref()
-            .is_none_or(|vdbe| vdbe.program().instructions[instruction.unsigned_abs() as usize].p5 & STORED != 0)
+        let ContextHead { program, instruction, .. } = *context.cast::<ContextHead>();
+        program.as_ref().is_none_or(|vdbe| {
+            vdbe.program().instructions[instruction.unsigned_abs() as usize].p5 & STORED_VALUE_FLAGS != 0
+        })
     }
 }
 
@@ -116,13 +116,13 @@ unsafe fn value<'v>(value: *mut ffi::sqlite3_value) -> ValueRef<'v> {
 /// # Safety
 ///
 /// `context` is that of a running call.
-unsafe fn give(context: *mut ffi::sqlite3_context, answer: rusqlite::Result<Answer>) {
+unsafe fn set_result(context: *mut ffi::sqlite3_context, answer: rusqlite::Result<FunctionResult>) {
     // SAFETY: SQLite copies each text.
     unsafe {
         match answer {
-            Ok(Answer::Integer(integer)) => ffi::sqlite3_result_int64(context, integer),
-            Ok(Answer::Real(real)) => ffi::sqlite3_result_double(context, real),
-            Ok(Answer::Text(text)) => {
+            Ok(FunctionResult::Integer(integer)) => ffi::sqlite3_result_int64(context, integer),
+            Ok(FunctionResult::Real(real)) => ffi::sqlite3_result_double(context, real),
+            Ok(FunctionResult::Text(text)) => {
                 let length = text.len() as u64;
                 let encoding = ffi::SQLITE_UTF8 as u8;
                 ffi::sqlite3_result_text64(context, text.as_ptr().cast(), length, ffi::SQLITE_TRANSIENT(), encoding);

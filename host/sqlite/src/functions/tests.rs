@@ -10,13 +10,13 @@ use super::*;
 use crate::stamp::Stamp;
 
 /// A connection with the replacements, and one without.
-struct Pair {
+struct ConnectionPair {
     ours: Connection,
     original: Connection,
 }
 
-impl Pair {
-    fn new() -> Pair {
+impl ConnectionPair {
+    fn new() -> ConnectionPair {
         let ours = Connection::open_in_memory().unwrap();
         let call = Arc::new(GuestCall::default());
         install(&ours, &call).unwrap();
@@ -25,7 +25,7 @@ impl Pair {
         let original = Connection::open_in_memory().unwrap();
         // `format('%4444444f')` is as long as it says.
         original.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES).unwrap();
-        Pair { ours, original }
+        ConnectionPair { ours, original }
     }
 
     fn both(&self, sql: &str, arguments: &[Value]) -> [Result<Value, String>; 2] {
@@ -35,7 +35,7 @@ impl Pair {
         })
     }
 
-    fn same(&self, sql: &str, arguments: &[Value]) -> Result<(), TestCaseError> {
+    fn assert_same(&self, sql: &str, arguments: &[Value]) -> Result<(), TestCaseError> {
         let [ours, original] = self.both(sql, arguments);
         prop_assert_eq!(ours, original, "{} {:?}", sql, arguments);
         Ok(())
@@ -79,21 +79,21 @@ proptest! {
 
     #[test]
     fn text_functions_answer_as_sqlite_does(a in value(), b in value(), c in value()) {
-        thread_local!(static PAIR: Pair = Pair::new());
+        thread_local!(static PAIR: ConnectionPair = ConnectionPair::new());
         PAIR.with(|pair| -> Result<(), TestCaseError> {
             // From a blob that looks like JSONB but is not, SQLite makes broken JSONB; the replacement reports an
             // error.
             let has_blobs = [&a, &b].iter().any(|value| matches!(value, Value::Blob(_)));
             let [one, two, three] = [vec![a.clone()], vec![a.clone(), b.clone()], vec![a, b, c]];
             for sql in ["SELECT trim(?)", "SELECT ltrim(?)", "SELECT rtrim(?)", "SELECT hex(unhex(?))"] {
-                pair.same(sql, &one)?;
+                pair.assert_same(sql, &one)?;
             }
             for sql in [
                 "SELECT trim(?, ?)", "SELECT ltrim(?, ?)", "SELECT rtrim(?, ?)", "SELECT instr(?, ?)", "SELECT ? LIKE ?",
                 "SELECT ? GLOB ?", "SELECT typeof(trim(?, ?))", "SELECT hex(unhex(?, ?))", "SELECT char(?, ?)",
                 "SELECT printf('%d %5.2f %s %q %c %.*s|', ?1, ?2, ?1, ?2, ?1, 3, ?2)", "SELECT format(?, ?)",
             ] {
-                pair.same(sql, &two)?;
+                pair.assert_same(sql, &two)?;
             }
             for sql in [
                 "SELECT json_group_array(column1) FROM (VALUES (?), (?), (1.5), (json('[1]')))",
@@ -103,11 +103,11 @@ proptest! {
                 "SELECT group_concat(g) FROM (SELECT json_group_object(column1, 2) OVER (ROWS 1 PRECEDING) g FROM (VALUES (?), (?), (NULL)))",
             ] {
                 if !has_blobs {
-                    pair.same(sql, &two)?;
+                    pair.assert_same(sql, &two)?;
                 }
             }
             for sql in ["SELECT replace(?, ?, ?)", "SELECT ? LIKE ? ESCAPE ?", "SELECT like(?, ?, ?)"] {
-                pair.same(sql, &three)?;
+                pair.assert_same(sql, &three)?;
             }
             Ok(())
         })?;
@@ -117,21 +117,21 @@ proptest! {
     fn json_functions_with_many_paths_answer_as_sqlite_does(
         json in json(), paths in prop::collection::vec(path(), 3), value in value(), more in json(),
     ) {
-        thread_local!(static PAIR: Pair = Pair::new());
+        thread_local!(static PAIR: ConnectionPair = ConnectionPair::new());
         PAIR.with(|pair| -> Result<(), TestCaseError> {
             let value = if matches!(value, Value::Blob(_)) { Value::Null } else { value };
             let mut arguments = vec![Value::Text(json), value, Value::Text(more)];
             arguments.extend(paths.into_iter().map(Value::Text));
             for name in ["set", "insert", "replace", "array_insert"] {
-                pair.same(&format!("SELECT json_{name}(?1, ?4, ?2, ?5, json(?3)), ?6"), &arguments)?;
-                pair.same(&format!("SELECT json_array(json_{name}(?1, ?4, json(?3), ?5, ?2, ?6, json_array(?2)), ?2)"), &arguments)?;
-                pair.same(&format!("SELECT hex(jsonb_{name}(?1, ?4, ?2, ?5, jsonb(?3))), ?6"), &arguments)?;
-                pair.same(&format!("SELECT json_{name}(?1, ?4, ?2, ?5), ?3, ?6"), &arguments)?;
+                pair.assert_same(&format!("SELECT json_{name}(?1, ?4, ?2, ?5, json(?3)), ?6"), &arguments)?;
+                pair.assert_same(&format!("SELECT json_array(json_{name}(?1, ?4, json(?3), ?5, ?2, ?6, json_array(?2)), ?2)"), &arguments)?;
+                pair.assert_same(&format!("SELECT hex(jsonb_{name}(?1, ?4, ?2, ?5, jsonb(?3))), ?6"), &arguments)?;
+                pair.assert_same(&format!("SELECT json_{name}(?1, ?4, ?2, ?5), ?3, ?6"), &arguments)?;
             }
             for name in ["extract", "remove"] {
-                pair.same(&format!("SELECT json_array(json_{name}(?1, ?4, ?5, ?6), ?2), ?3"), &arguments)?;
-                pair.same(&format!("SELECT typeof(json_{name}(?1, ?4, ?5, ?6)), ?2, ?3"), &arguments)?;
-                pair.same(&format!("SELECT hex(jsonb_{name}(jsonb(?1), ?4, ?5, ?6)), ?2, ?3"), &arguments)?;
+                pair.assert_same(&format!("SELECT json_array(json_{name}(?1, ?4, ?5, ?6), ?2), ?3"), &arguments)?;
+                pair.assert_same(&format!("SELECT typeof(json_{name}(?1, ?4, ?5, ?6)), ?2, ?3"), &arguments)?;
+                pair.assert_same(&format!("SELECT hex(jsonb_{name}(jsonb(?1), ?4, ?5, ?6)), ?2, ?3"), &arguments)?;
             }
             Ok(())
         })?;
@@ -139,14 +139,14 @@ proptest! {
 
     #[test]
     fn json_pretty_answers_as_sqlite_does(json in json(), indent in value()) {
-        thread_local!(static PAIR: Pair = Pair::new());
+        thread_local!(static PAIR: ConnectionPair = ConnectionPair::new());
         PAIR.with(|pair| -> Result<(), TestCaseError> {
             let arguments = [Value::Text(json), indent];
-            pair.same("SELECT json_pretty(?1), ?2", &arguments)?;
-            pair.same("SELECT json_pretty(?1, ?2)", &arguments)?;
-            pair.same("SELECT json_array(json_pretty(?1, ?2))", &arguments)?;
-            pair.same("SELECT json_pretty(json_array(json(?1), json_object('a', json(?1)))), ?2", &arguments)?;
-            pair.same("SELECT json_pretty(jsonb(?1), ?2)", &arguments)
+            pair.assert_same("SELECT json_pretty(?1), ?2", &arguments)?;
+            pair.assert_same("SELECT json_pretty(?1, ?2)", &arguments)?;
+            pair.assert_same("SELECT json_array(json_pretty(?1, ?2))", &arguments)?;
+            pair.assert_same("SELECT json_pretty(json_array(json(?1), json_object('a', json(?1)))), ?2", &arguments)?;
+            pair.assert_same("SELECT json_pretty(jsonb(?1), ?2)", &arguments)
         })?;
     }
 
@@ -154,7 +154,7 @@ proptest! {
     /// SQLite may do so.
     #[test]
     fn dates_are_sqlites_own_and_never_ask_the_host(time in time(), modifiers in prop::collection::vec(modifier(), 0..4)) {
-        thread_local!(static PAIR: Pair = Pair::new());
+        thread_local!(static PAIR: ConnectionPair = ConnectionPair::new());
         let literal = |text: &str| format!("'{}'", text.replace('\'', "''"));
         let list = std::iter::once(&time).chain(&modifiers).map(|text| literal(text)).collect::<Vec<_>>().join(", ");
         PAIR.with(|pair| -> Result<(), TestCaseError> {
@@ -265,11 +265,11 @@ fn modifier() -> impl Strategy<Value = String> {
 
 #[test]
 fn json_pretty_gives_up_at_the_level_at_which_sqlite_does() {
-    let pair = Pair::new();
+    let pair = ConnectionPair::new();
     for levels in [998, 999, 1000, 1001] {
         let nested = |inside: &str| Value::Text(format!("{}{inside}{}", "[".repeat(levels), "]".repeat(levels)));
-        pair.same("SELECT json_pretty(?1, '')", &[nested("")]).unwrap();
-        pair.same("SELECT json_pretty(?1, '')", &[nested("1")]).unwrap();
+        pair.assert_same("SELECT json_pretty(?1, '')", &[nested("")]).unwrap();
+        pair.assert_same("SELECT json_pretty(?1, '')", &[nested("1")]).unwrap();
     }
 }
 
@@ -345,8 +345,8 @@ fn sqlite_names_a_function_that_it_does_not_have() {
         other => panic!("{other:?}"),
     };
     assert_eq!(missing("nobody_has_it"), format!("{NO_SUCH_FUNCTION}nobody_has_it"));
-    assert_eq!(refusal_of(&missing("nobody_has_it")), None);
-    assert_eq!(refusal_of(&format!("{NO_SUCH_FUNCTION}REGEXP")), Some(refusal("REGEXP")));
+    assert_eq!(refusal_for_message(&missing("nobody_has_it")), None);
+    assert_eq!(refusal_for_message(&format!("{NO_SUCH_FUNCTION}REGEXP")), Some(refusal("REGEXP")));
 }
 
 proptest! {
@@ -358,7 +358,7 @@ proptest! {
         start in 0..70_usize, a in value(), b in value(), letters in prop::sample::select(vec!["aB", "  ", "z\u{0}", "\u{e9}["]),
         spaces in (0..70_usize, 0..70_usize),
     ) {
-        thread_local!(static PAIR: Pair = Pair::new());
+        thread_local!(static PAIR: ConnectionPair = ConnectionPair::new());
         PAIR.with(|pair| -> Result<(), TestCaseError> {
             let start = letters.repeat(start);
             let [left, right] = [spaces.0, spaces.1].map(|spaces| Value::Text(" ".repeat(spaces)));
@@ -366,7 +366,7 @@ proptest! {
             for collation in ["NOCASE", "RTRIM"] {
                 for (a, b) in [("?1 || ?3", "?2 || ?4"), ("?3 || ?5", "?4 || ?6"), ("?2 || ?3 || ?5", "?2 || ?3 || ?6")] {
                     let sql = format!("SELECT (({a}) < ({b}) COLLATE {collation}) || (({a}) = ({b}) COLLATE {collation}), ?1, ?2, ?3, ?4, ?5, ?6");
-                    pair.same(&sql, &arguments)?;
+                    pair.assert_same(&sql, &arguments)?;
                 }
             }
             Ok(())
@@ -376,7 +376,7 @@ proptest! {
 
 #[test]
 fn a_format_may_ask_for_more_than_a_value_may_have() {
-    let pair = Pair::new();
+    let pair = ConnectionPair::new();
     for (format, is_refused) in [("%4444f", false), ("%999000f", false), ("%4444444f", true), ("%444444444f", true)] {
         let [ours, original] = pair.both("SELECT length(format(?))", &[Value::Text(format.to_owned())]);
         assert_eq!((&ours, ours.is_err()), (&original, is_refused), "{format}");

@@ -11,12 +11,12 @@ use rusqlite::{
 };
 
 use super::{
-    pattern::{Pattern, next, until_nul},
-    scalar::scalar,
+    pattern::{Pattern, next_char, until_nul},
+    scalar::register_scalar,
 };
 use crate::{
-    answer::{Answer, too_big},
-    budget::HeldShort,
+    answer::{FunctionResult, too_big},
+    budget::ShortFunctionMemory,
     call::GuestCall,
 };
 
@@ -27,38 +27,38 @@ const BYTES_PER_STEP: u64 = 256;
 const COMPARISONS_PER_STEP: u64 = 32;
 
 /// Matches found by `replace` that cost one step.
-const FOUND_PER_STEP: u64 = 2;
+const MATCHES_PER_STEP: u64 = 2;
 
 /// Maximum length of a pattern in SQLite, in bytes.
 const PATTERN_BYTES_MAX: usize = 50_000;
 /// The most bytes that a compiled pattern has for each byte of its text. Decides results.
-const COMPILED_PER_BYTE: usize = 48;
+const COMPILED_BYTES_PER_BYTE: usize = 48;
 
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     match name {
-        "instr" => scalar(conn, name, arguments, flags, move |ctx| instr(&call, ctx)),
-        "replace" => scalar(conn, name, arguments, flags, move |ctx| replace(&call, ctx)),
-        "like" => scalar(conn, name, arguments, flags, move |ctx| like(&call, ctx)),
-        "glob" => scalar(conn, name, arguments, flags, move |ctx| glob(&call, ctx)),
+        "instr" => register_scalar(conn, name, arguments, flags, move |ctx| instr(&call, ctx)),
+        "replace" => register_scalar(conn, name, arguments, flags, move |ctx| replace(&call, ctx)),
+        "like" => register_scalar(conn, name, arguments, flags, move |ctx| like(&call, ctx)),
+        "glob" => register_scalar(conn, name, arguments, flags, move |ctx| glob(&call, ctx)),
         _ => {
             let trims_left = name != "rtrim";
             let trims_right = name != "ltrim";
-            scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, trims_left, trims_right))
+            register_scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, trims_left, trims_right))
         }
     }
 }
 
 /// An argument as text; `None` for NULL.
-pub(super) fn text<'a>(call: &GuestCall, value: ValueRef<'a>) -> rusqlite::Result<Option<Cow<'a, [u8]>>> {
+pub(super) fn as_text<'a>(call: &GuestCall, value: ValueRef<'a>) -> rusqlite::Result<Option<Cow<'a, [u8]>>> {
     Ok(Some(match value {
         ValueRef::Null => return Ok(None),
         ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Cow::Borrowed(bytes),
         ValueRef::Integer(i) => Cow::Owned(i.to_string().into_bytes()),
         // Let SQLite convert the number, so that the digits are the same.
         real => match call.entry.compute("SELECT CAST(?1 AS TEXT)", &[real])? {
-            Answer::Text(bytes) => Cow::Owned(bytes),
+            FunctionResult::Text(bytes) => Cow::Owned(bytes),
             _ => return Ok(None),
         },
     }))
@@ -72,11 +72,13 @@ fn charge_comparisons(call: &GuestCall, comparisons: u64) -> rusqlite::Result<()
     call.meter.charge(comparisons / COMPARISONS_PER_STEP)
 }
 
-fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
+fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let haystack = ctx.get_raw(0);
     let needle = ctx.get_raw(1);
     let as_bytes = matches!((haystack, needle), (ValueRef::Blob(_), ValueRef::Blob(_)));
-    let (Some(haystack), Some(needle)) = (text(call, haystack)?, text(call, needle)?) else { return Ok(Answer::Null) };
+    let (Some(haystack), Some(needle)) = (as_text(call, haystack)?, as_text(call, needle)?) else {
+        return Ok(FunctionResult::Null);
+    };
     charge_bytes(call, haystack.len() + needle.len())?;
     let at = match needle.first() {
         // In a text, SQLite tries a match only at the start of a character, and at the very first byte. A needle that
@@ -89,21 +91,21 @@ fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
         Some(at) if as_bytes => at + 1,
         Some(at) => 1 + haystack.iter().skip(1).take(at).filter(|byte| !is_continuation(**byte)).count(),
     };
-    Ok(Answer::Integer(i64::try_from(position).unwrap_or(i64::MAX)))
+    Ok(FunctionResult::Integer(i64::try_from(position).unwrap_or(i64::MAX)))
 }
 
 fn is_continuation(byte: u8) -> bool {
     byte & 0xc0 == 0x80
 }
 
-fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
-    let Some(subject) = text(call, ctx.get_raw(0))? else { return Ok(Answer::Null) };
-    let Some(pattern) = text(call, ctx.get_raw(1))? else { return Ok(Answer::Null) };
+fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
+    let Some(subject) = as_text(call, ctx.get_raw(0))? else { return Ok(FunctionResult::Null) };
+    let Some(pattern) = as_text(call, ctx.get_raw(1))? else { return Ok(FunctionResult::Null) };
     charge_bytes(call, subject.len() + pattern.len())?;
     if pattern.first().is_none_or(|first| *first == 0) {
-        return Ok(Answer::Text(subject.into_owned()));
+        return Ok(FunctionResult::Text(subject.into_owned()));
     }
-    let Some(replacement) = text(call, ctx.get_raw(2))? else { return Ok(Answer::Null) };
+    let Some(replacement) = as_text(call, ctx.get_raw(2))? else { return Ok(FunctionResult::Null) };
     let finder = memmem::Finder::new(&*pattern);
     let match_count = finder.find_iter(&subject).count();
     // Cannot underflow: the matches do not overlap.
@@ -111,7 +113,7 @@ fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
     if size > call.meter.value_bytes() {
         return Err(too_big());
     }
-    call.meter.charge(size / BYTES_PER_STEP + match_count as u64 / FOUND_PER_STEP)?;
+    call.meter.charge(size / BYTES_PER_STEP + match_count as u64 / MATCHES_PER_STEP)?;
     let mut out = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
     let mut from = 0;
     for at in finder.find_iter(&subject) {
@@ -120,17 +122,17 @@ fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
         from = at + pattern.len();
     }
     out.extend_from_slice(subject.get(from..).unwrap_or_default());
-    Ok(Answer::Text(out))
+    Ok(FunctionResult::Text(out))
 }
 
-fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool) -> rusqlite::Result<Answer> {
+fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool) -> rusqlite::Result<FunctionResult> {
     let value = ctx.get_raw(0);
-    let Some(subject) = text(call, value)? else { return Ok(Answer::Null) };
+    let Some(subject) = as_text(call, value)? else { return Ok(FunctionResult::Null) };
     let set: Cow<'_, [u8]> = match ctx.len() {
         0 | 1 => Cow::Borrowed(b" "),
-        _ => match text(call, ctx.get_raw(1))? {
+        _ => match as_text(call, ctx.get_raw(1))? {
             Some(set) => set,
-            None => return Ok(Answer::Null),
+            None => return Ok(FunctionResult::Null),
         },
     };
     let mut characters = Vec::new();
@@ -138,7 +140,7 @@ fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool
     charge_comparisons(call, rest.len() as u64)?;
     while !rest.is_empty() {
         let all = rest;
-        next(&mut rest);
+        next_char(&mut rest);
         characters.extend(all.get(..all.len() - rest.len()));
     }
     charge_bytes(call, subject.len())?;
@@ -167,50 +169,50 @@ fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool
         }
     }
     if matches!(value, ValueRef::Text(_)) && trimmed.len() == subject.len() {
-        return Ok(Answer::Argument(0));
+        return Ok(FunctionResult::Argument(0));
     }
-    Ok(Answer::Text(trimmed.to_vec()))
+    Ok(FunctionResult::Text(trimmed.to_vec()))
 }
 
-fn like(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
-    matched(call, ctx, Pattern::like)
+fn like(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
+    match_pattern(call, ctx, Pattern::like)
 }
 
-fn glob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
-    matched(call, ctx, |pattern, _| Pattern::glob(pattern))
+fn glob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
+    match_pattern(call, ctx, |pattern, _| Pattern::glob(pattern))
 }
 
 /// Answers LIKE or GLOB. `compile` parses the pattern, and gets the escape character if there is one.
-fn matched(
+fn match_pattern(
     call: &GuestCall,
     ctx: &Context<'_>,
     compile: impl FnOnce(&[u8], Option<u32>) -> Pattern,
-) -> rusqlite::Result<Answer> {
-    let pattern = text(call, ctx.get_raw(0))?;
+) -> rusqlite::Result<FunctionResult> {
+    let pattern = as_text(call, ctx.get_raw(0))?;
     if pattern.as_ref().is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
         return Err(rusqlite::Error::UserFunctionError("LIKE or GLOB pattern too complex".into()));
     }
     let mut escape = None;
     if ctx.len() > 2 {
-        let Some(given) = text(call, ctx.get_raw(2))? else { return Ok(Answer::Null) };
+        let Some(given) = as_text(call, ctx.get_raw(2))? else { return Ok(FunctionResult::Null) };
         let mut rest = until_nul(&given);
-        escape = next(&mut rest);
+        escape = next_char(&mut rest);
         if escape.is_none() || !rest.is_empty() {
             let why = "ESCAPE expression must be a single character";
             return Err(rusqlite::Error::UserFunctionError(why.into()));
         }
     }
-    let Some(pattern) = pattern else { return Ok(Answer::Null) };
-    let Some(subject) = text(call, ctx.get_raw(1))? else { return Ok(Answer::Null) };
+    let Some(pattern) = pattern else { return Ok(FunctionResult::Null) };
+    let Some(subject) = as_text(call, ctx.get_raw(1))? else { return Ok(FunctionResult::Null) };
     // The cost is the same whether the pattern is compiled now or was cached.
     charge_comparisons(call, pattern.len() as u64)?;
     charge_bytes(call, subject.len())?;
-    let compiled = || (compile(&pattern, escape), HeldShort::new(pattern.len() * COMPILED_PER_BYTE));
+    let compiled = || (compile(&pattern, escape), ShortFunctionMemory::new(pattern.len() * COMPILED_BYTES_PER_BYTE));
     let pattern = match escape {
         // SQLite caches the pattern if it stays the same from row to row.
         None => ctx.get_or_create_aux(0, |_| Ok::<_, rusqlite::Error>(compiled()))?,
         Some(_) => Arc::new(compiled()),
     };
     let matched = pattern.0.matches(&subject, |comparisons| charge_comparisons(call, comparisons))?;
-    Ok(Answer::Integer(i64::from(matched)))
+    Ok(FunctionResult::Integer(i64::from(matched)))
 }

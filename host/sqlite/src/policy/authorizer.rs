@@ -15,13 +15,13 @@ use rusqlite::{
     hooks::{AuthAction, AuthContext, Authorization, PreUpdateCase},
 };
 
-use super::ticks::{self, Ticks};
+use super::ticks::{self, TickCounter};
 use crate::{
     budget,
     call::GuestCall,
     effects::Effects,
     functions,
-    names::{is_reserved, reserved},
+    names::{is_reserved, reserved_name_refusal},
 };
 
 /// SQLite's names for the schema table.
@@ -36,9 +36,9 @@ const TABLE_FUNCTIONS: &[&str] = &["json_each", "json_tree", "jsonb_each", "json
 /// Maximum number of calls of the authorizer for one statement. SQLite calls it about three times for each SELECT, and
 /// once for each named column, also within views and triggers. This bounds the depth of SQLite's recursion over SELECTs
 /// that are joined by UNION, which views multiply.
-const QUESTIONS_MAX: u64 = 5_000;
+const AUTHORIZER_CALLS_MAX: u64 = 5_000;
 
-/// Why a statement is refused that exceeds [`QUESTIONS_MAX`], or that is too long after SQLite has expanded its views
+/// Why a statement is refused that exceeds [`AUTHORIZER_CALLS_MAX`], or that is too long after SQLite has expanded its views
 /// and triggers ([`crate::cost::compiling`]).
 pub(crate) const TOO_COMPLEX: &str =
     "the statement is too complex: with the views and triggers in it, it has too many parts";
@@ -60,7 +60,7 @@ pub(crate) enum Mode {
 
 /// A created object that SQLite does not compile before it is used.
 #[derive(Clone, Debug)]
-pub(crate) enum Created {
+pub(crate) enum CreatedObject {
     View { name: String },
     Trigger { name: String, table: String },
 }
@@ -71,22 +71,22 @@ pub(crate) enum Created {
 pub(crate) struct Policy {
     mode: AtomicU8,
     /// Calls of the authorizer for the statement that is being compiled.
-    questions: AtomicU64,
+    authorizer_calls: AtomicU64,
     /// Whether the statement that is being compiled changes the schema.
-    ddl: AtomicBool,
+    is_ddl: AtomicBool,
     /// Tables that this statement creates, drops or alters, each with whether it is dropped.
-    resized: Mutex<Vec<(String, bool)>>,
-    created: Mutex<Option<Created>>,
+    ddl_tables: Mutex<Vec<(String, bool)>>,
+    created: Mutex<Option<CreatedObject>>,
     /// Whether this statement is ALTER TABLE.
-    alters: AtomicBool,
+    is_alter_table: AtomicBool,
     /// The ticks that are skipped if it checks its table ([`crate::cost::pages`]).
     page_ticks: AtomicI64,
     /// Whether this statement creates an index, alone or with a table.
-    indexes: AtomicBool,
+    creates_index: AtomicBool,
     /// Whether the host is checking foreign keys, which is charged to the running call.
-    keys: AtomicBool,
+    is_checking_keys: AtomicBool,
     /// Whether a row has the largest row id.
-    rowid_max: AtomicBool,
+    has_rowid_max: AtomicBool,
     /// The state that this connection shares with SQL functions.
     pub(crate) call: Arc<GuestCall>,
     /// The changes of the entry so far. A read changes nothing.
@@ -112,12 +112,12 @@ impl Policy {
     /// Forgets what the authorizer has noted about the previous statement. A statement from the cache does not pass the
     /// authorizer, and so keeps these initial values, which is right because DDL is never cached.
     pub(crate) fn begin_prepare(&self) {
-        self.questions.store(0, Relaxed);
-        self.alters.store(false, Relaxed);
-        self.indexes.store(false, Relaxed);
-        if self.ddl.swap(false, Relaxed) {
-            self.resized.lock().clear();
-            self.create(None);
+        self.authorizer_calls.store(0, Relaxed);
+        self.is_alter_table.store(false, Relaxed);
+        self.creates_index.store(false, Relaxed);
+        if self.is_ddl.swap(false, Relaxed) {
+            self.ddl_tables.lock().clear();
+            self.set_created(None);
         }
         self.call.take_denied();
     }
@@ -128,21 +128,21 @@ impl Policy {
     }
 
     /// Whether the last compiled statement changes the schema.
-    pub(crate) fn saw_ddl(&self) -> bool {
-        self.ddl.load(Relaxed)
+    pub(crate) fn is_ddl(&self) -> bool {
+        self.is_ddl.load(Relaxed)
     }
 
     /// Whether the last compiled statement is ALTER TABLE.
-    pub(crate) fn alters(&self) -> bool {
-        self.alters.load(Relaxed)
+    pub(crate) fn is_alter_table(&self) -> bool {
+        self.is_alter_table.load(Relaxed)
     }
 
     /// The table that the last compiled statement alters; `None` if it is not ALTER TABLE.
-    pub(crate) fn altered(&self) -> Option<String> {
-        if !self.alters() {
+    pub(crate) fn altered_table(&self) -> Option<String> {
+        if !self.is_alter_table() {
             return None;
         }
-        self.resized().into_iter().next().map(|(table, _)| table)
+        self.ddl_tables().into_iter().next().map(|(table, _)| table)
     }
 
     /// Has the meter skip so many ticks if the last compiled statement, an ALTER TABLE, checks its table.
@@ -151,40 +151,40 @@ impl Policy {
     }
 
     /// Allows or refuses `PRAGMA foreign_key_check` from here on.
-    pub(crate) fn check_keys(&self, on: bool) {
-        self.keys.store(on, Relaxed);
+    pub(crate) fn set_checking_keys(&self, on: bool) {
+        self.is_checking_keys.store(on, Relaxed);
     }
 
     /// Whether the host is checking foreign keys.
     pub(crate) fn checks_keys(&self) -> bool {
-        self.keys.load(Relaxed)
+        self.is_checking_keys.load(Relaxed)
     }
 
     /// Whether the last compiled statement is CREATE INDEX.
     pub(crate) fn makes_index(&self) -> bool {
-        self.indexes.load(Relaxed) && self.resized.lock().is_empty()
+        self.creates_index.load(Relaxed) && self.ddl_tables.lock().is_empty()
     }
 
     /// The tables that the last compiled statement creates, drops or alters, each with whether it is dropped.
-    pub(crate) fn resized(&self) -> Vec<(String, bool)> {
-        self.resized.lock().clone()
+    pub(crate) fn ddl_tables(&self) -> Vec<(String, bool)> {
+        self.ddl_tables.lock().clone()
     }
 
     /// The view or trigger that the last compiled statement creates.
-    pub(crate) fn created(&self) -> Option<Created> {
+    pub(crate) fn created(&self) -> Option<CreatedObject> {
         self.created.lock().clone()
     }
 
-    fn create(&self, created: Option<Created>) {
+    fn set_created(&self, created: Option<CreatedObject>) {
         *self.created.lock() = created;
     }
 
     /// Begins counting steps for a statement with this reach and offset, which may use at most `steps`.
     pub(crate) fn begin_steps(&self, steps: i64, reach: i32, offset: i64) {
         self.effects.record(true);
-        self.rowid_max.store(false, Relaxed);
+        self.has_rowid_max.store(false, Relaxed);
         self.call.meter.begin(steps, reach);
-        self.call.meter.may_read_at(offset);
+        self.call.meter.raise_offset(offset);
     }
 
     /// Ends counting. Returns the steps that were charged in addition to VM steps.
@@ -199,7 +199,7 @@ impl Policy {
 
     /// Whether the last statement that ran has given a row the largest row id.
     pub(crate) fn took_rowid_max(&self) -> bool {
-        self.rowid_max.load(Relaxed)
+        self.has_rowid_max.load(Relaxed)
     }
 
     /// Calls `run`, which steps through a statement of this policy's connection. Has `measure` called between the ticks
@@ -235,7 +235,7 @@ impl Policy {
         if mode == Mode::Host {
             return Authorization::Allow;
         }
-        if self.questions.fetch_add(1, Relaxed) >= QUESTIONS_MAX {
+        if self.authorizer_calls.fetch_add(1, Relaxed) >= AUTHORIZER_CALLS_MAX {
             return self.deny(TOO_COMPLEX);
         }
         match ctx.action {
@@ -252,13 +252,13 @@ impl Policy {
             _ => ctx.database_name,
         };
         if database.is_some_and(|name| !name.eq_ignore_ascii_case("main")) {
-            return self.authorize_elsewhere(&ctx.action);
+            return self.authorize_other_database(&ctx.action);
         }
         self.authorize_action(&ctx.action)
     }
 
     /// Authorizes an action on a database other than the main one.
-    fn authorize_elsewhere(&self, action: &AuthAction<'_>) -> Authorization {
+    fn authorize_other_database(&self, action: &AuthAction<'_>) -> Authorization {
         // ALTER TABLE … RENAME looks for triggers and views in the (always empty) temporary schema, which a guest
         // cannot name itself.
         if let AuthAction::Read { table_name: name, .. } | AuthAction::Update { table_name: name, .. } = action
@@ -279,23 +279,23 @@ impl Policy {
             AuthAction::CreateTable { table_name } => self.authorize_table(table_name, false),
             AuthAction::DropTable { table_name } => self.authorize_table(table_name, true),
             AuthAction::AlterTable { table_name, .. } => {
-                self.alters.store(true, Relaxed);
+                self.is_alter_table.store(true, Relaxed);
                 self.authorize_table(table_name, false)
             }
             AuthAction::CreateView { view_name } => {
-                self.create(Some(Created::View { name: view_name.to_owned() }));
+                self.set_created(Some(CreatedObject::View { name: view_name.to_owned() }));
                 self.authorize_ddl(&[view_name])
             }
             AuthAction::DropView { view_name } => self.authorize_ddl(&[view_name]),
             AuthAction::CreateIndex { index_name, table_name } => {
-                self.indexes.store(true, Relaxed);
+                self.creates_index.store(true, Relaxed);
                 self.authorize_ddl(&[index_name, table_name])
             }
             AuthAction::DropIndex { index_name, table_name } => self.authorize_ddl(&[index_name, table_name]),
             AuthAction::CreateTrigger { trigger_name, table_name } => {
                 let name = trigger_name.to_owned();
                 let table = table_name.to_owned();
-                self.create(Some(Created::Trigger { name, table }));
+                self.set_created(Some(CreatedObject::Trigger { name, table }));
                 self.authorize_ddl(&[trigger_name, table_name])
             }
             AuthAction::DropTrigger { trigger_name, table_name } => self.authorize_ddl(&[trigger_name, table_name]),
@@ -305,7 +305,7 @@ impl Policy {
                 self.deny("transactions are the host's: a command is one transaction as it is")
             }
             AuthAction::Pragma { pragma_name, .. } if self.checks_rows(pragma_name) => {
-                self.call.meter.skip(self.page_ticks.swap(0, Relaxed));
+                self.call.meter.skip_ticks(self.page_ticks.swap(0, Relaxed));
                 Authorization::Allow
             }
             AuthAction::Pragma { pragma_name: "foreign_key_check", .. } if self.checks_keys() => Authorization::Allow,
@@ -322,7 +322,7 @@ impl Policy {
     }
 
     fn authorize_name(&self, name: &str) -> Authorization {
-        if is_reserved(name) { self.deny(reserved(name)) } else { Authorization::Allow }
+        if is_reserved(name) { self.deny(reserved_name_refusal(name)) } else { Authorization::Allow }
     }
 
     fn authorize_insert(&self, table: &str) -> Authorization {
@@ -343,7 +343,7 @@ impl Policy {
     /// Authorizes and records that the statement creates, alters or drops a table.
     fn authorize_table(&self, name: &str, dropped: bool) -> Authorization {
         {
-            let mut resized = self.resized.lock();
+            let mut resized = self.ddl_tables.lock();
             if !resized.iter().any(|(table, _)| table == name) {
                 resized.push((name.to_owned(), dropped));
             }
@@ -358,12 +358,12 @@ impl Policy {
     /// Whether ALTER TABLE … ADD COLUMN itself runs this PRAGMA, to check existing rows against CHECK and STRICT. A
     /// guest cannot write a PRAGMA within such a statement.
     fn checks_rows(&self, pragma: &str) -> bool {
-        self.alters.load(Relaxed) && pragma.eq_ignore_ascii_case("quick_check")
+        self.is_alter_table.load(Relaxed) && pragma.eq_ignore_ascii_case("quick_check")
     }
 
     fn authorize_read(&self, table: &str, column: &str) -> Authorization {
         if is_reserved(table) {
-            return self.deny(reserved(table));
+            return self.deny(reserved_name_refusal(table));
         }
         let lower = table.to_ascii_lowercase();
         if matches!(&*lower, "json_tree" | "jsonb_tree") && column.eq_ignore_ascii_case("path") {
@@ -383,9 +383,9 @@ impl Policy {
     }
 
     fn authorize_ddl(&self, names: &[&str]) -> Authorization {
-        self.ddl.store(true, Relaxed);
+        self.is_ddl.store(true, Relaxed);
         match names.iter().find(|name| is_reserved(name)) {
-            Some(name) => self.deny(reserved(name)),
+            Some(name) => self.deny(reserved_name_refusal(name)),
             None => Authorization::Allow,
         }
     }
@@ -404,24 +404,24 @@ fn may_write(action: &AuthAction<'_>) -> bool {
     )
 }
 
-impl Ticks for Policy {
+impl TickCounter for Policy {
     fn tick(&self) -> bool {
         // Steps outside a guest's statement (loading the schema, say) depend on the connection's history.
-        self.call.meter.is_counting() && (self.call.meter.tick() || self.effects.outgrown())
+        self.call.meter.is_counting() && (self.call.meter.tick() || self.effects.exceeds_data_limit())
     }
 }
 
 /// Installs all hooks on a new connection, in [`Mode::Host`].
 pub(crate) fn install(conn: &mut Connection) -> rusqlite::Result<Arc<Policy>> {
-    hook(conn, Policy::default())
+    install_hooks(conn, Policy::default())
 }
 
 /// Like [`install`], on a read-only connection, whose statements may be canceled.
 pub(crate) fn install_for_queries(conn: &mut Connection) -> rusqlite::Result<Arc<Policy>> {
-    hook(conn, Policy { call: Arc::new(GuestCall::of_queries()), ..Policy::default() })
+    install_hooks(conn, Policy { call: Arc::new(GuestCall::for_queries()), ..Policy::default() })
 }
 
-fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> {
+fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> {
     let policy = Arc::new(policy);
     {
         let mut modules = policy.modules.lock();
@@ -445,12 +445,12 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
     let hook_policy = Arc::clone(&policy);
     conn.preupdate_hook(Some(move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
         // A hook cannot fail, but the budget remembers that it was exceeded.
-        let _ = budget::unrefused(|| {
-            let cost = hook_policy.effects.see(table, case);
-            hook_policy.call.meter.add(cost.steps);
-            hook_policy.call.meter.may_read_at(cost.offset);
-            if hook_policy.call.postpones() {
-                hook_policy.call.postponed.see(table, case);
+        let _ = budget::without_refusing(|| {
+            let cost = hook_policy.effects.record_change(table, case);
+            hook_policy.call.meter.charge_afterward(cost.steps);
+            hook_policy.call.meter.raise_offset(cost.offset);
+            if hook_policy.call.postpones_words() {
+                hook_policy.call.postponed.record_change(table, case);
             }
             Ok(())
         });
@@ -460,7 +460,7 @@ fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> 
     let hook_policy = Arc::clone(&policy);
     conn.update_hook(Some(move |_action, _database: &str, _table: &str, rowid: i64| {
         if rowid == i64::MAX {
-            hook_policy.rowid_max.store(true, Relaxed);
+            hook_policy.has_rowid_max.store(true, Relaxed);
         }
     }))?;
     Ok(policy)
@@ -497,19 +497,19 @@ mod tests {
             assert!((at..at + 3 * STEPS_PER_TICK).contains(&steps), "{steps} steps, not {at}");
         };
         near(endless(&policy, &conn, 100_000), 100_000);
-        policy.call.meter.end_when(&canceled);
+        policy.call.meter.set_cancellation(&canceled);
         near(endless(&policy, &conn, 100_000), 0);
         policy.call.meter.begin(100_000, REACH_MIN);
         assert!(policy.call.meter.charge(1).is_err(), "a function's work");
         policy.call.meter.end();
         // The host's own statements and the next read are not interrupted.
         assert_eq!(conn.query_row("SELECT 7", [], |row| row.get(0)), Ok(7));
-        policy.call.meter.end_when(&Cancellation::default());
+        policy.call.meter.set_cancellation(&Cancellation::default());
         near(endless(&policy, &conn, 100_000), 100_000);
 
         let mut conn = Connection::open_in_memory().unwrap();
         let policy = install(&mut conn).unwrap();
-        policy.call.meter.end_when(&canceled);
+        policy.call.meter.set_cancellation(&canceled);
         near(endless(&policy, &conn, 100_000), 100_000);
         policy.call.meter.begin(100_000, REACH_MIN);
         assert!(policy.call.meter.charge(1).is_ok() && !policy.call.meter.is_canceled());

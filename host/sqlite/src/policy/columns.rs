@@ -7,7 +7,7 @@ use rusqlite::Connection;
 use super::authorizer::Policy;
 
 /// Why a statement with such columns is refused.
-pub(crate) const SAME_NAMES: &str =
+pub(crate) const SAME_NAMES_REFUSAL: &str =
     "more than five columns have the same name, for which SQLite makes up random ones; name them with AS";
 
 /// Whether one of these tables, except dropped ones, has a column with a random name.

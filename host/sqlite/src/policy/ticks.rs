@@ -16,7 +16,7 @@ const MEASUREMENTS_PER_TICK: i64 = STEPS_PER_TICK / STEPS_PER_MEASUREMENT as i64
 const _: () = assert!(STEPS_PER_TICK % STEPS_PER_MEASUREMENT as i64 == 0, "measuring must not move the ticks");
 
 /// What counts the ticks of a connection.
-pub(super) trait Ticks {
+pub(super) trait TickCounter {
     /// Counts a tick. Returns whether the statement must be interrupted.
     fn tick(&self) -> bool;
 }
@@ -26,8 +26,8 @@ pub(super) trait Ticks {
 /// # Safety
 ///
 /// `ticks` stays where it is as long as the connection runs statements.
-pub(super) unsafe fn install<T: Ticks>(conn: &Connection, ticks: &T) {
-    unsafe extern "C" fn handle<T: Ticks>(ticks: *mut c_void) -> c_int {
+pub(super) unsafe fn install<T: TickCounter>(conn: &Connection, ticks: &T) {
+    unsafe extern "C" fn handle<T: TickCounter>(ticks: *mut c_void) -> c_int {
         // SAFETY: this is the pointer from below.
         unsafe { &*ticks.cast::<T>() }.tick().into()
     }
@@ -37,14 +37,14 @@ pub(super) unsafe fn install<T: Ticks>(conn: &Connection, ticks: &T) {
 }
 
 /// The progress handler of a statement whose memory is sampled. Dropping it installs the ordinary handler again.
-struct Measuring<'m, T: Ticks> {
+struct SamplingHandler<'m, T: TickCounter> {
     conn: &'m Connection,
     ticks: &'m T,
     measure: &'m dyn Fn() -> bool,
     calls: i64,
 }
 
-impl<T: Ticks> Drop for Measuring<'_, T> {
+impl<T: TickCounter> Drop for SamplingHandler<'_, T> {
     fn drop(&mut self) {
         // SAFETY: the caller of `while_measuring` ensures it.
         unsafe { install(self.conn, self.ticks) };
@@ -57,20 +57,20 @@ impl<T: Ticks> Drop for Measuring<'_, T> {
 /// # Safety
 ///
 /// As for [`install`].
-pub(super) unsafe fn while_measuring<T: Ticks, R>(
+pub(super) unsafe fn while_measuring<T: TickCounter, R>(
     conn: &Connection,
     ticks: &T,
     measure: &dyn Fn() -> bool,
     run: impl FnOnce() -> R,
 ) -> R {
-    unsafe extern "C" fn handle<T: Ticks>(measuring: *mut c_void) -> c_int {
+    unsafe extern "C" fn handle<T: TickCounter>(measuring: *mut c_void) -> c_int {
         // SAFETY: this is the pointer from below, and SQLite calls its handler on the thread of the statement.
-        let measuring = unsafe { &mut *measuring.cast::<Measuring<'_, T>>() };
+        let measuring = unsafe { &mut *measuring.cast::<SamplingHandler<'_, T>>() };
         measuring.calls += 1;
         let must_end = measuring.calls % MEASUREMENTS_PER_TICK == 0 && measuring.ticks.tick();
         (must_end || !(measuring.measure)()).into()
     }
-    let mut measuring = Measuring { conn, ticks, measure, calls: 0 };
+    let mut measuring = SamplingHandler { conn, ticks, measure, calls: 0 };
     // SAFETY: the connection is open. Nothing else uses `measuring` until it is dropped, which replaces the handler.
     unsafe {
         let measuring = (&raw mut measuring).cast();

@@ -2,14 +2,18 @@
 
 use rusqlite::types::Null;
 
-use super::{classify::classify, context::Context, prepare::Prepared};
+use super::{classify::classify, context::StatementContext, prepare::PreparedStatement};
 use crate::{
     errors::SqlEnd,
     value::{StoreError, Value},
 };
 
 /// Binds one value to each parameter, within the guest's limit on the length of values.
-pub(super) fn bind(context: &Context<'_>, prepared: &mut Prepared<'_>, params: &[Value]) -> Result<(), SqlEnd> {
+pub(super) fn bind(
+    context: &StatementContext<'_>,
+    prepared: &mut PreparedStatement<'_>,
+    params: &[Value],
+) -> Result<(), SqlEnd> {
     let statement = prepared.statement();
     if statement.parameter_count() != params.len() {
         let message =

@@ -1,6 +1,6 @@
 //! Tells statements that change rows from all others.
 
-use super::{context::Context, prepare::Prepared};
+use super::{context::StatementContext, prepare::PreparedStatement};
 use crate::{
     connection::Database,
     cost::tokens::{Token, Tokens},
@@ -22,12 +22,13 @@ impl Database {
             let why = "the statement must be an INSERT, UPDATE or DELETE; only a module's migration changes the schema";
             SqlEnd::Guest(StoreError::Denied(why.to_owned()))
         };
-        let first = Tokens::of(sql).find(|token| *token != Token::Sign(b';'));
+        let first = Tokens::new(sql).find(|token| *token != Token::Sign(b';'));
         if !first.is_some_and(|first| BEGINNINGS.iter().any(|word| first.is(word))) {
             return Err(not_a_change());
         }
-        let expanded = self.expanded(sql)?;
-        let mut prepared = Prepared::new(&mut Context::of(self)?, expanded.as_deref().unwrap_or(sql))?;
+        let expanded = self.expand_searches(sql)?;
+        let mut prepared =
+            PreparedStatement::new(&mut StatementContext::borrow_from(self)?, expanded.as_deref().unwrap_or(sql))?;
         let parameter_count = prepared.statement().parameter_count();
         if prepared.kind.read_only {
             Err(not_a_change())

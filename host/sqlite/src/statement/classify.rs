@@ -3,15 +3,15 @@
 use rusqlite::{Error as SqlError, ErrorCode};
 use telegraft_ports::Cause;
 
-use super::context::Context;
+use super::context::StatementContext;
 use crate::{
-    errors::{SqlEnd, ends, fault, is_guests},
+    errors::{SqlEnd, end_call, fault, is_guest_error},
     functions,
     value::StoreError,
 };
 
 /// Converts an error of SQLite into the result of the guest's statement. Takes the reason if the statement was refused.
-pub(super) fn classify(context: &Context<'_>, error: SqlError) -> SqlEnd {
+pub(super) fn classify(context: &StatementContext<'_>, error: SqlError) -> SqlEnd {
     if let Some(why) = context.policy.take_denied() {
         return SqlEnd::Guest(StoreError::Denied(why));
     }
@@ -28,22 +28,22 @@ pub(super) fn classify(context: &Context<'_>, error: SqlError) -> SqlEnd {
     };
     let message = message.unwrap_or_else(|| format!("{code:?}"));
     if code == ErrorCode::OperationInterrupted {
-        if context.policy.effects().outgrown() {
-            return context.over_data();
+        if context.policy.effects().exceeds_data_limit() {
+            return context.data_exceeded();
         }
-        return context.over_steps();
+        return context.steps_exceeded();
     }
     // A writer is in autocommit mode only if SQLite has rolled back the whole transaction, as for `INSERT OR ROLLBACK`.
-    if context.writable && context.conn.is_autocommit() && is_guests(code) {
-        return ends(Cause::TransactionLost { sqlite: message });
+    if context.writable && context.conn.is_autocommit() && is_guest_error(code) {
+        return end_call(Cause::TransactionLost { sqlite: message });
     }
     SqlEnd::Guest(match code {
         ErrorCode::ConstraintViolation => StoreError::Constraint(message),
-        ErrorCode::TooBig => StoreError::TooLarge(context.over_value()),
+        ErrorCode::TooBig => StoreError::TooLarge(context.value_too_long_message()),
         ErrorCode::AuthorizationForStatementDenied => StoreError::Denied(message),
         // On a writing connection this error comes from the file system.
         ErrorCode::ReadOnly if !context.writable => StoreError::Denied(message),
-        code if is_guests(code) => match functions::refusal_of(&message) {
+        code if is_guest_error(code) => match functions::refusal_for_message(&message) {
             Some(why) => StoreError::Denied(why),
             None => StoreError::Invalid(message),
         },

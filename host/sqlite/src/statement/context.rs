@@ -5,53 +5,53 @@ use std::sync::Arc;
 
 use rusqlite::{Connection, limits::Limit as SqliteLimit};
 use telegraft_guest_text::LIFT;
-use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::Task};
+use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::TaskKind};
 
 use crate::{
     bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, VALUE_BYTES_HOST},
-    budget::{Bound, Exceeded, Programs},
-    connection::{Call, Database, STATEMENTS_CACHED, Schema, SchemaSize, Transaction},
+    budget::{ExceededLimit, MemoryBound, ProgramAccounting},
+    connection::{CallState, Database, STATEMENTS_CACHED, SchemaCache, SchemaSize, Transaction},
     cost::{
         compiling::{Definitions, names},
         keys::Keys,
         offsets::{self, Offsets},
     },
-    errors::{SqlEnd, ends, fault, over},
-    footprint::Reserve,
+    errors::{SqlEnd, end_call, fault, limit_reached},
+    footprint::MemoryEstimate,
     policy::{Mode, Policy},
     vdbe::{Program, read_compiled},
 };
 
 /// The parts of a [`Database`] that statements use.
-pub(super) struct Context<'d> {
+pub(super) struct StatementContext<'d> {
     pub(super) conn: &'d Connection,
     pub(super) policy: &'d Policy,
     pub(super) writable: bool,
-    pub(super) bound: Bound,
-    schema: &'d mut Schema,
+    pub(super) bound: MemoryBound,
+    schema: &'d mut SchemaCache,
     pub(super) transaction: &'d mut Transaction,
-    pub(super) call: &'d mut Call,
+    pub(super) call: &'d mut CallState,
 }
 
-impl<'d> Context<'d> {
+impl<'d> StatementContext<'d> {
     /// Borrows the parts. It is a fault if no call has the connection: a defect of the code that runs the statement.
-    pub(super) fn of(database: &'d mut Database) -> Result<Context<'d>, SqlEnd> {
+    pub(super) fn borrow_from(database: &'d mut Database) -> Result<StatementContext<'d>, SqlEnd> {
         let Some(call) = &mut database.call else {
             return Err(SqlEnd::Ended(MachineFault::new("a guest's statement was run outside of its call").into()));
         };
-        let task = if database.policy.mode() == Mode::Read { Task::Read } else { Task::Entry };
-        let programs = if task != Task::Entry || database.transaction.ignores_programs {
-            Programs::Ignored
+        let task = if database.policy.mode() == Mode::Read { TaskKind::Read } else { TaskKind::Entry };
+        let programs = if task != TaskKind::Entry || database.transaction.ignores_programs {
+            ProgramAccounting::Ignored
         } else if database.transaction.estimates_programs {
-            Programs::Estimated
+            ProgramAccounting::Estimated
         } else {
-            Programs::Measured
+            ProgramAccounting::Measured
         };
-        Ok(Context {
+        Ok(StatementContext {
             conn: &database.conn,
             policy: &database.policy,
             writable: database.writable,
-            bound: Bound { bytes: database.statement_bytes_max, task, programs },
+            bound: MemoryBound { bytes: database.statement_bytes_max, task, programs },
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
@@ -79,26 +79,28 @@ impl<'d> Context<'d> {
 
     /// Ends the call if it has exceeded its step limit.
     pub(super) fn check_steps(&self) -> Result<(), SqlEnd> {
-        if self.call.steps_left < 0 { Err(self.over_steps()) } else { Ok(()) }
+        if self.call.steps_left < 0 { Err(self.steps_exceeded()) } else { Ok(()) }
     }
 
-    pub(super) fn over_steps(&self) -> SqlEnd {
-        over(Limit::SqlSteps, self.call.limits.sql_steps)
+    pub(super) fn steps_exceeded(&self) -> SqlEnd {
+        limit_reached(Limit::SqlSteps, self.call.limits.sql_steps)
     }
 
-    pub(super) fn over_data(&self) -> SqlEnd {
-        over(Limit::DatabaseBytes, self.call.limits.database_bytes)
+    pub(super) fn data_exceeded(&self) -> SqlEnd {
+        limit_reached(Limit::DatabaseBytes, self.call.limits.database_bytes)
     }
 
-    pub(super) fn over_memory(&self, exceeded: Exceeded) -> SqlEnd {
+    pub(super) fn memory_exceeded(&self, exceeded: ExceededLimit) -> SqlEnd {
         match exceeded {
-            Exceeded::Bound => ends(Cause::StatementMemory { max: self.bound.bytes.unwrap_or_default().into() }),
-            Exceeded::Host => SqlEnd::Ended(MachineFault::oversized().into()),
+            ExceededLimit::Bound => {
+                end_call(Cause::StatementMemory { max: self.bound.bytes.unwrap_or_default().into() })
+            }
+            ExceededLimit::Host => SqlEnd::Ended(MachineFault::oversized().into()),
         }
     }
 
     /// Notes that a compiled statement of so many bytes stays in the cache.
-    pub(super) fn cached(&mut self, sql: &str, bytes: i32) {
+    pub(super) fn note_cached(&mut self, sql: &str, bytes: i32) {
         self.schema.compiled_bytes += u64::from(bytes.unsigned_abs());
         // The same text has another program without foreign keys.
         self.schema.reserves.remove(sql.trim());
@@ -106,14 +108,14 @@ impl<'d> Context<'d> {
 
     /// What counts toward the memory bound before a statement runs. The statement must just have been prepared from
     /// this text. The result is remembered if the statement `is_cached`.
-    pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<Reserve, SqlEnd> {
+    pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<MemoryEstimate, SqlEnd> {
         if !self.bound.counts_programs() {
-            return Ok(Reserve::default());
+            return Ok(MemoryEstimate::default());
         }
         if is_cached && let Some(reserve) = self.schema.reserves.get(sql.trim()) {
             return Ok(*reserve);
         }
-        let reserve = self.read_program(sql, Reserve::of)?;
+        let reserve = self.read_program(sql, MemoryEstimate::of_statement)?;
         if is_cached {
             let reserves = &mut self.schema.reserves;
             if reserves.len() >= STATEMENTS_CACHED {
@@ -131,7 +133,7 @@ impl<'d> Context<'d> {
     }
 
     /// Why a value or a row is too long.
-    pub(super) fn over_value(&self) -> String {
+    pub(super) fn value_too_long_message(&self) -> String {
         format!("a value or a row has more than {} bytes (value_bytes)", self.call.limits.value_bytes)
     }
 
@@ -145,7 +147,7 @@ impl<'d> Context<'d> {
                        WHERE substr(name, 1, 11) <> '_telegraft_' AND substr(tbl_name, 1, 11) <> '_telegraft_'";
             self.conn.query_row(sql, [DEFINITION_BYTES], |row| {
                 let longest = usize::try_from(row.get::<_, i64>(0)?).unwrap_or_default();
-                Ok(SchemaSize { longest, bytes: row.get(1)? })
+                Ok(SchemaSize { longest_bytes: longest, bytes: row.get(1)? })
             })
         });
         let size = size.map_err(|e| SqlEnd::Ended(fault("cannot measure the schema", e).into()))?;
@@ -158,7 +160,7 @@ impl<'d> Context<'d> {
         if bytes <= SCHEMA_BYTES_MAX.max(before.bytes) {
             return Ok(());
         }
-        Err(ends(Cause::SchemaTooLarge { bytes: bytes.unsigned_abs(), max: SCHEMA_BYTES_MAX.unsigned_abs() }))
+        Err(end_call(Cause::SchemaTooLarge { bytes: bytes.unsigned_abs(), max: SCHEMA_BYTES_MAX.unsigned_abs() }))
     }
 
     /// The keys of the schema's indexes.
@@ -196,9 +198,9 @@ impl<'d> Context<'d> {
         if self.offsets()?.is_empty() {
             return Ok((0, false));
         }
-        let used = self.definitions()?.used(sql);
+        let used = self.definitions()?.used_names(sql);
         let offsets = self.offsets()?;
-        let offset = used.iter().map(|table| offsets.of(table)).max().unwrap_or_default();
+        let offset = used.iter().map(|table| offsets.of_table(table)).max().unwrap_or_default();
         Ok((offset, offset > 0 && used.contains(LIFT)))
     }
 
@@ -214,7 +216,7 @@ impl<'d> Context<'d> {
             return Ok(());
         }
         for (table, offset) in self.policy.effects().take_offsets() {
-            if offset > self.offsets()?.of(&table) {
+            if offset > self.offsets()?.of_table(&table) {
                 self.record_offset(&table, offset)?;
             }
         }
@@ -225,15 +227,15 @@ impl<'d> Context<'d> {
     pub(super) fn move_offsets(&mut self, tables: &[(String, bool)], sql: &str) -> Result<(), SqlEnd> {
         for (table, _) in tables {
             let table = table.to_ascii_lowercase();
-            let offset = self.offsets()?.of(&table);
+            let offset = self.offsets()?.of_table(&table);
             if offset == 0 || self.definitions()?.has(&table) {
                 continue;
             }
             self.record_offset(&table, 0)?;
             // One of the other names in the statement is the new one, unless the table was dropped.
             for name in names(sql) {
-                if self.policy.alters() && self.definitions()?.has(&name) {
-                    self.policy.effects().saw_offset(&name, offset);
+                if self.policy.is_alter_table() && self.definitions()?.has(&name) {
+                    self.policy.effects().record_offset(&name, offset);
                 }
             }
         }
@@ -254,7 +256,7 @@ impl<'d> Context<'d> {
     /// Drops all compiled statements of the guest, and the cached information about the schema.
     pub(super) fn forget_schema(&mut self) {
         self.conn.flush_prepared_statement_cache();
-        *self.schema = Schema::default();
+        *self.schema = SchemaCache::default();
     }
 
     /// Limits the length of values until the guard is dropped.
@@ -268,19 +270,19 @@ impl<'d> Context<'d> {
 pub(super) struct LimitGuard<'d> {
     conn: &'d Connection,
     limit: SqliteLimit,
-    host: i32,
+    host_value: i32,
 }
 
 impl<'d> LimitGuard<'d> {
     /// This cannot fail, because the limit's number is valid.
     fn new(conn: &'d Connection, limit: SqliteLimit, guest: i32, host: i32) -> LimitGuard<'d> {
         let _ = conn.set_limit(limit, guest);
-        LimitGuard { conn, limit, host }
+        LimitGuard { conn, limit, host_value: host }
     }
 }
 
 impl Drop for LimitGuard<'_> {
     fn drop(&mut self) {
-        let _ = self.conn.set_limit(self.limit, self.host);
+        let _ = self.conn.set_limit(self.limit, self.host_value);
     }
 }

@@ -3,21 +3,21 @@
 
 use rusqlite::Connection;
 
-use super::{context::Context, prepare::Prepared};
+use super::{context::StatementContext, prepare::PreparedStatement};
 use crate::{
     connection::SchemaSize,
     cost::compiling::names,
-    errors::{SqlEnd, fault, is_guests},
-    functions::unusable_in,
+    errors::{SqlEnd, fault, is_guest_error},
+    functions::unusable_name_in,
     names::quote,
-    policy::Created,
+    policy::CreatedObject,
     value::StoreError,
 };
 
 /// Checks the view or trigger that the last statement, `definition`, has created, if any. Drops it if the policy denies
 /// it, or if it names a function or a collation that cannot be used. Other errors are allowed, as in SQLite: a view may
 /// name a table that is created later. `before` is the earlier size of the schema.
-pub(super) fn check(context: &mut Context<'_>, before: SchemaSize, definition: &str) -> Result<(), SqlEnd> {
+pub(super) fn check(context: &mut StatementContext<'_>, before: SchemaSize, definition: &str) -> Result<(), SqlEnd> {
     let Some(created) = context.policy.created() else { return Ok(()) };
     if context.schema_size()?.bytes == before.bytes {
         // The object exists already, and the statement has IF NOT EXISTS.
@@ -26,14 +26,14 @@ pub(super) fn check(context: &mut Context<'_>, before: SchemaSize, definition: &
     let is_refused = |error: &StoreError| match error {
         StoreError::Denied(_) => true,
         // The mistake may be that of another trigger or view, which the schema has already.
-        StoreError::Invalid(message) => unusable_in(message).is_some_and(|name| names(definition).contains(&name)),
+        StoreError::Invalid(message) => unusable_name_in(message).is_some_and(|name| names(definition).contains(&name)),
         _ => false,
     };
-    let uses = context.policy.as_host(|| uses(context.conn, &created));
+    let uses = context.policy.as_host(|| using_statements(context.conn, &created));
     for sql in uses.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
-        match Prepared::new(context, &sql).map(drop) {
+        match PreparedStatement::new(context, &sql).map(drop) {
             Err(SqlEnd::Guest(error)) if is_refused(&error) => {
-                undo(context, &created, before)?;
+                drop_created(context, &created, before)?;
                 return Err(SqlEnd::Guest(error));
             }
             Err(SqlEnd::Ended(ended)) => return Err(SqlEnd::Ended(ended)),
@@ -44,16 +44,16 @@ pub(super) fn check(context: &mut Context<'_>, before: SchemaSize, definition: &
 }
 
 /// Statements that use the view or trigger, so that SQLite compiles it.
-fn uses(conn: &Connection, created: &Created) -> rusqlite::Result<Vec<String>> {
+fn using_statements(conn: &Connection, created: &CreatedObject) -> rusqlite::Result<Vec<String>> {
     let table = match created {
-        Created::View { name } => return Ok(vec![format!("SELECT 1 FROM {}", quote(name))]),
-        Created::Trigger { table, .. } => table,
+        CreatedObject::View { name } => return Ok(vec![format!("SELECT 1 FROM {}", quote(name))]),
+        CreatedObject::Trigger { table, .. } => table,
     };
     let mut statement = conn.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0 -- _telegraft_")?;
     let columns = statement.query_map([table], |row| Ok(format!("{} = NULL", quote(&row.get::<_, String>(0)?))));
     let columns: Vec<String> = match columns?.collect() {
         // The trigger is on a view that cannot be used yet.
-        Err(error) if error.sqlite_error_code().is_some_and(is_guests) => Vec::new(),
+        Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => Vec::new(),
         columns => columns?,
     };
     let table = quote(table);
@@ -64,10 +64,10 @@ fn uses(conn: &Connection, created: &Created) -> rusqlite::Result<Vec<String>> {
     Ok(uses)
 }
 
-fn undo(context: &mut Context<'_>, created: &Created, before: SchemaSize) -> Result<(), SqlEnd> {
+fn drop_created(context: &mut StatementContext<'_>, created: &CreatedObject, before: SchemaSize) -> Result<(), SqlEnd> {
     let sql = match created {
-        Created::View { name } => format!("DROP VIEW {} -- _telegraft_", quote(name)),
-        Created::Trigger { name, .. } => format!("DROP TRIGGER {} -- _telegraft_", quote(name)),
+        CreatedObject::View { name } => format!("DROP VIEW {} -- _telegraft_", quote(name)),
+        CreatedObject::Trigger { name, .. } => format!("DROP TRIGGER {} -- _telegraft_", quote(name)),
     };
     let dropped = context.policy.as_host(|| context.conn.execute_batch(&sql));
     dropped.map_err(|e| SqlEnd::Ended(fault("cannot drop a refused view or trigger", e).into()))?;

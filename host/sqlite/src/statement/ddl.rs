@@ -2,11 +2,11 @@
 
 use telegraft_ports::Cause;
 
-use super::context::Context;
+use super::context::StatementContext;
 use crate::{
-    cost::{compiling::Compiled, keys::KEY_BYTES_MAX, pages},
+    cost::{compiling::ViewOrTrigger, keys::KEY_BYTES_MAX, pages},
     effects::{TableSize, table_size},
-    errors::{SqlEnd, ends, fault},
+    errors::{SqlEnd, end_call, fault},
     policy,
 };
 
@@ -21,29 +21,30 @@ const ALTERATION_PASSES: u64 = 3;
 pub(super) const QUOTED_BYTES: usize = 512;
 
 /// The tables that a statement creates, drops or alters, measured before it runs.
-pub(super) struct Resized {
+pub(super) struct DdlTableSizes {
     /// The tables' names, and whether each is dropped.
     tables: Vec<(String, bool)>,
     before: Vec<TableSize>,
 }
 
-impl Resized {
+impl DdlTableSizes {
     /// Measures the tables of the last compiled statement. Also records that the open transaction changes the schema.
-    pub(super) fn measure(context: &mut Context<'_>) -> Result<Resized, SqlEnd> {
+    pub(super) fn measure(context: &mut StatementContext<'_>) -> Result<DdlTableSizes, SqlEnd> {
         context.transaction.schema_changed = true;
-        let tables = context.policy.resized();
+        let tables = context.policy.ddl_tables();
         let before = sizes(context, &tables)?;
-        let altered = if context.transaction.ignores_pages { context.policy.altered() } else { None };
-        let ticks = altered.map_or(Ok(0), |table| context.policy.as_host(|| pages::ticks(context.conn, &table)));
+        let altered = if context.transaction.ignores_pages { context.policy.altered_table() } else { None };
+        let ticks =
+            altered.map_or(Ok(0), |table| context.policy.as_host(|| pages::quick_check_ticks(context.conn, &table)));
         let ticks = ticks.map_err(|e| SqlEnd::Ended(fault("cannot count the pages of a table", e).into()))?;
         context.policy.expect_page_ticks(ticks);
         context.policy.effects().begin_ddl(tables.iter().map(|(table, _)| table.clone()));
-        Ok(Resized { tables, before })
+        Ok(DdlTableSizes { tables, before })
     }
 
     /// Counts by how much the statement has made the tables larger.
-    pub(super) fn account(self, context: &mut Context<'_>) -> Result<(), SqlEnd> {
-        let Resized { tables, before } = self;
+    pub(super) fn account(self, context: &mut StatementContext<'_>) -> Result<(), SqlEnd> {
+        let DdlTableSizes { tables, before } = self;
         let after = sizes(context, &tables)?;
         let mut grown = 0_i64;
         for ((table, dropped), (before, after)) in tables.iter().zip(before.iter().zip(&after)) {
@@ -53,19 +54,19 @@ impl Resized {
                 (before, after) => after.unwrap_or(0).saturating_sub(before.unwrap_or(0)),
             });
             // The pre-update hook does not see the rows of CREATE TABLE … AS SELECT.
-            context.policy.effects().saw_offset(table, after.offset);
+            context.policy.effects().record_offset(table, after.offset);
         }
-        context.policy.effects().saw_ddl(grown);
+        context.policy.effects().record_ddl(grown);
         let random = policy::tables_with_random_names(context.policy, context.conn, &tables);
         if random.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
-            return Err(ends(Cause::RandomNames));
+            return Err(end_call(Cause::RandomNames));
         }
         Ok(())
     }
 }
 
 /// The size of each table. Reads every row, and charges for it.
-fn sizes(context: &mut Context<'_>, tables: &[(String, bool)]) -> Result<Vec<TableSize>, SqlEnd> {
+fn sizes(context: &mut StatementContext<'_>, tables: &[(String, bool)]) -> Result<Vec<TableSize>, SqlEnd> {
     let mut sizes = Vec::with_capacity(tables.len());
     for (table, _) in tables {
         let size = context.policy.as_host(|| table_size(context.conn, table, context.steps_left()));
@@ -79,7 +80,7 @@ fn sizes(context: &mut Context<'_>, tables: &[(String, bool)]) -> Result<Vec<Tab
 
 /// Maximum length of the SQL with which SQLite searches the index that this statement creates, in bytes. It has the
 /// index' name, in which all quotes may be doubled.
-pub(super) fn name_bytes(sql: &str) -> usize {
+pub(super) fn index_lookup_bytes(sql: &str) -> usize {
     2 * sql.len() + QUOTED_BYTES
 }
 
@@ -91,7 +92,7 @@ pub(super) fn refuse_index(definition_bytes: usize, sql: &str) -> Option<String>
             "no index can be made while the schema has a definition of {definition_bytes} bytes: at most {KEY_BYTES_MAX}"
         ));
     }
-    (!fits(name_bytes(sql))).then(|| {
+    (!fits(index_lookup_bytes(sql))).then(|| {
         let max = (usize::try_from(KEY_BYTES_MAX).unwrap_or_default() - QUOTED_BYTES) / 2;
         format!("the text of CREATE INDEX has {} bytes: at most {max}", sql.len())
     })
@@ -100,7 +101,7 @@ pub(super) fn refuse_index(definition_bytes: usize, sql: &str) -> Option<String>
 /// Why ALTER TABLE cannot run; `None` if it can. SQLite compiles all views and triggers for it, without counting steps,
 /// so this charges for them.
 pub(super) fn refuse_alteration(
-    context: &mut Context<'_>,
+    context: &mut StatementContext<'_>,
     definition_bytes: usize,
     sql: &str,
 ) -> Result<Option<String>, SqlEnd> {
@@ -111,7 +112,7 @@ pub(super) fn refuse_alteration(
         )));
     }
     let mut steps = 0_u64;
-    for Compiled { kind, name, steps: compiling } in context.definitions()?.compiled() {
+    for ViewOrTrigger { kind, name, steps: compiling } in context.definitions()?.views_and_triggers() {
         let Some(compiling) = compiling else {
             let why = format!("the {kind} {name} is too complex for ALTER TABLE, which compiles all of them");
             return Ok(Some(why));

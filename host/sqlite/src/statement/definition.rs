@@ -7,12 +7,12 @@
 
 use rusqlite::types::ValueRef;
 
-use super::{classify::classify, context::Context};
+use super::{classify::classify, context::StatementContext};
 use crate::{
     cost::tokens::{Part, Token, Tokens},
     errors::{SqlEnd, fault},
-    functions::{refusal_of_arguments, unusable_in},
-    policy::Created,
+    functions::{refusal_of_arguments, unusable_name_in},
+    policy::CreatedObject,
     value::StoreError,
 };
 
@@ -20,20 +20,20 @@ use crate::{
 const BEFORE_TABLES: [&str; 5] = ["table", "view", "exists", "into", "references"];
 
 /// Checks `sql`, a statement that changes the schema and has just been compiled.
-pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
-    let parts = Part::all(sql).unwrap_or_default();
+pub(super) fn check(context: &StatementContext<'_>, sql: &str) -> Result<(), SqlEnd> {
+    let parts = Part::parse(sql).unwrap_or_default();
     // The query of CREATE TABLE … AS runs at once, and is not stored.
     let is_copy = parts.get(1).is_some_and(|kind| kind.is("table"))
-        && !context.policy.alters()
+        && !context.policy.is_alter_table()
         && parts.iter().any(|part| part.is("as"));
     let refusal = refused_call(&parts, context.policy.makes_index());
     let defaults = defaults(sql);
-    if is_copy || (refusal.is_none() && defaults.is_empty()) || exists(context)? {
+    if is_copy || (refusal.is_none() && defaults.is_empty()) || exists_already(context)? {
         return Ok(());
     }
     match refusal {
         Some(why) => Err(SqlEnd::Guest(StoreError::Denied(why))),
-        None => defaults.into_iter().try_for_each(|default| compile(context, default)),
+        None => defaults.into_iter().try_for_each(|default| check_default(context, default)),
     }
 }
 
@@ -78,11 +78,11 @@ fn literal<'p>(mut argument: &'p [Part<'_>]) -> ValueRef<'p> {
 /// The text of each default that is an expression in parentheses, including the parentheses. All other defaults are
 /// literals.
 fn defaults(sql: &str) -> Vec<&str> {
-    let mut tokens = Tokens::of(sql);
+    let mut tokens = Tokens::new(sql);
     let mut expressions = Vec::new();
     while tokens.any(|token| token.is("default")) {
         let from = tokens.rest();
-        if Tokens::of(from).next() != Some(Token::Sign(b'(')) {
+        if Tokens::new(from).next() != Some(Token::Sign(b'(')) {
             continue;
         }
         let mut depth = 0;
@@ -96,9 +96,9 @@ fn defaults(sql: &str) -> Vec<&str> {
 }
 
 /// Whether the statement creates a table or a view that exists already. Then it has IF NOT EXISTS, and does nothing.
-fn exists(context: &Context<'_>) -> Result<bool, SqlEnd> {
-    let name = match (context.policy.created(), context.policy.resized().into_iter().next()) {
-        (Some(Created::View { name }), _) | (None, Some((name, _))) if !context.policy.alters() => name,
+fn exists_already(context: &StatementContext<'_>) -> Result<bool, SqlEnd> {
+    let name = match (context.policy.created(), context.policy.ddl_tables().into_iter().next()) {
+        (Some(CreatedObject::View { name }), _) | (None, Some((name, _))) if !context.policy.is_alter_table() => name,
         _ => return Ok(false),
     };
     let sql =
@@ -108,11 +108,11 @@ fn exists(context: &Context<'_>) -> Result<bool, SqlEnd> {
 }
 
 /// Refuses a default with a function or a collation that cannot be used. SQLite has made sure that it names no table.
-fn compile(context: &Context<'_>, default: &str) -> Result<(), SqlEnd> {
+fn check_default(context: &StatementContext<'_>, default: &str) -> Result<(), SqlEnd> {
     // Like a default, the expression of LIMIT has no rows to aggregate.
     let compiled = context.policy.as_host(|| context.conn.prepare(&format!("SELECT 1 LIMIT {default}")).map(drop));
     match compiled.map_err(|error| classify(context, error)) {
-        Err(SqlEnd::Guest(StoreError::Invalid(message))) if unusable_in(&message).is_none() => Ok(()),
+        Err(SqlEnd::Guest(StoreError::Invalid(message))) if unusable_name_in(&message).is_none() => Ok(()),
         Err(SqlEnd::Guest(StoreError::TooLarge(_))) => Ok(()),
         checked => checked,
     }

@@ -4,10 +4,10 @@
 use rusqlite::OptionalExtension;
 use telegraft_ports::Cause;
 
-use super::rows::SteppedOver;
+use super::rows::DiscardRows;
 use crate::{
     connection::Database,
-    errors::{SqlEnd, ends, fault},
+    errors::{SqlEnd, end_call, fault},
     names::quote,
 };
 
@@ -26,11 +26,11 @@ impl Database {
         let last = last.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))?;
         let Some((column, VIRTUAL)) = last else { return Ok(()) };
         let sql = format!("SELECT count(typeof({})) FROM {}", quote(&column), quote(table));
-        match self.run(&sql, &[], &mut SteppedOver) {
+        match self.run(&sql, &[], &mut DiscardRows) {
             Err(SqlEnd::Guest(error)) => {
                 let table = table.to_owned();
                 let sqlite = error.into_message();
-                Err(ends(Cause::ColumnNotComputable { table, column, sqlite }))
+                Err(end_call(Cause::ColumnNotComputable { table, column, sqlite }))
             }
             ended => ended.map(drop),
         }

@@ -4,9 +4,9 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use telegraft_guest_text::{Rewritten, rewrite};
 
 use super::{
-    context::Context,
-    prepare::Prepared,
-    rows::{Collected, Sink as _},
+    context::StatementContext,
+    prepare::PreparedStatement,
+    rows::{RowCollector, Sink as _},
     text::refusal,
 };
 use crate::{
@@ -27,7 +27,7 @@ impl Database {
             Some(Rewritten::Search(sql)) => sql,
             Some(Rewritten::Changes(_)) => return Ok((0, Vec::new())),
         };
-        let mut prepared = Prepared::new(&mut Context::of(self)?, &sql)?;
+        let mut prepared = PreparedStatement::new(&mut StatementContext::borrow_from(self)?, &sql)?;
         prepared.check_names()?;
         let statement = prepared.statement();
         let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
@@ -37,7 +37,7 @@ impl Database {
     /// Runs a statement without the rules for guests, such as EXPLAIN or a query of the schema table, within the limits
     /// of steps and of results. Parameters without a value are NULL.
     pub fn inspect(&mut self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
-        let expanded = self.expanded(sql)?;
+        let expanded = self.expand_searches(sql)?;
         let meter = &self.policy.call.meter;
         meter.begin(i64::try_from(limits.sql_steps).unwrap_or(i64::MAX), REACH_MIN);
         let rows = self.policy.as_host(|| self.rows_as_host(expanded.as_deref().unwrap_or(sql), params, limits));
@@ -66,7 +66,7 @@ impl Database {
             };
             statement.raw_bind_parameter(at + 1, ToSqlOutput::Borrowed(value)).map_err(invalid)?;
         }
-        let mut collected = Collected::new(limits);
+        let mut collected = RowCollector::new(limits);
         collected.begin(&statement);
         let mut rows = statement.raw_query();
         while let Some(row) = rows.next().map_err(invalid)? {

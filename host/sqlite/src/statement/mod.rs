@@ -41,9 +41,9 @@ mod ddl;
 mod definition;
 mod generated;
 mod inspect;
-mod judge;
 mod prepare;
 mod references;
+mod result;
 mod rows;
 mod run;
 mod sharing;
@@ -56,23 +56,23 @@ mod weigh;
 use std::{ops::ControlFlow, sync::Arc};
 
 use telegraft_guest_text::Rewritten;
-use telegraft_ports::{Cause, Ended, Rejection, cause::Limit};
+use telegraft_ports::{CallAbort, Cause, Rejection, cause::Limit};
 
 pub use self::rows::{Sink, column};
 use self::{
     bind::bind,
-    context::Context,
-    ddl::Resized,
-    judge::judge,
-    prepare::Prepared,
-    references::{KeysOff, drops_without_keys},
-    rows::{Collected, SteppedOver},
-    run::{Then, run},
-    weigh::weigh,
+    context::StatementContext,
+    ddl::DdlTableSizes,
+    prepare::PreparedStatement,
+    references::{ForeignKeysOffGuard, drops_without_keys},
+    result::decide_result,
+    rows::{DiscardRows, RowCollector},
+    run::{NextStep, run},
+    weigh::choose_first_reach,
 };
 use crate::{
     connection::{Database, SchemaSize},
-    cost::{compiling::of_text, reach::REACH_MIN},
+    cost::{compiling::text_steps, reach::REACH_MIN},
     errors::SqlEnd,
     names::refuse_text,
     policy::Mode,
@@ -86,18 +86,18 @@ impl Database {
     /// Runs a statement, and returns the number of rows that it changed: 0 for DDL. Ignores rows that it returns.
     pub fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64, SqlEnd> {
         let steps_before = self.steps_left();
-        let ended = self.run(sql, params, &mut SteppedOver);
+        let ended = self.run(sql, params, &mut DiscardRows);
         self.trace(sql, params, &ended, None, steps_before);
         ended
     }
 
     /// Runs a statement, and returns its rows.
     pub fn query(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
-        if self.shared.is_some() { self.query_shared(sql, params) } else { self.query_alone(sql, params) }
+        if self.shared_results.is_some() { self.query_shared(sql, params) } else { self.query_unshared(sql, params) }
     }
 
-    fn query_alone(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
-        let mut collected = Collected::new(Context::of(self)?.call.limits);
+    fn query_unshared(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
+        let mut collected = RowCollector::new(StatementContext::borrow_from(self)?.call.limits);
         let steps_before = self.steps_left();
         let ended = self.run(sql, params, &mut collected);
         self.trace(sql, params, &ended, Some(&collected.rows), steps_before);
@@ -130,10 +130,10 @@ impl Database {
     /// Like [`Database::query`], but if the result exceeds a limit, returns the rows before that. Also returns whether
     /// it has all rows. Only for reads, whose statements may end early.
     pub fn first_rows(&mut self, sql: &str) -> Result<(Rows, bool), SqlEnd> {
-        let mut collected = Collected::new(Context::of(self)?.call.limits);
+        let mut collected = RowCollector::new(StatementContext::borrow_from(self)?.call.limits);
         match self.run(sql, &[], &mut collected) {
             Ok(_) => Ok((collected.rows, true)),
-            Err(SqlEnd::Ended(Ended::Rejected(Rejection {
+            Err(SqlEnd::Ended(CallAbort::Rejected(Rejection {
                 cause: Cause::LimitReached { limit: Limit::Rows | Limit::ResultBytes, .. },
             }))) => Ok((collected.without_last(), false)),
             Err(end) => Err(end),
@@ -144,28 +144,28 @@ impl Database {
     /// rows that it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql, self.policy.call.text_rules())) {
-            Ok(None) => self.run_plain(sql, params, sink),
+            Ok(None) => self.run_and_index(sql, params, sink),
             // A statement that names the host's tables gets the ordinary refusal, which must not depend on whether they
             // exist.
-            _ if refuse_text(sql).is_some() => self.run_plain(sql, params, sink),
-            Ok(Some(Rewritten::Search(sql))) => self.run_plain(&sql, params, sink),
+            _ if refuse_text(sql).is_some() => self.run_and_index(sql, params, sink),
+            Ok(Some(Rewritten::Search(sql))) => self.run_and_index(&sql, params, sink),
             rewritten => {
-                let mut context = Context::of(self)?;
+                let mut context = StatementContext::borrow_from(self)?;
                 let cost = context.schema_size()?.reading_cost();
                 context.charge(TEXT_INDEX_STEPS + cost);
-                context.charge_compiling(of_text(sql));
+                context.charge_compiling(text_steps(sql));
                 context.check_steps()?;
                 let rewritten = rewritten.map_err(text::refusal)?;
                 let Some(Rewritten::Changes(changes)) = rewritten else { return Ok(0) };
-                let run = |sql: &str| self.run_plain(sql, params, sink).map(drop);
+                let run = |sql: &str| self.run_and_index(sql, params, sink).map(drop);
                 changes.run(run, |end| matches!(end, SqlEnd::Guest(_))).map(|()| 0)
             }
         }
     }
 
     /// Runs a statement as it is written, and then writes the words that it has postponed.
-    fn run_plain(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
-        let ended = self.run_alone(sql, params, sink);
+    fn run_and_index(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+        let ended = self.run_with_retries(sql, params, sink);
         // A failed statement may leave rows behind (INSERT OR FAIL).
         let indexed = if matches!(ended, Ok(_) | Err(SqlEnd::Guest(_))) { self.index_postponed() } else { Ok(()) };
         self.policy.call.postponed.clear();
@@ -173,7 +173,7 @@ impl Database {
     }
 
     /// Runs a statement, again with a longer reach whenever it was rolled back for a long value.
-    fn run_alone(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+    fn run_with_retries(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         let mut reach = REACH_MIN;
         let ended = loop {
             match self.run_statement(sql, params, sink, reach) {
@@ -183,7 +183,7 @@ impl Database {
             }
         };
         self.policy.effects().end_ddl();
-        self.note(sql, params, ended.is_ok())?;
+        self.track_statement(sql, params, ended.is_ok())?;
         ended
     }
 
@@ -196,16 +196,16 @@ impl Database {
         sink: &mut impl Sink,
         reach_min: i32,
     ) -> Result<ControlFlow<u64, i32>, SqlEnd> {
-        let mut context = Context::of(self)?;
+        let mut context = StatementContext::borrow_from(self)?;
         let schema = context.schema_size()?;
-        let mut compiled = Prepared::new(&mut context, sql);
+        let mut compiled = PreparedStatement::new(&mut context, sql);
         // The authorizer has seen a DROP even if the compilation has failed, which it may have because of foreign keys
         // that refer to a table that was dropped earlier.
-        let without_keys = context.policy.saw_ddl() && drops_without_keys(&context)?;
-        let keys_off = without_keys.then(|| KeysOff::new(context.conn));
+        let without_keys = context.policy.is_ddl() && drops_without_keys(&context)?;
+        let keys_off = without_keys.then(|| ForeignKeysOffGuard::new(context.conn));
         if without_keys {
             drop(compiled);
-            compiled = Prepared::new(&mut context, sql);
+            compiled = PreparedStatement::new(&mut context, sql);
         }
         let mut prepared = compiled?;
         let kind = prepared.kind;
@@ -213,20 +213,20 @@ impl Database {
         let resized = if kind.ddl {
             definition::check(&context, sql)?;
             context.charge(schema.reading_cost());
-            Some(Resized::measure(&mut context)?)
+            Some(DdlTableSizes::measure(&mut context)?)
         } else {
             None
         };
-        let altered = context.policy.altered();
+        let altered = context.policy.altered_table();
         prepared.check_names()?;
-        let reach = weigh(&mut context, &mut prepared, sql, params, schema.longest, reach_min)?;
+        let reach = choose_first_reach(&mut context, &mut prepared, sql, params, schema.longest_bytes, reach_min)?;
         let run_result = run(&mut context, prepared, sql, params, sink, reach)?;
         drop(keys_off);
-        match run_result.then {
-            Then::Done => {
-                let changed = judge(&mut context, kind, run_result.stepped, &run_result.before, resized);
+        match run_result.next_step {
+            NextStep::Done => {
+                let changed = decide_result(&mut context, kind, run_result.stepped, &run_result.before, resized);
                 if kind.ddl && changed.is_ok() {
-                    context.move_offsets(&context.policy.resized(), sql)?;
+                    context.move_offsets(&context.policy.ddl_tables(), sql)?;
                 }
                 // A failed statement may leave rows behind (INSERT OR FAIL).
                 context.record_offsets()?;
@@ -241,23 +241,30 @@ impl Database {
                 }
                 Ok(ControlFlow::Break(changed))
             }
-            Then::OverSteps => Err(context.over_steps()),
+            NextStep::OverSteps => Err(context.steps_exceeded()),
             // The whole transaction was rolled back, so nothing can begin again.
-            Then::RollBack(_) | Then::CallAgain(_) if context.conn.is_autocommit() => {
-                judge(&mut context, kind, run_result.stepped, &run_result.before, resized).map(ControlFlow::Break)
+            NextStep::RollBack(_) | NextStep::CallAgain(_) if context.conn.is_autocommit() => {
+                decide_result(&mut context, kind, run_result.stepped, &run_result.before, resized)
+                    .map(ControlFlow::Break)
             }
-            Then::RollBack(longer) => {
+            NextStep::RollBack(longer) => {
                 self.restore_schema(schema)?;
                 Ok(ControlFlow::Continue(longer))
             }
-            Then::Undone => {
+            NextStep::Undone => {
                 self.restore_schema(schema)?;
-                judge(&mut Context::of(self)?, kind, run_result.stepped, &run_result.before, None)
-                    .map(ControlFlow::Break)
+                decide_result(
+                    &mut StatementContext::borrow_from(self)?,
+                    kind,
+                    run_result.stepped,
+                    &run_result.before,
+                    None,
+                )
+                .map(ControlFlow::Break)
             }
-            Then::CallAgain(reach) => {
+            NextStep::CallAgain(reach) => {
                 context.call.wants_restart = Some(reach.max(context.call.restart_reach.unwrap_or(REACH_MIN)));
-                Err(SqlEnd::Ended(Ended::Again))
+                Err(SqlEnd::Ended(CallAbort::Again))
             }
         }
     }
@@ -265,7 +272,7 @@ impl Database {
     /// Makes the schema ready after a statement was rolled back. If the transaction had changed the schema, SQLite has
     /// discarded it. Whether it had depends on where the transaction began, so reading the schema is always charged.
     fn restore_schema(&mut self, schema: SchemaSize) -> Result<(), SqlEnd> {
-        Context::of(self)?.charge(schema.reading_cost());
+        StatementContext::borrow_from(self)?.charge(schema.reading_cost());
         self.conn.flush_prepared_statement_cache();
         let policy = Arc::clone(&self.policy);
         policy.as_host(|| self.after_undo()).map_err(|fault| SqlEnd::Ended(fault.into()))

@@ -4,26 +4,27 @@
 use rusqlite::{CachedStatement, ErrorCode, Statement, StatementStatus};
 use telegraft_ports::Cause;
 
-use super::{classify::classify, context::Context};
+use super::{classify::classify, context::StatementContext};
 use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
-    cost::{compiling::of_text, reach::REACH_MIN, tokens::Part},
-    errors::{SqlEnd, ends},
-    footprint::Reserve,
+    cost::{compiling::text_steps, reach::REACH_MIN, tokens::Part},
+    errors::{SqlEnd, end_call},
+    footprint::MemoryEstimate,
     names::refuse_text,
     policy,
     value::StoreError,
 };
 
 /// Why [`Database::select`](crate::Database::select) refuses a statement that writes.
-const SELECT_WRITES: &str = "a query cannot write; a command can, with `execute`, or with `query` for RETURNING";
+const SELECT_WRITES_REFUSAL: &str =
+    "a query cannot write; a command can, with `execute`, or with `query` for RETURNING";
 
 /// More steps than SQLite counts to find the columns of all views that a schema can have.
 const VIEWS_STEPS_MAX: i64 = 64 << 20;
 
 /// The kind of a statement.
 #[derive(Clone, Copy)]
-pub(super) struct Kind {
+pub(super) struct StatementKind {
     pub(super) read_only: bool,
     /// Whether it changes the schema.
     pub(super) ddl: bool,
@@ -31,31 +32,31 @@ pub(super) struct Kind {
     pub(super) makes_index: bool,
 }
 
-/// A compiled statement. On drop it returns to the cache if `keep` is set; otherwise it is discarded.
-pub(super) struct Prepared<'d> {
+/// A compiled statement. On drop it returns to the cache if `is_cacheable` is set; otherwise it is discarded.
+pub(super) struct PreparedStatement<'d> {
     /// `None` only during drop.
     statement: Option<CachedStatement<'d>>,
     /// Whether the statement returns to the connection's cache.
-    keep: bool,
-    pub(super) kind: Kind,
+    is_cacheable: bool,
+    pub(super) kind: StatementKind,
     /// The longest offset of the tables that it may use.
     pub(super) offset: i64,
     /// Whether it has an offset, and may run a text search.
     pub(super) searches: bool,
     /// What its program counts toward the bound on its memory.
-    pub(super) reserve: Reserve,
+    pub(super) reserve: MemoryEstimate,
     /// Whether [probes](crate::vdbe::probes) were inserted into its programs.
     pub(super) has_probes: bool,
 }
 
-impl<'d> Prepared<'d> {
+impl<'d> PreparedStatement<'d> {
     /// Charges and compiles the statement.
-    pub(super) fn new(context: &mut Context<'d>, sql: &str) -> Result<Prepared<'d>, SqlEnd> {
+    pub(super) fn new(context: &mut StatementContext<'d>, sql: &str) -> Result<PreparedStatement<'d>, SqlEnd> {
         context.policy.begin_prepare();
         if let Some(why) = refuse_text(sql) {
             return Err(SqlEnd::Guest(StoreError::Denied(why.to_owned())));
         }
-        let text = of_text(sql);
+        let text = text_steps(sql);
         context.charge_compiling(1 + text);
         context.check_steps()?;
         // Charge before SQLite sees the statement, so that the cost is the same if it fails to compile or comes from
@@ -65,7 +66,7 @@ impl<'d> Prepared<'d> {
         };
         context.charge_compiling(reached);
         context.check_steps()?;
-        let (compiled, planning) = plan(context, sql);
+        let (compiled, planning) = compile_counting_plans(context, sql);
         context.charge(planning);
         context.check_steps()?;
         let statement = compiled.map_err(|e| match e.sqlite_error_code() {
@@ -75,23 +76,23 @@ impl<'d> Prepared<'d> {
             }
             _ => classify(context, e),
         })?;
-        let ddl = context.policy.saw_ddl();
+        let ddl = context.policy.is_ddl();
         let is_idle = is_idle_write(&statement);
         let read_only = statement.readonly() && !is_idle;
-        let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
+        let kind = StatementKind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let (offset, searches) = context.offset(sql)?;
-        let mut prepared = Prepared {
+        let mut prepared = PreparedStatement {
             statement: Some(statement),
-            keep: false,
+            is_cacheable: false,
             kind,
             offset,
             searches,
-            reserve: Reserve::default(),
+            reserve: MemoryEstimate::default(),
             has_probes: false,
         };
         // The authorizer does not see a statement that a write has left in the cache.
         if !kind.read_only && context.is_in_short_read() {
-            return Err(ends(Cause::QueryCanceled));
+            return Err(end_call(Cause::QueryCanceled));
         }
         if prepared.statement().is_explain() != 0 {
             return Err(SqlEnd::Guest(StoreError::Denied("EXPLAIN is not available to a module".to_owned())));
@@ -99,22 +100,22 @@ impl<'d> Prepared<'d> {
         // In a read the authorizer refuses writes, but it is not asked about an idle one.
         let mode = context.policy.mode();
         if (!kind.read_only && mode == policy::Mode::Select) || (is_idle && mode == policy::Mode::Read) {
-            return Err(SqlEnd::Guest(StoreError::Denied(SELECT_WRITES.to_owned())));
+            return Err(SqlEnd::Guest(StoreError::Denied(SELECT_WRITES_REFUSAL.to_owned())));
         }
         if kind.read_only && prepared.statement().column_count() == 0 {
             return Err(SqlEnd::Guest(StoreError::Invalid("the statement is empty".to_owned())));
         }
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
         // must be charged each time. An idle write may have work to do the next time.
-        prepared.keep = !ddl
+        prepared.is_cacheable = !ddl
             && !is_idle
             && !context.policy.checks_keys()
             && text + reached <= COMPILING_STEPS_CACHED_MAX
             && planning == 0;
-        if prepared.keep && prepared.statement().get_status(StatementStatus::Run) == 0 {
-            context.cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
+        if prepared.is_cacheable && prepared.statement().get_status(StatementStatus::Run) == 0 {
+            context.note_cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
         }
-        prepared.reserve = context.reserve(sql, prepared.keep)?;
+        prepared.reserve = context.reserve(sql, prepared.is_cacheable)?;
         Ok(prepared)
     }
 
@@ -123,11 +124,11 @@ impl<'d> Prepared<'d> {
     ///
     /// A statement from the cache may have expired. SQLite would then replace its program at the first step, but only
     /// on the replicas that had it cached.
-    pub(super) fn take_out_of_cache(&mut self, context: &Context<'d>, sql: &str) -> Result<bool, SqlEnd> {
-        if !self.keep {
+    pub(super) fn take_out_of_cache(&mut self, context: &StatementContext<'d>, sql: &str) -> Result<bool, SqlEnd> {
+        if !self.is_cacheable {
             return Ok(false);
         }
-        self.keep = false;
+        self.is_cacheable = false;
         self.statement.take().into_iter().for_each(CachedStatement::discard);
         context.policy.begin_prepare();
         self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
@@ -146,7 +147,7 @@ impl<'d> Prepared<'d> {
         let statement = self.statement();
         // SQLite uses random names from the sixth column of the same name on.
         if statement.column_count() > 5 && policy::has_random_names(statement.column_names()) {
-            return Err(SqlEnd::Guest(StoreError::Invalid(policy::SAME_NAMES.to_owned())));
+            return Err(SqlEnd::Guest(StoreError::Invalid(policy::SAME_NAMES_REFUSAL.to_owned())));
         }
         Ok(())
     }
@@ -162,19 +163,22 @@ fn is_idle_write(statement: &Statement<'_>) -> bool {
     }
     // SQLite has no text if it has found no statement.
     let text = statement.expanded_sql().unwrap_or_default();
-    let parts = Part::all(&text).unwrap_or_default();
+    let parts = Part::parse(&text).unwrap_or_default();
     parts.iter().find(|part| !part.is_sign(b';')).is_some_and(|first| first.is_any(&["CREATE", "DROP", "REINDEX"]))
 }
 
 /// Compiles a statement. Also returns the cost of its planning: for every thousand times that SQLite considers a
 /// condition for searching a table. Most statements need fewer; with many conditions it takes seconds.
-fn plan<'d>(context: &Context<'d>, sql: &str) -> (rusqlite::Result<CachedStatement<'d>>, i64) {
+fn compile_counting_plans<'d>(
+    context: &StatementContext<'d>,
+    sql: &str,
+) -> (rusqlite::Result<CachedStatement<'d>>, i64) {
     let compile = |steps| {
         let meter = &context.policy.call.meter;
         meter.begin(steps, REACH_MIN);
         let compiled = context.conn.prepare_cached(sql);
         meter.end();
-        (compiled, meter.ticked())
+        (compiled, meter.ticked_cost())
     };
     // SQLite also counts the columns of a view when it is first used. So the second count is charged.
     // A short read has no time for that, and ends if the first count exceeds its steps.
@@ -188,10 +192,10 @@ fn plan<'d>(context: &Context<'d>, sql: &str) -> (rusqlite::Result<CachedStateme
     compile(context.steps_left())
 }
 
-impl Drop for Prepared<'_> {
+impl Drop for PreparedStatement<'_> {
     fn drop(&mut self) {
         if let Some(statement) = self.statement.take()
-            && !self.keep
+            && !self.is_cacheable
         {
             statement.discard();
         }

@@ -7,7 +7,7 @@
 
 use rusqlite::{Connection, config::DbConfig};
 
-use super::context::Context;
+use super::context::StatementContext;
 use crate::errors::{SqlEnd, fault};
 
 /// The tables that have foreign keys, each with a table that it refers to.
@@ -23,8 +23,8 @@ pub(super) fn references(conn: &Connection) -> rusqlite::Result<Vec<(String, Str
 /// Whether the last statement, even if it could not be compiled, must drop its table without foreign keys: because
 /// other tables refer to it, or because an earlier statement of the call did so, and this table's keys may refer to the
 /// table that is gone.
-pub(super) fn drops_without_keys(context: &Context<'_>) -> Result<bool, SqlEnd> {
-    let Some((dropped, _)) = context.policy.resized().into_iter().find(|(_, dropped)| *dropped) else {
+pub(super) fn drops_without_keys(context: &StatementContext<'_>) -> Result<bool, SqlEnd> {
+    let Some((dropped, _)) = context.policy.ddl_tables().into_iter().find(|(_, dropped)| *dropped) else {
         return Ok(false);
     };
     if context.call.keys_unchecked {
@@ -37,16 +37,16 @@ pub(super) fn drops_without_keys(context: &Context<'_>) -> Result<bool, SqlEnd> 
 
 /// Turns foreign keys off until it is dropped.
 #[must_use]
-pub(super) struct KeysOff<'d>(&'d Connection);
+pub(super) struct ForeignKeysOffGuard<'d>(&'d Connection);
 
-impl<'d> KeysOff<'d> {
-    pub(super) fn new(conn: &'d Connection) -> KeysOff<'d> {
+impl<'d> ForeignKeysOffGuard<'d> {
+    pub(super) fn new(conn: &'d Connection) -> ForeignKeysOffGuard<'d> {
         enforce_keys(conn, false);
-        KeysOff(conn)
+        ForeignKeysOffGuard(conn)
     }
 }
 
-impl Drop for KeysOff<'_> {
+impl Drop for ForeignKeysOffGuard<'_> {
     fn drop(&mut self) {
         enforce_keys(self.0, true);
     }

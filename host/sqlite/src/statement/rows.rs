@@ -5,7 +5,7 @@ use telegraft_ports::cause::Limit;
 
 use crate::{
     budget,
-    errors::{SqlEnd, fault, over},
+    errors::{SqlEnd, fault, limit_reached},
     limits::SqlLimits,
     value::{Rows, StoreError, Value},
 };
@@ -27,13 +27,13 @@ pub trait Sink {
 ///
 /// If reading it exceeds the statement's memory.
 pub fn column<'r>(row: &'r Row<'_>, at: usize) -> Result<ValueRef<'r>, SqlEnd> {
-    budget::unrefused(|| row.get_ref(at)).map_err(|e| SqlEnd::Ended(fault("cannot read a row", e).into()))
+    budget::without_refusing(|| row.get_ref(at)).map_err(|e| SqlEnd::Ended(fault("cannot read a row", e).into()))
 }
 
 /// Ignores all rows.
-pub(crate) struct SteppedOver;
+pub(crate) struct DiscardRows;
 
-impl Sink for SteppedOver {
+impl Sink for DiscardRows {
     fn begin(&mut self, _statement: &Statement<'_>) {}
 
     fn row(&mut self, _row: &Row<'_>) -> Result<(), SqlEnd> {
@@ -42,17 +42,17 @@ impl Sink for SteppedOver {
 }
 
 /// Collects the rows into one result, within its limits.
-pub(crate) struct Collected {
+pub(crate) struct RowCollector {
     limits: SqlLimits,
     pub rows: Rows,
     count: u64,
     bytes: u64,
 }
 
-impl Collected {
-    pub(crate) fn new(limits: SqlLimits) -> Collected {
+impl RowCollector {
+    pub(crate) fn new(limits: SqlLimits) -> RowCollector {
         let rows = Rows::default();
-        Collected { limits, rows, count: 0, bytes: 0 }
+        RowCollector { limits, rows, count: 0, bytes: 0 }
     }
 
     /// The rows without the last one, which has exceeded a limit, and may be incomplete.
@@ -63,7 +63,7 @@ impl Collected {
     }
 }
 
-impl Sink for Collected {
+impl Sink for RowCollector {
     fn begin(&mut self, statement: &Statement<'_>) {
         self.count = 0;
         self.bytes = 0;
@@ -75,7 +75,7 @@ impl Sink for Collected {
         let limits = &self.limits;
         self.count += 1;
         if self.count > limits.rows {
-            return Err(over(Limit::Rows, limits.rows));
+            return Err(limit_reached(Limit::Rows, limits.rows));
         }
         for (i, name) in self.rows.columns.iter().enumerate() {
             let value = match column(row, i)? {
@@ -99,7 +99,7 @@ impl Sink for Collected {
             };
             self.bytes += VALUE_OVERHEAD_BYTES;
             if self.bytes > limits.result_bytes {
-                return Err(over(Limit::ResultBytes, limits.result_bytes));
+                return Err(limit_reached(Limit::ResultBytes, limits.result_bytes));
             }
             self.rows.values.push(value);
         }
@@ -117,7 +117,7 @@ mod tests {
     fn a_statement_that_begins_again_leaves_nothing_of_its_first_run() {
         let conn = Connection::open_in_memory().unwrap();
         let mut statement = conn.prepare("SELECT 1 AS a, 'two' AS b").unwrap();
-        let mut collected = Collected::new(SqlLimits { rows: 1, result_bytes: 1 << 10, ..SqlLimits::default() });
+        let mut collected = RowCollector::new(SqlLimits { rows: 1, result_bytes: 1 << 10, ..SqlLimits::default() });
         for _ in 0..2 {
             collected.begin(&statement);
             let mut rows = statement.raw_query();

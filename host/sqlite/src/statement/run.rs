@@ -6,21 +6,21 @@ use std::ops::ControlFlow;
 use rusqlite::{Error as SqlError, ErrorCode, Statement, StatementStatus};
 
 use super::{
-    context::Context,
-    prepare::{Kind, Prepared},
+    context::StatementContext,
+    prepare::{PreparedStatement, StatementKind},
     rows::Sink,
     weigh::measurement,
 };
 use crate::{
-    budget::{self, Exceeded},
+    budget::{self, ExceededLimit},
     cost::{
         keys::KEY_BYTES_MAX,
         meter::STEPS_PER_TICK,
         reach::{self, REACH_MIN},
     },
-    effects::SoFar,
+    effects::EffectsSavepoint,
     errors::{SqlEnd, fault},
-    frames::{Frames, Measurement, Method},
+    frames::{Frames, Measurement, MeasurementMethod},
     value::Value,
 };
 
@@ -28,7 +28,7 @@ use crate::{
 const CONSTRAINT_UNNAMED: &str = "constraint failed";
 
 /// What must follow a run of the statement.
-pub(super) enum Then {
+pub(super) enum NextStep {
     Done,
     /// The call has exceeded its step limit before the statement had the reach that it needs.
     OverSteps,
@@ -41,48 +41,52 @@ pub(super) enum Then {
 }
 
 /// The result of running a statement.
-pub(super) struct Ran {
-    pub(super) then: Then,
-    pub(super) stepped: Stepped,
-    pub(super) before: Before,
+pub(super) struct RunResult {
+    pub(super) next_step: NextStep,
+    pub(super) stepped: StepResult,
+    pub(super) before: StateBeforeRun,
 }
 
 /// The result of stepping through a statement.
-pub(super) struct Stepped {
+pub(super) struct StepResult {
     /// An error if one of its rows could not be taken.
-    pub(super) taken: Result<(), SqlEnd>,
+    pub(super) sink_result: Result<(), SqlEnd>,
     /// SQLite's error, if there was one.
-    pub(super) failed: Option<SqlError>,
+    pub(super) error: Option<SqlError>,
     /// Set if it has needed too much memory. Then nothing else counts.
-    pub(super) exceeded: Option<Exceeded>,
+    pub(super) exceeded: Option<ExceededLimit>,
 }
 
 /// The state when the statement began.
-pub(super) struct Before {
+pub(super) struct StateBeforeRun {
     /// Number of row changes on the connection.
     pub(super) changes: u64,
     /// Logical bytes that the entry had added to the data.
-    pub(super) grown: i64,
-    pub(super) effects: SoFar,
+    pub(super) growth_bytes: i64,
+    pub(super) effects: EffectsSavepoint,
 }
 
-impl Before {
-    fn of(context: &Context<'_>) -> Before {
+impl StateBeforeRun {
+    fn capture(context: &StatementContext<'_>) -> StateBeforeRun {
         let effects = context.policy.effects();
-        Before { changes: context.conn.total_changes(), grown: effects.grown(), effects: effects.so_far() }
+        StateBeforeRun {
+            changes: context.conn.total_changes(),
+            growth_bytes: effects.growth_bytes(),
+            effects: effects.savepoint(),
+        }
     }
 }
 
 /// Runs the statement to its end, beginning with this reach, and drops it. It was prepared from `sql`, and has these
 /// parameters.
 pub(super) fn run<'d>(
-    context: &mut Context<'d>,
-    mut prepared: Prepared<'d>,
+    context: &mut StatementContext<'d>,
+    mut prepared: PreparedStatement<'d>,
     sql: &str,
     params: &[Value],
     sink: &mut impl Sink,
     mut reach: i32,
-) -> Result<Ran, SqlEnd> {
+) -> Result<RunResult, SqlEnd> {
     let kind = prepared.kind;
     // In a restarted call, each statement that writes gets a savepoint, so that the call never has to restart for it
     // again.
@@ -90,15 +94,15 @@ pub(super) fn run<'d>(
     if has_savepoint {
         savepoint(context, "SAVEPOINT")?;
     }
-    let before = Before::of(context);
+    let before = StateBeforeRun::capture(context);
     // The names in a message may be longer than in the definition, where the table's stands only once.
-    let message_bytes = context.schema_size()?.longest.saturating_mul(2);
+    let message_bytes = context.schema_size()?.longest_bytes.saturating_mul(2);
     let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
     let rules = RetryRules { kind, has_savepoint, message_reach };
     let (stepped, then) = loop {
         let measurement = measurement(context, &mut prepared, sql, params, reach)?;
         let stepped = step(context, &mut prepared, sink, reach, measurement)?;
-        match after(context, rules, reach, &before, &stepped) {
+        match decide_next_step(context, rules, reach, &before, &stepped) {
             ControlFlow::Continue(longer) => reach = longer,
             ControlFlow::Break(then) => break (stepped, then),
         }
@@ -108,36 +112,36 @@ pub(super) fn run<'d>(
         context.forget_schema();
     }
     if has_savepoint && !context.conn.is_autocommit() {
-        if matches!(then, Then::RollBack(_) | Then::Undone) {
+        if matches!(then, NextStep::RollBack(_) | NextStep::Undone) {
             savepoint(context, "ROLLBACK TO")?;
-            context.policy.effects().back_to(&before.effects);
+            context.policy.effects().roll_back_to(&before.effects);
         }
         savepoint(context, "RELEASE")?;
     }
-    Ok(Ran { then, stepped, before })
+    Ok(RunResult { next_step: then, stepped, before })
 }
 
 /// Steps through the statement once, and charges it.
 fn step(
-    context: &mut Context<'_>,
-    prepared: &mut Prepared<'_>,
+    context: &mut StatementContext<'_>,
+    prepared: &mut PreparedStatement<'_>,
     sink: &mut impl Sink,
     reach: i32,
     measurement: Option<Measurement>,
-) -> Result<Stepped, SqlEnd> {
+) -> Result<StepResult, SqlEnd> {
     let kind = prepared.kind;
-    let is_sampled = measurement.as_ref().map(Measurement::method) == Some(Method::Sampling);
+    let is_sampled = measurement.as_ref().map(Measurement::method) == Some(MeasurementMethod::Sampling);
     let meter = &context.policy.call.meter;
     let add_host_steps = |steps| meter.add_host_steps(steps);
     let frames = Frames::new(reach, prepared.reserve.bytes(reach), measurement, &add_host_steps);
     let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
-        return Ok(Stepped { taken: Ok(()), failed: None, exceeded: Some(Exceeded::Bound) });
+        return Ok(StepResult { sink_result: Ok(()), error: None, exceeded: Some(ExceededLimit::Bound) });
     }
     // DDL writes no row into an existing index: a table that it creates from a query has none.
     if !kind.read_only && !kind.ddl {
         let keys = context.keys()?;
-        context.policy.effects().keep_to(Some((keys, reach > KEY_BYTES_MAX)));
+        context.policy.effects().set_keys(Some((keys, reach > KEY_BYTES_MAX)));
     }
     let offset = prepared.offset;
     let allowance = if prepared.searches { context.allowance() } else { 0 };
@@ -148,8 +152,8 @@ fn step(
     // Steps are counted from here to `end_steps`. The counter is at zero, because it was reset when it was last read.
     let limit = context.limit_values(reach);
     context.policy.begin_steps(context.steps_left(), reach, offset);
-    meter.allow(allowance);
-    let (stepped, exceeded) = budget::within(context.bound, reserved, || {
+    meter.set_allowance(allowance);
+    let (stepped, exceeded) = budget::run_within(context.bound, reserved, || {
         let mut run = || take_rows(statement, sink);
         if is_sampled {
             frames.traced(context.conn, || context.policy.while_measuring(context.conn, &|| frames.measure(), run))
@@ -161,22 +165,22 @@ fn step(
     });
     let charged = context.policy.end_steps();
     drop(limit);
-    context.policy.effects().keep_to(None);
+    context.policy.effects().set_keys(None);
     // SQLite's counter wraps around at 32 bits, so the steps of probes are subtracted in the same way.
     #[allow(clippy::cast_possible_truncation, reason = "only the lower 32 bits are wanted")]
     let probe_steps = meter.host_steps() as i32;
     let mut steps = i64::from(statement.reset_status(StatementStatus::VmStep).wrapping_sub(probe_steps));
     // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks. And its counter has
     // 32 bits, which the migration of a large machine may exceed.
-    if kind.ddl || meter.ticked() >= i64::from(i32::MAX) - STEPS_PER_TICK {
-        steps = steps.max(meter.stepped());
+    if kind.ddl || meter.ticked_cost() >= i64::from(i32::MAX) - STEPS_PER_TICK {
+        steps = steps.max(meter.ticked_steps());
     }
-    context.call.allowance = context.call.allowance.saturating_sub(meter.waived(steps));
+    context.call.allowance = context.call.allowance.saturating_sub(meter.waived_steps(steps));
     context.charge(meter.cost(steps).saturating_add(charged));
-    Ok(Stepped { exceeded, ..stepped })
+    Ok(StepResult { exceeded, ..stepped })
 }
 
-fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> Stepped {
+fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> StepResult {
     let mut rows = statement.raw_query();
     loop {
         let (taken, failed) = match rows.next() {
@@ -187,14 +191,14 @@ fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> Stepped {
             Ok(None) => (Ok(()), None),
             Err(e) => (Ok(()), Some(e)),
         };
-        return Stepped { taken, failed, exceeded: None };
+        return StepResult { sink_result: taken, error: failed, exceeded: None };
     }
 }
 
 /// What decides whether and how a statement may run again. It is the same for all its runs.
 #[derive(Clone, Copy)]
 struct RetryRules {
-    kind: Kind,
+    kind: StatementKind,
     /// Whether the statement has a savepoint of its own, by which it can be undone.
     has_savepoint: bool,
     /// A reach that is enough for the text of every constraint.
@@ -203,23 +207,23 @@ struct RetryRules {
 
 /// Decides what follows a run with this reach. Returns `Continue` with a longer reach if the statement has changed
 /// nothing and can simply run again, and otherwise `Break` with what its caller must do.
-fn after(
-    context: &Context<'_>,
+fn decide_next_step(
+    context: &StatementContext<'_>,
     rules: RetryRules,
     reach: i32,
-    before: &Before,
-    stepped: &Stepped,
-) -> ControlFlow<Then, i32> {
+    before: &StateBeforeRun,
+    stepped: &StepResult,
+) -> ControlFlow<NextStep, i32> {
     let RetryRules { kind, has_savepoint, message_reach } = rules;
     if stepped.exceeded.is_some() {
-        return ControlFlow::Break(Then::Done);
+        return ControlFlow::Break(NextStep::Done);
     }
-    if !kind.read_only && matches!(stepped.taken, Err(SqlEnd::Guest(_))) {
+    if !kind.read_only && matches!(stepped.sink_result, Err(SqlEnd::Guest(_))) {
         // The guest gets an error for a row, so the statement must be undone. But SQLite had made all its changes
         // before it returned the first row, and does not undo them.
-        return ControlFlow::Break(if has_savepoint { Then::Undone } else { Then::CallAgain(REACH_MIN) });
+        return ControlFlow::Break(if has_savepoint { NextStep::Undone } else { NextStep::CallAgain(REACH_MIN) });
     }
-    let too_long = match &stepped.failed {
+    let too_long = match &stepped.error {
         Some(error) if error.sqlite_error_code() == Some(ErrorCode::TooBig) => true,
         // SQLite leaves out the name of a constraint if the message would exceed the reach. A longer reach gets the
         // name.
@@ -230,25 +234,25 @@ fn after(
     };
     let reach_max = if kind.makes_index { KEY_BYTES_MAX } else { context.call.value_bytes };
     if !too_long || reach >= reach_max {
-        return ControlFlow::Break(Then::Done);
+        return ControlFlow::Break(NextStep::Done);
     }
     if context.steps_left() < 0 {
-        return ControlFlow::Break(Then::OverSteps);
+        return ControlFlow::Break(NextStep::OverSteps);
     }
     let longer = reach::next(reach, reach_max);
     if kind.ddl {
-        ControlFlow::Break(Then::CallAgain(longer))
+        ControlFlow::Break(NextStep::CallAgain(longer))
     } else if has_savepoint {
-        ControlFlow::Break(Then::RollBack(longer))
-    } else if context.policy.effects().so_far().rows_seen != before.effects.rows_seen {
-        ControlFlow::Break(Then::CallAgain(REACH_MIN))
+        ControlFlow::Break(NextStep::RollBack(longer))
+    } else if context.policy.effects().savepoint().rows_seen != before.effects.rows_seen {
+        ControlFlow::Break(NextStep::CallAgain(REACH_MIN))
     } else {
         ControlFlow::Continue(longer)
     }
 }
 
 /// Begins, rolls back to, or releases the savepoint of a statement.
-fn savepoint(context: &Context<'_>, what: &str) -> Result<(), SqlEnd> {
+fn savepoint(context: &StatementContext<'_>, what: &str) -> Result<(), SqlEnd> {
     let run = || context.conn.prepare_cached(&format!("{what} _telegraft_statement"))?.raw_execute();
     let done = context.policy.as_host(run);
     done.map(drop).map_err(|e| SqlEnd::Ended(fault("a statement's savepoint failed", e).into()))

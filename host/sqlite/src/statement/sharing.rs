@@ -4,8 +4,8 @@
 use crate::{
     connection::Database,
     errors::SqlEnd,
-    marks::Used,
-    shared::{Shared, Spent, key_of},
+    marks::ReadMarks,
+    shared::{SharedResults, StatementUsage, statement_key},
     value::{Rows, Value},
 };
 
@@ -13,43 +13,43 @@ impl Database {
     /// Runs equal statements only once, until [`Self::end_sharing`]. All calls until then must be in one read
     /// transaction, and have the same stamp and limits. Does nothing on a connection that can write.
     pub fn begin_sharing(&mut self) {
-        self.shared = (!self.writable).then(Shared::new);
+        self.shared_results = (!self.writable).then(SharedResults::new);
     }
 
     /// The number of statements since [`Self::begin_sharing`] that did not have to run, and their steps.
     pub fn shared_statements(&self) -> (u64, u64) {
-        self.shared.as_ref().map_or((0, 0), |shared| (shared.hits, shared.steps))
+        self.shared_results.as_ref().map_or((0, 0), |shared| (shared.hits, shared.steps))
     }
 
     /// Drops the shared results.
     pub fn end_sharing(&mut self) {
-        self.shared = None;
+        self.shared_results = None;
     }
 
     /// Returns the rows that an equal statement had, or else runs this one.
     pub(super) fn query_shared(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
-        let Some(key) = key_of(sql, params) else { return self.query_alone(sql, params) };
-        if let (Some(shared), Some(call)) = (&mut self.shared, &mut self.call)
+        let Some(key) = statement_key(sql, params) else { return self.query_unshared(sql, params) };
+        if let (Some(shared), Some(call)) = (&mut self.shared_results, &mut self.call)
             && let Some((rows, usage)) = shared.get(&key, call.steps_left)
         {
             call.steps_left -= usage.steps;
-            self.used.iter_mut().for_each(|call_marks| call_marks.add_all(&usage.used));
+            self.read_marks.iter_mut().for_each(|call_marks| call_marks.add_all(&usage.used));
             return Ok(rows.clone());
         }
         let steps_before = self.steps_left();
-        let random_position = self.policy.call.entry.drawn();
+        let random_position = self.policy.call.entry.random_position();
         // The statement's own marks are collected apart from the call's, because the other reads need only those.
-        let earlier_marks = self.used.replace(Used::default());
-        let ended = self.query_alone(sql, params);
-        let used = std::mem::replace(&mut self.used, earlier_marks).unwrap_or_default();
-        self.used.iter_mut().for_each(|call_marks| call_marks.add_all(&used));
+        let earlier_marks = self.read_marks.replace(ReadMarks::default());
+        let ended = self.query_unshared(sql, params);
+        let used = std::mem::replace(&mut self.read_marks, earlier_marks).unwrap_or_default();
+        self.read_marks.iter_mut().for_each(|call_marks| call_marks.add_all(&used));
         let rows = ended?;
         let steps = steps_before.saturating_sub(self.steps_left());
         // A statement that has drawn random numbers cannot be shared.
-        if self.policy.call.entry.drawn() == random_position
-            && let Some(shared) = &mut self.shared
+        if self.policy.call.entry.random_position() == random_position
+            && let Some(shared) = &mut self.shared_results
         {
-            shared.keep(key, &rows, Spent { steps, steps_before, used });
+            shared.keep(key, &rows, StatementUsage { steps, steps_before, used });
         }
         Ok(rows)
     }
@@ -67,10 +67,10 @@ mod tests {
     /// The results of a call's statements, its steps and its marks.
     fn call(database: &mut Database, all: &[Statement], sql_steps: u64) -> (Vec<Option<Rows>>, u64, Vec<Mark>) {
         let limits = SqlLimits { sql_steps, ..SqlLimits::from(Limits::DEFAULT) };
-        database.begin_noting();
+        database.begin_tracking_reads();
         database.enter_query(&limits, &Stamp::default(), &Cancellation::default());
         let results = all.iter().map(|(sql, params)| database.query(sql, params).ok()).collect();
-        (results, database.leave_guest().sql_steps, database.end_noting())
+        (results, database.leave_guest().sql_steps, database.end_tracking_reads())
     }
 
     /// Checks that sharing changes nothing in two such calls. Returns the number of shared statements.
@@ -81,7 +81,7 @@ mod tests {
         writer.host().execute_batch("CREATE TABLE t (k, v); INSERT INTO t VALUES (1, 'a'), (2, 'b')").unwrap();
         let mut database = Database::open_reader(&path).unwrap();
         database.begin_read().unwrap();
-        database.see_schema().unwrap();
+        database.refresh_schema().unwrap();
         let alone = call(&mut database, all, sql_steps);
         assert!(alone.0[0].is_some());
         database.begin_sharing();

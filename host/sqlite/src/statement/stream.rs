@@ -4,15 +4,15 @@
 use rusqlite::Result as SqlResult;
 use telegraft_ports::Cancellation;
 
-use super::{context::Context, rows::Sink};
+use super::{context::StatementContext, rows::Sink};
 use crate::{connection::Database, cost::meter::STEPS_PER_TICK, errors::SqlEnd};
 
 impl Database {
     /// Runs a read's statement, and gives each row to the sink. It begins with the longest reach, so it never begins
     /// again.
     pub fn stream(&mut self, sql: &str, sink: &mut impl Sink) -> Result<(), SqlEnd> {
-        let reach = Context::of(self)?.call.value_bytes;
-        let expanded = self.expanded(sql)?;
+        let reach = StatementContext::borrow_from(self)?.call.value_bytes;
+        let expanded = self.expand_searches(sql)?;
         self.run_statement(expanded.as_deref().unwrap_or(sql), &[], sink, reach).map(drop)
     }
 

@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use telegraft_guest_text::{Error, changes_of_keys, expanded, words_of_row};
 
 use super::{
-    context::Context,
-    rows::{Collected, SteppedOver},
+    context::StatementContext,
+    rows::{DiscardRows, RowCollector},
 };
 use crate::{
     connection::Database,
@@ -33,7 +33,7 @@ impl Database {
     }
 
     /// The statement with its searches written out; `None` if it has none.
-    pub(super) fn expanded(&self, sql: &str) -> Result<Option<String>, SqlEnd> {
+    pub(super) fn expand_searches(&self, sql: &str) -> Result<Option<String>, SqlEnd> {
         self.policy.as_host(|| expanded(&self.conn, sql, self.policy.call.text_rules())).map_err(refusal)
     }
 
@@ -41,13 +41,13 @@ impl Database {
     pub(super) fn index_postponed(&mut self) -> Result<(), SqlEnd> {
         while let Some(((index, row), before)) = self.policy.call.postponed.pop() {
             let mut current_words =
-                Collected::new(SqlLimits { rows: 1, result_bytes: u64::MAX, ..SqlLimits::default() });
-            self.run_alone(&words_of_row(&index), &[Value::Integer(row)], &mut current_words)?;
+                RowCollector::new(SqlLimits { rows: 1, result_bytes: u64::MAX, ..SqlLimits::default() });
+            self.run_with_retries(&words_of_row(&index), &[Value::Integer(row)], &mut current_words)?;
             let after = if let [Value::Text(words)] = &current_words.rows.values[..] { words.as_str() } else { "" };
-            Context::of(self)?.charge((after.len() / COMPARED_BYTES_PER_STEP) as i64);
+            StatementContext::borrow_from(self)?.charge((after.len() / COMPARED_BYTES_PER_STEP) as i64);
             for (sql, lists) in changes_of_keys(&index, &before, after) {
                 for keys in lists {
-                    self.run_alone(&sql, &[Value::Integer(row), Value::Text(keys)], &mut SteppedOver)?;
+                    self.run_with_retries(&sql, &[Value::Integer(row), Value::Text(keys)], &mut DiscardRows)?;
                 }
             }
         }

@@ -4,13 +4,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use rusqlite::{Connection, types::ValueRef};
 
-use super::context::Context;
+use super::context::StatementContext;
 use crate::{
-    connection::{Database, Uses},
+    connection::{Database, TableUses},
     cost::compiling::names,
     errors::{SqlEnd, fault},
     lookups::{Key, Tables, lookups},
-    marks::{Mark, Used},
+    marks::{Mark, ReadMarks},
     names::quote,
     value::Value,
 };
@@ -21,28 +21,28 @@ const CACHED_BYTES_MAX: usize = 4 << 10;
 
 impl Database {
     /// Notes from here on which rows the guest's statements use.
-    pub fn begin_noting(&mut self) {
-        self.used = Some(Used::default());
+    pub fn begin_tracking_reads(&mut self) {
+        self.read_marks = Some(ReadMarks::default());
     }
 
     /// Whether it notes them.
-    pub fn is_noting(&self) -> bool {
-        self.used.is_some()
+    pub fn is_tracking_reads(&self) -> bool {
+        self.read_marks.is_some()
     }
 
     /// Stops noting, and returns the marks.
-    pub fn end_noting(&mut self) -> Vec<Mark> {
-        self.used.take().unwrap_or_default().into_marks()
+    pub fn end_tracking_reads(&mut self) -> Vec<Mark> {
+        self.read_marks.take().unwrap_or_default().into_marks()
     }
 
     /// Adds the marks of a statement that has run. If it has failed, all rows of its tables count, because any of them
     /// may be the reason.
-    pub(super) fn note(&mut self, sql: &str, params: &[Value], has_succeeded: bool) -> Result<(), SqlEnd> {
-        if self.used.is_none() {
+    pub(super) fn track_statement(&mut self, sql: &str, params: &[Value], has_succeeded: bool) -> Result<(), SqlEnd> {
+        if self.read_marks.is_none() {
             return Ok(());
         }
         let uses = self.uses(sql)?;
-        let used = self.used.get_or_insert_default();
+        let used = self.read_marks.get_or_insert_default();
         for (table, key) in uses.iter() {
             let value = match key {
                 Some(Key::Parameter(position)) if has_succeeded => params.get(*position),
@@ -55,11 +55,11 @@ impl Database {
     }
 
     /// The tables that a statement uses, each with the key by which it finds its rows, or `None` if it may use any row.
-    fn uses(&mut self, sql: &str) -> Result<Uses, SqlEnd> {
+    fn uses(&mut self, sql: &str) -> Result<TableUses, SqlEnd> {
         if let Some(uses) = self.schema.uses.get(sql) {
             return Ok(Arc::clone(uses));
         }
-        let mut context = Context::of(self)?;
+        let mut context = StatementContext::borrow_from(self)?;
         let conn = context.conn;
         let policy = context.policy;
         let definitions = context.definitions()?;
@@ -69,7 +69,7 @@ impl Database {
             let columns = policy.as_host(|| columns(conn, &name));
             match columns.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
                 // A view has no columns here. All rows of the tables behind it count.
-                columns if columns.is_empty() => fully_read.extend(definitions.used(&quote(&name))),
+                columns if columns.is_empty() => fully_read.extend(definitions.used_names(&quote(&name))),
                 columns => {
                     tables.insert(name, columns);
                 }
@@ -81,7 +81,7 @@ impl Database {
         fully_read.retain(|name| definitions.has(name));
         let keyed =
             keys.into_iter().flat_map(|(table, keys)| keys.into_iter().map(move |key| (table.clone(), Some(key))));
-        let uses: Uses = keyed.chain(fully_read.into_iter().map(|table| (table, None))).collect();
+        let uses: TableUses = keyed.chain(fully_read.into_iter().map(|table| (table, None))).collect();
         if self.schema.uses.len() >= CACHED_MAX {
             self.schema.uses.clear();
         }

@@ -1,7 +1,7 @@
 //! Checks all foreign keys after a call that dropped tables without them ([`super::references`]).
 
 use rusqlite::{Row, Statement};
-use telegraft_ports::{Cause, Ended};
+use telegraft_ports::{CallAbort, Cause};
 
 use super::{references::references, rows::Sink};
 use crate::{
@@ -11,9 +11,9 @@ use crate::{
 };
 
 /// Receives violated foreign keys. The first one is an error.
-struct NoViolation;
+struct ViolationSink;
 
-impl Sink for NoViolation {
+impl Sink for ViolationSink {
     fn begin(&mut self, _statement: &Statement<'_>) {}
 
     fn row(&mut self, row: &Row<'_>) -> Result<(), SqlEnd> {
@@ -31,23 +31,23 @@ impl Database {
     /// # Errors
     ///
     /// If a foreign key is violated, the end of the call.
-    pub fn check_references(&mut self) -> Result<(), Ended> {
+    pub fn check_references(&mut self) -> Result<(), CallAbort> {
         if !self.call.as_mut().is_some_and(|call| std::mem::take(&mut call.keys_unchecked)) {
             return Ok(());
         }
         let references = self.policy.as_host(|| references(&self.conn));
         let mut references = references.map_err(|e| fault("cannot read the foreign keys", e))?;
         references.dedup_by(|(child, _), (before, _)| child == before);
-        self.policy.check_keys(true);
+        self.policy.set_checking_keys(true);
         let checked = references.iter().try_for_each(|(child, _)| {
             let sql = format!("PRAGMA foreign_key_check({})", quote(child));
-            match self.run(&sql, &[], &mut NoViolation) {
+            match self.run(&sql, &[], &mut ViolationSink) {
                 Ok(_) => Ok(()),
                 Err(SqlEnd::Ended(ended)) => Err(ended),
                 Err(SqlEnd::Guest(error)) => Err(Cause::ReferenceUnusable { sqlite: error.into_message() }.into()),
             }
         });
-        self.policy.check_keys(false);
+        self.policy.set_checking_keys(false);
         checked
     }
 }

@@ -3,19 +3,19 @@
 
 use super::{
     bind::bind,
-    context::Context,
-    ddl::{QUOTED_BYTES, name_bytes, refuse_alteration, refuse_index},
-    prepare::Prepared,
+    context::StatementContext,
+    ddl::{QUOTED_BYTES, index_lookup_bytes, refuse_alteration, refuse_index},
+    prepare::PreparedStatement,
 };
 use crate::{
-    budget::Programs,
+    budget::ProgramAccounting,
     cost::{
         compiling::longest_token,
         keys::KEY_BYTES_MAX,
         reach::{self, REACH_MIN},
     },
     errors::SqlEnd,
-    frames::{Measurement, Method},
+    frames::{Measurement, MeasurementMethod},
     value::{StoreError, Value},
     vdbe::probes,
 };
@@ -26,27 +26,27 @@ const BATCH_PARAMETERS: usize = 64;
 
 /// The first reach of a statement: at least `reach_min`, unless it is DDL. `definition_bytes` is the length of the
 /// longest definition in the schema. Also tells the statement's reserve how long the parameters are.
-pub(super) fn weigh(
-    context: &mut Context<'_>,
-    prepared: &mut Prepared<'_>,
+pub(super) fn choose_first_reach(
+    context: &mut StatementContext<'_>,
+    prepared: &mut PreparedStatement<'_>,
     sql: &str,
     params: &[Value],
     definition_bytes: usize,
     reach_min: i32,
 ) -> Result<i32, SqlEnd> {
     let kind = prepared.kind;
-    let parameter_bytes = params.iter().map(bytes).sum::<usize>();
+    let parameter_bytes = params.iter().map(parameter_length).sum::<usize>();
     let reserve = prepared.reserve;
     if reserve.is_large() {
         context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths(params)))?;
     }
     if !kind.ddl {
-        let text_bytes = context.definitions()?.longest_token().max(literal(sql));
+        let text_bytes = context.definitions()?.longest_token().max(longest_literal_bytes(sql));
         let reach_for = |bytes: usize| reach::reach(text_bytes.max(bytes), context.call.value_bytes).max(reach_min);
         // All parameters may become one row, so the reach normally covers their sum. The parameters of a large batch
         // become many rows, and a reach for their sum would make its estimate of memory far too high, so there the
         // longest one decides.
-        let longest = params.iter().map(bytes).max().unwrap_or(0);
+        let longest = params.iter().map(parameter_length).max().unwrap_or(0);
         let is_batch = !context.bound.admits(2 * reserve.bytes(reach_for(parameter_bytes)))
             || (reserve.has_subprograms() && parameter_bytes > longest * BATCH_PARAMETERS);
         return Ok(reach_for(if is_batch { longest } else { parameter_bytes }));
@@ -56,14 +56,14 @@ pub(super) fn weigh(
         if let Some(why) = refuse_index(definition_bytes, sql) {
             return Err(SqlEnd::Guest(StoreError::TooLarge(why)));
         }
-        reach::reach(definition_bytes.max(name_bytes(sql)), KEY_BYTES_MAX).max(restart_reach).min(KEY_BYTES_MAX)
+        reach::reach(definition_bytes.max(index_lookup_bytes(sql)), KEY_BYTES_MAX).max(restart_reach).min(KEY_BYTES_MAX)
     } else {
         // SQLite writes definitions again, with quotes, and they may become longer.
         let text_bytes =
             (definition_bytes + sql.len().max(parameter_bytes)).saturating_mul(2).saturating_add(QUOTED_BYTES);
         reach::reach(text_bytes, context.call.value_bytes).max(restart_reach)
     };
-    if context.policy.alters() {
+    if context.policy.is_alter_table() {
         if let Some(why) = refuse_alteration(context, definition_bytes, sql)? {
             return Err(SqlEnd::Guest(StoreError::TooLarge(why)));
         }
@@ -75,32 +75,34 @@ pub(super) fn weigh(
 /// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone. Inserts
 /// probes into the statement if the measurement needs them.
 pub(super) fn measurement<'d>(
-    context: &Context<'d>,
-    prepared: &mut Prepared<'d>,
+    context: &StatementContext<'d>,
+    prepared: &mut PreparedStatement<'d>,
     sql: &str,
     params: &[Value],
     reach: i32,
 ) -> Result<Option<Measurement>, SqlEnd> {
     let Some(bound_bytes) = context.bound.bytes else { return Ok(None) };
     // The check of foreign keys runs a statement of SQLite's own, whose steps would move the readings.
-    if context.bound.programs != Programs::Measured || context.policy.checks_keys() {
+    if context.bound.programs != ProgramAccounting::Measured || context.policy.checks_keys() {
         return Ok(None);
     }
     let reserve = prepared.reserve;
     // Probes stay in the statement when it runs again with a longer reach.
     if !prepared.has_probes {
-        match Method::choose(reserve, reach, bound_bytes, prepared.kind.ddl) {
+        match MeasurementMethod::choose(reserve, reach, bound_bytes, prepared.kind.ddl) {
             None => return Ok(None),
-            Some(Method::Sampling) => return Ok(Some(Measurement::by_sampling(reserve, reach, bound_bytes))),
-            Some(Method::Probes) => insert_probes(context, prepared, sql, params)?,
+            Some(MeasurementMethod::Sampling) => {
+                return Ok(Some(Measurement::by_sampling(reserve, reach, bound_bytes)));
+            }
+            Some(MeasurementMethod::Probes) => insert_probes(context, prepared, sql, params)?,
         }
     }
     context.read_program(sql, |program| Some(Measurement::by_probes(program, reserve, reach, bound_bytes)))
 }
 
 fn insert_probes<'d>(
-    context: &Context<'d>,
-    prepared: &mut Prepared<'d>,
+    context: &StatementContext<'d>,
+    prepared: &mut PreparedStatement<'d>,
     sql: &str,
     params: &[Value],
 ) -> Result<(), SqlEnd> {
@@ -117,18 +119,18 @@ fn insert_probes<'d>(
 
 /// The lengths of parameters, in bytes.
 fn lengths(params: &[Value]) -> Vec<i64> {
-    params.iter().map(|param| (bytes(param) as u64).cast_signed()).collect()
+    params.iter().map(|param| (parameter_length(param) as u64).cast_signed()).collect()
 }
 
 /// Maximum length of the statement's literals, in bytes.
-fn literal(sql: &str) -> usize {
+fn longest_literal_bytes(sql: &str) -> usize {
     // Do not search the text if it is too short to matter.
     let is_short = usize::try_from(REACH_MIN).is_ok_and(|min| sql.len() <= min);
     if is_short { sql.len() } else { longest_token(sql) }
 }
 
 /// The length of a parameter, in bytes.
-fn bytes(param: &Value) -> usize {
+fn parameter_length(param: &Value) -> usize {
     match param {
         Value::Text(text) => text.len(),
         Value::Blob(blob) => blob.len(),

@@ -6,8 +6,8 @@ use telegraft_sqlite::{SqlLimits, Stamp};
 
 use self::{
     language::Tags,
-    script::{Block, Command, What},
-    world::{DEFAULT_LIMITS, Entry, Fault, How, Outcome, Reply, Report, Statement, World},
+    script::{Block, Command, CommandKind},
+    world::{DEFAULT_LIMITS, Entry, Fault, Outcome, Reply, Report, RunMethod, Statement, World},
 };
 
 pub mod language;
@@ -19,11 +19,12 @@ pub mod world;
 const SECONDS_MAX: u64 = 300;
 
 /// The ways in which a statement can run, by tag.
-const HOWS: [(&str, How); 3] = [("execute", How::Execute), ("query", How::Query), ("select", How::Select)];
+const RUN_METHODS: [(&str, RunMethod); 3] =
+    [("execute", RunMethod::Execute), ("query", RunMethod::Query), ("select", RunMethod::Select)];
 
 /// How a script's entries are distributed over connections and transactions. The script's output must not depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Schedule {
     /// On one connection, with a transaction for each entry unless the script has `begin`.
     AsWritten,
     /// On a fresh connection for each transaction.
@@ -33,7 +34,7 @@ pub enum Way {
 }
 
 pub struct Runner {
-    way: Way,
+    way: Schedule,
     world: World,
     limits: SqlLimits,
     /// The time and entropy that the script has set.
@@ -45,8 +46,8 @@ pub struct Runner {
     /// The statements between `call` and its end.
     call: Option<Vec<Statement>>,
     /// Whether the script itself has begun a transaction.
-    begun: bool,
-    marked: Option<blake3::Hash>,
+    has_own_transaction: bool,
+    marked_digest: Option<blake3::Hash>,
     /// Whether the script runs only as written.
     pub once: bool,
     /// The digest of the state at the script's end.
@@ -62,7 +63,7 @@ impl From<Fault> for String {
 }
 
 impl Runner {
-    pub fn new(way: Way) -> Result<Runner> {
+    pub fn new(way: Schedule) -> Result<Runner> {
         Ok(Runner {
             way,
             world: World::new()?,
@@ -72,8 +73,8 @@ impl Runner {
             entries: 0,
             default: Tags::default(),
             call: None,
-            begun: false,
-            marked: None,
+            has_own_transaction: false,
+            marked_digest: None,
             once: false,
             digest: None,
         })
@@ -93,10 +94,10 @@ impl Runner {
             }
             outputs.push(if output.is_empty() { "ok\n".to_owned() } else { output });
         }
-        if self.call.is_some() || self.begun {
+        if self.call.is_some() || self.has_own_transaction {
             return Err("the script ends within a call or a transaction".to_owned());
         }
-        self.settle()?;
+        self.commit_implicit_transaction()?;
         self.digest = Some(self.world.digest()?);
         Ok(outputs)
     }
@@ -104,8 +105,8 @@ impl Runner {
     fn command(&mut self, command: &Command) -> Result<String> {
         let tags = Tags::parse(&command.tags)?;
         let (name, words) = match &command.what {
-            What::Sql(line) => return self.line(line, tags),
-            What::Named(name, words) => (name.as_str(), words),
+            CommandKind::Sql(line) => return self.line(line, tags),
+            CommandKind::Named(name, words) => (name.as_str(), words),
         };
         match name {
             "limits" => self.set_limits(words)?,
@@ -114,23 +115,23 @@ impl Runner {
             "call" => self.call = Some(Vec::new()),
             "end" | "fail" => return self.end_call(name == "fail", &tags),
             "begin" => {
-                self.settle()?;
+                self.commit_implicit_transaction()?;
                 self.world.begin()?;
-                self.begun = true;
+                self.has_own_transaction = true;
             }
             "commit" => {
-                self.begun = false;
+                self.has_own_transaction = false;
                 self.world.commit()?;
             }
             "reopen" => {
-                self.settle()?;
+                self.commit_implicit_transaction()?;
                 self.world.reopen()?;
             }
             "data" => return Ok(format!("{} bytes", self.world.data_bytes())),
-            "mark" => self.marked = Some(self.world.digest()?),
+            "mark" => self.marked_digest = Some(self.world.digest()?),
             "unchanged" => {
                 let now = self.world.digest()?;
-                return Ok(if self.marked == Some(now) { "unchanged" } else { "changed" }.to_owned());
+                return Ok(if self.marked_digest == Some(now) { "unchanged" } else { "changed" }.to_owned());
             }
             "settings" => return Ok(telegraft_sqlite::SETTINGS.to_string()),
             "once" => self.once = true,
@@ -173,9 +174,9 @@ impl Runner {
         Ok(())
     }
 
-    /// Ends a transaction that [`Way::Together`] has begun.
-    fn settle(&mut self) -> Result<(), Fault> {
-        if self.world.is_open() && !self.begun { self.world.commit() } else { Ok(()) }
+    /// Ends a transaction that [`Schedule::Together`] has begun.
+    fn commit_implicit_transaction(&mut self) -> Result<(), Fault> {
+        if self.world.is_open() && !self.has_own_transaction { self.world.commit() } else { Ok(()) }
     }
 
     fn entry(&mut self, statements: Vec<Statement>, reply: Reply) -> Entry {
@@ -189,9 +190,9 @@ impl Runner {
         self.newest = self.stamp.unwrap_or(default_stamp);
         if !self.world.is_open() {
             match self.way {
-                Way::AsWritten => (),
-                Way::Fresh => self.world.reopen()?,
-                Way::Together => self.world.begin()?,
+                Schedule::AsWritten => (),
+                Schedule::Fresh => self.world.reopen()?,
+                Schedule::Together => self.world.begin()?,
             }
         }
         let entry = self.entry(statements, reply);
@@ -208,21 +209,21 @@ impl Runner {
         }
         if let Some(statements) = &mut self.call {
             let (sql, params) = language::statement(line, None)?;
-            let named = HOWS.into_iter().find(|(name, _)| tags.has(name));
+            let named = RUN_METHODS.into_iter().find(|(name, _)| tags.has(name));
             let how = named.map_or_else(|| by_first_word(&sql), |(_, how)| how);
             statements.push(Statement { how, sql, params });
             return Ok(String::new());
         }
-        let Some(numbers) = tags.numbers.clone() else { return self.single(line, None, &tags) };
+        let Some(numbers) = tags.numbers.clone() else { return self.run_once(line, None, &tags) };
         // A connection for each of many statements would take too long.
-        let own_transaction = self.way == Way::Fresh && !self.world.is_open();
+        let own_transaction = self.way == Schedule::Fresh && !self.world.is_open();
         if own_transaction {
             self.world.reopen()?;
             self.world.begin()?;
         }
         let mut answers: Vec<(String, u64)> = Vec::new();
         for number in numbers {
-            let answer = self.single(line, Some(number), &tags)?;
+            let answer = self.run_once(line, Some(number), &tags)?;
             match answers.last_mut() {
                 Some((last, count)) if *last == answer => *count += 1,
                 _ => answers.push((answer, 1)),
@@ -233,12 +234,12 @@ impl Runner {
         Ok(lines.join("\n"))
     }
 
-    fn single(&mut self, line: &str, number: Option<u64>, tags: &Tags) -> Result<String> {
+    fn run_once(&mut self, line: &str, number: Option<u64>, tags: &Tags) -> Result<String> {
         let (sql, params) = language::statement(line, number)?;
         let has_tag = |name| tags.has(name);
         let mut answers: Vec<(&str, String)> = Vec::new();
-        let has_no_method = !has_tag("read") && !HOWS.into_iter().any(|(name, _)| has_tag(name));
-        for (name, how) in HOWS {
+        let has_no_method = !has_tag("read") && !RUN_METHODS.into_iter().any(|(name, _)| has_tag(name));
+        for (name, how) in RUN_METHODS {
             if has_tag(name) || (has_no_method && by_first_word(&sql) == how) {
                 let statement = Statement { how, sql: sql.clone(), params: params.clone() };
                 let reply = if has_tag("kept") { Reply::Succeeds } else { Reply::AsTheStatements };
@@ -247,10 +248,10 @@ impl Runner {
             }
         }
         if has_tag("read") {
-            if !self.begun {
-                self.settle()?;
+            if !self.has_own_transaction {
+                self.commit_implicit_transaction()?;
             }
-            let entry = self.entry(vec![Statement { how: How::Query, sql, params }], Reply::AsTheStatements);
+            let entry = self.entry(vec![Statement { how: RunMethod::Query, sql, params }], Reply::AsTheStatements);
             let (outcomes, steps) = self.world.read(&entry, has_tag("canceled"))?;
             let mut answer = joined(&outcomes, tags);
             if has_tag("steps") {
@@ -294,10 +295,10 @@ fn describe(report: &Report, tags: &Tags) -> String {
 }
 
 /// How a statement without a tag runs.
-fn by_first_word(sql: &str) -> How {
+fn by_first_word(sql: &str) -> RunMethod {
     let first = sql.trim_start().split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
     let is_query = ["SELECT", "VALUES", "WITH"].iter().any(|word| first.eq_ignore_ascii_case(word));
-    if is_query { How::Query } else { How::Execute }
+    if is_query { RunMethod::Query } else { RunMethod::Execute }
 }
 
 fn numbers(words: &[String]) -> Result<Vec<(&str, u64)>> {

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use telegraft_sqlite::{Rows, StoreError, Value};
 
-use super::world::{End, Outcome, Report};
+use super::world::{EntryEnd, Outcome, Report};
 
 /// Maximum length of texts and blobs that are printed completely. Longer ones are cut, and printed with their length.
 const SHOWN_BYTES_MAX: usize = 100;
@@ -16,10 +16,10 @@ pub fn outcome(outcome: &Outcome, columns: bool) -> String {
     match outcome {
         Outcome::Changed(count) => format!("{count} changed"),
         Outcome::Rows(result) => rows(result, columns),
-        Outcome::Told(StoreError::Constraint(why)) => format!("constraint: {why}"),
-        Outcome::Told(StoreError::Invalid(why)) => format!("invalid: {why}"),
-        Outcome::Told(StoreError::Denied(why)) => format!("denied: {why}"),
-        Outcome::Told(StoreError::TooLarge(why)) => format!("too large: {why}"),
+        Outcome::GuestError(StoreError::Constraint(why)) => format!("constraint: {why}"),
+        Outcome::GuestError(StoreError::Invalid(why)) => format!("invalid: {why}"),
+        Outcome::GuestError(StoreError::Denied(why)) => format!("denied: {why}"),
+        Outcome::GuestError(StoreError::TooLarge(why)) => format!("too large: {why}"),
         Outcome::Ended(rejection) => format!("ended ({:?}): {}", rejection.code(), rejection.message()),
         Outcome::NotRun => "not run".to_owned(),
         Outcome::Canceled => "canceled".to_owned(),
@@ -83,11 +83,11 @@ fn cut(mut shown: String, bytes: usize) -> String {
 }
 
 /// The result of the entry, if those of its statements do not imply it.
-pub fn end(end: End) -> &'static str {
+pub fn end(end: EntryEnd) -> &'static str {
     match end {
-        End::Done | End::Undone => "",
-        End::Lost => "the transaction is lost",
-        End::ForeignKeys => "refused: a deferred foreign key is violated",
+        EntryEnd::Done | EntryEnd::Undone => "",
+        EntryEnd::Lost => "the transaction is lost",
+        EntryEnd::ForeignKeys => "refused: a deferred foreign key is violated",
     }
 }
 

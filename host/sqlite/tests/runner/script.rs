@@ -5,11 +5,11 @@
 pub struct Command {
     pub line: usize,
     pub tags: Vec<String>,
-    pub what: What,
+    pub what: CommandKind,
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum What {
+pub enum CommandKind {
     /// The text after `>`, unchanged.
     Sql(String),
     /// A command's name and its arguments.
@@ -77,10 +77,10 @@ fn command(text: &str, line: usize) -> Result<Command, String> {
     let tags = tags.split(',').map(|tag| tag.trim().to_owned()).filter(|tag| !tag.is_empty()).collect();
     let rest = rest.trim_start();
     let what = match rest.strip_prefix('>') {
-        Some(sql) => What::Sql(sql.strip_prefix(' ').unwrap_or(sql).to_owned()),
+        Some(sql) => CommandKind::Sql(sql.strip_prefix(' ').unwrap_or(sql).to_owned()),
         None => {
             let mut words = rest.split_whitespace().map(str::to_owned);
-            What::Named(words.next().ok_or("no command")?, words.collect())
+            CommandKind::Named(words.next().ok_or("no command")?, words.collect())
         }
     };
     Ok(Command { line, tags, what })
@@ -114,13 +114,13 @@ mod tests {
         let blocks = parse(text).unwrap();
         assert_eq!(render(&blocks, &["ok\n".to_owned(), "no\n".to_owned()]), text);
         let [first, second] = &blocks[..] else { panic!("{blocks:?}") };
-        assert_eq!(first.commands[0].what, What::Named("limits".to_owned(), vec!["rows=1".to_owned()]));
-        assert_eq!(first.commands[1].what, What::Sql("SELECT 'a'".to_owned()));
+        assert_eq!(first.commands[0].what, CommandKind::Named("limits".to_owned(), vec!["rows=1".to_owned()]));
+        assert_eq!(first.commands[1].what, CommandKind::Sql("SELECT 'a'".to_owned()));
         assert_eq!(
             (first.commands[1].line, &first.commands[1].tags[..]),
             (4, &["steps".to_owned(), "1..3".to_owned()][..])
         );
-        assert_eq!((second.commands[0].what.clone(), &*second.expected), (What::Sql(String::new()), "no\n"));
+        assert_eq!((second.commands[0].what.clone(), &*second.expected), (CommandKind::Sql(String::new()), "no\n"));
         for wrong in ["> SELECT 1\n", "---\n", "[steps > SELECT 1\n---\n", "> SELECT \\\n"] {
             assert!(parse(wrong).is_err(), "{wrong:?}");
         }

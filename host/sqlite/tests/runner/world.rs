@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, path::PathBuf};
 
-use telegraft_ports::{Cancellation, Ended, MachineFault, Rejection, chain};
+use telegraft_ports::{CallAbort, Cancellation, MachineFault, Rejection, chain};
 use telegraft_sqlite::{Database, Rows, SqlEnd, SqlLimits, Stamp, StoreError, TableChanges, Value, quote};
 
 /// The limits if a script sets none: the defaults of a machine.
@@ -17,7 +17,7 @@ pub const DEFAULT_LIMITS: SqlLimits = SqlLimits {
 
 /// The method by which a guest runs a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum RunMethod {
     Execute,
     Query,
     Select,
@@ -25,7 +25,7 @@ pub enum How {
 
 #[derive(Clone, Debug)]
 pub struct Statement {
-    pub how: How,
+    pub how: RunMethod,
     pub sql: String,
     pub params: Vec<Value>,
 }
@@ -45,7 +45,7 @@ impl Reply {
     /// Whether the guest's call succeeds after these outcomes.
     fn is_success(self, outcomes: &[Outcome]) -> bool {
         let ended = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Ended(_)));
-        let failed = outcomes.iter().any(|outcome| matches!(outcome, Outcome::Told(_)));
+        let failed = outcomes.iter().any(|outcome| matches!(outcome, Outcome::GuestError(_)));
         match self {
             Reply::Succeeds => !ended,
             Reply::AsTheStatements => !ended && !failed,
@@ -68,7 +68,7 @@ pub struct Entry {
 pub enum Outcome {
     Changed(u64),
     Rows(Rows),
-    Told(StoreError),
+    GuestError(StoreError),
     Ended(Rejection),
     NotRun,
     Canceled,
@@ -76,7 +76,7 @@ pub enum Outcome {
 
 /// The outcome of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum EntryEnd {
     Done,
     Undone,
     /// The entry was undone together with the whole transaction.
@@ -88,7 +88,7 @@ pub enum End {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
     pub outcomes: Vec<Outcome>,
-    pub end: End,
+    pub end: EntryEnd,
     pub steps: u64,
     pub grown: i64,
     pub tables: BTreeMap<String, TableChanges>,
@@ -178,7 +178,7 @@ impl World {
             self.begin()?;
         }
         let report = self.apply_open(&entry)?;
-        if report.end == End::Lost {
+        if report.end == EntryEnd::Lost {
             self.replay()?;
         } else if let Some((entries, _)) = &mut self.open {
             entries.push((entry, report.clone()));
@@ -216,22 +216,22 @@ impl World {
         let (outcomes, steps) = self.call(entry)?;
         let writer = self.writer()?;
         let mut end = if !entry.reply.is_success(&outcomes) {
-            End::Undone
+            EntryEnd::Undone
         } else if writer.violates_foreign_keys() {
-            End::ForeignKeys
+            EntryEnd::ForeignKeys
         } else {
-            End::Done
+            EntryEnd::Done
         };
         let effects = writer.effects();
         let mut hasher = blake3::Hasher::new();
         let ddl = effects.hash_rows(&mut hasher);
-        let grown = effects.grown();
+        let grown = effects.growth_bytes();
         let tables = effects.take_tables();
-        if end == End::Done {
+        if end == EntryEnd::Done {
             self.host("RELEASE _telegraft_entry")?;
             self.data_bytes = self.data_bytes.saturating_add_signed(grown);
         } else if !self.undo()? {
-            end = End::Lost;
+            end = EntryEnd::Lost;
         }
         Ok(Report { outcomes, end, steps, grown, tables, ddl, digest: hasher.finalize() })
     }
@@ -279,7 +279,7 @@ impl World {
             none => none.insert(Database::open_reader(&self.path)?),
         };
         database.host().execute_batch("BEGIN -- _telegraft_")?;
-        database.see_schema()?;
+        database.refresh_schema()?;
         let cancellation = Cancellation::default();
         database.enter_query(&entry.limits, &entry.stamp, &cancellation);
         if canceled {
@@ -328,7 +328,7 @@ fn check_references(database: &mut Database, outcomes: &mut Vec<Outcome>) -> Res
         Ok(()) => Ok(()),
         Err(ended) => {
             outcomes.pop();
-            outcomes.push(Outcome::Ended(ended.rejected()?));
+            outcomes.push(Outcome::Ended(ended.into_rejection()?));
             Ok(())
         }
     }
@@ -344,23 +344,23 @@ fn run(database: &mut Database, statements: &[Statement], stops_at_failure: bool
             continue;
         }
         let answer = match how {
-            How::Execute => database.execute(sql, params).map(Outcome::Changed),
-            How::Query => database.query(sql, params).map(Outcome::Rows),
-            How::Select => database.select(sql, params).map(Outcome::Rows),
+            RunMethod::Execute => database.execute(sql, params).map(Outcome::Changed),
+            RunMethod::Query => database.query(sql, params).map(Outcome::Rows),
+            RunMethod::Select => database.select(sql, params).map(Outcome::Rows),
         };
         outcomes.push(match answer {
             Ok(outcome) => outcome,
             Err(SqlEnd::Guest(error)) => {
                 has_stopped = stops_at_failure;
-                Outcome::Told(error)
+                Outcome::GuestError(error)
             }
-            Err(SqlEnd::Ended(Ended::Rejected(rejection))) => {
+            Err(SqlEnd::Ended(CallAbort::Rejected(rejection))) => {
                 has_stopped = true;
                 Outcome::Ended(rejection)
             }
-            Err(SqlEnd::Ended(Ended::Fault(fault))) => return Err(fault.into()),
+            Err(SqlEnd::Ended(CallAbort::Fault(fault))) => return Err(fault.into()),
             // The caller begins the call again.
-            Err(SqlEnd::Ended(Ended::Again)) => return Ok(outcomes),
+            Err(SqlEnd::Ended(CallAbort::Again)) => return Ok(outcomes),
         });
     }
     Ok(outcomes)

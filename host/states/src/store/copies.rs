@@ -1,4 +1,4 @@
-//! [`Copies`]: finds the content of a damaged chunk in whatever else a machine has on this disk. No source is trusted,
+//! [`ChunkSources`]: finds the content of a damaged chunk in whatever else a machine has on this disk. No source is trusted,
 //! or has to be whole: a candidate counts only if it has the hash that the state's list names.
 //!
 //! A chunk has four pages, and each may come from another source. So a database and a state that are damaged in the
@@ -11,12 +11,12 @@ use std::{
     sync::Arc,
 };
 
-use telegraft_sqlite::{CHUNK_BYTES, Image, Pinned, checksums::seal_page, files::with_suffix};
+use telegraft_sqlite::{CHUNK_BYTES, Image, PinnedCommit, checksums::seal_page, files::with_suffix};
 
-use super::{EXTENSION, Store, entries};
+use super::{EXTENSION, Store, sorted_entries};
 use crate::{
     chunk::{self, ChunkId},
-    images::Plain,
+    images::FileImage,
     state::State,
 };
 
@@ -30,27 +30,27 @@ const FRAME_HEAD_BYTES: usize = 24;
 const MIXTURES_MAX: usize = 4_096;
 
 /// The sources for the chunks of one store. They are opened when the first chunk is damaged.
-pub(super) struct Copies<'c> {
+pub(super) struct ChunkSources<'c> {
     store: &'c Arc<Store>,
-    live: Option<&'c Pinned>,
+    live: Option<&'c PinnedCommit>,
     database_paths: &'c [PathBuf],
-    opened: OnceCell<Sources>,
+    opened: OnceCell<OpenSources>,
 }
 
-struct Sources {
+struct OpenSources {
     states: Vec<Arc<State>>,
     databases: Vec<ClosedDatabase>,
 }
 
 /// A database that no connection has open. Either of its files may be missing.
 struct ClosedDatabase {
-    file: Option<Plain>,
+    file: Option<FileImage>,
     wal: Option<Wal>,
 }
 
 /// A write-ahead log with all its frames, whether they were committed or not.
 struct Wal {
-    file: Plain,
+    file: FileImage,
     /// By the number of a chunk: the frames with its pages, the oldest first.
     frames: BTreeMap<usize, Vec<WalFrame>>,
 }
@@ -68,8 +68,8 @@ struct Page {
     content: Vec<u8>,
 }
 
-impl<'c> Copies<'c> {
-    pub(super) fn new(store: &'c Arc<Store>, live: Option<&'c Pinned>, database_paths: &'c [PathBuf]) -> Self {
+impl<'c> ChunkSources<'c> {
+    pub(super) fn new(store: &'c Arc<Store>, live: Option<&'c PinnedCommit>, database_paths: &'c [PathBuf]) -> Self {
         Self { store, live, database_paths, opened: OnceCell::new() }
     }
 
@@ -77,7 +77,7 @@ impl<'c> Copies<'c> {
     pub(super) fn find(&self, state: &State, number: usize) -> Option<Vec<u8>> {
         // A changed byte often leaves the other pages of a compressed chunk as they were.
         let damaged_content = state.unchecked_chunk(number).unwrap_or_default();
-        self.assemble(&state.chunk_id(number)?, &damaged_content, |other| !other.shares(state, number))
+        self.assemble(&state.chunk_id(number)?, &damaged_content, |other| !other.shares_chunk(state, number))
     }
 
     /// Assembles a chunk from the pages of a `candidate`, which may be empty, and those of the sources. Of the states,
@@ -95,9 +95,9 @@ impl<'c> Copies<'c> {
         if let Some(live) = self.live {
             pages.extend(pages_of(live, number));
         }
-        pages.extend(split(candidate));
+        pages.extend(split_into_pages(candidate));
         for other in sources.states.iter().filter(|other| is_source(other)) {
-            pages.extend(split(&other.unchecked_chunk(number).unwrap_or_default()));
+            pages.extend(split_into_pages(&other.unchecked_chunk(number).unwrap_or_default()));
         }
         let is_wanted = |content: &[u8]| chunk::hash(content) == id.hash;
         // A page gets its checksum only when it leaves the WAL, and the databases of the first release have none.
@@ -105,22 +105,22 @@ impl<'c> Copies<'c> {
             let of_databases: Vec<Page> =
                 sources.databases.iter().flat_map(|database| database.pages(number, has_checksums)).collect();
             let pages: Vec<&Page> = pages.iter().chain(&of_databases).collect();
-            in_order(&pages, length, is_wanted).or_else(|| mixed(&pages, length, is_wanted))
+            try_pages_in_order(&pages, length, is_wanted).or_else(|| try_page_mixtures(&pages, length, is_wanted))
         })
     }
 
-    fn open(&self) -> Sources {
+    fn open(&self) -> OpenSources {
         let mut states = Vec::new();
-        self.open_states_in(&self.store.machine, &mut states);
+        self.open_states_in(&self.store.machine_folder, &mut states);
         let open_database = |path: &PathBuf| ClosedDatabase {
-            file: Plain::open(path).ok(),
-            wal: Plain::open(&with_suffix(path, "-wal")).ok().map(Wal::new),
+            file: FileImage::open(path).ok(),
+            wal: FileImage::open(&with_suffix(path, "-wal")).ok().map(Wal::new),
         };
-        Sources { states, databases: self.database_paths.iter().map(open_database).collect() }
+        OpenSources { states, databases: self.database_paths.iter().map(open_database).collect() }
     }
 
     fn open_states_in(&self, folder: &Path, states: &mut Vec<Arc<State>>) {
-        for path in entries(folder).unwrap_or_default().iter().map(std::fs::DirEntry::path) {
+        for path in sorted_entries(folder).unwrap_or_default().iter().map(std::fs::DirEntry::path) {
             if path.is_dir() {
                 self.open_states_in(&path, states);
             } else if path.extension().is_some_and(|extension| extension == EXTENSION)
@@ -152,7 +152,7 @@ impl ClosedDatabase {
 }
 
 impl Wal {
-    fn new(file: Plain) -> Self {
+    fn new(file: FileImage) -> Self {
         let mut frames = BTreeMap::<usize, Vec<WalFrame>>::new();
         for offset in (WAL_HEAD_BYTES as u64..file.bytes()).step_by(FRAME_HEAD_BYTES + PAGE_BYTES) {
             let mut head = [0; 4];
@@ -180,7 +180,7 @@ fn pages_of(image: &dyn Image, number: usize) -> Vec<Page> {
     (0..PAGES_PER_CHUNK).filter_map(read).collect()
 }
 
-fn split(chunk: &[u8]) -> Vec<Page> {
+fn split_into_pages(chunk: &[u8]) -> Vec<Page> {
     chunk.chunks(PAGE_BYTES).enumerate().map(|(place, content)| Page { place, content: content.to_vec() }).collect()
 }
 
@@ -195,7 +195,7 @@ impl Page {
 
 /// Writes the pages over each other in their order, until the chunk is the wanted one. That tries the whole chunk of
 /// each source, and each version that a WAL has had.
-fn in_order(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+fn try_pages_in_order(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut chunk = vec![0; length];
     for page in pages {
         page.write_to(&mut chunk);
@@ -207,7 +207,7 @@ fn in_order(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -
 }
 
 /// Tries the mixtures of the different versions of each page.
-fn mixed(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+fn try_page_mixtures(pages: &[&Page], length: usize, is_wanted: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut versions: Vec<Vec<&Page>> = vec![Vec::new(); length.div_ceil(PAGE_BYTES)];
     for &page in pages {
         if let Some(page_versions) = versions.get_mut(page.place)

@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::{Image as _, Pinned};
+use telegraft_sqlite::{Image as _, PinnedCommit};
 
-use super::{Store, copies::Copies};
+use super::{Store, copies::ChunkSources};
 use crate::{
     chunk::{ChunkCopy, ChunkId},
-    effort::Effort,
-    list::if_sound,
+    list::none_if_damaged,
     state::State,
+    throttle::IoThrottle,
 };
 
 impl Store {
@@ -19,13 +19,13 @@ impl Store {
     /// # Errors
     ///
     /// If a file cannot be read, or the work is stopped.
-    pub fn damaged_chunks(states: &[Arc<State>], throttle: &Effort<'_>) -> Result<BTreeSet<ChunkId>, MachineFault> {
+    pub fn damaged_chunks(states: &[Arc<State>], throttle: &IoThrottle<'_>) -> Result<BTreeSet<ChunkId>, MachineFault> {
         let mut damaged_ids = BTreeSet::new();
         for (at, state) in states.iter().enumerate() {
             for number in 0..state.chunks() {
                 throttle.check_stop()?;
-                let was_read = states[..at].iter().any(|earlier| earlier.shares(state, number));
-                if !was_read && if_sound(state.chunk(number))?.is_none() {
+                let was_read = states[..at].iter().any(|earlier| earlier.shares_chunk(state, number));
+                if !was_read && none_if_damaged(state.chunk(number))?.is_none() {
                     damaged_ids.extend(state.chunk_id(number));
                 }
             }
@@ -39,10 +39,10 @@ impl Store {
     pub fn find_chunks(
         self: &Arc<Self>,
         ids: &[ChunkId],
-        live: Option<&Pinned>,
+        live: Option<&PinnedCommit>,
         databases: &[PathBuf],
     ) -> Vec<Option<Vec<u8>>> {
-        let sources = Copies::new(self, live, databases);
+        let sources = ChunkSources::new(self, live, databases);
         ids.iter().map(|id| sources.assemble(id, &[], |_| true)).collect()
     }
 
@@ -58,7 +58,7 @@ impl Store {
         copies: &[ChunkCopy],
         databases: &[PathBuf],
     ) -> Result<BTreeSet<ChunkId>, MachineFault> {
-        let sources = Copies::new(self, None, databases);
+        let sources = ChunkSources::new(self, None, databases);
         let mut mended_ids = BTreeSet::new();
         for copy in copies {
             if mended_ids.contains(&copy.id) {
@@ -68,7 +68,7 @@ impl Store {
             let number = copy.id.number;
             let mut is_sound = true;
             for state in states.iter().filter(|state| state.chunk_id(number) == Some(copy.id)) {
-                is_sound &= if_sound(state.chunk(number))?.is_some() || state.mend(number, &content)?;
+                is_sound &= none_if_damaged(state.chunk(number))?.is_some() || state.mend(number, &content)?;
             }
             if is_sound {
                 mended_ids.insert(copy.id);

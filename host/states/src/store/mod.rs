@@ -10,9 +10,9 @@
 //! are synced before their list gets its name, and a list's removal is synced before its chunks are freed. So a crash
 //! only leaves garbage.
 
-mod check;
 mod copies;
 mod missing;
+mod scrub;
 mod sweep;
 mod write;
 
@@ -31,16 +31,16 @@ use std::{
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::{
-    Taken,
+    PinMarker,
     files::{file_fault, remove_database, sync_dir},
 };
 
-pub use self::check::Checked;
+pub use self::scrub::ScrubReport;
 use crate::{
-    effort::Effort,
     gaps::Gaps,
-    list::{Id, List, if_sound},
+    list::{ChunkList, ListId, none_if_damaged},
     state::State,
+    throttle::IoThrottle,
 };
 
 /// The extension of a state's file.
@@ -53,29 +53,29 @@ const NEWEST_FILE: &str = "newest.state";
 const STOP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The stores of this process, by their machines' folders.
-static ALL: Mutex<BTreeMap<PathBuf, Weak<Store>>> = Mutex::new(BTreeMap::new());
+static OPEN_STORES: Mutex<BTreeMap<PathBuf, Weak<Store>>> = Mutex::new(BTreeMap::new());
 
 /// The erased gaps of each file of chunks that is in use.
-type Files = BTreeMap<u64, Gaps>;
+type GapsByFile = BTreeMap<u64, Gaps>;
 
 /// The last commit that was compared with a state, or stored as one.
-struct Compared {
-    state: Id,
-    commit: Taken,
+struct LastComparison {
+    state: ListId,
+    commit: PinMarker,
     /// The chunks in which they differ.
     differing: Vec<usize>,
 }
 
 /// The states of one machine. It has no file until the first one is taken, and keeps none open.
 pub struct Store {
-    machine: PathBuf,
+    machine_folder: PathBuf,
     /// Locked while chunks are written or freed.
-    files: Mutex<Files>,
+    files: Mutex<GapsByFile>,
     /// Locked for writing while a sweep looks for lists, and for reading while one is opened or gets another name.
     names: RwLock<()>,
     /// The states that are open. A sweep keeps their chunks, even if their lists are removed.
     open: Mutex<Vec<Weak<State>>>,
-    taken: Mutex<Option<Compared>>,
+    last_comparison: Mutex<Option<LastComparison>>,
     /// Whether a sweep may find something to free.
     has_garbage: Arc<AtomicBool>,
 }
@@ -84,15 +84,15 @@ impl Store {
     /// Returns the one store of the machine in this folder. Stores are looked up by path, so a process must always
     /// spell the path in the same way.
     #[must_use]
-    pub fn of(machine: &Path) -> Arc<Store> {
-        let mut all = ALL.lock();
+    pub fn for_machine(machine: &Path) -> Arc<Store> {
+        let mut all = OPEN_STORES.lock();
         all.get(machine).and_then(Weak::upgrade).unwrap_or_else(|| {
             let store = Arc::new(Store {
-                machine: machine.to_owned(),
+                machine_folder: machine.to_owned(),
                 files: Mutex::default(),
                 names: RwLock::default(),
                 open: Mutex::default(),
-                taken: Mutex::default(),
+                last_comparison: Mutex::default(),
                 has_garbage: Arc::default(),
             });
             all.insert(machine.to_owned(), Arc::downgrade(&store));
@@ -106,8 +106,8 @@ impl Store {
     ///
     /// If it cannot be read. A missing one counts as damaged.
     pub fn open(self: &Arc<Self>, path: &Path) -> Result<Arc<State>, MachineFault> {
-        self.moving(|| {
-            let (list, id) = List::load(path)?;
+        self.while_moving_lists(|| {
+            let (list, id) = ChunkList::load(path)?;
             // Most lists have several names, and a large one takes megabytes of memory. So an open one is reused.
             let already_open =
                 self.open.lock().iter().filter_map(Weak::upgrade).find(|state| state.id == id && state.has_file());
@@ -116,7 +116,7 @@ impl Store {
     }
 
     /// Opens the state of a list, and records it as open, so that sweeps keep its chunks.
-    fn register(self: &Arc<Self>, list: List, id: Id) -> Result<Arc<State>, MachineFault> {
+    fn register(self: &Arc<Self>, list: ChunkList, id: ListId) -> Result<Arc<State>, MachineFault> {
         let path = self.chunks_path(list.file);
         let state = Arc::new(State::new(list, id, path, self.clone())?);
         let mut open = self.open.lock();
@@ -127,7 +127,7 @@ impl Store {
 
     /// Runs code that links or renames lists, or their folders, while no sweep searches for lists. A sweep could
     /// otherwise miss a list in both its old and its new place, and free its chunks.
-    pub fn moving<T>(&self, run: impl FnOnce() -> T) -> T {
+    pub fn while_moving_lists<T>(&self, run: impl FnOnce() -> T) -> T {
         let _no_sweep = self.names.read_recursive();
         run()
     }
@@ -138,7 +138,7 @@ impl Store {
     ///
     /// If it cannot be moved.
     pub fn continue_from(&self, path: &Path) -> Result<(), MachineFault> {
-        let moved = self.moving(|| fs::rename(path, self.newest_path()));
+        let moved = self.while_moving_lists(|| fs::rename(path, self.newest_path()));
         self.note_garbage();
         moved.map_err(|e| file_fault("rename", path, e))
     }
@@ -148,9 +148,9 @@ impl Store {
     /// # Errors
     ///
     /// If a file cannot be removed.
-    pub fn begin_anew(&self) -> Result<(), MachineFault> {
+    pub fn stop_sharing_chunks(&self) -> Result<(), MachineFault> {
         let _files = self.files.lock();
-        *self.taken.lock() = None;
+        *self.last_comparison.lock() = None;
         remove_database(&self.newest_path()).inspect(|()| self.note_garbage())
     }
 
@@ -168,22 +168,25 @@ impl Store {
     /// The disk space of all chunks.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        let files =
-            self.numbers().unwrap_or_default().into_iter().flat_map(|number| fs::metadata(self.chunks_path(number)));
+        let files = self
+            .chunk_file_numbers()
+            .unwrap_or_default()
+            .into_iter()
+            .flat_map(|number| fs::metadata(self.chunks_path(number)));
         files.map(|file| file.len().min(file.blocks() * 512)).sum()
     }
 
     fn newest(self: &Arc<Self>) -> Result<Option<Arc<State>>, MachineFault> {
-        if_sound(self.open(&self.newest_path()))
+        none_if_damaged(self.open(&self.newest_path()))
     }
 
     fn folder(&self) -> PathBuf {
-        self.machine.join(FOLDER)
+        self.machine_folder.join(FOLDER)
     }
 
     fn create_folder(&self) -> Result<(), MachineFault> {
         match fs::create_dir(self.folder()) {
-            Ok(()) => sync_dir(&self.machine),
+            Ok(()) => sync_dir(&self.machine_folder),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             Err(error) => Err(file_fault("make the folder", &self.folder(), error)),
         }
@@ -198,13 +201,13 @@ impl Store {
     }
 
     /// The numbers of the files of chunks.
-    fn numbers(&self) -> Result<Vec<u64>, MachineFault> {
+    fn chunk_file_numbers(&self) -> Result<Vec<u64>, MachineFault> {
         let number = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix(CHUNKS_PREFIX)?.parse().ok();
-        Ok(entries(&self.folder())?.into_iter().filter_map(number).collect())
+        Ok(sorted_entries(&self.folder())?.into_iter().filter_map(number).collect())
     }
 
     /// Waits for the lock on the files of chunks. Fails if the work is canceled meanwhile.
-    fn lock(&self, throttle: &Effort<'_>) -> Result<MutexGuard<'_, Files>, MachineFault> {
+    fn lock_files(&self, throttle: &IoThrottle<'_>) -> Result<MutexGuard<'_, GapsByFile>, MachineFault> {
         loop {
             throttle.check_stop()?;
             if let Some(files) = self.files.try_lock_for(STOP_INTERVAL) {
@@ -215,7 +218,7 @@ impl Store {
 }
 
 /// The entries of a folder, sorted by name. A missing folder has none.
-fn entries(folder: &Path) -> Result<Vec<fs::DirEntry>, MachineFault> {
+fn sorted_entries(folder: &Path) -> Result<Vec<fs::DirEntry>, MachineFault> {
     let mut entries: Vec<_> = match fs::read_dir(folder).and_then(Iterator::collect) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries.map_err(|e| file_fault("list", folder, e))?,
@@ -226,15 +229,15 @@ fn entries(folder: &Path) -> Result<Vec<fs::DirEntry>, MachineFault> {
 
 impl Drop for Store {
     fn drop(&mut self) {
-        let mut all = ALL.lock();
-        if all.get(&self.machine).is_some_and(|store| store.strong_count() == 0) {
-            all.remove(&self.machine);
+        let mut all = OPEN_STORES.lock();
+        if all.get(&self.machine_folder).is_some_and(|store| store.strong_count() == 0) {
+            all.remove(&self.machine_folder);
         }
     }
 }
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Store").field(&self.machine).finish()
+        f.debug_tuple("Store").field(&self.machine_folder).finish()
     }
 }

@@ -15,20 +15,20 @@ use telegraft_sqlite::{
     files::{file_fault, sync_dir},
 };
 
-use super::{EXTENSION, Files, Store, entries};
+use super::{EXTENSION, GapsByFile, Store, sorted_entries};
 use crate::{
-    effort::Effort,
-    gaps::{Gaps, Used, erase},
-    list::{Id, List, Loaded},
+    gaps::{Gaps, UsedRanges, erase},
+    list::{ChunkList, ListId, LoadResult},
+    throttle::IoThrottle,
 };
 
 /// What a sweep must keep: the chunks of all lists in the machine's folder, and those of the open states.
 #[derive(Default)]
-struct Found {
+struct LiveSet {
     /// By the number of a file of chunks.
-    used: BTreeMap<u64, Used>,
+    used: BTreeMap<u64, UsedRanges>,
     /// The lists that were read from the disk.
-    lists: BTreeSet<Id>,
+    lists: BTreeSet<ListId>,
     /// The folders from which lists may have been removed.
     folders: Vec<PathBuf>,
     /// Why a list could not be read.
@@ -36,32 +36,32 @@ struct Found {
 }
 
 /// How a sweep has ended. In both cases the store knows afterwards where new chunks may be written.
-pub(super) enum Swept {
-    Completely,
+pub(super) enum SweepOutcome {
+    Complete,
     /// It has freed nothing, because a list could not be read.
-    NotAtAll(MachineFault),
+    Skipped(MachineFault),
 }
 
-impl Found {
+impl LiveSet {
     /// Adds the lists in a folder and in its subfolders. A list with several names is decoded only once.
     fn add_folder(&mut self, folder: &Path) -> Result<(), MachineFault> {
         self.folders.push(folder.to_owned());
-        for entry in entries(folder)? {
+        for entry in sorted_entries(folder)? {
             let path = entry.path();
             let kind = entry.file_type().map_err(|e| file_fault("list", folder, e))?;
             if kind.is_dir() || (kind.is_symlink() && path.is_dir()) {
                 self.add_folder(&path)?;
             } else if path.extension().is_some_and(|extension| extension == EXTENSION)
-                && !id_of(&path).is_some_and(|id| self.lists.contains(&id))
+                && !read_list_id(&path).is_some_and(|id| self.lists.contains(&id))
             {
-                match List::try_load(&path)? {
-                    Loaded::Sound(list, id) => {
+                match ChunkList::try_load(&path)? {
+                    LoadResult::Sound(list, id) => {
                         self.lists.insert(id);
                         self.used.entry(list.file).or_default().add(&list);
                     }
                     // Nothing can read a damaged list, so it needs no chunks.
-                    Loaded::Damaged => {}
-                    Loaded::Unreadable(fault) => self.unreadable = Some(fault),
+                    LoadResult::Damaged => {}
+                    LoadResult::Unreadable(fault) => self.unreadable = Some(fault),
                 }
             }
         }
@@ -70,7 +70,7 @@ impl Found {
 
     /// Makes the removal of lists durable; later calls do nothing. This must precede the freeing of their chunks: a
     /// removed list that came back after a power loss would point to places that hold other chunks by then.
-    fn sync(&mut self) -> Result<(), MachineFault> {
+    fn sync_folders(&mut self) -> Result<(), MachineFault> {
         // A folder that is removed meanwhile is covered by its parent, which comes later.
         self.folders
             .drain(..)
@@ -80,10 +80,10 @@ impl Found {
 }
 
 /// Reads only the checksum at the end of a list's file, to recognize a list that was seen under another name.
-fn id_of(path: &Path) -> Option<Id> {
+fn read_list_id(path: &Path) -> Option<ListId> {
     let file = File::open(path).ok()?;
-    let mut id = Id::default();
-    file.read_exact_at(&mut id, file.metadata().ok()?.size().checked_sub(size_of::<Id>() as u64)?).ok()?;
+    let mut id = ListId::default();
+    file.read_exact_at(&mut id, file.metadata().ok()?.size().checked_sub(size_of::<ListId>() as u64)?).ok()?;
     Some(id)
 }
 
@@ -93,10 +93,10 @@ impl Store {
     /// # Errors
     ///
     /// If a file cannot be read or written.
-    pub fn sweep(&self, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
-        match self.sweep_locked(&mut *self.lock(throttle)?, throttle)? {
-            Swept::Completely => Ok(()),
-            Swept::NotAtAll(fault) => Err(fault),
+    pub fn sweep(&self, throttle: &mut IoThrottle<'_>) -> Result<(), MachineFault> {
+        match self.sweep_locked(&mut *self.lock_files(throttle)?, throttle)? {
+            SweepOutcome::Complete => Ok(()),
+            SweepOutcome::Skipped(fault) => Err(fault),
         }
     }
 
@@ -108,20 +108,24 @@ impl Store {
 
     /// Sweeps, with the store's lock held. An unreadable list is not an error here, and does not ask for another sweep,
     /// because it must not hold up the new snapshot that replaces it.
-    pub(super) fn sweep_locked(&self, files: &mut Files, throttle: &mut Effort<'_>) -> Result<Swept, MachineFault> {
+    pub(super) fn sweep_locked(
+        &self,
+        files: &mut GapsByFile,
+        throttle: &mut IoThrottle<'_>,
+    ) -> Result<SweepOutcome, MachineFault> {
         self.has_garbage.store(false, SeqCst);
-        let outcome = self.find().and_then(|mut live_set| match live_set.unreadable.take() {
-            None => self.free(live_set, files, throttle).map(|()| Swept::Completely),
-            Some(fault) => self.spare_all(live_set, files).map(|()| Swept::NotAtAll(fault)),
+        let outcome = self.find_live_set().and_then(|mut live_set| match live_set.unreadable.take() {
+            None => self.free_unused(live_set, files, throttle).map(|()| SweepOutcome::Complete),
+            Some(fault) => self.mark_all_used(live_set, files).map(|()| SweepOutcome::Skipped(fault)),
         });
         outcome.inspect_err(|_| self.note_garbage())
     }
 
     /// Treats every byte of every file of chunks as used, so that new chunks are only appended.
-    fn spare_all(&self, live_set: Found, files: &mut Files) -> Result<(), MachineFault> {
+    fn mark_all_used(&self, live_set: LiveSet, files: &mut GapsByFile) -> Result<(), MachineFault> {
         let mut ends: BTreeMap<u64, u64> =
             live_set.used.into_iter().map(|(number, used)| (number, used.into_gaps().end)).collect();
-        for number in self.numbers()? {
+        for number in self.chunk_file_numbers()? {
             let path = self.chunks_path(number);
             let bytes = fs::metadata(&path).map_err(|e| file_fault("read the size of", &path, e))?.len();
             let end = ends.entry(number).or_default();
@@ -131,14 +135,14 @@ impl Store {
         Ok(())
     }
 
-    fn find(&self) -> Result<Found, MachineFault> {
+    fn find_live_set(&self) -> Result<LiveSet, MachineFault> {
         let _nothing_moves = self.names.write();
-        let mut live_set = Found::default();
-        live_set.add_folder(&self.machine)?;
+        let mut live_set = LiveSet::default();
+        live_set.add_folder(&self.machine_folder)?;
         let open: Vec<_> = self.open.lock().iter().filter_map(Weak::upgrade).collect();
         // An open state keeps its chunks although its list is gone. Dropping it asks for the next sweep.
         for state in open.iter().filter(|state| !live_set.lists.contains(&state.id)) {
-            state.spares.get_or_init(|| self.has_garbage.clone());
+            state.garbage_flag.get_or_init(|| self.has_garbage.clone());
             live_set.used.entry(state.list.file).or_default().add(&state.list);
         }
         Ok(live_set)
@@ -146,22 +150,27 @@ impl Store {
 
     /// Removes the files that no state uses, and erases the new gaps of the others. `files` has the gaps that earlier
     /// sweeps erased, and gets the present ones.
-    fn free(&self, mut live_set: Found, files: &mut Files, throttle: &mut Effort<'_>) -> Result<(), MachineFault> {
+    fn free_unused(
+        &self,
+        mut live_set: LiveSet,
+        files: &mut GapsByFile,
+        throttle: &mut IoThrottle<'_>,
+    ) -> Result<(), MachineFault> {
         let mut erased = std::mem::take(files);
-        let used: Files =
+        let used: GapsByFile =
             std::mem::take(&mut live_set.used).into_iter().map(|(file, used)| (file, used.into_gaps())).collect();
-        for number in self.numbers()? {
+        for number in self.chunk_file_numbers()? {
             let path = self.chunks_path(number);
             let failed = |error| file_fault("free space in", &path, error);
             let Some(gaps) = used.get(&number) else {
-                live_set.sync()?;
+                live_set.sync_folders()?;
                 fs::remove_file(&path).map_err(failed)?;
                 continue;
             };
             let file = File::options().write(true).open(&path).map_err(failed)?;
             let bytes = file.metadata().map_err(failed)?.len();
-            for range in gaps.without(&erased.remove(&number).unwrap_or_default(), bytes) {
-                live_set.sync()?;
+            for range in gaps.ranges_to_erase(&erased.remove(&number).unwrap_or_default(), bytes) {
+                live_set.sync_folders()?;
                 let is_tail = range.start == gaps.end;
                 if is_tail {
                     file.set_len(gaps.end).map_err(failed)?;
@@ -169,7 +178,7 @@ impl Store {
                     erase(&file, &range).map_err(failed)?;
                 }
                 // Nothing was read. Counting a chunk lets the work pause and be canceled.
-                throttle.has_read(CHUNK_BYTES)?;
+                throttle.record_read(CHUNK_BYTES)?;
             }
         }
         *files = used;

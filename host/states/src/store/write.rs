@@ -10,26 +10,26 @@ use std::{
 
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::{
-    CHUNK_BYTES, Image, Pinned, Watched,
+    CHUNK_BYTES, Image, PinnedCommit, WatchedFile,
     files::{file_fault, remove_database, sync_dir},
 };
 
-use super::{Compared, Files, Store};
+use super::{GapsByFile, LastComparison, Store};
 use crate::{
     chunk,
-    effort::Effort,
-    list::{List, Place},
+    list::{ChunkList, ChunkLocation},
     state::State,
+    throttle::IoThrottle,
 };
 
 /// The state with which a new one is compared.
-pub(super) struct Base {
+pub(super) struct BaseState {
     pub state: Arc<State>,
     /// For each chunk of the new one, whether it may differ; `None` if all must be compared.
     changed: Option<Vec<bool>>,
 }
 
-impl Base {
+impl BaseState {
     /// Whether a chunk is known to be the same in both states, without reading it. That never holds for the last chunk
     /// of either state, whose size may differ.
     pub(super) fn is_unchanged(&self, number: usize) -> bool {
@@ -47,18 +47,19 @@ impl Store {
     /// If the commit cannot be read, the state cannot be written, or the work is stopped.
     pub fn take(
         self: &Arc<Self>,
-        pinned: &Pinned,
+        pinned: &PinnedCommit,
         to: Option<&Path>,
-        throttle: &mut Effort<'_>,
+        throttle: &mut IoThrottle<'_>,
     ) -> Result<Arc<State>, MachineFault> {
-        let mut files = self.lock(throttle)?;
+        let mut files = self.lock_files(throttle)?;
         let base = self.base_of(pinned)?;
-        let list = self.write(&mut files, pinned, base, throttle)?;
+        let list = self.write_chunks(&mut files, pinned, base, throttle)?;
         let id = match to {
             Some(to) => list.save(to).and_then(|id| self.link_newest(to).map(|()| id)),
             None => list.save(&self.newest_path()),
         }?;
-        *self.taken.lock() = Some(Compared { state: id, commit: pinned.taken(), differing: Vec::new() });
+        *self.last_comparison.lock() =
+            Some(LastComparison { state: id, commit: pinned.marker(), differing: Vec::new() });
         self.register(list, id)
     }
 
@@ -74,88 +75,91 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// As for [`Store::take`].
+    /// As for [`Store::take_exclusively`].
     pub fn add(
         self: &Arc<Self>,
         image: &dyn Image,
         like: &Arc<State>,
         to: &Path,
-        throttle: &mut Effort<'_>,
+        throttle: &mut IoThrottle<'_>,
     ) -> Result<Arc<State>, MachineFault> {
-        let mut files = self.lock(throttle)?;
-        let list = self.write(&mut files, image, Some(Base { state: like.clone(), changed: None }), throttle)?;
+        let mut files = self.lock_files(throttle)?;
+        let list =
+            self.write_chunks(&mut files, image, Some(BaseState { state: like.clone(), changed: None }), throttle)?;
         let id = list.save(to)?;
         self.register(list, id)
     }
 
     /// Moves a synced file with the chunks of these lists into the store, and saves each list at its path.
-    pub(crate) fn adopt(&self, chunks: &Path, lists: Vec<(List, PathBuf)>) -> Result<(), MachineFault> {
+    pub(crate) fn adopt(&self, chunks: &Path, lists: Vec<(ChunkList, PathBuf)>) -> Result<(), MachineFault> {
         let mut files = self.files.lock();
-        self.sweep_locked(&mut files, &mut Effort::at_once())?;
+        self.sweep_locked(&mut files, &mut IoThrottle::unthrottled())?;
         self.create_folder()?;
         self.note_garbage();
-        let file = unused(&files);
+        let file = unused_file_number(&files);
         fs::rename(chunks, self.chunks_path(file)).map_err(|e| file_fault("rename", chunks, e))?;
         sync_dir(&self.folder())?;
-        lists.into_iter().try_for_each(|(list, path)| List { file, ..list }.save(&path).map(drop))
+        lists.into_iter().try_for_each(|(list, path)| ChunkList { file, ..list }.save(&path).map(drop))
     }
 
     /// About how many bytes of a file have changed since the last state; `None` if that is unknown. Does not use the
     /// disk.
     #[must_use]
-    pub fn changed_bytes(&self, file: &Watched) -> Option<u64> {
-        let (commit, differing) = self.taken.lock().as_ref().map(|last| (last.commit, last.differing.len()))?;
+    pub fn changed_bytes(&self, file: &WatchedFile) -> Option<u64> {
+        let (commit, differing) =
+            self.last_comparison.lock().as_ref().map(|last| (last.commit, last.differing.len()))?;
         Some(commit.changed_bytes(file)? + (differing * CHUNK_BYTES) as u64)
     }
 
-    /// How many bytes [`Store::take`] would have to store, before their compression. Reads what may have changed, and
+    /// How many bytes [`Store::take_exclusively`] would have to store, before their compression. Reads what may have changed, and
     /// remembers what has not.
     ///
     /// # Errors
     ///
     /// If the commit cannot be read.
-    pub fn bytes_to_take(self: &Arc<Self>, pinned: &Pinned) -> Result<u64, MachineFault> {
+    pub fn bytes_to_take(self: &Arc<Self>, pinned: &PinnedCommit) -> Result<u64, MachineFault> {
         let Some(base) = self.base_of(pinned)? else { return Ok(pinned.bytes()) };
         let mut differing = Vec::new();
         for number in (0..pinned.chunks()).filter(|number| !base.is_unchanged(*number)) {
-            if !base.state.has(number, &pinned.chunk(number)?) {
+            if !base.state.has_content(number, &pinned.chunk(number)?) {
                 differing.push(number);
             }
         }
         let bytes = base.state.list.encoded_bytes() + (differing.len() * CHUNK_BYTES) as u64;
         // All chunks had to be read. Remember the result, so that the next comparison need not read them again.
         if base.changed.is_none() {
-            *self.taken.lock() = Some(Compared { state: base.state.id, commit: pinned.taken(), differing });
+            *self.last_comparison.lock() =
+                Some(LastComparison { state: base.state.id, commit: pinned.marker(), differing });
         }
         Ok(bytes)
     }
 
     /// The newest state, with the chunks in which this commit may differ from it; `None` if there is no sound state.
-    pub(super) fn base_of(self: &Arc<Self>, pinned: &Pinned) -> Result<Option<Base>, MachineFault> {
+    pub(super) fn base_of(self: &Arc<Self>, pinned: &PinnedCommit) -> Result<Option<BaseState>, MachineFault> {
         let Some(state) = self.newest()? else { return Ok(None) };
-        let changed = self.taken.lock().as_ref().filter(|last| last.state == state.id).and_then(|last| {
+        let changed = self.last_comparison.lock().as_ref().filter(|last| last.state == state.id).and_then(|last| {
             let mut changed = pinned.changed_since(last.commit)?;
             for number in &last.differing {
                 *changed.get_mut(*number)? = true;
             }
             Some(changed)
         });
-        Ok(Some(Base { state, changed }))
+        Ok(Some(BaseState { state, changed }))
     }
 
     /// Writes and syncs the chunks that the base lacks. They are garbage until the list is saved.
-    fn write(
+    fn write_chunks(
         &self,
-        files: &mut Files,
+        files: &mut GapsByFile,
         image: &dyn Image,
-        base: Option<Base>,
-        throttle: &mut Effort<'_>,
-    ) -> Result<List, MachineFault> {
+        base: Option<BaseState>,
+        throttle: &mut IoThrottle<'_>,
+    ) -> Result<ChunkList, MachineFault> {
         self.sweep_locked(files, throttle)?;
-        throttle.check_space(&self.machine, if base.is_some() { 0 } else { image.bytes() })?;
+        throttle.check_space(&self.machine_folder, if base.is_some() { 0 } else { image.bytes() })?;
         self.create_folder()?;
         self.note_garbage();
-        let number = base.as_ref().map_or_else(|| unused(files), |base| base.state.list.file);
+        let number = base.as_ref().map_or_else(|| unused_file_number(files), |base| base.state.list.file);
         let path = self.chunks_path(number);
         let gaps = files.entry(number).or_default();
         let failed = |error| file_fault("write", &path, error);
@@ -174,26 +178,26 @@ impl Store {
             }
             let content = image.chunk(number)?;
             let hash = chunk::hash(&content);
-            throttle.has_read(content.len())?;
+            throttle.record_read(content.len())?;
             if let Some(place) = base_place.filter(|place| place.hash == hash) {
                 places.push(*place);
                 continue;
             }
             let stored = chunk::pack(&content)?;
-            let offset = gaps.take(stored.len() as u64);
+            let offset = gaps.allocate(stored.len() as u64);
             file.write_all_at(&stored, offset).map_err(failed)?;
-            throttle.has_written(&file, &path, stored.len())?;
-            places.push(Place { hash, offset, bytes: stored.len() as u32 });
+            throttle.record_write(&file, &path, stored.len())?;
+            places.push(ChunkLocation { hash, offset, bytes: stored.len() as u32 });
         }
         file.sync_all().map_err(failed)?;
         if base.is_none() {
             sync_dir(&self.folder())?;
         }
-        Ok(List { file: number, bytes: image.bytes(), places })
+        Ok(ChunkList { file: number, bytes: image.bytes(), places })
     }
 }
 
 /// A number for a new file of chunks. No list refers to it, not even a list whose file of chunks is lost.
-fn unused(files: &Files) -> u64 {
+fn unused_file_number(files: &GapsByFile) -> u64 {
     files.last_key_value().map_or(0, |(number, _)| *number).wrapping_add(1)
 }

@@ -10,17 +10,17 @@ use std::{
 use fastrand::Rng;
 use rusqlite::{Connection, params};
 use telegraft_sqlite::Database;
-use telegraft_states::{Effort, Image, Pinned, State, Store, Watched};
+use telegraft_states::{Image, IoThrottle, PinnedCommit, State, Store, WatchedFile};
 use tempfile::TempDir;
 
 pub const DATABASE: &str = "machine.db";
 pub const WAL: &str = "machine.db-wal";
-/// So many rows fill more than one step of an [`Effort`], and some forty chunks.
+/// So many rows fill more than one step of an [`IoThrottle`], and some forty chunks.
 pub const KEYS: u32 = 200;
 
-pub struct Live {
+pub struct LiveDatabase {
     pub writer: Connection,
-    pub file: Arc<Watched>,
+    pub file: Arc<WatchedFile>,
     pub store: Arc<Store>,
     pub folder: TempDir,
 }
@@ -86,13 +86,13 @@ pub fn compare(image: &dyn Image, copy: &[u8]) -> Result<(), String> {
     Err(format!("page {page} differs from the copy, in {} and {} bytes", bytes.len(), copy.len()))
 }
 
-impl Live {
-    pub fn new(rng: &mut Rng) -> Live {
+impl LiveDatabase {
+    pub fn new(rng: &mut Rng) -> LiveDatabase {
         let folder = tempfile::tempdir().unwrap();
         // This gives its pages checksums.
         Database::open_writer(&folder.path().join(DATABASE)).unwrap().close().unwrap();
-        let file = Watched::new(&folder.path().join(DATABASE)).unwrap();
-        let live = Live::open(folder, file);
+        let file = WatchedFile::new(&folder.path().join(DATABASE)).unwrap();
+        let live = LiveDatabase::open(folder, file);
         live.writer.execute_batch("BEGIN; CREATE TABLE t (k INTEGER PRIMARY KEY, v)").unwrap();
         (0..KEYS).for_each(|key| put(&live.writer, key, &noise(rng, 3_000)));
         live.writer.execute_batch("COMMIT").unwrap();
@@ -100,8 +100,8 @@ impl Live {
         live
     }
 
-    pub fn open(folder: TempDir, file: Arc<Watched>) -> Live {
-        Live { writer: connect(file.path()), store: Store::of(folder.path()), file, folder }
+    pub fn open(folder: TempDir, file: Arc<WatchedFile>) -> LiveDatabase {
+        LiveDatabase { writer: connect(file.path()), store: Store::for_machine(folder.path()), file, folder }
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -112,16 +112,16 @@ impl Live {
         plain_copy(self.folder.path())
     }
 
-    pub fn pin(&self) -> Pinned {
-        Pinned::newest(&self.file).unwrap()
+    pub fn pin(&self) -> PinnedCommit {
+        PinnedCommit::newest(&self.file).unwrap()
     }
 
     pub fn take(&self, name: &str) -> Arc<State> {
-        self.store.take(&self.pin(), Some(&self.path(name)), &mut Effort::at_once()).unwrap()
+        self.store.take(&self.pin(), Some(&self.path(name)), &mut IoThrottle::unthrottled()).unwrap()
     }
 
     pub fn sweep(&self) {
-        self.store.sweep(&mut Effort::at_once()).unwrap();
+        self.store.sweep(&mut IoThrottle::unthrottled()).unwrap();
     }
 
     /// Works on the file while no connection is open. There must be no pins.

@@ -11,10 +11,12 @@ use std::{
 
 use fastrand::Rng;
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::{Compacted, compact};
-use telegraft_states::{Bundle, Checked, Effort, Image, Opened, Pinned, Plain, State, Store, Watched, fork};
+use telegraft_sqlite::{CompactionOutcome, compact};
+use telegraft_states::{
+    Bundle, FileImage, Image, IoThrottle, OpenedImage, PinnedCommit, ScrubReport, State, Store, WatchedFile, fork,
+};
 
-use crate::live::{DATABASE, Live, WAL, checkpoint, compare, connect, noise, plain_copy, write};
+use crate::live::{DATABASE, LiveDatabase, WAL, checkpoint, compare, connect, noise, plain_copy, write};
 
 const STEPS: usize = 120;
 /// Maximum number of pins, of lists, and of open states without a list.
@@ -32,16 +34,16 @@ struct Model {
     rng: Rng,
     bug: Option<Bug>,
     /// Each of these has its plain copy, and the oldest comes first.
-    pins: Vec<(Pinned, Vec<u8>)>,
+    pins: Vec<(PinnedCommit, Vec<u8>)>,
     lists: Vec<(String, Vec<u8>)>,
     unlisted: Vec<(Arc<State>, Vec<u8>)>,
-    live: Live,
+    live: LiveDatabase,
     /// The rare cases that have occurred.
     seen: BTreeSet<&'static str>,
 }
 
 /// An image that cannot be read from an offset on.
-struct FailingImage(Pinned, u64);
+struct FailingImage(PinnedCommit, u64);
 
 impl Image for FailingImage {
     fn bytes(&self) -> u64 {
@@ -78,7 +80,7 @@ impl Model {
     /// Returns the rare cases that have occurred, or the first difference.
     fn run(seed: u64, bug: Option<Bug>) -> Result<BTreeSet<&'static str>, String> {
         let mut rng = Rng::with_seed(seed);
-        let live = Live::new(&mut rng);
+        let live = LiveDatabase::new(&mut rng);
         let mut model =
             Model { rng, bug, pins: Vec::new(), lists: Vec::new(), unlisted: Vec::new(), live, seen: BTreeSet::new() };
         model.take()?;
@@ -95,10 +97,10 @@ impl Model {
             17..28 => self.take()?,
             28 => writer.execute_batch("VACUUM").unwrap(),
             29 => self.stop_a_take(),
-            30 => self.live.store.begin_anew().unwrap(),
+            30 => self.live.store.stop_sharing_chunks().unwrap(),
             31 => self.replace()?,
-            32 => self.send()?,
-            33 => self.try_out()?,
+            32 => self.send_bundle()?,
+            33 => self.write_to_overlay()?,
             34..36 => self.lose_power()?,
             36..38 if self.bug == Some(Bug::MissedPage) => {
                 self.pins.clear();
@@ -132,7 +134,8 @@ impl Model {
         let name = format!("{}.state", self.rng.u64(..));
         let (pinned, copy) =
             if at < self.pins.len() { self.pins.remove(at) } else { (self.live.pin(), self.live.copy()) };
-        let state = self.live.store.take(&pinned, Some(&self.live.path(&name)), &mut Effort::at_once()).unwrap();
+        let state =
+            self.live.store.take(&pinned, Some(&self.live.path(&name)), &mut IoThrottle::unthrottled()).unwrap();
         compare(&*state, &copy)?;
         self.lists.push((name, copy));
         if self.lists.len() > HELD_MAX {
@@ -149,8 +152,8 @@ impl Model {
         let has_begun = Cell::new(false);
         let stop = || has_begun.replace(true);
         // Forgetting the written chunks makes the take read all of them, which is long enough to be stopped midway.
-        self.live.file.forget();
-        if self.live.store.take(&self.live.pin(), None, &mut Effort::in_background(0, &stop)).is_err() {
+        self.live.file.forget_writes();
+        if self.live.store.take(&self.live.pin(), None, &mut IoThrottle::in_background(0, &stop)).is_err() {
             self.seen.insert("a stopped take");
         }
     }
@@ -163,8 +166,9 @@ impl Model {
         self.compare_all()?;
         self.seen.extend(self.unlisted.pop().map(|_| "a sweep beside an open state"));
         if self.bug.is_none() {
-            let checked = self.live.store.check(&[], Some(&self.live.pin()), 0..usize::MAX, &mut Effort::at_once());
-            assert_eq!(checked.unwrap(), Checked::default());
+            let checked =
+                self.live.store.scrub(&[], Some(&self.live.pin()), 0..usize::MAX, &mut IoThrottle::unthrottled());
+            assert_eq!(checked.unwrap(), ScrubReport::default());
         }
         Ok(())
     }
@@ -174,11 +178,11 @@ impl Model {
         let (state, _) = self.draw()?;
         let new = self.live.path("new.db");
         if self.rng.bool() {
-            let opened = Opened::new(state, &self.live.path("opened")).unwrap();
-            assert!(compact(opened.path(), &new, &|| false).unwrap() == Compacted::Done);
+            let opened = OpenedImage::new(state, &self.live.path("opened")).unwrap();
+            assert!(compact(opened.path(), &new, &|| false).unwrap() == CompactionOutcome::Done);
             self.seen.insert("a shrunk file");
         } else {
-            Plain::write(&*state, &new, &mut Effort::at_once()).unwrap();
+            FileImage::write(&*state, &new, &mut IoThrottle::unthrottled()).unwrap();
             self.seen.insert("an earlier file");
         }
         self.pins.clear();
@@ -187,38 +191,38 @@ impl Model {
     }
 
     /// Sends all states to another store, and continues there from one of them.
-    fn send(&mut self) -> Outcome {
+    fn send_bundle(&mut self) -> Outcome {
         self.compare_all()?;
         let states: Vec<_> = (0..).zip(self.lists.iter().map(|(name, _)| self.open(name).unwrap())).collect();
         let folder = tempfile::tempdir().unwrap();
         let (id, bytes) = Bundle::describe(&states);
-        let store = Store::of(folder.path());
+        let store = Store::for_machine(folder.path());
         let path = |name: &str| folder.path().join(name);
-        Plain::write(&Bundle::new(&states), &path("bundle"), &mut Effort::at_once()).unwrap();
+        FileImage::write(&Bundle::new(&states), &path("bundle"), &mut IoThrottle::unthrottled()).unwrap();
         assert_eq!(fs::metadata(path("bundle")).unwrap().len(), bytes);
         assert!(Bundle::is_intact(&path("bundle"), &id).unwrap());
         Bundle::unpack(&path("bundle"), &store, |label| path(&self.lists[label as usize].0)).unwrap();
         let list = path(&self.lists[self.rng.usize(..self.lists.len())].0);
-        Plain::write(&*store.open(&list).unwrap(), &path(DATABASE), &mut Effort::at_once()).unwrap();
+        FileImage::write(&*store.open(&list).unwrap(), &path(DATABASE), &mut IoThrottle::unthrottled()).unwrap();
         fs::hard_link(list, path("link")).unwrap();
         store.continue_from(&path("link")).unwrap();
-        let file = Watched::new(&path(DATABASE)).unwrap();
+        let file = WatchedFile::new(&path(DATABASE)).unwrap();
         self.pins = Vec::new();
         self.unlisted = Vec::new();
-        self.live = Live::open(folder, file);
+        self.live = LiveDatabase::open(folder, file);
         self.seen.insert("a bundle");
         self.compare_all()
     }
 
     /// Makes the same writes to an overlay and to a plain file. Its forks must keep their commits.
-    fn try_out(&mut self) -> Outcome {
+    fn write_to_overlay(&mut self) -> Outcome {
         let (base, copy): (Arc<dyn Image>, _) = match self.draw()? {
             (state, copy) if self.rng.bool() => (state, copy),
             _ => (Arc::new(self.live.pin()), self.live.copy()),
         };
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join(DATABASE), &copy).unwrap();
-        let overlay = Watched::over(&folder.path().join("overlay.db"), base.clone()).unwrap();
+        let overlay = WatchedFile::create_overlay(&folder.path().join("overlay.db"), base.clone()).unwrap();
         let writers = [connect(overlay.path()), connect(&folder.path().join(DATABASE))];
         let mut images = vec![(base, copy)];
         for _ in 0..3 {
@@ -228,7 +232,7 @@ impl Model {
             if copies {
                 writers.iter().for_each(|writer| checkpoint(writer, "PASSIVE"));
             }
-            let forked = fork(&Pinned::newest(&overlay).unwrap(), &mut Effort::at_once()).unwrap();
+            let forked = fork(&PinnedCommit::newest(&overlay).unwrap(), &mut IoThrottle::unthrottled()).unwrap();
             images.push((forked, plain_copy(folder.path())));
             write(&self.live.writer, &mut self.rng);
         }
@@ -247,7 +251,12 @@ impl Model {
             self.pins.extend(is_pinned.then(|| (self.live.pin(), commits[1].clone())));
         }
         let failing = FailingImage(self.live.pin(), self.rng.u64(..commits[2].len() as u64));
-        assert!(self.live.store.add(&failing, &like, &self.live.path("never.state"), &mut Effort::at_once()).is_err());
+        assert!(
+            self.live
+                .store
+                .add(&failing, &like, &self.live.path("never.state"), &mut IoThrottle::unthrottled())
+                .is_err()
+        );
 
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("states")).unwrap();
@@ -255,11 +264,11 @@ impl Model {
             spoil(&name, synced.get(&name).map_or(&[], Vec::as_slice), &mut bytes, &mut self.rng);
             fs::write(folder.path().join(name), bytes).unwrap();
         }
-        let file = Watched::new(&folder.path().join(DATABASE)).unwrap();
+        let file = WatchedFile::new(&folder.path().join(DATABASE)).unwrap();
         let recovered = plain_copy(folder.path());
         let newest = commits.iter().position(|commit| *commit == recovered).expect("SQLite has lost a synced commit");
         for (pinned, copy) in std::mem::take(&mut self.pins) {
-            if let Some(again) = Pinned::again(&file, pinned.position()).unwrap() {
+            if let Some(again) = PinnedCommit::again(&file, pinned.position()).unwrap() {
                 self.seen.insert("a commit that is pinned again");
                 self.pins.push((again, copy));
             } else {
@@ -268,7 +277,7 @@ impl Model {
             }
         }
         self.unlisted = Vec::new();
-        self.live = Live::open(folder, file);
+        self.live = LiveDatabase::open(folder, file);
         checkpoint(&self.live.writer, "PASSIVE");
         self.compare_all()
     }

@@ -4,13 +4,13 @@ use std::{fs, thread, time::Duration};
 
 use fastrand::Rng;
 use rusqlite::Connection;
-use telegraft_states::{Effort, Opened, Pinned};
+use telegraft_states::{IoThrottle, OpenedImage, PinnedCommit};
 
-use crate::live::{Live, WAL, checkpoint, compare, connect, put, write};
+use crate::live::{LiveDatabase, WAL, checkpoint, compare, connect, put, write};
 
 #[test]
 fn pages_are_found_in_each_region_of_the_index_of_a_long_wal() {
-    let live = Live::new(&mut Rng::with_seed(1));
+    let live = LiveDatabase::new(&mut Rng::with_seed(1));
     let mut pins = Vec::new();
     let frames = || fs::metadata(live.path(WAL)).unwrap().len() / (24 + 4_096);
     put(&live.writer, 7, &[0; 8]);
@@ -24,7 +24,7 @@ fn pages_are_found_in_each_region_of_the_index_of_a_long_wal() {
     }
     for (pinned, copy) in pins {
         checkpoint(&live.writer, "PASSIVE");
-        compare(&*live.store.take(&pinned, None, &mut Effort::at_once()).unwrap(), &copy).unwrap();
+        compare(&*live.store.take(&pinned, None, &mut IoThrottle::unthrottled()).unwrap(), &copy).unwrap();
     }
 }
 
@@ -36,14 +36,15 @@ fn rows(reader: &Connection) -> Vec<(u32, Vec<u8>)> {
 #[test]
 fn a_state_has_the_rows_of_its_commit_while_another_thread_commits_and_restarts_the_wal() {
     let mut rng = Rng::with_seed(2);
-    let live = Live::new(&mut rng);
+    let live = LiveDatabase::new(&mut rng);
     let file = live.file.clone();
     let store = live.store.clone();
     let folder = live.path("opened");
     let taker = thread::spawn(move || {
         for _ in 0..25 {
-            let pinned = Pinned::newest(&file).unwrap();
-            let opened = Opened::new(store.take(&pinned, None, &mut Effort::at_once()).unwrap(), &folder).unwrap();
+            let pinned = PinnedCommit::newest(&file).unwrap();
+            let opened =
+                OpenedImage::new(store.take(&pinned, None, &mut IoThrottle::unthrottled()).unwrap(), &folder).unwrap();
             let expected = pinned.query(|database| Ok(rows(database.host()))).unwrap();
             drop(pinned);
             let state = connect(opened.path());

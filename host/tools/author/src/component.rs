@@ -16,7 +16,7 @@ use crate::BuildError;
 const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
 /// The interfaces that a module may import.
-const OFFERED: [&str; 8] = ["alarms", "calls", "events", "files", "log", "settings", "store", "types"];
+const IMPORTABLE_INTERFACES: [&str; 8] = ["alarms", "calls", "events", "files", "log", "settings", "store", "types"];
 
 /// The full name of an interface in a version of the contract.
 fn interface(name: &str, version: &str) -> String {
@@ -34,7 +34,7 @@ pub(crate) fn world(is_reversible: bool) -> &'static str {
 
 /// A component that hosts accept.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Built {
+pub struct BuiltComponent {
     /// The component's file.
     pub file: PathBuf,
     /// The component's size, in bytes.
@@ -65,7 +65,7 @@ pub(crate) fn encode(core: &[u8], file: &Path) -> Result<Vec<u8>, BuildError> {
 /// # Errors
 ///
 /// Fails if a host would refuse the component. The message says why, and what to do.
-pub fn check(file: &Path) -> Result<Built, BuildError> {
+pub fn check(file: &Path) -> Result<BuiltComponent, BuildError> {
     let invalid = |why: String| BuildError::component(file, why);
     let bytes = fs::read(file).map_err(BuildError::at(file))?;
     let (resolve, world) = match wit_component::decode(&bytes) {
@@ -83,7 +83,7 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
     let version = version.unwrap_or(VERSIONS[0]);
     let machine = interface("machine", version);
     let downgrade = interface("downgrade", version);
-    let importable = OFFERED.map(|name| interface(name, version));
+    let importable = IMPORTABLE_INTERFACES.map(|name| interface(name, version));
     if let Some(foreign) = imports.iter().find(|name| !importable.contains(name)) {
         return Err(invalid(format!(
             "it imports {foreign}, which hosts do not provide: clocks, files, sockets and random sources would differ \
@@ -99,7 +99,14 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
         return Err(invalid(format!("it does not export {machine}; in Rust, add `telegraft_guest::module!`")));
     }
     let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(Built { file: file.to_owned(), size: bytes.len() as u64, digest, inputs: String::new(), imports, exports })
+    Ok(BuiltComponent {
+        file: file.to_owned(),
+        size: bytes.len() as u64,
+        digest,
+        inputs: String::new(),
+        imports,
+        exports,
+    })
 }
 
 /// The full names of interfaces, and the plain names of other items.

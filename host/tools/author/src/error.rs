@@ -68,7 +68,7 @@ impl BuildError {
     }
 
     /// Creates the error for a tool that did not start.
-    pub(crate) fn not_run(tool: impl Into<String>, error: io::Error, advice: &str) -> Self {
+    pub(crate) fn tool_not_started(tool: impl Into<String>, error: io::Error, advice: &str) -> Self {
         let (problem, source) = match error.kind() {
             io::ErrorKind::NotFound => ("it is not installed", None),
             _ => ("it cannot be run", Some(error)),

@@ -14,7 +14,7 @@ pub(crate) struct File {
 include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// The text of a file. Empty if it cannot be read.
-pub(crate) fn text(file: &Path) -> String {
+pub(crate) fn read_text_or_empty(file: &Path) -> String {
     telegraft_ports::input::text(file).unwrap_or_default()
 }
 
@@ -28,17 +28,17 @@ pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), BuildError> {
 
 /// Locks a file or folder exclusively, waiting for other holders, until the result is dropped. Returns `None` without a
 /// lock if that fails, as on some network file systems.
-pub(crate) fn hold(path: &Path) -> Option<fs::File> {
+pub(crate) fn lock_exclusively(path: &Path) -> Option<fs::File> {
     fs::File::open(Path::new(".").join(path)).ok().filter(|file| file.lock().is_ok())
 }
 
 /// Removes the files below `path` that `keeps` refuses, and the folders that are empty then. Follows no links.
-pub(crate) fn retain(path: &Path, keeps: &mut dyn FnMut(&Path) -> bool) -> io::Result<()> {
+pub(crate) fn retain_files(path: &Path, keeps: &mut dyn FnMut(&Path) -> bool) -> io::Result<()> {
     if !fs::symlink_metadata(path)?.is_dir() {
         return if keeps(path) { Ok(()) } else { fs::remove_file(path) };
     }
     for entry in fs::read_dir(path)? {
-        retain(&entry?.path(), keeps)?;
+        retain_files(&entry?.path(), keeps)?;
     }
     if fs::read_dir(path)?.next().is_none() { fs::remove_dir(path) } else { Ok(()) }
 }

@@ -12,16 +12,16 @@ use telegraft_ports::Digest;
 use crate::BuildError;
 
 /// Folders of a project that have no sources.
-const NO_SOURCES: [&str; 4] = ["target", "node_modules", "__pycache__", "telegraft-dev"];
+const NON_SOURCE_FOLDERS: [&str; 4] = ["target", "node_modules", "__pycache__", "telegraft-dev"];
 
 /// The folder `.telegraft` of a project, as an absolute path.
-pub(crate) struct Generated {
+pub(crate) struct GeneratedFolder {
     folder: PathBuf,
 }
 
-impl Generated {
+impl GeneratedFolder {
     /// Opens the folder of a project. Creates it if it is missing.
-    pub(crate) fn of(project: &Path) -> Result<Self, BuildError> {
+    pub(crate) fn open(project: &Path) -> Result<Self, BuildError> {
         let folder = project.canonicalize().map_err(BuildError::at(project))?.join(".telegraft");
         fs::create_dir_all(&folder).map_err(BuildError::at(&folder))?;
         Ok(Self { folder })
@@ -35,15 +35,15 @@ impl Generated {
     /// Whether `what` was last made from exactly these texts and in this folder. The folder matters because files that
     /// tools install often contain its path.
     pub(crate) fn is_made_from(&self, what: &str, texts: &[&str]) -> bool {
-        fs::read_to_string(self.stamp(what)).is_ok_and(|stamp| stamp == self.digest(texts))
+        fs::read_to_string(self.stamp_path(what)).is_ok_and(|stamp| stamp == self.digest(texts))
     }
 
     /// Records the texts that `what` was made from. Call this when `what` is complete.
-    pub(crate) fn made_from(&self, what: &str, texts: &[&str]) -> Result<(), BuildError> {
+    pub(crate) fn record_inputs(&self, what: &str, texts: &[&str]) -> Result<(), BuildError> {
         self.write(&format!("{what}.stamp"), &self.digest(texts))
     }
 
-    fn stamp(&self, what: &str) -> PathBuf {
+    fn stamp_path(&self, what: &str) -> PathBuf {
         self.path(&format!("{what}.stamp"))
     }
 
@@ -98,23 +98,23 @@ impl Generated {
     /// the output of tools.
     pub(crate) fn copy_sources(&self, project: &Path, name: &str) -> Result<(), BuildError> {
         let folder = self.clear(name)?;
-        copy(project, &folder)
+        copy_source_tree(project, &folder)
     }
 }
 
-fn copy(from: &Path, to: &Path) -> Result<(), BuildError> {
+fn copy_source_tree(from: &Path, to: &Path) -> Result<(), BuildError> {
     fs::create_dir_all(to).map_err(BuildError::at(to))?;
     for entry in fs::read_dir(from).map_err(BuildError::at(from))? {
         let entry = entry.map_err(BuildError::at(from))?;
         let path = entry.path();
         let name = entry.file_name();
         let shown = name.to_string_lossy();
-        if shown.starts_with('.') || shown.ends_with(".wasm") || NO_SOURCES.contains(&shown.as_ref()) {
+        if shown.starts_with('.') || shown.ends_with(".wasm") || NON_SOURCE_FOLDERS.contains(&shown.as_ref()) {
             continue;
         }
         // Do not follow links to folders: they could form a cycle.
         if entry.file_type().map_err(BuildError::at(&path))?.is_dir() {
-            copy(&path, &to.join(&name))?;
+            copy_source_tree(&path, &to.join(&name))?;
         } else if path.is_file() {
             fs::copy(&path, to.join(&name)).map_err(BuildError::at(&path))?;
         }
@@ -131,21 +131,21 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let project = folder.path().join("one");
         fs::create_dir(&project).unwrap();
-        let made = Generated::of(&project).unwrap();
+        let made = GeneratedFolder::open(&project).unwrap();
         assert!(!made.is_made_from("venv", &["a", "b"]));
-        made.made_from("venv", &["a", "b"]).unwrap();
+        made.record_inputs("venv", &["a", "b"]).unwrap();
         assert!(made.is_made_from("venv", &["a", "b"]));
         assert!(!made.is_made_from("venv", &["ab", ""]) && !made.is_made_from("other", &["a", "b"]));
 
         fs::rename(&project, folder.path().join("two")).unwrap();
-        assert!(!Generated::of(&folder.path().join("two")).unwrap().is_made_from("venv", &["a", "b"]));
+        assert!(!GeneratedFolder::open(&folder.path().join("two")).unwrap().is_made_from("venv", &["a", "b"]));
     }
 
     #[test]
     fn the_digest_of_a_folder_follows_only_the_names_and_contents_of_its_files() {
         let digest = |file: &str, text: &str| {
             let project = tempfile::tempdir().unwrap();
-            let made = Generated::of(project.path()).unwrap();
+            let made = GeneratedFolder::open(project.path()).unwrap();
             made.write(&format!("sources/{file}"), text).unwrap();
             made.write("sources/bin/tool", &project.path().to_string_lossy()).unwrap();
             made.digest_of("sources", |place| place != Path::new("bin")).unwrap()
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn sources_are_copied_without_the_output_of_tools() {
         let project = tempfile::tempdir().unwrap();
-        let made = Generated::of(project.path()).unwrap();
+        let made = GeneratedFolder::open(project.path()).unwrap();
         for (folder, file) in [("telegraft", "a.py"), ("__pycache__", "a.pyc"), (".git", "HEAD"), ("data", "m.wasm")] {
             fs::create_dir_all(project.path().join(folder)).unwrap();
             fs::write(project.path().join(folder).join(file), "text").unwrap();

@@ -41,23 +41,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use component::{Built, check};
+pub use component::{BuiltComponent, check};
 pub use error::BuildError;
 pub use library::{has_copied_library, use_program};
 pub use manifest::{APPLICATION_KEYS, Language, MANIFEST_FILE, MODULE_KEYS, Manifest, Sql, check_name};
 pub use reads::{read_by, with_node_settings};
-pub use scaffold::{Scaffolded, new, new_application, new_teams};
+pub use scaffold::{NewProject, new, new_application, new_teams};
 pub use sources::{Sources, project_of};
-pub use update::{Updated, update};
+pub use update::{UpdateReport, update};
 
 /// The tools of one project that stay running between its builds, until this is dropped.
 #[derive(Default)]
 pub struct Tools {
-    own: Option<javascript::running::Running>,
+    own: Option<javascript::process::BuildProcess>,
     /// The checker of SQL, beside a copied library.
-    checker: Option<javascript::running::Running>,
+    checker: Option<javascript::process::BuildProcess>,
     /// Those that derive the services of called modules, by their folders.
-    called: BTreeMap<PathBuf, Option<javascript::running::Running>>,
+    called: BTreeMap<PathBuf, Option<javascript::process::BuildProcess>>,
 }
 
 /// Builds the project in a folder, and checks the component. The component's file is replaced atomically, after the new
@@ -67,7 +67,7 @@ pub struct Tools {
 ///
 /// Fails if a tool is missing, the manifest is invalid, the sources do not compile, or no host would accept the
 /// component.
-pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildError> {
+pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<BuiltComponent, BuildError> {
     build_with(project, &mut Tools::default(), say)
 }
 
@@ -76,14 +76,14 @@ pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildEr
 /// # Errors
 ///
 /// As for [`build`].
-pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) -> Result<Built, BuildError> {
+pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) -> Result<BuiltComponent, BuildError> {
     let manifest = Manifest::load(project)?;
-    update::complete(project, &manifest, say)?;
-    derived::own(project, &manifest, &mut tools.own, say)?;
-    derived::callees(project, &manifest, &mut tools.called, say)?;
+    update::complete_checkout(project, &manifest, say)?;
+    derived::derive_own_service(project, &manifest, &mut tools.own, say)?;
+    derived::derive_callee_services(project, &manifest, &mut tools.called, say)?;
     // Builds of one module share its generated files, so they take turns. The lock is taken only now, after the
     // services are derived: two modules may call each other, so a build that held two locks could deadlock.
-    let _lock = files::hold(project);
+    let _lock = files::lock_exclusively(project);
     let out = manifest.out(project);
     let folder = out.parent().unwrap_or(project);
     fs::create_dir_all(folder).map_err(BuildError::at(folder))?;
@@ -92,17 +92,19 @@ pub fn build_with(project: &Path, tools: &mut Tools, say: &mut dyn FnMut(&str)) 
     let built = match manifest.language {
         Language::Rust => rust::build(project, &manifest, &unfinished, say).and_then(|()| check(&unfinished)),
         Language::Python => python::build(project, &manifest, &unfinished, say)
-            .and_then(|inputs| Ok(Built { inputs, ..check(&unfinished)? })),
+            .and_then(|inputs| Ok(BuiltComponent { inputs, ..check(&unfinished)? })),
         Language::Typescript | Language::Javascript => {
             javascript::build(project, &manifest, Some(&unfinished), &mut tools.own, &mut tools.checker, say)
                 .and_then(|()| check(&unfinished))
-                .and_then(|built| Ok(Built { inputs: javascript::inputs::of(project, &built.digest)?, ..built }))
+                .and_then(|built| {
+                    Ok(BuiltComponent { inputs: javascript::inputs::recorded_inputs(project, &built.digest)?, ..built })
+                })
         }
     };
     match built {
         Ok(built) => {
             fs::rename(&unfinished, &out).map_err(BuildError::at(&out))?;
-            Ok(Built { file: out, ..built })
+            Ok(BuiltComponent { file: out, ..built })
         }
         Err(error) => {
             // The file may not exist, and the build's own error is the one to report.

@@ -16,7 +16,7 @@ use crate::{
 pub(crate) const FOLDER: &str = ".telegraft/library";
 
 /// The folder into which releases up to e3f8f8e4 copied the library.
-pub(crate) const COPY: &str = "telegraft";
+pub(crate) const COPY_FOLDER: &str = "telegraft";
 
 static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 
@@ -27,20 +27,20 @@ pub fn use_program(file: PathBuf) {
 }
 
 /// The path of `telegraft` as a string of JSON, which is also one of JavaScript and Python.
-pub(crate) fn program() -> serde_json::Value {
+pub(crate) fn program_path_json() -> serde_json::Value {
     PROGRAM.get_or_init(|| env::current_exe().unwrap_or_else(|_| "telegraft".into())).to_string_lossy().into()
 }
 
 /// Whether a project has its own copy of the library. Builds use that, until [`update`](crate::update()) converts the
 /// project.
 pub fn has_copied_library(project: &Path) -> bool {
-    let copy = project.join(COPY);
+    let copy = project.join(COPY_FOLDER);
     copy.join("wit").is_dir() && !fs::read_link(copy).is_ok_and(|target| target.starts_with(FOLDER))
 }
 
 /// The folder with `machine.wit` in a project that has its own package file.
 pub(crate) fn wit_folder(project: &Path) -> PathBuf {
-    project.join(if has_copied_library(project) { COPY } else { FOLDER }).join("wit")
+    project.join(if has_copied_library(project) { COPY_FOLDER } else { FOLDER }).join("wit")
 }
 
 /// Unpacks this program's library into [`FOLDER`] in `root`, and removes source files that it does not have. Unchanged
@@ -68,5 +68,5 @@ pub(crate) fn supply(root: &Path, language: Language) -> Result<(), BuildError> 
         let place = path.strip_prefix(&folder).ok().and_then(Path::to_str);
         files::is_bytecode(path) || library.iter().any(|file| Some(file.place) == place)
     };
-    files::retain(&folder.join(sources), &mut keeps).map_err(BuildError::at(&folder))
+    files::retain_files(&folder.join(sources), &mut keeps).map_err(BuildError::at(&folder))
 }

@@ -30,7 +30,7 @@ use telegraft_ports::Digest;
 
 use crate::{
     BuildError, Manifest, component,
-    generated::Generated,
+    generated::GeneratedFolder,
     library::{self, has_copied_library, wit_folder},
     service, tool,
 };
@@ -55,7 +55,7 @@ const PREPARE_PACKAGES: &str = include_str!("python/packages.py");
 /// A script that writes the package `telegraft_services`.
 const WRITE_SERVICES: &str = include_str!("python/services.py");
 
-/// The folder of the component's packages, relative to [`Generated`].
+/// The folder of the component's packages, relative to [`GeneratedFolder`].
 const GUEST_PACKAGES: &str = "guest/lib/site-packages";
 
 /// What the sources' last import has written: the world that they need, lines for the author, and why it has failed.
@@ -81,12 +81,12 @@ const IMPORT_LIBRARY: &str =
 ///
 /// Fails if a tool is missing, or if a tool rejects the sources.
 pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
-    let generated = Generated::of(project)?;
-    let main = main_of(project, manifest)?;
+    let generated = GeneratedFolder::open(project)?;
+    let main = main_import_name(project, manifest)?;
     let service = service::file_descriptor_set(project, manifest)?;
-    prepare(project, &generated, say)?;
+    prepare_environments(project, &generated, say)?;
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
-    let description_source = description(&manifest.name, version, &main, &service);
+    let description_source = generate_description(&manifest.name, version, &main, &service);
     generated.write("generated/telegraft_description.py", &description_source)?;
     generated.write("generated/telegraft_main.py", MAIN)?;
     if !has_old_library(project) {
@@ -96,29 +96,29 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
     if !has_copied_library(project) {
         generated.copy_sources(&project.join(library::FOLDER).join("telegraft"), "sources/telegraft")?;
         generated.copy_sources(&wit_folder(project), "sources/telegraft/wit")?;
-        generated.write("generated/telegraft_program.py", &format!("PROGRAM = {}\n", library::program()))?;
+        generated.write("generated/telegraft_program.py", &format!("PROGRAM = {}\n", library::program_path_json()))?;
     }
     // The component is reused while its inputs are unchanged. No two builds give the same bytes, so a deployment would
     // take each new build for a new module.
     let sources = generated.digest_of("sources", |_| true)?;
     let cached_component = generated.path(COMPONENT);
     // The installed files are hashed, because `requirements.txt` need not pin the packages' versions.
-    let packages = generated.digest_of(GUEST_PACKAGES, is_of_package)?;
+    let packages = generated.digest_of(GUEST_PACKAGES, is_package_content)?;
     let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
     let inputs = [&*sources, &packages, &description_source, &callees, MAIN, WRITE_SERVICES];
     if !generated.is_made_from(COMPONENT, &inputs) || !cached_component.is_file() {
         // Invalidate the stamp first, so that a build that fails halfway is not taken for a complete one.
-        generated.made_from(COMPONENT, &[])?;
+        generated.record_inputs(COMPONENT, &[])?;
         build_component(project, &generated, &cached_component, say)?;
-        generated.made_from(COMPONENT, &inputs)?;
+        generated.record_inputs(COMPONENT, &inputs)?;
     }
-    told(&generated, NOTES).lines().for_each(say);
+    read_report(&generated, NOTES).lines().for_each(say);
     fs::copy(&cached_component, out).map_err(BuildError::at(out))?;
     Ok(Digest::of(inputs.join("\0").as_bytes()).to_string())
 }
 
 /// Whether an installed file is a package's own. Those that pip and Python add have times, and paths of this computer.
-fn is_of_package(place: &Path) -> bool {
+fn is_package_content(place: &Path) -> bool {
     let is_in_dist_info = place.parent().and_then(Path::extension).is_some_and(|ending| ending == "dist-info");
     place != Path::new("bin") && !place.ends_with("__pycache__") && (!is_in_dist_info || place.ends_with("METADATA"))
 }
@@ -126,13 +126,13 @@ fn is_of_package(place: &Path) -> bool {
 /// Runs componentize-py, and runs it again if the first run had the wrong world, or had to compile packages.
 fn build_component(
     project: &Path,
-    generated: &Generated,
+    generated: &GeneratedFolder,
     out: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     say("Building a component from Python and the module");
     let packages = generated.path(GUEST_PACKAGES);
-    let compiled = compiled_in(&packages)?;
+    let compiled = count_compiled_files(&packages)?;
     // Only the sources know their world, and only while componentize-py runs them. It is usually the same as last time.
     let guessed_world = needed_world(generated).unwrap_or(component::world(false));
     componentize(project, guessed_world, generated, out, say)?;
@@ -140,7 +140,7 @@ fn build_component(
     if world != guessed_world {
         say("The module has gained or lost its downgrade or its files; building the component again (only this time)");
         componentize(project, world, generated, out, say)?;
-    } else if has_old_library(project) && compiled_in(&packages)? > compiled {
+    } else if has_old_library(project) && count_compiled_files(&packages)? > compiled {
         // The component contains Python's memory after the imports, and compiling the packages leaves megabytes of
         // garbage in it, which only later libraries clear. They are compiled now, so a second run only loads them.
         say("The packages are compiled now; building the component again, which makes it smaller (only this time)");
@@ -156,7 +156,7 @@ fn build_component(
 fn write_services(
     project: &Path,
     manifest: &Manifest,
-    generated: &Generated,
+    generated: &GeneratedFolder,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     let described = service::with_callees(project, manifest)?;
@@ -176,14 +176,14 @@ fn has_old_library(project: &Path) -> bool {
 }
 
 /// The world that the sources needed when they were last imported.
-fn needed_world(generated: &Generated) -> Result<&'static str, BuildError> {
+fn needed_world(generated: &GeneratedFolder) -> Result<&'static str, BuildError> {
     let file = generated.path(WORLD);
     let world = fs::read_to_string(&file).map_err(BuildError::at(file))?;
     Ok(component::WORLDS.into_iter().find(|known| *known == world).unwrap_or(component::world(false)))
 }
 
 /// The text of a file in which the library reports to the build, such as [`NOTES`]. Empty if there is no such file.
-fn told(generated: &Generated, name: &str) -> String {
+fn read_report(generated: &GeneratedFolder, name: &str) -> String {
     fs::read_to_string(generated.path(name)).unwrap_or_default()
 }
 
@@ -191,7 +191,7 @@ fn told(generated: &Generated, name: &str) -> String {
 fn componentize(
     project: &Path,
     world: &str,
-    generated: &Generated,
+    generated: &GeneratedFolder,
     out: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
@@ -213,8 +213,8 @@ fn componentize(
     match tool::run(&mut command, "componentize-py", advice, &mut |_| {}) {
         Err(BuildError::ToolFailed { tool, status, output }) => {
             // The tool's own output has the frames of the tool and of the library.
-            let failure = told(generated, FAILURE);
-            let output = if failure.is_empty() { output } else { told(generated, NOTES) + &failure };
+            let failure = read_report(generated, FAILURE);
+            let output = if failure.is_empty() { output } else { read_report(generated, NOTES) + &failure };
             output.lines().for_each(say);
             Err(BuildError::ToolFailed { tool, status, output })
         }
@@ -223,13 +223,13 @@ fn componentize(
 }
 
 /// The number of compiled Python files in a folder.
-fn compiled_in(folder: &Path) -> Result<usize, BuildError> {
+fn count_compiled_files(folder: &Path) -> Result<usize, BuildError> {
     let mut compiled = 0;
     for entry in fs::read_dir(folder).map_err(BuildError::at(folder))? {
         let entry = entry.map_err(BuildError::at(folder))?;
         let path = entry.path();
         if entry.file_type().map_err(BuildError::at(&path))?.is_dir() {
-            compiled += compiled_in(&path)?;
+            compiled += count_compiled_files(&path)?;
         } else if path.extension().is_some_and(|ending| ending == "pyc") {
             compiled += 1;
         }
@@ -238,7 +238,7 @@ fn compiled_in(folder: &Path) -> Result<usize, BuildError> {
 }
 
 /// The Python import name of the manifest's `main`, which is `module.py` by default.
-fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
+fn main_import_name(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
     let main = manifest.main.clone().unwrap_or_else(|| PathBuf::from("module.py"));
     let file = project.join(&main);
     let invalid = |why: &str| BuildError::invalid(&file, why);
@@ -260,7 +260,11 @@ fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
 }
 
 /// Creates the Python environments if their inputs have changed.
-fn prepare(project: &Path, generated_folder: &Generated, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+fn prepare_environments(
+    project: &Path,
+    generated_folder: &GeneratedFolder,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
     let requirements = |name: &str| {
         let file = project.join(name);
         telegraft_ports::input::text(&file).map(|text| (file.clone(), text)).map_err(BuildError::at(file))
@@ -275,14 +279,14 @@ fn prepare(project: &Path, generated_folder: &Generated, say: &mut dyn FnMut(&st
     } else {
         format!("{}\n{IMPORT_LIBRARY}", generated_folder.path("library").display())
     };
-    let build = build + &named_files(&build_file);
-    let guest = guest + &named_files(&guest_file);
+    let build = build + &digests_of_named_files(&build_file);
+    let guest = guest + &digests_of_named_files(&guest_file);
     let texts = [&*interpreter.to_string_lossy(), &build, &guest, &startup_lines, PREPARE_PACKAGES];
     let python = generated_folder.path("venv/bin/python");
     if generated_folder.is_made_from("python", &texts) && python.exists() {
         return Ok(());
     }
-    require(&interpreter)?;
+    require_python(&interpreter)?;
 
     say("Creating the module's Python environment in .telegraft (once; downloads about 30 MB)");
     let mut command = Command::new(&interpreter);
@@ -297,11 +301,11 @@ fn prepare(project: &Path, generated_folder: &Generated, say: &mut dyn FnMut(&st
     let generated = generated_folder.path("generated");
     let lines = format!("{}\n{}\n{startup_lines}\n", packages.display(), generated.display());
     fs::write(&site, lines).map_err(BuildError::at(&site))?;
-    generated_folder.made_from("python", &texts)
+    generated_folder.record_inputs("python", &texts)
 }
 
 /// The digests of the files that requirements name.
-fn named_files(requirements: &Path) -> String {
+fn digests_of_named_files(requirements: &Path) -> String {
     files_named_in(requirements).into_values().collect()
 }
 
@@ -329,7 +333,7 @@ pub(crate) fn files_named_in(requirements: &Path) -> BTreeMap<PathBuf, String> {
 /// Installs the component's packages.
 fn install_packages(
     project: &Path,
-    generated: &Generated,
+    generated: &GeneratedFolder,
     requirements: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
@@ -377,7 +381,7 @@ pub(crate) fn interpreter() -> OsString {
 }
 
 /// Checks that Python is complete and new enough. Its own messages about missing parts are easily misread.
-fn require(interpreter: &OsString) -> Result<(), BuildError> {
+fn require_python(interpreter: &OsString) -> Result<(), BuildError> {
     let tool = format!("Python ({})", interpreter.to_string_lossy());
     let missing = |problem: String| BuildError::MissingTool {
         tool: tool.clone(),
@@ -387,7 +391,7 @@ fn require(interpreter: &OsString) -> Result<(), BuildError> {
     };
     let mut command = Command::new(interpreter);
     command.args(["-c", "import sys; print(*sys.version_info[:2]); import venv, ensurepip"]).stdin(Stdio::null());
-    let printed = command.output().map_err(|error| BuildError::not_run(&tool, error, GET_PYTHON))?;
+    let printed = command.output().map_err(|error| BuildError::tool_not_started(&tool, error, GET_PYTHON))?;
     let text = String::from_utf8_lossy(&printed.stdout);
     if text.is_empty() {
         return Err(missing(format!("it fails: {}", String::from_utf8_lossy(&printed.stderr).trim())));
@@ -412,7 +416,7 @@ fn site_packages(python: &Path) -> Result<PathBuf, BuildError> {
 }
 
 /// Generates the source file with the module's name, version and service.
-fn description(name: &str, version: &str, main: &str, service: &[u8]) -> String {
+fn generate_description(name: &str, version: &str, main: &str, service: &[u8]) -> String {
     let mut text =
         "\"\"\"Generated by `telegraft module build` from telegraft.toml and the .proto file.\"\"\"\n\n".to_owned();
     for (constant, value) in [("NAME", name), ("VERSION", version), ("MAIN", main)] {
@@ -436,7 +440,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let after = |name: &str, text: &str| {
             fs::write(folder.path().join(name), text).unwrap();
-            named_files(&folder.path().join("requirements.txt"))
+            digests_of_named_files(&folder.path().join("requirements.txt"))
         };
         assert_eq!(after("requirements.txt", "a==1 # see requirements.txt\n-r more.txt"), "");
         after("more.txt", "--constraint=lock.txt\n-rmore.txt");

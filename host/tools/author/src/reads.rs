@@ -13,9 +13,9 @@ use telegraft_ports::Digest;
 
 use crate::{
     Language, MANIFEST_FILE, Manifest,
-    files::text,
-    javascript::{installed, main_of},
-    library::{COPY, has_copied_library},
+    files::read_text_or_empty,
+    javascript::{find_installed, main_source},
+    library::{COPY_FOLDER, has_copied_library},
     python,
     sources::{GENERATED, Sources},
 };
@@ -42,12 +42,12 @@ pub fn read_by(module: &Path) -> Vec<PathBuf> {
     if !manifest.proto.as_os_str().is_empty() {
         read.extend([manifest.proto, manifest.proto_root]);
     }
-    own(&module, &read)
+    existing_sources(&module, &read)
 }
 
 /// Resolves paths relative to `module`, and returns the canonical paths of those that exist and are not the output of a
 /// tool.
-fn own(module: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
+fn existing_sources(module: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
     let is_generated = |part: &OsStr| part == ".telegraft" || GENERATED.iter().any(|name| part == *name);
     let is_source = |path: &PathBuf| {
         // Only the part after the common prefix counts, because the module itself may be inside a folder such as
@@ -59,7 +59,7 @@ fn own(module: &Path, paths: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 /// The files with these names in the folders around the sources.
-fn around(sources: &[PathBuf], names: &[&str]) -> Vec<PathBuf> {
+fn files_in_ancestors(sources: &[PathBuf], names: &[&str]) -> Vec<PathBuf> {
     let folders: BTreeSet<&Path> = sources.iter().flat_map(|source| source.ancestors()).collect();
     let files = folders.into_iter().flat_map(|folder| names.iter().map(move |name| folder.join(name)));
     files.filter(|file| file.is_file()).collect()
@@ -71,18 +71,19 @@ fn read_by_cargo(module: &Path) -> Vec<PathBuf> {
     let built = entries(module.join("target")).flat_map(|target| entries(target.join("release")));
     let mut listed = Vec::new();
     for list in built.filter(|file| file.extension().is_some_and(|ending| ending == "d")) {
-        let rule = text(&list).replace("\\ ", "\0");
+        let rule = read_text_or_empty(&list).replace("\\ ", "\0");
         listed.extend(rule.split_whitespace().skip(1).map(|file| PathBuf::from(file.replace('\0', " "))));
     }
-    let mut read = own(module, &listed);
+    let mut read = existing_sources(module, &listed);
     if !read.iter().any(|file| file.starts_with(module)) {
         read.push(module.to_owned());
     }
     // A script that names no files runs again after any change in its package.
-    let names_files = |script: &Path| ["rerun-if-", "telegraft_guest_build"].iter().any(|it| text(script).contains(it));
+    let names_files =
+        |script: &Path| ["rerun-if-", "telegraft_guest_build"].iter().any(|it| read_text_or_empty(script).contains(it));
     let scripts = read.iter().filter(|file| file.ends_with("build.rs") && !names_files(file));
     let packages: Vec<PathBuf> = scripts.filter_map(|script| script.parent().map(Path::to_owned)).collect();
-    [around(&read, &CARGO_SETTINGS), packages, read].concat()
+    [files_in_ancestors(&read, &CARGO_SETTINGS), packages, read].concat()
 }
 
 /// The build copies the whole folder, since Python may open any file while it imports the module.
@@ -95,7 +96,7 @@ fn read_by_node(module: &Path, manifest: &Manifest) -> Vec<PathBuf> {
     let listed: Option<Vec<PathBuf>> = if has_copied_library(module) {
         read_by_copy(module, manifest)
     } else {
-        serde_json::from_str(&text(&module.join(".telegraft/read.json"))).ok()
+        serde_json::from_str(&read_text_or_empty(&module.join(".telegraft/read.json"))).ok()
     };
     let mut read = listed.unwrap_or_else(|| vec![module.to_owned()]);
     read.push(MANIFEST_FILE.into());
@@ -107,50 +108,56 @@ fn read_by_node(module: &Path, manifest: &Manifest) -> Vec<PathBuf> {
 /// have changed.
 fn read_by_copy(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
     let file = module.join(".telegraft/imports.json");
-    let (cached_state, cached_files): (String, Vec<PathBuf>) = serde_json::from_str(&text(&file)).unwrap_or_default();
-    let state = state_of_imports(module, &cached_files);
+    let (cached_state, cached_files): (String, Vec<PathBuf>) =
+        serde_json::from_str(&read_text_or_empty(&file)).unwrap_or_default();
+    let state = imports_fingerprint(module, &cached_files);
     if state == cached_state {
         return Some(cached_files);
     }
-    let Some(listed) = ask_tools(module, manifest) else {
+    let Some(listed) = list_files_with_tools(module, manifest) else {
         // The tools have failed on a mistake, which may be in a source outside of the folder. So keep watching these
         // too.
-        return Some([cached_files, vec![module.to_owned(), main_of(module, manifest).ok()?]].concat());
+        return Some([cached_files, vec![module.to_owned(), main_source(module, manifest).ok()?]].concat());
     };
     let read = with_node_settings(module, &listed);
     fs::write(file, json!([state, serde_json::to_value(&read).ok()?]).to_string()).ok().map(|()| read)
 }
 
 /// A digest of what decides the files that sources import: some of their lines, the settings, and which files exist.
-fn state_of_imports(module: &Path, sources: &[PathBuf]) -> String {
+fn imports_fingerprint(module: &Path, sources: &[PathBuf]) -> String {
     let folders: BTreeSet<&Path> = sources.iter().filter_map(|source| source.parent()).collect();
     let entries = folders.into_iter().flat_map(fs::read_dir).flatten().flatten();
     let mut names: BTreeSet<PathBuf> = entries.map(|entry| entry.path()).collect();
-    names.extend(Sources::look(module, None).changed_since(&Sources::default()));
-    let mut state = format!("{}{sources:?}{names:?}{}", module.display(), text(&module.join(MANIFEST_FILE)));
+    names.extend(Sources::scan(module, None).changed_since(&Sources::default()));
+    let mut state =
+        format!("{}{sources:?}{names:?}{}", module.display(), read_text_or_empty(&module.join(MANIFEST_FILE)));
     for source in sources {
         let is_setting = source.extension().is_some_and(|ending| ending == "json");
         // A comment can hide an import.
         let words = ["import", "from", "require", "<reference", "./", "/*", "*/"];
-        state.extend(text(source).lines().filter(|line| is_setting || words.iter().any(|word| line.contains(word))));
+        state.extend(
+            read_text_or_empty(source)
+                .lines()
+                .filter(|line| is_setting || words.iter().any(|word| line.contains(word))),
+        );
     }
     Digest::of(state.as_bytes()).to_string()
 }
 
 /// The files that a copied library's bundler and compiler read.
-fn ask_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
+fn list_files_with_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
     let run = |tool: &str, flags: &str, file: &Path| {
-        let mut command = Command::new(installed(module, tool)?);
+        let mut command = Command::new(find_installed(module, tool)?);
         let output = command.current_dir(module).args(flags.split(' ')).arg(file).output().ok()?;
         if output.status.success() { String::from_utf8(output.stdout).ok() } else { None }
     };
     let flags =
         "--bundle --format=esm --external:telegraft:* --outdir=.telegraft/listed --metafile=.telegraft/listed.json";
-    run(".bin/esbuild", flags, &main_of(module, manifest).ok()?)?;
-    let lists: Value = serde_json::from_str(&text(&module.join(".telegraft/listed.json"))).ok()?;
+    run(".bin/esbuild", flags, &main_source(module, manifest).ok()?)?;
+    let lists: Value = serde_json::from_str(&read_text_or_empty(&module.join(".telegraft/listed.json"))).ok()?;
     // A name may end with the attributes of its import.
     let names = lists["inputs"].as_object()?.keys().filter_map(|name| name.split(" with {").next());
-    let mut read: Vec<PathBuf> = names.chain([COPY]).map(PathBuf::from).collect();
+    let mut read: Vec<PathBuf> = names.chain([COPY_FOLDER]).map(PathBuf::from).collect();
     if manifest.language == Language::Typescript {
         let checked = run(".bin/tsc", "--listFilesOnly --lib es5 --project", Path::new(".telegraft/tsconfig.json"))?;
         read.extend(checked.lines().map(PathBuf::from));
@@ -161,8 +168,8 @@ fn ask_tools(module: &Path, manifest: &Manifest) -> Option<Vec<PathBuf>> {
 /// A project's sources, and the settings that the tools of Node.js read for them but do not list.
 pub fn with_node_settings(project: &Path, sources: &[PathBuf]) -> Vec<PathBuf> {
     let project = project.canonicalize().unwrap_or_else(|_| project.to_owned());
-    let sources = own(&project, sources);
-    let mut pending = around(&sources, &TYPESCRIPT_SETTINGS);
+    let sources = existing_sources(&project, sources);
+    let mut pending = files_in_ancestors(&sources, &TYPESCRIPT_SETTINGS);
     let mut settings_files = BTreeSet::new();
     while let Some(file) = pending.pop() {
         if !settings_files.insert(file.clone()) {
@@ -170,17 +177,17 @@ pub fn with_node_settings(project: &Path, sources: &[PathBuf]) -> Vec<PathBuf> {
         }
         // Follow the key `extends`, which has a string or a list of strings. The file may have comments, so it is not
         // parsed: each quoted text up to the next key is tried as a path.
-        let settings = text(&file);
+        let settings = read_text_or_empty(&file);
         let folder = file.parent().unwrap_or(&project);
         let values = settings.split("\"extends\"").skip(1).filter_map(|rest| rest.split("\":").next());
         for base in values.flat_map(|value| value.split('"')) {
             let names = ["", ".json", "/tsconfig.json"].map(|ending| format!("{base}{ending}"));
-            let places = names.iter().flat_map(|name| [Some(folder.join(name)), installed(folder, name)]);
+            let places = names.iter().flat_map(|name| [Some(folder.join(name)), find_installed(folder, name)]);
             pending.extend(places.filter_map(|place| place?.canonicalize().ok()).filter(|place| place.is_file()));
         }
     }
     let settings_files: Vec<PathBuf> = settings_files.into_iter().collect();
-    [around(&sources, &NODE_SETTINGS), own(&project, &settings_files), sources].concat()
+    [files_in_ancestors(&sources, &NODE_SETTINGS), existing_sources(&project, &settings_files), sources].concat()
 }
 
 #[cfg(test)]
@@ -216,7 +223,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let after = |name: &str, text: &str| {
             fs::write(folder.path().join(name), text).unwrap();
-            state_of_imports(folder.path(), &[folder.path().join("a.ts")])
+            imports_fingerprint(folder.path(), &[folder.path().join("a.ts")])
         };
         assert_eq!(after("a.ts", "import 'b';\nlet c;"), after("a.ts", "import 'b';\nlet d;"));
         assert_ne!(after("a.ts", "import 'b';"), after("a.ts", "import 'c';"));

@@ -23,7 +23,7 @@ const TEMPLATE_ENDING: &str = ".template";
 
 /// A project that was just created.
 #[derive(Clone, Debug)]
-pub struct Scaffolded {
+pub struct NewProject {
     /// The project's folder.
     pub folder: PathBuf,
     /// The project's files, relative to the folder, sorted by name.
@@ -36,10 +36,10 @@ pub struct Scaffolded {
 /// # Errors
 ///
 /// Fails if the name is invalid, the folder is not empty, or a file operation fails.
-pub fn new(name: &str, language: Language, folder: &Path) -> Result<Scaffolded, BuildError> {
-    let mut files = files_of(name, language)?;
+pub fn new(name: &str, language: Language, folder: &Path) -> Result<NewProject, BuildError> {
+    let mut files = template_files(name, language)?;
     if language.uses_node()
-        && let Some(root) = packages::root_of(folder)
+        && let Some(root) = packages::package_root(folder)
     {
         let config = root.join("tsconfig.json").exists().then_some("tsconfig.json");
         for shared in ["package.json", "package-lock.json", ".npmrc"].into_iter().chain(config) {
@@ -54,7 +54,7 @@ pub fn new(name: &str, language: Language, folder: &Path) -> Result<Scaffolded, 
 /// # Errors
 ///
 /// As for [`new`].
-pub fn new_application(name: &str, folder: &Path) -> Result<Scaffolded, BuildError> {
+pub fn new_application(name: &str, folder: &Path) -> Result<NewProject, BuildError> {
     create(name, Language::Typescript, files_of_application(name)?, folder)
 }
 
@@ -63,39 +63,39 @@ pub fn new_application(name: &str, folder: &Path) -> Result<Scaffolded, BuildErr
 /// # Errors
 ///
 /// As for [`new`].
-pub fn new_teams(name: &str, folder: &Path) -> Result<Scaffolded, BuildError> {
+pub fn new_teams(name: &str, folder: &Path) -> Result<NewProject, BuildError> {
     let mut files = files_of_application(name)?;
     for of_poll in ["module.ts", "module.test.ts", "scenarios/poll.toml"] {
         files.remove(Path::new(of_poll));
     }
     for file in TEAMS {
-        let (place, bytes) = in_project(file, name, Language::Typescript)?;
+        let (place, bytes) = render_file(file, name, Language::Typescript)?;
         files.insert(place, bytes);
     }
     create(name, Language::Typescript, files, folder)
 }
 
 fn files_of_application(name: &str) -> Result<Files, BuildError> {
-    let mut files = files_of(name, Language::Typescript)?;
+    let mut files = template_files(name, Language::Typescript)?;
     // Its module declares its functions, and so has no .proto file.
     for replaced in ["README.md", "module.ts", "proto/poll.proto", "telegraft.toml"] {
         files.remove(Path::new(replaced));
     }
     for file in APPLICATION {
-        let (place, bytes) = in_project(file, name, Language::Typescript)?;
+        let (place, bytes) = render_file(file, name, Language::Typescript)?;
         let content = files.entry(place.clone()).or_default();
         // A file that both templates have is merged if it is JSON, and concatenated otherwise.
         if content.is_empty() || place.extension().is_none_or(|ending| ending != "json") {
             content.extend(bytes);
         } else {
-            *content = merged(content, &bytes).map_err(|error| BuildError::invalid(place, error))?;
+            *content = merge_json(content, &bytes).map_err(|error| BuildError::invalid(place, error))?;
         }
     }
     Ok(files)
 }
 
 /// Merges the JSON object `more` into `own`, two levels deep. For any other value, that of `more` wins.
-fn merged(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
+fn merge_json(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut own: Map<String, Value> = serde_json::from_slice(own)?;
     for (key, value) in serde_json::from_slice::<Map<String, Value>>(more)? {
         match (own.entry(key).or_insert(Value::Null), value) {
@@ -106,7 +106,7 @@ fn merged(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
     Ok((serde_json::to_string_pretty(&own)? + "\n").into_bytes())
 }
 
-fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Result<Scaffolded, BuildError> {
+fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Result<NewProject, BuildError> {
     check_name(name).map_err(BuildError::Usage)?;
     require_empty(folder)?;
     if packages::uses_pnpm(folder) {
@@ -115,20 +115,20 @@ fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Re
     for (place, bytes) in &files {
         write(&folder.join(place), bytes)?;
     }
-    let root = if language.uses_node() { packages::root_of(folder) } else { None };
+    let root = if language.uses_node() { packages::package_root(folder) } else { None };
     library::supply(root.as_deref().unwrap_or(folder), language)?;
-    Ok(Scaffolded { folder: folder.to_owned(), files: files.into_keys().collect() })
+    Ok(NewProject { folder: folder.to_owned(), files: files.into_keys().collect() })
 }
 
 /// The files of a new project.
-pub(crate) fn files_of(name: &str, language: Language) -> Result<Files, BuildError> {
+pub(crate) fn template_files(name: &str, language: Language) -> Result<Files, BuildError> {
     let (template, common): (&[File], &[File]) = match language {
         Language::Rust => (RUST, &[]),
         Language::Python => (PYTHON, &[]),
         Language::Typescript => (TYPESCRIPT, NODE),
         Language::Javascript => (JAVASCRIPT, NODE),
     };
-    template.iter().chain(SHARED).chain(common).map(|file| in_project(file, name, language)).collect()
+    template.iter().chain(SHARED).chain(common).map(|file| render_file(file, name, language)).collect()
 }
 
 fn require_empty(folder: &Path) -> Result<(), BuildError> {
@@ -149,7 +149,7 @@ fn require_empty(folder: &Path) -> Result<(), BuildError> {
 }
 
 /// The path and the content that a file has in the project `name`.
-fn in_project(file: &File, name: &str, language: Language) -> Result<(PathBuf, Vec<u8>), BuildError> {
+fn render_file(file: &File, name: &str, language: Language) -> Result<(PathBuf, Vec<u8>), BuildError> {
     let (place, is_template) = match file.place.strip_suffix(TEMPLATE_ENDING) {
         Some(place) => (place, true),
         None => (file.place, false),

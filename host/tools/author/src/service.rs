@@ -22,7 +22,7 @@ pub(crate) fn derived_file(manifest: &Manifest) -> String {
 }
 
 /// The folder to which a module's imports are relative, and its `.proto` file.
-fn source(project: &Path, manifest: &Manifest) -> (PathBuf, PathBuf) {
+fn proto_root_and_file(project: &Path, manifest: &Manifest) -> (PathBuf, PathBuf) {
     if is_derived(manifest) {
         return (project.join(".telegraft/proto"), project.join(".telegraft").join(derived_file(manifest)));
     }
@@ -36,7 +36,7 @@ fn source(project: &Path, manifest: &Manifest) -> (PathBuf, PathBuf) {
 ///
 /// Fails if a file is missing or invalid, or if no module can implement the service.
 pub fn file_descriptor_set(project: &Path, manifest: &Manifest) -> Result<Vec<u8>, BuildError> {
-    let (_, file) = source(project, manifest);
+    let (_, file) = proto_root_and_file(project, manifest);
     let invalid = |why: String| BuildError::invalid(&file, why);
     if !file.is_file() {
         return Err(invalid("the file does not exist; set `proto` in telegraft.toml to the .proto file".to_owned()));
@@ -46,14 +46,14 @@ pub fn file_descriptor_set(project: &Path, manifest: &Manifest) -> Result<Vec<u8
 
 /// Like [`file_descriptor_set`], with the services of the modules that this one calls.
 pub(crate) fn with_callees(project: &Path, manifest: &Manifest) -> Result<Vec<u8>, BuildError> {
-    let (_, file) = source(project, manifest);
+    let (_, file) = proto_root_and_file(project, manifest);
     builder(project, manifest)?.describe_all(&[&file]).map_err(|error| BuildError::invalid(&file, error))
 }
 
 /// A compiler for the module's `.proto` file and those of the modules that it calls. Fails if two different files have
 /// one name.
 fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
-    let (root, file) = source(project, manifest);
+    let (root, file) = proto_root_and_file(project, manifest);
     let mut files = BTreeMap::from([(name_below(&file, &root), file)]);
     let mut builder = Builder::new().include(root);
     for called in &manifest.calls {
@@ -65,7 +65,7 @@ fn builder(project: &Path, manifest: &Manifest) -> Result<Builder, BuildError> {
             .canonicalize()
             .map_err(|_| invalid("which does not exist: name a module's folder, or its .proto file"))?;
         let (root, file) = if place.is_dir() {
-            source(&place, &Manifest::load(&place)?)
+            proto_root_and_file(&place, &Manifest::load(&place)?)
         } else {
             (place.parent().unwrap_or(&place).to_owned(), place.clone())
         };

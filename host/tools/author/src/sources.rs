@@ -16,7 +16,7 @@ use crate::{MANIFEST_FILE, Manifest};
 pub(crate) const GENERATED: [&str; 4] = ["target", "node_modules", "__pycache__", "telegraft-dev"];
 
 /// The endings of files that builds, editors and redirected output write.
-const WRITTEN: [&str; 5] = [".wasm", "~", ".log", "nohup.out", ".tsbuildinfo"];
+const OUTPUT_ENDINGS: [&str; 5] = [".wasm", "~", ".log", "nohup.out", ".tsbuildinfo"];
 
 /// Lock files, which builds both read and write.
 const LOCKS: [&str; 4] = ["Cargo.lock", "package-lock.json", "pnpm-lock.yaml", "service.lock"];
@@ -31,7 +31,7 @@ pub struct Sources(BTreeMap<PathBuf, (Option<SystemTime>, u64)>);
 impl Sources {
     /// Scans a project's folder or a file. Ignores unreadable files and everything in `except`, a folder to which other
     /// programs write.
-    pub fn look(at: &Path, except: Option<&Path>) -> Self {
+    pub fn scan(at: &Path, except: Option<&Path>) -> Self {
         let mut seen = BTreeMap::new();
         match fs::metadata(at) {
             Ok(metadata) if metadata.is_dir() => {
@@ -52,7 +52,7 @@ impl Sources {
     pub fn add(&mut self, project: &Path, places: &[PathBuf], except: Option<&Path>) {
         for place in places.iter().filter(|place| !place.as_os_str().is_empty()) {
             let at = project.join(place);
-            for (file, stamp) in Self::look(&at, except).0 {
+            for (file, stamp) in Self::scan(&at, except).0 {
                 self.0.insert(if file == at { place.clone() } else { place.join(file) }, stamp);
             }
         }
@@ -115,8 +115,9 @@ fn scan_folder(
         let path = entry.path();
         let name = entry.file_name();
         let Some(name) = name.to_str() else { continue };
-        let generated =
-            GENERATED.contains(&name) || name.starts_with('.') || WRITTEN.iter().any(|ending| name.ends_with(ending));
+        let generated = GENERATED.contains(&name)
+            || name.starts_with('.')
+            || OUTPUT_ENDINGS.iter().any(|ending| name.ends_with(ending));
         if generated || Some(path.as_path()) == except || seen.len() >= FILES_MAX {
             continue;
         }
@@ -150,43 +151,43 @@ mod tests {
         let manifest = "name = \"my-poll\"\nlanguage = \"rust\"\nout = \"made.bin\"";
         fs::write(at(MANIFEST_FILE), manifest).unwrap();
         fs::write(at("src/lib.rs"), "one").unwrap();
-        let first = Sources::look(folder.path(), None);
+        let first = Sources::scan(folder.path(), None);
         assert_eq!(first.0.len(), 2, "{first:?}");
         for path in
             ["target/release/x.rs", "node_modules/a/index.js", ".git/HEAD", "made.bin", "my-poll.wasm", "dev.log"]
         {
             fs::write(at(path), "made").unwrap();
         }
-        assert_eq!(Sources::look(folder.path(), None), first);
+        assert_eq!(Sources::scan(folder.path(), None), first);
 
         fs::write(at("src/lib.rs"), "two and more").unwrap();
-        let second = Sources::look(folder.path(), None);
+        let second = Sources::scan(folder.path(), None);
         assert_eq!(second.changed_since(&first), [Path::new("src/lib.rs")]);
         fs::remove_file(at("src/lib.rs")).unwrap();
-        assert_eq!(Sources::look(folder.path(), None).changed_since(&second), [Path::new("src/lib.rs")]);
+        assert_eq!(Sources::scan(folder.path(), None).changed_since(&second), [Path::new("src/lib.rs")]);
     }
 
     #[test]
     fn an_excluded_folder_is_not_watched() {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data/host-1");
-        let look = || Sources::look(folder.path(), Some(&folder.path().join("x/../data")));
-        let first = Sources::look(folder.path(), Some(&folder.path().join("data")));
+        let look = || Sources::scan(folder.path(), Some(&folder.path().join("x/../data")));
+        let first = Sources::scan(folder.path(), Some(&folder.path().join("data")));
         fs::create_dir_all(&data).unwrap();
         fs::create_dir(folder.path().join("x")).unwrap();
         fs::write(data.join("log"), "text").unwrap();
         assert_eq!(look(), first);
-        assert_ne!(Sources::look(folder.path(), None), first);
+        assert_ne!(Sources::scan(folder.path(), None), first);
     }
 
     #[test]
     fn one_file_is_watched_alone() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("m.wasm");
-        assert!(Sources::look(&file, None).is_empty());
+        assert!(Sources::scan(&file, None).is_empty());
         fs::write(&file, "a").unwrap();
-        let first = Sources::look(&file, None);
+        let first = Sources::scan(&file, None);
         fs::write(&file, "ab").unwrap();
-        assert_eq!(Sources::look(&file, None).changed_since(&first), [file]);
+        assert_eq!(Sources::scan(&file, None).changed_since(&first), [file]);
     }
 }

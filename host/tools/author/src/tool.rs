@@ -20,7 +20,7 @@ const LINES_KEPT: usize = 400;
 /// Returns [`BuildError::MissingTool`] with `advice` if the program cannot be run, and [`BuildError::ToolFailed`] with
 /// its last lines if it fails.
 pub fn run(command: &mut Command, tool: &str, advice: &str, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
-    let not_run = |error| BuildError::not_run(tool, error, advice);
+    let not_run = |error| BuildError::tool_not_started(tool, error, advice);
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(not_run)?;
     let (lines, printed) = channel();
@@ -54,7 +54,7 @@ pub fn run(command: &mut Command, tool: &str, advice: &str, say: &mut dyn FnMut(
 /// # Errors
 ///
 /// Fails if the program cannot be run.
-pub fn says_yes(command: &mut Command) -> Result<bool, BuildError> {
+pub fn exits_successfully(command: &mut Command) -> Result<bool, BuildError> {
     let program = command.get_program().to_owned();
     let status = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
     Ok(status.map_err(BuildError::at(program))?.success())

@@ -11,10 +11,10 @@ use telegraft_ports::Digest;
 
 use crate::{
     BuildError, Language, Manifest, Sql,
-    files::{is_bytecode, retain, text, write},
+    files::{is_bytecode, read_text_or_empty, retain_files, write},
     javascript::{self, packages},
-    library::{self, COPY, has_copied_library},
-    scaffold::files_of,
+    library::{self, COPY_FOLDER, has_copied_library},
+    scaffold::template_files,
 };
 
 /// The file with the packages that build a project in Python.
@@ -58,7 +58,7 @@ const INNER_FILES: [(&str, &str); 16] = [
 
 /// What an update has done. All paths are relative to the project.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Updated {
+pub struct UpdateReport {
     /// The files that were created or changed.
     pub written: Vec<PathBuf>,
     /// The files of the copy that the author had not changed.
@@ -68,17 +68,21 @@ pub struct Updated {
 }
 
 /// Gives a project what a fresh clone lacks for a build. A copied library stays.
-pub(crate) fn complete(project: &Path, manifest: &Manifest, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+pub(crate) fn complete_checkout(
+    project: &Path,
+    manifest: &Manifest,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
     if has_copied_library(project) {
         return Ok(());
     }
     let uses_node = manifest.language.uses_node();
-    let updated = &mut Updated::default();
+    let updated = &mut UpdateReport::default();
     // An installation supplies the library of Node.js.
-    if !uses_node || packages::root_of(project).is_none() {
+    if !uses_node || packages::package_root(project).is_none() {
         depend_on_library(project, manifest, updated, say)?;
     }
-    if lacks_forwarders(project, manifest) { forward(project, manifest.language, updated) } else { Ok(()) }
+    if lacks_forwarders(project, manifest) { write_forwarders(project, manifest.language, updated) } else { Ok(()) }
 }
 
 /// Updates the project in a folder. Reports progress to `say`, line by line.
@@ -86,13 +90,14 @@ pub(crate) fn complete(project: &Path, manifest: &Manifest, say: &mut dyn FnMut(
 /// # Errors
 ///
 /// Fails if the folder is no project, or if a file operation or npm fails. The update can then be repeated.
-pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Updated, BuildError> {
+pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<UpdateReport, BuildError> {
     let manifest = Manifest::load(project)?;
     let has_copy = has_copied_library(project);
-    let mut updated = Updated::default();
+    let mut updated = UpdateReport::default();
     depend_on_library(project, &manifest, &mut updated, say)?;
     if manifest.language == Language::Python {
-        let template = files_of(&manifest.name, manifest.language)?.remove(Path::new(PYTHON_TOOLS)).unwrap_or_default();
+        let template =
+            template_files(&manifest.name, manifest.language)?.remove(Path::new(PYTHON_TOOLS)).unwrap_or_default();
         let file = project.join(PYTHON_TOOLS);
         let requirements =
             if file.exists() { fs::read_to_string(&file).map_err(BuildError::at(&file))? } else { String::new() };
@@ -106,7 +111,7 @@ pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Updated, Buil
         remove_copy(project, &mut updated)?;
     }
     if has_copy || lacks_forwarders(project, &manifest) {
-        forward(project, manifest.language, &mut updated)?;
+        write_forwarders(project, manifest.language, &mut updated)?;
     }
     Ok(updated)
 }
@@ -115,15 +120,15 @@ pub fn update(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Updated, Buil
 fn depend_on_library(
     project: &Path,
     manifest: &Manifest,
-    updated: &mut Updated,
+    updated: &mut UpdateReport,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     let uses_node = manifest.language.uses_node();
-    if uses_node && let Some(root) = packages::root_of(project) {
-        return packages::supply(&root);
+    if uses_node && let Some(root) = packages::package_root(project) {
+        return packages::supply_to_workspace(&root);
     }
     library::supply(project, manifest.language)?;
-    let files = files_of(&manifest.name, manifest.language)?;
+    let files = template_files(&manifest.name, manifest.language)?;
     // A lock file fits only its own `package.json`.
     for names in [&["package.json", "package-lock.json"][..], &["tsconfig.json"], &[PYTHON_TOOLS]] {
         if !names.iter().any(|name| project.join(name).exists()) {
@@ -133,7 +138,7 @@ fn depend_on_library(
             }
         }
     }
-    if uses_node && packages::root_of(project).is_none() {
+    if uses_node && packages::package_root(project).is_none() {
         packages::add_library(project, say)?;
         let changed = ["package.json", "package-lock.json"].into_iter().filter(|name| project.join(name).exists());
         updated.written.extend(changed.map(PathBuf::from));
@@ -144,29 +149,31 @@ fn depend_on_library(
 /// Whether a project was written for a copied library, but has no folder `telegraft`: neither the copy nor the
 /// forwarders.
 fn lacks_forwarders(project: &Path, manifest: &Manifest) -> bool {
-    if fs::symlink_metadata(project.join(COPY)).is_ok() {
+    if fs::symlink_metadata(project.join(COPY_FOLDER)).is_ok() {
         return false;
     }
     if !manifest.language.uses_node() {
-        let package = text(&project.join("Cargo.toml")).replace('\'', "\"").replace("\"./", "\"");
+        let package = read_text_or_empty(&project.join("Cargo.toml")).replace('\'', "\"").replace("\"./", "\"");
         return manifest.language == Language::Rust && package.contains("\"telegraft/guest");
     }
-    let main = javascript::main_of(project, manifest).map(|main| text(&project.join(main))).unwrap_or_default();
+    let main = javascript::main_source(project, manifest)
+        .map(|main| read_text_or_empty(&project.join(main)))
+        .unwrap_or_default();
     main.contains("./telegraft/") || manifest.sql == Sql::Warn && !main.contains("/.telegraft/")
 }
 
 /// Removes the files of a copy that are as they were written. The others move to a hidden folder, which no build reads.
-fn remove_copy(project: &Path, updated: &mut Updated) -> Result<(), BuildError> {
-    let record = text(&project.join(RECORD));
+fn remove_copy(project: &Path, updated: &mut UpdateReport) -> Result<(), BuildError> {
+    let record = read_text_or_empty(&project.join(RECORD));
     let mut aside = PathBuf::from(".telegraft.old");
     while fs::symlink_metadata(project.join(&aside)).is_ok() {
         aside.as_mut_os_string().push(".old");
     }
     let folder = project.join(&aside);
-    fs::rename(project.join(COPY), &folder).map_err(BuildError::at(project.join(COPY)))?;
+    fs::rename(project.join(COPY_FOLDER), &folder).map_err(BuildError::at(project.join(COPY_FOLDER)))?;
     let mut keeps = |path: &Path| {
         let within = path.strip_prefix(&folder).unwrap_or(path);
-        let place = Path::new(COPY).join(within);
+        let place = Path::new(COPY_FOLDER).join(within);
         let line = fs::read(path).map(|bytes| format!("{}  {}", Digest::of(&bytes), place.display()));
         let is_unchanged = line.is_ok_and(|line| record.lines().any(|recorded| recorded == line));
         if is_unchanged || is_bytecode(path) || place == Path::new(RECORD) {
@@ -176,14 +183,14 @@ fn remove_copy(project: &Path, updated: &mut Updated) -> Result<(), BuildError> 
         updated.set_aside.push(aside.join(within));
         true
     };
-    retain(&folder, &mut keeps).map_err(BuildError::at(&folder))?;
+    retain_files(&folder, &mut keeps).map_err(BuildError::at(&folder))?;
     updated.removed.sort();
     updated.set_aside.sort();
     Ok(())
 }
 
 /// Lets the paths of a copy lead to the supplied library.
-fn forward(project: &Path, language: Language, updated: &mut Updated) -> Result<(), BuildError> {
+fn write_forwarders(project: &Path, language: Language, updated: &mut UpdateReport) -> Result<(), BuildError> {
     if language.uses_node() {
         let outer = FORWARDERS.map(|(place, source)| (PathBuf::from(place), source.to_owned()));
         let inner = INNER_FILES.map(|(name, bound_exports)| inner_forwarder(name, bound_exports));
@@ -196,14 +203,14 @@ fn forward(project: &Path, language: Language, updated: &mut Updated) -> Result<
     }
     let folder = PathBuf::from(library::FOLDER);
     let target = if language == Language::Python { folder.join("telegraft") } else { folder };
-    updated.written.push(COPY.into());
-    symlink(target, project.join(COPY)).map_err(BuildError::at(project.join(COPY)))
+    updated.written.push(COPY_FOLDER.into());
+    symlink(target, project.join(COPY_FOLDER)).map_err(BuildError::at(project.join(COPY_FOLDER)))
 }
 
 /// The path and the source of what replaces one of [`INNER_FILES`].
 fn inner_forwarder(name: &str, bound: &str) -> (PathBuf, String) {
     let more = if bound.is_empty() { String::new() } else { format!("export {{ {bound} }} from \"./index.js\";\n") };
-    (format!("{COPY}/{name}.ts").into(), format!("export * from \"@telegraft/module/inner/{name}\";\n{more}"))
+    (format!("{COPY_FOLDER}/{name}.ts").into(), format!("export * from \"@telegraft/module/inner/{name}\";\n{more}"))
 }
 
 /// A project's requirements, in which those of `template` replace the ones for the same packages, or are added.

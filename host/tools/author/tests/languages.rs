@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use serde::Deserialize;
-use telegraft_author::{Language, Scaffolded};
+use telegraft_author::{Language, NewProject};
 use telegraft_ports::{Code, Digest, Machine, Outcome, chain};
 use telegraft_proto::internal::{Call, Caller, Claim, FireAlarm, Rollback, caller::Kind, command::Body};
 use telegraft_proto::{internal::stored_event, v1::TopicSelection};
@@ -272,7 +272,7 @@ fn check_backfills(rig: &mut Rig) -> Result<()> {
 /// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The
 /// project's first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for
 /// all of it.)
-fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
+fn check_mirror(project: &NewProject, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
     let (source, named, unnamed) = match main {
         "module.py" => (include_str!("mirror/module.py"), "method=\"Users/Create\"", "method=\"Create\""),
         _ => (include_str!("mirror/module.js"), "\"Users/Create\": createUser", "create: createUser"),
@@ -343,7 +343,7 @@ fn a_module_in_rust_returns_every_form_of_message() -> Result<()> {
 
 #[test]
 fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited() -> Result<()> {
-    let inputs = |project: &Scaffolded| build(&project.folder, &mut |_| {}).map(|built| built.inputs);
+    let inputs = |project: &NewProject| build(&project.folder, &mut |_| {}).map(|built| built.inputs);
     for (language, main) in [(Language::Typescript, "module.ts"), (Language::Python, "module.py")] {
         let (_folder, used) = project(language)?;
         let other = tempfile::tempdir()?;

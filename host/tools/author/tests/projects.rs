@@ -10,18 +10,18 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use telegraft_author::{
-    BuildError, Language, Manifest, Scaffolded, Updated, build, check, has_copied_library, new, update,
+    BuildError, Language, Manifest, NewProject, UpdateReport, build, check, has_copied_library, new, update,
 };
 use telegraft_ports::{Digest, chain};
 
 /// A project in a temporary folder, which is removed when the first value is dropped.
-fn scaffold(language: Language, name: &str) -> Result<(tempfile::TempDir, Scaffolded)> {
+fn scaffold(language: Language, name: &str) -> Result<(tempfile::TempDir, NewProject)> {
     let folder = tempfile::tempdir()?;
     let project = new(name, language, &folder.path().join(name))?;
     Ok((folder, project))
 }
 
-fn texts(project: &Scaffolded) -> Result<Vec<(PathBuf, String)>> {
+fn texts(project: &NewProject) -> Result<Vec<(PathBuf, String)>> {
     let read = |file: &PathBuf| {
         let path = project.folder.join(file);
         Ok((file.clone(), fs::read_to_string(&path).with_context(|| path.display().to_string())?))
@@ -91,10 +91,10 @@ fn an_update_converts_a_copied_library_and_loses_nothing_of_the_author() {
         (Language::Rust, "guest/build/Cargo.toml"),
         (Language::Typescript, "testing.ts"),
     ] {
-        let (_folder, Scaffolded { folder: project, .. }) = scaffold(language, "poll").unwrap();
+        let (_folder, NewProject { folder: project, .. }) = scaffold(language, "poll").unwrap();
         let text = |place: &str| fs::read_to_string(project.join(place)).unwrap();
         let put = |place: &str, text: &str| fs::write(project.join(place), text).unwrap();
-        assert_eq!(update(&project, &mut |_| {}).unwrap(), Updated::default());
+        assert_eq!(update(&project, &mut |_| {}).unwrap(), UpdateReport::default());
 
         fs::create_dir_all(project.join("telegraft/wit")).unwrap();
         let mut record = String::new();
@@ -118,7 +118,7 @@ fn an_update_converts_a_copied_library_and_loses_nothing_of_the_author() {
 
         // A fresh clone.
         fs::remove_dir_all(project.join(".telegraft")).unwrap();
-        assert_eq!(update(&project, &mut |_| {}).unwrap(), Updated::default());
+        assert_eq!(update(&project, &mut |_| {}).unwrap(), UpdateReport::default());
         assert!(project.join("telegraft").join(forwarded).is_file() && !has_copied_library(&project));
     }
 }
@@ -131,7 +131,7 @@ fn a_second_module_shares_the_packages_and_the_library_of_another_program_is_rep
     let ours = fs::read(&changed)?;
     fs::write(&changed, "earlier")?;
     fs::write(&gone, "earlier")?;
-    ensure!(update(&second, &mut |_| {})? == Updated::default());
+    ensure!(update(&second, &mut |_| {})? == UpdateReport::default());
     ensure!(fs::read(&changed)? == ours && !gone.exists());
     ensure!(!second.join("package.json").exists() && !second.join(".telegraft/library").exists());
     Ok(())
@@ -171,7 +171,7 @@ fn the_lock_file_has_all_packages_of_the_starter_and_the_library() -> Result<()>
 
 #[test]
 fn an_update_supplies_the_library_and_the_packages_that_a_project_lacks() {
-    let (_folder, Scaffolded { folder: project, files }) = scaffold(Language::Typescript, "poll").unwrap();
+    let (_folder, NewProject { folder: project, files }) = scaffold(Language::Typescript, "poll").unwrap();
     let contents = || files.iter().map(|file| fs::read(project.join(file)).ok()).collect::<Vec<_>>();
     let before = contents();
     fs::remove_dir_all(project.join(".telegraft")).unwrap();
@@ -184,7 +184,7 @@ fn an_update_supplies_the_library_and_the_packages_that_a_project_lacks() {
 
 /// A new project in a fixed folder, with the target folder of the previous one, so that their dependencies are compiled
 /// once. `tests/tests/authoring.rs` uses the same folder. The lock excludes other runs.
-fn scaffold_with_compiled_dependencies(name: &str) -> Result<(File, Scaffolded)> {
+fn scaffold_with_compiled_dependencies(name: &str) -> Result<(File, NewProject)> {
     let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join("projects");
     fs::create_dir_all(&root)?;
     let lock = File::create(root.join("lock"))?;
@@ -222,7 +222,7 @@ fn a_rust_project_builds_repeatedly_outside_this_repository() -> Result<()> {
     ensure!(!bytes.windows(path.len()).any(|bytes| bytes == path.as_bytes()), "the module contains {path}");
 
     // The same sources in a fresh clone give the same digest, which identifies the module.
-    let elsewhere = Scaffolded { folder: project.folder.with_file_name("elsewhere"), ..project.clone() };
+    let elsewhere = NewProject { folder: project.folder.with_file_name("elsewhere"), ..project.clone() };
     fs::rename(&project.folder, &elsewhere.folder)?;
     fs::remove_dir_all(elsewhere.folder.join(".telegraft"))?;
     let moved = build(&elsewhere.folder, &mut |_| {});

@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
-use telegraft_author::{BuildError, Built, Language, Scaffolded, new, use_program};
+use telegraft_author::{BuildError, BuiltComponent, Language, NewProject, new, use_program};
 use telegraft_machine::{MachineReader, SqliteMachine, open};
 use telegraft_ports::{Digest, Machine, Outcome, Queries, Rejection};
 use telegraft_proto::internal::{
@@ -19,7 +19,7 @@ use telegraft_proto::internal::{
     change_files::Change, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind};
-use telegraft_wasm::{Compiler, CompilerOptions, folder_of_tests, watch};
+use telegraft_wasm::{Compiler, CompilerOptions, shared_modules_folder, watch};
 
 pub const SERVICE: &str = "poll.v1.Polls";
 
@@ -41,7 +41,7 @@ pub struct Rig {
 
 /// The end of a call.
 #[derive(Debug)]
-pub struct Called {
+pub struct CallOutcome {
     /// The reply in JSON, or the rejection.
     pub answer: Result<serde_json::Value, Rejection>,
     /// The call's log lines, joined by line feeds.
@@ -52,7 +52,7 @@ impl Rig {
     /// Creates a machine on which the module is active, with the default limits.
     pub fn new(module: &[u8]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let cache = folder_of_tests().unwrap_or_else(|| folder.path().join("cache"));
+        let cache = shared_modules_folder().unwrap_or_else(|| folder.path().join("cache"));
         let compiler = Compiler::new(CompilerOptions::new(cache))?;
         let (machine, reader) = open(compiler.clone(), &folder.path().join("machine"))?;
         let mut rig =
@@ -134,7 +134,7 @@ impl Rig {
     }
 
     /// Calls the method with this name, of any service, with a request in JSON.
-    pub fn call(&mut self, name: &str, request: &str) -> Result<Called> {
+    pub fn call(&mut self, name: &str, request: &str) -> Result<CallOutcome> {
         let mut methods = self.pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
         let method = methods.find(|method| method.name() == name).with_context(|| format!("no method {name}"))?;
         drop(methods);
@@ -145,7 +145,7 @@ impl Rig {
             Ok(reply) => Ok(serde_json::to_value(DynamicMessage::decode(method.output(), reply)?)?),
             Err(rejection) => Err(rejection),
         };
-        Ok(Called { answer, log: lines.join("\n") })
+        Ok(CallOutcome { answer, log: lines.join("\n") })
     }
 
     pub fn method(&self, name: &str) -> Option<MethodDescriptor> {
@@ -202,13 +202,13 @@ pub fn program() -> PathBuf {
 }
 
 /// Builds a project, with the store of [`program`].
-pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildError> {
+pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<BuiltComponent, BuildError> {
     use_program(program());
     telegraft_author::build(project, say)
 }
 
 /// Creates a project and builds it.
-pub fn project(language: Language) -> Result<(tempfile::TempDir, Scaffolded)> {
+pub fn project(language: Language) -> Result<(tempfile::TempDir, NewProject)> {
     let folder = tempfile::tempdir()?;
     let project = new("poll", language, &folder.path().join("poll"))?;
     let built = build(&project.folder, &mut |line| println!("{line}"))?;
@@ -217,13 +217,13 @@ pub fn project(language: Language) -> Result<(tempfile::TempDir, Scaffolded)> {
     Ok((folder, project))
 }
 
-pub fn component(project: &Scaffolded) -> Result<Vec<u8>> {
+pub fn component(project: &NewProject) -> Result<Vec<u8>> {
     let built = build(&project.folder, &mut |line| println!("{line}"))?;
     Ok(std::fs::read(built.file)?)
 }
 
 /// Changes a source of the project in one place.
-pub fn edit(project: &Scaffolded, file: &str, from: &str, to: &str) -> Result<()> {
+pub fn edit(project: &NewProject, file: &str, from: &str, to: &str) -> Result<()> {
     let path = project.folder.join(file);
     let text = std::fs::read_to_string(&path)?;
     ensure!(text.matches(from).count() == 1, "{file} does not have {from:?} exactly once");

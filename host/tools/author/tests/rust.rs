@@ -9,11 +9,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use telegraft_author::{Language, Scaffolded, build, new};
+use telegraft_author::{Language, NewProject, build, new};
 use telegraft_ports::{Machine as _, chain};
 use telegraft_proto::internal::{Limits, SetLimits, command::Body};
 
-use crate::rig::{Called, EPOCH_US, Rig, component, edit};
+use crate::rig::{CallOutcome, EPOCH_US, Rig, component, edit};
 
 const SOURCE: &str = include_str!("rust-module/lib.rs");
 
@@ -46,7 +46,7 @@ const MISTAKES: [(&str, &str, &str, &[&str]); 14] = [
 ];
 
 /// Creates the project in a fixed folder, with the compiled crates of the previous run. The lock excludes other runs.
-fn project() -> Result<(File, Scaffolded)> {
+fn project() -> Result<(File, NewProject)> {
     let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join("rust-module");
     fs::create_dir_all(&root)?;
     let lock = File::create(root.join("lock"))?;
@@ -69,12 +69,12 @@ fn project() -> Result<(File, Scaffolded)> {
     Ok((lock, project))
 }
 
-fn attempt(rig: &mut Rig, method: &str, text: &str) -> Result<Called> {
+fn attempt(rig: &mut Rig, method: &str, text: &str) -> Result<CallOutcome> {
     rig.call(method, &serde_json::json!({ "text": text }).to_string())
 }
 
 fn reply(rig: &mut Rig, method: &str, text: &str) -> Result<String> {
-    let Called { answer, log } = attempt(rig, method, text)?;
+    let CallOutcome { answer, log } = attempt(rig, method, text)?;
     let reply = answer.map_err(|rejection| anyhow!("{text}: {rejection:?}\n{log}"))?;
     Ok(reply["text"].as_str().context("no text")?.to_owned())
 }
@@ -89,7 +89,7 @@ fn check_mistakes(rig: &mut Rig) -> Result<()> {
     let limits = Some(Limits { database_bytes: 50_000, ..Limits::default() });
     rig.succeed(Body::SetLimits(SetLimits { limits }))?;
     for (name, in_reply, in_log, callers) in MISTAKES {
-        let Called { answer, log } = attempt(rig, "Attempt", name)?;
+        let CallOutcome { answer, log } = attempt(rig, "Attempt", name)?;
         let message = answer.err().with_context(|| format!("{name} succeeds"))?.message();
         println!("{name}: {message}\n{log}\n");
         ensure!(message.contains(in_reply) && !message.contains("lib.rs") && log.contains(in_log), "{name}");
@@ -100,7 +100,7 @@ fn check_mistakes(rig: &mut Rig) -> Result<()> {
             rest = rest.split_once(&place(line)?).with_context(|| format!("{name}: the stack lacks {line:?}"))?.1;
         }
     }
-    let Called { answer, log } = attempt(rig, "Attempt", "reply")?;
+    let CallOutcome { answer, log } = attempt(rig, "Attempt", "reply")?;
     let from = format!("(reply_bytes); the reply is from:\n    at Tries::attempt {}", place("begins")?);
     ensure!(answer.is_err() && log.ends_with(&from), "{log}");
     let shown = reply(rig, "Attempt", "shown")?;

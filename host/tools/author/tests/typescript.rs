@@ -5,11 +5,11 @@ use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
-use telegraft_author::{Language, Scaffolded, check};
+use telegraft_author::{Language, NewProject, check};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Limits, SetLimits, command::Body};
 
-use crate::rig::{Called, EPOCH_US, Rig, build, component, edit, project};
+use crate::rig::{CallOutcome, EPOCH_US, Rig, build, component, edit, project};
 
 const PROBE: &str = include_str!("typescript/module.ts");
 
@@ -60,7 +60,7 @@ const WRONG_REPLIES: [(&str, &str); 7] = [
     ("fraction", "probe.Seat.cents takes an integer"),
 ];
 
-fn run(project: &Scaffolded, program: &str, arguments: &[&str]) -> Result<String> {
+fn run(project: &NewProject, program: &str, arguments: &[&str]) -> Result<String> {
     let ran = Command::new(program).args(arguments).current_dir(&project.folder).output()?;
     let printed = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     ensure!(ran.status.success(), "{program} {arguments:?}: {printed}");
@@ -103,7 +103,7 @@ fn check_mistakes(rig: &mut Rig) -> Result<()> {
     }
     let (_, log) = failure(rig, "later")?;
     ensure!(log.contains(&place("long.includes")?), "{log}");
-    let Called { answer, log } = rig.call("Try", &request("caught"))?;
+    let CallOutcome { answer, log } = rig.call("Try", &request("caught"))?;
     ensure!(
         answer.is_ok() && log.contains("toLocaleString is not available") && log.contains(&place("  caught: ")?),
         "{log}"
@@ -205,7 +205,7 @@ fn check_lists(rig: &mut Rig) -> Result<()> {
 }
 
 /// Builds [`PROBE`] with changes, and checks that the error has all these parts.
-fn check_refused(project: &Scaffolded, changes: &[(&str, &str)], parts: &[&str]) -> Result<()> {
+fn check_refused(project: &NewProject, changes: &[(&str, &str)], parts: &[&str]) -> Result<()> {
     fs::write(project.folder.join("module.ts"), PROBE)?;
     for (from, to) in changes {
         edit(project, "module.ts", from, to)?;
@@ -216,7 +216,7 @@ fn check_refused(project: &Scaffolded, changes: &[(&str, &str)], parts: &[&str])
 }
 
 /// Types are checked beside the other steps, so each build can show a mistake of both kinds.
-fn check_builds(project: &Scaffolded) -> Result<()> {
+fn check_builds(project: &NewProject) -> Result<()> {
     let package = project.folder.join("node_modules/needy");
     fs::create_dir(&package)?;
     fs::write(package.join("index.js"), "import 'node:net';")?;
@@ -258,7 +258,7 @@ fn check_builds(project: &Scaffolded) -> Result<()> {
 }
 
 /// Runs the library's own tests in a project's copy of it, which has its packages and knows the program.
-fn check_library(project: &Scaffolded) -> Result<()> {
+fn check_library(project: &NewProject) -> Result<()> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../guest/typescript/tests");
     run(project, "cp", &["-R", &tests.to_string_lossy(), ".telegraft/library/tests"])?;
     let node = "node --import @telegraft/module/loader --import ./.telegraft/testing.ts";

@@ -189,7 +189,7 @@ pub struct BenchArgs {
     pub(crate) site: Site,
 }
 
-fn or<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
+fn given_or_default<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
     if given.is_empty() { default } else { given }.to_vec()
 }
 
@@ -224,7 +224,7 @@ impl BenchArgs {
 
     /// The sizes of the clusters to start, or one `None` for a given cluster.
     pub(crate) fn sizes(&self) -> Vec<Option<usize>> {
-        let sizes = or(
+        let sizes = given_or_default(
             &self.cluster_size,
             match self.scenario() {
                 Scenario::Ramp => &[3, 5],
@@ -269,7 +269,7 @@ impl BenchArgs {
     }
 
     /// The rules for the options for many hosts and slow networks: whether each rule is violated, and its message.
-    fn mistakes_of_size(&self) -> [(bool, &'static str); 2] {
+    fn size_violations(&self) -> [(bool, &'static str); 2] {
         let scenario = self.scenario();
         let loses_leader = self.loss().is_some();
         [
@@ -363,7 +363,7 @@ impl BenchArgs {
                 "a cluster of one host has no follower: use --cluster-size 3",
             ),
         ];
-        let mut all = violations.into_iter().chain(self.mistakes_of_size());
+        let mut all = violations.into_iter().chain(self.size_violations());
         all.find(|(is_violated, _)| *is_violated).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
     }
 
@@ -401,17 +401,21 @@ impl BenchArgs {
         };
         let ramp = |rate| Pace::Ramp((rate > 0).then_some(rate));
         let paces = match scenario {
-            Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
-            Scenario::Throttle | Scenario::Snapshot => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
-            Scenario::Join | Scenario::Rollout => or(&self.rate, &[300]).into_iter().map(Pace::Open).collect(),
-            Scenario::Scale => or(&self.rate, &[50, 150]).into_iter().map(Pace::Open).collect(),
+            Scenario::Ramp => given_or_default(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
+            Scenario::Throttle | Scenario::Snapshot => {
+                given_or_default(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect()
+            }
+            Scenario::Join | Scenario::Rollout => {
+                given_or_default(&self.rate, &[300]).into_iter().map(Pace::Open).collect()
+            }
+            Scenario::Scale => given_or_default(&self.rate, &[50, 150]).into_iter().map(Pace::Open).collect(),
             Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };
         let levels = if scenario == Scenario::Reads { Level::value_variants() } else { &[Level::Local] };
         let mut plans = Vec::new();
-        for consistency in or(&self.consistency, levels) {
-            for clients in or(&self.clients, &[defaults.clients as u32]) {
+        for consistency in given_or_default(&self.consistency, levels) {
+            for clients in given_or_default(&self.clients, &[defaults.clients as u32]) {
                 plans.extend(paces.iter().map(|&pace| Plan { consistency, clients: clients as usize, pace, ..plan }));
             }
         }

@@ -83,7 +83,7 @@ impl Bank {
     }
 
     /// The calls that open the branches and the accounts. They may be repeated.
-    pub fn opening(self) -> Vec<Call> {
+    pub fn opening_calls(self) -> Vec<Call> {
         let branches = (0..self.branches()).map(|branch| Call::new("/bank.v1.Bank/OpenBranch", &branch));
         let accounts = (1..=self.accounts).step_by(OPENED_AT_ONCE as usize).map(|first| {
             let count = OPENED_AT_ONCE.min(self.accounts - first + 1);
@@ -121,7 +121,7 @@ pub struct Receipts {
 
 impl Receipts {
     /// Checks the reply to a deposit or to a read of a balance; `None` if the call has failed.
-    pub fn note(&self, call: &Call, reply: Option<&[u8]>) {
+    pub fn record_reply(&self, call: &Call, reply: Option<&[u8]>) {
         if call.path == DEPOSIT {
             let count = if reply.is_some() { &self.confirmed } else { &self.unknown };
             count.fetch_add(1, Relaxed);
@@ -146,7 +146,7 @@ impl Receipts {
         let mut from = 0_i64;
         loop {
             let call = Call { read: Some((Level::Linearizable, 0)), ..Call::new("/bank.v1.Bank/Audit", &from) };
-            let page = AuditReply::decode(link.insist(&call).await?.payload).map_err(anyhow::Error::from)?;
+            let page = AuditReply::decode(link.call_with_retries(&call).await?.payload).map_err(anyhow::Error::from)?;
             for (sum, part) in books.sums.iter_mut().zip([page.accounts, page.tellers, page.branches, page.history]) {
                 *sum += i128::from(part);
             }
@@ -197,7 +197,7 @@ mod tests {
         let call = Call::new(DEPOSIT, &DepositRequest { account: 7, teller: 0, amount: 14 });
         for (balance, is_right) in [(14_u64, true), (70, true), (15, false), (7, false), (0, false)] {
             let receipts = Receipts::default();
-            receipts.note(&call, Some(&balance.encode_to_vec()));
+            receipts.record_reply(&call, Some(&balance.encode_to_vec()));
             assert_eq!(receipts.wrong.get().is_none(), is_right, "{balance}");
         }
     }

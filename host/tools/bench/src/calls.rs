@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Timeout},
     failure::Failure,
-    output::grouped,
+    output::format_count,
     streams::stderr_line,
 };
 use telegraft_directory::MAIN_NAME;
@@ -29,12 +29,12 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{Cluster, LEADER_LIMIT, led_by},
+    cluster::{Cluster, ELECTION_WAIT_MAX, machines_led_by},
     link::{Call, Level, Link},
     many, measure,
     plan::Plan,
     progress::progress,
-    report::{Run, median, milliseconds, rounded, shown},
+    report::{Run, format_figure, median, milliseconds, rounded},
     workload::{Api, DEPOSIT, Data, GET_TOTALS, Workload, machine_name},
 };
 
@@ -45,11 +45,11 @@ const CALLS_PER_WRITE: u32 = 100;
 /// meanwhile.
 const BACKLOG: u64 = 4_000;
 /// Pause between two questions about the pending calls, or about the leader.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before a write whose time is taken, in which the entries of the one before are applied.
 const PAUSE: Duration = Duration::from_millis(5);
 /// Time limit for a write, for a request to leave, and for the backlog to shrink.
-const LIMIT: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The figures of one round.
 struct Round {
@@ -78,22 +78,27 @@ pub async fn run(
 ) -> Result<(Value, Vec<Run>), Failure> {
     let CallsScenario { data, pending, plan, rounds } = scenario;
     // A port that is bound and does not listen refuses connections, and no other program can take it.
-    let dead = TcpSocket::new_v4().map_err(no_server)?;
+    let dead = TcpSocket::new_v4().map_err(port_failure)?;
     let dead_address =
-        dead.bind((Ipv4Addr::LOCALHOST, 0).into()).and_then(|()| dead.local_addr()).map_err(no_server)?;
+        dead.bind((Ipv4Addr::LOCALHOST, 0).into()).and_then(|()| dead.local_addr()).map_err(port_failure)?;
     let mut measured = Vec::new();
     for _ in 0..rounds {
         many::create(&cluster.addresses, 1, cluster.addresses.len() as u32, timeout).await?;
         let workload = Workload::set_up_in(machine_name(0), Api::Teller, data, &cluster.addresses).await?;
         let sender = Sender::at_leader(cluster, timeout).await?;
-        let calls_per_second = [sender.rate(true, plan.measured).await?, sender.rate(false, plan.measured).await?];
+        let calls_per_second = [
+            sender.measure_call_rate(true, plan.measured).await?,
+            sender.measure_call_rate(false, plan.measured).await?,
+        ];
         let delays_ms = sender.delays_ms(plan.measured).await?;
         let without = measure::load(cluster, &workload, plan).await?;
         sender.leave_pending(&format!("http://{dead_address}/"), pending).await?;
         let with = measure::load(cluster, &workload, plan).await?;
         sender.drop_machine(pending).await?;
-        let runs =
-            [without.named("no pending calls"), with.named(&format!("{} pending calls", grouped(pending.into())))];
+        let runs = [
+            without.with_label("no pending calls"),
+            with.with_label(&format!("{} pending calls", format_count(pending.into()))),
+        ];
         measured.push(Round { calls_per_second, delays_ms, runs });
     }
     Ok((results(&measured, pending), measured.into_iter().flat_map(|round| round.runs).collect()))
@@ -118,9 +123,9 @@ fn results(rounds: &[Round], pending: u32) -> Value {
          times without a handler\n\
          an HTTP request arrived {request_ms:.2} ms after its write was sent: {delay_ratio} times a write's latency\n\
          with {} calls of a dead server, the writes a second were {pending_ratio} times those without; the noise was {}",
-        shown(Some(handled)),
-        grouped(pending.into()),
-        shown(noise),
+        format_figure(Some(handled)),
+        format_count(pending.into()),
+        format_figure(noise),
     ));
     json!({
         "writes_per_second": writes.round(), "calls_per_second": handled.round(), "calls_ratio": handled_ratio,
@@ -141,15 +146,15 @@ struct Sender {
 impl Sender {
     async fn at_leader(cluster: &Cluster, timeout: Timeout) -> Result<Self, Failure> {
         let started_at = Instant::now();
-        for address in cluster.addresses.iter().cycle().take_while(|_| started_at.elapsed() < LEADER_LIMIT) {
-            if led_by(address).await.is_some_and(|machines| machines.contains(&machine_name(0))) {
+        for address in cluster.addresses.iter().cycle().take_while(|_| started_at.elapsed() < ELECTION_WAIT_MAX) {
+            if machines_led_by(address).await.is_some_and(|machines| machines.contains(&machine_name(0))) {
                 let connection = Connection::to_any(std::slice::from_ref(address), timeout).await?;
-                let this = Self { link: Link::new(address, false, LIMIT)?, connection };
+                let this = Self { link: Link::new(address, false, STEP_TIMEOUT)?, connection };
                 this.write("/teller.v1.Teller/Switch", &Switches { forget_results: true, ..Switches::default() })
                     .await?;
                 return Ok(this);
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err(Failure::refused("a new machine has no leader"))
     }
@@ -157,32 +162,32 @@ impl Sender {
     /// Writes once, because a repetition could make more calls. Returns the index.
     async fn write(&self, path: &'static str, message: &impl prost::Message) -> Result<u64, Failure> {
         let written = self.link.call(&Call { machine: machine_name(0), ..Call::new(path, message) }).await;
-        Ok(written.map_err(|status| Failure::of_status("making calls", &status))?.index)
+        Ok(written.map_err(|status| Failure::from_status("making calls", &status))?.index)
     }
 
     /// Waits until at most so many calls have not ended, at `index` or later. Returns their number.
-    async fn until_pending(&self, at_most: u64, index: u64) -> Result<u64, Failure> {
+    async fn wait_for_pending_at_most(&self, at_most: u64, index: u64) -> Result<u64, Failure> {
         let mut client = CallsClient::new(self.connection.channel.clone());
         let started_at = Instant::now();
         loop {
             let request = ListCalls { machine: machine_name(0), limit: 1, ..ListCalls::default() };
             let list = client.list(self.connection.request(request)).await;
-            let list = list.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner();
+            let list = list.map_err(|status| Failure::from_read_status("listing the calls", &status))?.into_inner();
             let pending = list.pending + list.handling + list.parked;
             if list.index >= index && pending <= at_most {
                 return Ok(pending);
             }
-            if started_at.elapsed() > LIMIT {
+            if started_at.elapsed() > STEP_TIMEOUT {
                 let why = list.calls.first().map_or("", |call| &call.failure);
                 return Err(Failure::refused(format!("{pending} calls do not end: {why}")));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Has the machine call `main` for this long. Returns the calls a second, from making the first to the end of the
     /// last.
-    async fn rate(&self, has_handler: bool, time: Duration) -> Result<f64, Failure> {
+    async fn measure_call_rate(&self, has_handler: bool, time: Duration) -> Result<f64, Failure> {
         let calls = MachineCall {
             machine: MAIN_NAME.to_owned(),
             method: DEPOSIT.trim_start_matches('/').to_owned(),
@@ -201,11 +206,11 @@ impl Sender {
             made += u64::from(CALLS_PER_WRITE);
             pending += u64::from(CALLS_PER_WRITE);
             if pending >= BACKLOG {
-                pending = self.until_pending(BACKLOG / 2, index).await?;
+                pending = self.wait_for_pending_at_most(BACKLOG / 2, index).await?;
                 bar.set_position(started_at.elapsed().as_secs());
             }
         }
-        self.until_pending(0, index).await?;
+        self.wait_for_pending_at_most(0, index).await?;
         let rate = made as f64 / started_at.elapsed().as_secs_f64();
         let applied = self.received().await? - before;
         if applied != made.cast_signed() {
@@ -217,14 +222,14 @@ impl Sender {
     /// Number of calls that `main` has applied.
     async fn received(&self) -> Result<i64, Failure> {
         let read = Call { read: Some((Level::Linearizable, 0)), ..Call::new(GET_TOTALS, &()) };
-        Ok(Totals::decode(self.link.insist(&read).await?.payload).map_err(anyhow::Error::from)?.balance)
+        Ok(Totals::decode(self.link.call_with_retries(&read).await?.payload).map_err(anyhow::Error::from)?.balance)
     }
 
     /// For this long, sends a plain write and one that makes an HTTP call, in turns. Returns the median times from
     /// sending them: until the reply to the former, and until the request of the latter has arrived.
     async fn delays_ms(&self, time: Duration) -> Result<[f64; 2], Failure> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(no_server)?;
-        let url = format!("http://{}/", listener.local_addr().map_err(no_server)?);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(port_failure)?;
+        let url = format!("http://{}/", listener.local_addr().map_err(port_failure)?);
         let request = HttpCall { url, ..HttpCall::default() };
         let (arrived, mut arrivals) = mpsc::channel(1);
         let _server = JoinSet::from_iter([serve(listener, arrived)]);
@@ -239,10 +244,10 @@ impl Sender {
             sleep(PAUSE).await;
             let sent = Instant::now();
             index = self.write(REQUEST, &request).await?;
-            let arrival = timeout(LIMIT, arrivals.recv()).await.ok().flatten();
+            let arrival = timeout(STEP_TIMEOUT, arrivals.recv()).await.ok().flatten();
             times[1].push(milliseconds(arrival.ok_or_else(|| Failure::refused("no HTTP request arrives"))? - sent));
         }
-        self.until_pending(0, index).await?;
+        self.wait_for_pending_at_most(0, index).await?;
         Ok(times.map(median))
     }
 
@@ -261,17 +266,17 @@ impl Sender {
 
     /// Drops the machine, which must still have so many pending calls.
     async fn drop_machine(self, pending: u32) -> Result<(), Failure> {
-        let left = self.until_pending(u64::MAX, 0).await?;
+        let left = self.wait_for_pending_at_most(u64::MAX, 0).await?;
         if left != u64::from(pending) {
             return Err(Failure::refused(format!("of {pending} calls of a dead server, {left} are pending")));
         }
         let request = self.connection.request(DropMachine { name: machine_name(0), force: false });
         let dropped = self.connection.machines().drop(request).await;
-        dropped.map(drop).map_err(|status| Failure::of_status("dropping a machine", &status))
+        dropped.map(drop).map_err(|status| Failure::from_status("dropping a machine", &status))
     }
 }
 
-fn no_server(error: std::io::Error) -> Failure {
+fn port_failure(error: std::io::Error) -> Failure {
     Failure::refused(format!("cannot open a port for HTTP calls: {error}"))
 }
 

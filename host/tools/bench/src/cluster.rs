@@ -32,12 +32,12 @@ use crate::{
 };
 
 /// Time limit for a cluster to elect a leader.
-pub const LEADER_LIMIT: Duration = Duration::from_secs(60);
+pub const ELECTION_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Number of hosts that the settings of an own cluster list. Further ones join it, and cannot be behind proxies.
 pub const LISTED_MAX: usize = 9;
 
 /// Pause between two questions about the leader.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time limit for a host's metrics.
 const METRICS_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a host may take to stop.
@@ -125,13 +125,13 @@ impl Cluster {
         let (ports, network) = site.network(size).await?;
         let (listed, joining) = ports.split_at(size.min(LISTED_MAX));
         let mut local = LocalCluster::prepare(folder.path(), listed)?;
-        local.announce(&network.peers)?;
+        local.set_peer_addresses(&network.peers)?;
         local.program.clone_from(&site.host_binary);
         local.nice = nice;
         local.start()?;
         joining.iter().try_for_each(|ports| local.add_host(*ports))?;
-        local.wait_for_leader(LEADER_LIMIT).await?;
-        let addresses = local.hosts.iter().map(|host| host.client()).collect();
+        local.wait_for_leader(ELECTION_WAIT_MAX).await?;
+        let addresses = local.hosts.iter().map(|host| host.client_address()).collect();
         Ok(Self { addresses, hosts: Hosts::Telegraft(local), _folder: Some(folder), _network: Some(network) })
     }
 
@@ -143,7 +143,7 @@ impl Cluster {
         let addresses = hosts.iter().map(|host| host.address.clone()).collect();
         let mut cluster = Self { addresses, hosts: Hosts::Etcd(hosts), _folder: Some(folder), _network: Some(network) };
         cluster.start()?;
-        cluster.find(true).await?;
+        cluster.find_host(true).await?;
         Ok(cluster)
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     /// Ends a host, and waits for its exit. A host of etcd is always killed.
-    pub async fn end(&mut self, host: usize, how: Loss) -> Result<(), Failure> {
+    pub async fn end_host(&mut self, host: usize, how: Loss) -> Result<(), Failure> {
         match &mut self.hosts {
             Hosts::Given => return Err(Failure::usage("only hosts of --own-cluster can be killed or stopped")),
             Hosts::Telegraft(local) if how == Loss::Stopped => {
@@ -178,11 +178,11 @@ impl Cluster {
     }
 
     /// Fails if a host has exited by itself.
-    pub fn check(&mut self) -> Result<(), Failure> {
+    pub fn check_alive(&mut self) -> Result<(), Failure> {
         let death = match &mut self.hosts {
             Hosts::Given => None,
-            Hosts::Telegraft(local) => local.deaths().into_iter().next().map(|death| death.report),
-            Hosts::Etcd(hosts) => hosts.iter_mut().find_map(EtcdHost::death),
+            Hosts::Telegraft(local) => local.reap_exited_hosts().into_iter().next().map(|death| death.report),
+            Hosts::Etcd(hosts) => hosts.iter_mut().find_map(EtcdHost::exit_report),
         };
         death.map_or(Ok(()), |report| Err(Failure::refused(report)))
     }
@@ -191,8 +191,8 @@ impl Cluster {
     pub fn usage(&self) -> Vec<Option<Usage>> {
         match &self.hosts {
             Hosts::Given => Vec::new(),
-            Hosts::Telegraft(local) => local.hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
-            Hosts::Etcd(hosts) => hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
+            Hosts::Telegraft(local) => local.hosts.iter().map(|host| Usage::of_process(host.pid()?)).collect(),
+            Hosts::Etcd(hosts) => hosts.iter().map(|host| Usage::of_process(host.pid()?)).collect(),
         }
     }
 
@@ -203,7 +203,7 @@ impl Cluster {
     }
 
     /// The sum over all hosts of a metric without labels. It is 0 unless the benchmark has started hosts of Telegraft.
-    pub async fn counted(&self, name: &str) -> Result<u64, Failure> {
+    pub async fn metric_sum(&self, name: &str) -> Result<u64, Failure> {
         let Hosts::Telegraft(local) = &self.hosts else { return Ok(0) };
         let mut sum = 0;
         for address in local.hosts.iter().map(|host| host.settings.http_listen) {
@@ -221,41 +221,41 @@ impl Cluster {
         if to == To::All {
             return Ok(self.addresses.clone());
         }
-        let host = self.find(to == To::Leader).await?;
+        let host = self.find_host(to == To::Leader).await?;
         Ok(vec![self.addresses[host].clone()])
     }
 
     /// The position of the host that leads `main` if `leads` is true, otherwise that of the first follower. In a
     /// cluster that the benchmark has started, this waits for an election. In a given cluster, it fails at once if
     /// there is no such host.
-    pub async fn find(&mut self, leads: bool) -> Result<usize, Failure> {
+    pub async fn find_host(&mut self, leads: bool) -> Result<usize, Failure> {
         let started_at = Instant::now();
         loop {
-            self.check()?;
+            self.check_alive()?;
             for (host, address) in self.addresses.iter().enumerate() {
                 if self.leads(address).await == Some(leads) {
                     return Ok(host);
                 }
             }
-            if self.is_given() || started_at.elapsed() > LEADER_LIMIT {
+            if self.is_given() || started_at.elapsed() > ELECTION_WAIT_MAX {
                 let role = if leads { "the leader" } else { "a follower" };
                 return Err(Failure::refused(format!("none of these hosts is {role}: {}", self.addresses.join(", "))));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Whether the host with this address leads `main`, or etcd's cluster; `None` if it does not answer.
     async fn leads(&self, address: &str) -> Option<bool> {
         if matches!(self.hosts, Hosts::Etcd(_)) {
-            return etcd::leads(&Link::new(address, false, Timeout::default().usual()).ok()?).await;
+            return etcd::leads(&Link::new(address, false, Timeout::default().for_ordinary_call()).ok()?).await;
         }
-        Some(led_by(address).await?.iter().any(|machine| machine == MAIN_NAME))
+        Some(machines_led_by(address).await?.iter().any(|machine| machine == MAIN_NAME))
     }
 }
 
 /// The names of the machines that a host of Telegraft leads; `None` if it does not serve clients.
-pub async fn led_by(address: &str) -> Option<Vec<String>> {
+pub async fn machines_led_by(address: &str) -> Option<Vec<String>> {
     let status = Connection::to(address, Timeout::default()).await.ok()?.status(false).await.ok()?;
     let led = status.machines.into_iter().filter(|machine| machine.role() == Role::Leader);
     status.waiting.is_empty().then(|| led.map(|machine| machine.machine).collect())

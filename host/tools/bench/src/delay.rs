@@ -53,12 +53,12 @@ async fn relay(near: TcpStream, target: String, delay: Duration) -> io::Result<(
     near.set_nodelay(true).and(far.set_nodelay(true))?;
     let (from_near, to_near) = near.into_split();
     let (from_far, to_far) = far.into_split();
-    tokio::try_join!(carry(from_near, to_far, delay), carry(from_far, to_near, delay)).map(drop)
+    tokio::try_join!(copy_with_delay(from_near, to_far, delay), copy_with_delay(from_far, to_near, delay)).map(drop)
 }
 
 /// Copies one direction of a connection. Each piece is written `delay` after it was read. Reading goes on meanwhile, so
 /// the delay adds latency without limiting the throughput.
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
+async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, delay: Duration) -> io::Result<()> {
     let (sent, mut under_way) = mpsc::channel(READS_MAX);
     let read = async move {
         let mut buffer = BytesMut::with_capacity(READ_BYTES);

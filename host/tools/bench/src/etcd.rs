@@ -141,8 +141,8 @@ impl EtcdHost {
     }
 
     /// A report with the end of the host's log, if it has exited by itself.
-    pub fn death(&mut self) -> Option<String> {
-        let status = self.process.ended()?;
+    pub fn exit_report(&mut self) -> Option<String> {
+        let status = self.process.exit_status()?;
         Some(format!("etcd ended ({status}); its log ends:\n  | {}", tail(&self.log).join("\n  | ")))
     }
 

@@ -15,7 +15,7 @@ use telegraft_proto::v1::ModuleInfo;
 use crate::workload::{Api, DEPOSIT, PUT, SEND_MESSAGE};
 
 /// Time limit for all hosts to apply the module's activation.
-const MODULE_LIMIT: Duration = Duration::from_secs(60);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Has all hosts serve a module, and returns it with its service.
 pub async fn install(
@@ -89,10 +89,10 @@ async fn wait_for_module(hosts: &[String], digest: &str, timeout: Timeout) -> Re
             if list(&connection).await?.iter().any(|module| module.active && module.digest == digest) {
                 break;
             }
-            if begin.elapsed() > MODULE_LIMIT {
+            if begin.elapsed() > ACTIVATION_TIMEOUT {
                 return Err(Failure::refused(format!(
                     "{host} has not activated the module within {} s",
-                    MODULE_LIMIT.as_secs()
+                    ACTIVATION_TIMEOUT.as_secs()
                 )));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

@@ -14,18 +14,17 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::{BalanceMachines, ListHosts, cluster_client::ClusterClient};
 
 use crate::{
-    aging,
     cluster::Cluster,
-    many, measure,
+    large_data, many, measure,
     plan::Plan,
     report::{Run, milliseconds, rounded},
     workload::{Api, Data, Workload, machine_name},
 };
 
 /// Time limit for the new host to get its replicas.
-const JOIN_LIMIT: Duration = Duration::from_secs(1_800);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Pause between two questions whether it has them.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Bytes a second below which the hosts count as done with the filling, and the time limit for that.
 const SETTLED_BYTES_MAX: u64 = 1 << 20;
@@ -53,12 +52,12 @@ pub async fn run(
     let hosts = cluster.addresses.len();
     let count = machines as usize;
     many::create(&cluster.addresses, machines, hosts as u32, timeout).await?;
-    aging::fill(&cluster.addresses, megabytes, &|number| machine_name(number % count)).await?;
+    large_data::fill(&cluster.addresses, megabytes, &|number| machine_name(number % count)).await?;
     let workload = Workload::set_up(Api::Stores(count), data, &cluster.addresses).await?;
     until_settled(cluster).await;
     let mut before = Vec::new();
     for _ in 0..rounds {
-        before.push(measure::load(cluster, &workload, plan).await?.named("before the join"));
+        before.push(measure::load(cluster, &workload, plan).await?.with_label("before the join"));
     }
     let connection = Connection::to_any(&cluster.addresses, timeout).await?;
     let is_done = AtomicBool::new(false);
@@ -69,7 +68,7 @@ pub async fn run(
             during.push(
                 measure::load(cluster, &workload, Plan { warmup: Duration::ZERO, ..plan })
                     .await?
-                    .named("during the join"),
+                    .with_label("during the join"),
             );
         }
         Ok(during)
@@ -117,10 +116,11 @@ pub fn p99_ms(runs: &[Run]) -> f64 {
 async fn balance(connection: &Connection, hosts: usize) -> Result<(Duration, u32), Failure> {
     let mut client = ClusterClient::new(connection.channel.clone());
     let started_at = Instant::now();
-    while started_at.elapsed() < JOIN_LIMIT {
-        tokio::time::sleep(POLL).await;
+    while started_at.elapsed() < JOIN_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
         let listed = client.hosts(connection.request(ListHosts {})).await;
-        let listed = listed.map_err(|status| Failure::of_read("listing the hosts", &status))?.into_inner().hosts;
+        let listed =
+            listed.map_err(|status| Failure::from_read_status("listing the hosts", &status))?.into_inner().hosts;
         // A refusal is temporary here: the new host is not connected yet, or a leader has changed.
         if let Some(new) = listed.get(hosts - 1)
             && client
@@ -131,5 +131,5 @@ async fn balance(connection: &Connection, hosts: usize) -> Result<(Duration, u32
             return Ok((started_at.elapsed(), new.replicas));
         }
     }
-    Err(Failure::refused(format!("the new host has not got its replicas within {} s", JOIN_LIMIT.as_secs())))
+    Err(Failure::refused(format!("the new host has not got its replicas within {} s", JOIN_TIMEOUT.as_secs())))
 }

@@ -21,7 +21,6 @@
 
 #![forbid(unsafe_code)]
 
-mod aging;
 mod args;
 mod bank;
 mod calls;
@@ -32,6 +31,7 @@ mod delay;
 mod etcd;
 mod install;
 mod join;
+mod large_data;
 mod link;
 mod live;
 mod load;
@@ -71,7 +71,7 @@ use self::{
     cluster::Cluster,
     compare::Comparison,
     cores::Cores,
-    many::Created,
+    many::CreatedMachines,
     plan::{Plan, name_of},
     report::{Run, merge},
     workload::{Api, Workload},
@@ -89,7 +89,7 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
     let work = async {
         match &args.comparison {
             Some(comparison) => comparison.run(timeout, output).await,
-            None => scenario(args, hosts, timeout, output, &created).await,
+            None => run_scenario(args, hosts, timeout, output, &created).await,
         }
     };
     // Start the hosts on this thread: they are killed when the thread that started them ends.
@@ -109,7 +109,7 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
                 }
                 result.and(dropped)
             }
-            () = stop.wait() => Err(many::left_behind("stopped by a signal while dropping machines")),
+            () = stop.wait() => Err(many::leftover_machines_failure("stopped by a signal while dropping machines")),
         }
     });
     runtime.shutdown_background();
@@ -117,12 +117,12 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
 }
 
 /// Runs a scenario on each of its clusters, and writes the summary and the report.
-async fn scenario(
+async fn run_scenario(
     args: &BenchArgs,
     hosts: &[String],
     timeout: Timeout,
     output: Output,
-    created: &Cell<Option<Created>>,
+    created: &Cell<Option<CreatedMachines>>,
 ) -> Result<(), Failure> {
     let plans = args.plans(timeout)?;
     let module = args.module.as_deref().map(read).transpose()?;
@@ -143,9 +143,9 @@ async fn scenario(
             Some(size) => bench.start(size).await?,
             None => Cluster::given(if args.hosts.is_empty() { hosts } else { &args.hosts }),
         };
-        let measured = bench.on(&mut cluster).await;
+        let measured = bench.run_on_cluster(&mut cluster).await;
         // The death of a host explains other failures.
-        cluster.check().and(measured)?;
+        cluster.check_alive().and(measured)?;
     }
     if !bench.runs.is_empty() {
         stderr_line(report::summary(&bench.runs));
@@ -168,7 +168,7 @@ struct Bench<'a> {
     timeout: Timeout,
     output: Output,
     /// What must be dropped from a given cluster, however the scenario ends.
-    created: &'a Cell<Option<Created>>,
+    created: &'a Cell<Option<CreatedMachines>>,
     runs: Vec<Run>,
     /// Conditions and results that belong to no single run.
     facts: Value,
@@ -189,7 +189,7 @@ impl Bench<'_> {
     }
 
     /// Runs the scenario on one cluster.
-    async fn on(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
+    async fn run_on_cluster(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
         let args = self.args;
         stderr_line(format_args!("setting up the load on {}", counted(cluster.addresses.len() as u64, "host")));
         let (module, api) = install::install(&cluster.addresses, self.module.clone(), args.reuse, self.timeout).await?;
@@ -199,7 +199,7 @@ impl Bench<'_> {
             "module": { "name": module.name, "version": module.version, "digest": module.digest, "reuse": module.reuse },
             "file_system": file_system,
         });
-        if let Some((facts, runs)) = self.with_own_data(cluster, api).await? {
+        if let Some((facts, runs)) = self.run_with_own_data(cluster, api).await? {
             self.print(facts.clone());
             merge(&mut self.facts, facts);
             self.runs.extend(runs);
@@ -249,7 +249,7 @@ impl Bench<'_> {
 
     /// Runs the scenario if it is one that creates its data itself, and returns its results and its runs. Returns
     /// `None` for the other scenarios.
-    async fn with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
+    async fn run_with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
         let args = self.args;
         let plan = self.plans[0];
         let timeout = self.timeout;
@@ -283,10 +283,12 @@ impl Bench<'_> {
                 let scenario = neighbors::NeighborsScenario { greedy, plan, rounds };
                 neighbors::run(cluster, &workload, scenario, timeout).await?
             }
-            Scenario::Snapshot => aging::snapshot(cluster, data, args.megabytes.unwrap_or(1_000), rounds, plan).await?,
+            Scenario::Snapshot => {
+                large_data::snapshot(cluster, data, args.megabytes.unwrap_or(1_000), rounds, plan).await?
+            }
             Scenario::Restart => {
-                let scenario = aging::RestartScenario { api, data, machines: args.machines.unwrap_or(10), rounds };
-                (aging::restart(cluster, scenario, timeout).await?, Vec::new())
+                let scenario = large_data::RestartScenario { api, data, machines: args.machines.unwrap_or(10), rounds };
+                (large_data::restart(cluster, scenario, timeout).await?, Vec::new())
             }
             Scenario::Calls if api != Api::Teller => {
                 return Err(Failure::usage("the scenario calls needs the module of `telegraft module example teller`"));
@@ -295,7 +297,7 @@ impl Bench<'_> {
                 let pending = args.pending.unwrap_or(100_000);
                 calls::run(cluster, calls::CallsScenario { data, pending, plan, rounds }, timeout).await?
             }
-            Scenario::CatchUp => (aging::catch_up(cluster, api, data).await?, Vec::new()),
+            Scenario::CatchUp => (large_data::catch_up(cluster, api, data).await?, Vec::new()),
             _ => return Ok(None),
         }))
     }

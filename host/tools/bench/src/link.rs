@@ -41,7 +41,7 @@ const QUEUE_MAX: usize = 1_024;
 /// Pause after a failure: a client whose calls fail immediately would otherwise spin.
 pub const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
 /// How long a call that must succeed is retried.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -120,11 +120,11 @@ impl Call {
 }
 
 /// A call for a stream, and where its answer goes.
-type Queued = (stream_call::Call, oneshot::Sender<Option<Outcome>>);
+type QueuedCall = (stream_call::Call, oneshot::Sender<Option<Outcome>>);
 
 enum Transport {
     Separate(Mutex<Option<SendRequest<Bytes>>>),
-    Stream(Mutex<Option<mpsc::Sender<Queued>>>),
+    Stream(Mutex<Option<mpsc::Sender<QueuedCall>>>),
 }
 
 /// A connection that many clients share. It connects on first use, and again after a failure.
@@ -161,8 +161,8 @@ impl Link {
     pub async fn call(&self, call: &Call) -> Result<CallReply, Status> {
         let answer = async {
             match &self.transport {
-                Transport::Separate(connection) => self.separately(connection, call).await,
-                Transport::Stream(queue) => self.in_stream(queue, call).await,
+                Transport::Separate(connection) => self.call_unary(connection, call).await,
+                Transport::Stream(queue) => self.call_in_stream(queue, call).await,
             }
         };
         let answer = tokio::time::timeout(Duration::from_millis(self.timeout_ms.into()), answer).await;
@@ -170,16 +170,16 @@ impl Link {
     }
 
     /// Sends a call again and again while the host starts, is overloaded or knows no leader.
-    pub async fn insist(&self, call: &Call) -> Result<CallReply, Failure> {
+    pub async fn call_with_retries(&self, call: &Call) -> Result<CallReply, Failure> {
         let started_at = Instant::now();
         loop {
             match self.call(call).await {
                 Ok(reply) => return Ok(reply),
-                Err(status) if is_transient(&status) && started_at.elapsed() < PATIENCE => {
+                Err(status) if is_transient(&status) && started_at.elapsed() < RETRY_TIMEOUT => {
                     tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
                 }
                 Err(status) => {
-                    return Err(Failure::of_status(&format!("calling {}{}", self.address(), call.path), &status));
+                    return Err(Failure::from_status(&format!("calling {}{}", self.address(), call.path), &status));
                 }
             }
         }
@@ -190,22 +190,22 @@ impl Link {
     }
 
     /// A handle for sending on the link's HTTP/2 connection. Connects if there is no connection, or if it has failed.
-    async fn connected(&self, connection: &Mutex<Option<SendRequest<Bytes>>>) -> Result<SendRequest<Bytes>, Status> {
+    async fn ready_sender(&self, connection: &Mutex<Option<SendRequest<Bytes>>>) -> Result<SendRequest<Bytes>, Status> {
         let mut connection = connection.lock().await;
         if let Some(sender) = connection.clone()
             && let Ok(sender) = sender.ready().await
         {
             return Ok(sender);
         }
-        let socket = Box::pin(open_stream(self.address().to_owned())).await.map_err(broken)?;
+        let socket = Box::pin(open_stream(self.address().to_owned())).await.map_err(connection_failure)?;
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let (sender, driver) = Box::pin(builder.handshake(socket)).await.map_err(broken)?;
+        let (sender, driver) = Box::pin(builder.handshake(socket)).await.map_err(connection_failure)?;
         tokio::spawn(driver);
         Ok(connection.insert(sender).clone())
     }
 
-    fn head(&self, call: &Call) -> Result<http::Request<()>, http::Error> {
+    fn request_head(&self, call: &Call) -> Result<http::Request<()>, http::Error> {
         let mut uri = self.endpoint.uri().clone().into_parts();
         uri.path_and_query = Some(PathAndQuery::from_static(call.path));
         let mut request = http::Request::post(Uri::from_parts(uri)?)
@@ -219,29 +219,32 @@ impl Link {
     }
 
     /// Sends a call as a unary gRPC request of its own.
-    async fn separately(
+    async fn call_unary(
         &self,
         connection: &Mutex<Option<SendRequest<Bytes>>>,
         call: &Call,
     ) -> Result<CallReply, Status> {
-        let head = self.head(call).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let head = self.request_head(call).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let mut message = BytesMut::with_capacity(HEAD_BYTES + call.payload.len());
         message.put_u8(0);
         message.put_u32(call.payload.len() as u32);
         message.put_slice(&call.payload);
-        let (response, mut body) = self.connected(connection).await?.send_request(head, false).map_err(broken)?;
-        body.send_data(message.freeze(), true).map_err(broken)?;
-        let (head, mut body) = response.await.map_err(broken)?.into_parts();
+        let (response, mut body) =
+            self.ready_sender(connection).await?.send_request(head, false).map_err(connection_failure)?;
+        body.send_data(message.freeze(), true).map_err(connection_failure)?;
+        let (head, mut body) = response.await.map_err(connection_failure)?.into_parts();
         let mut reply = Vec::new();
         // The stream's window limits the reply. The connection's is released when the body is dropped.
         while let Some(part) = body.data().await {
-            reply.extend_from_slice(&part.map_err(broken)?);
+            reply.extend_from_slice(&part.map_err(connection_failure)?);
         }
-        let trailers = body.trailers().await.map_err(broken)?;
+        let trailers = body.trailers().await.map_err(connection_failure)?;
         // A failure may consist of headers only.
         let end = trailers.as_ref().unwrap_or(&head.headers);
         if end.get(Status::GRPC_STATUS).is_none_or(|code| code != "0") {
-            return Err(Status::from_header_map(end).unwrap_or_else(|| broken("the reply has no gRPC status")));
+            return Err(
+                Status::from_header_map(end).unwrap_or_else(|| connection_failure("the reply has no gRPC status"))
+            );
         }
         if reply.len() < HEAD_BYTES {
             return Err(Status::internal("the reply has no message"));
@@ -255,14 +258,18 @@ impl Link {
     }
 
     /// Sends a call in the link's stream, which it opens if there is none or it has ended.
-    async fn in_stream(&self, queue: &Mutex<Option<mpsc::Sender<Queued>>>, call: &Call) -> Result<CallReply, Status> {
+    async fn call_in_stream(
+        &self,
+        queue: &Mutex<Option<mpsc::Sender<QueuedCall>>>,
+        call: &Call,
+    ) -> Result<CallReply, Status> {
         let queue = match &mut *queue.lock().await {
             Some(open) if !open.is_closed() => open.clone(),
             closed => closed.insert(Box::pin(self.open_stream()).await?).clone(),
         };
         let (answer, answered) = oneshot::channel();
-        queue.send((call.for_stream(), answer)).await.map_err(broken)?;
-        match answered.await.map_err(broken)? {
+        queue.send((call.for_stream(), answer)).await.map_err(connection_failure)?;
+        match answered.await.map_err(connection_failure)? {
             Some(Outcome::Reply(reply)) => Ok(reply),
             Some(Outcome::Failure(failed)) => {
                 Err(Status::with_details(failed.code.into(), failed.message, failed.details))
@@ -272,8 +279,8 @@ impl Link {
     }
 
     /// Opens a stream, and starts the task that hands out its replies.
-    async fn open_stream(&self) -> Result<mpsc::Sender<Queued>, Status> {
-        let (queue, queued) = mpsc::channel::<Queued>(QUEUE_MAX);
+    async fn open_stream(&self) -> Result<mpsc::Sender<QueuedCall>, Status> {
+        let (queue, queued) = mpsc::channel::<QueuedCall>(QUEUE_MAX);
         // Passes each call's id and reply channel to the task below. It needs no bound of its own, because the host's
         // flow control limits the calls that are sent.
         let (sent, mut newly_sent) = mpsc::unbounded_channel();
@@ -283,7 +290,7 @@ impl Link {
             id += 1;
             sent.send((id, answer)).ok().map(|()| StreamCall { id, timeout_ms, call: Some(call) })
         });
-        let channel = open_channel(self.endpoint.clone(), PATIENCE).await.map_err(broken)?;
+        let channel = open_channel(self.endpoint.clone(), RETRY_TIMEOUT).await.map_err(connection_failure)?;
         let mut replies = TelegraftClient::new(channel).client_stream(token::request(calls)).await?.into_inner();
         tokio::spawn(async move {
             let mut waiting = HashMap::new();
@@ -299,7 +306,7 @@ impl Link {
     }
 }
 
-fn broken(error: impl Display) -> Status {
+fn connection_failure(error: impl Display) -> Status {
     Status::unavailable(format!("the connection failed: {error}"))
 }
 

@@ -49,7 +49,7 @@ const BEND: f64 = 3.0;
 const PER_CONNECTION: usize = 100;
 const CONCURRENCY: usize = 16;
 /// Time limit for a write to reach all readers.
-const DELIVERY_LIMIT: Duration = Duration::from_secs(60);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before the memory is read. Hosts keep a result for up to two seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
@@ -80,11 +80,12 @@ impl Point {
     ) -> Result<Self, Failure> {
         let hosts = &cluster.addresses;
         let rate = rounded(pause.as_secs_f64().recip(), 1);
-        let (events, _) = deliver(chat, hosts, watch(chat, hosts, 0, timeout).await?, pause, plan).await?;
-        let streams = watch(chat, hosts, 1, timeout).await?;
-        let runs_before = cluster.counted(RUNS).await?;
-        let (live, writes) = deliver(chat, hosts, streams, pause, plan).await?;
-        let reruns = rounded((cluster.counted(RUNS).await? - runs_before) as f64 / writes as f64, 1);
+        let (events, _) =
+            measure_delivery(chat, hosts, open_streams(chat, hosts, 0, timeout).await?, pause, plan).await?;
+        let streams = open_streams(chat, hosts, 1, timeout).await?;
+        let runs_before = cluster.metric_sum(RUNS).await?;
+        let (live, writes) = measure_delivery(chat, hosts, streams, pause, plan).await?;
+        let reruns = rounded((cluster.metric_sum(RUNS).await? - runs_before) as f64 / writes as f64, 1);
         stderr_line(format_args!(
             "at {rate} a second, a write reached its last reader in {} ms (p99), with {reruns} reruns; as an event in {} ms",
             live[1], events[1]
@@ -126,7 +127,7 @@ pub async fn run(
             .ok_or_else(|| Failure::refused("cannot read a host's memory from /proc"))
     };
     let before = memory(cluster).await?;
-    let idle = watch(&chat, &hosts[..1], IDLE_READS, timeout).await?;
+    let idle = open_streams(&chat, &hosts[..1], IDLE_READS, timeout).await?;
     let memory_mb = memory(cluster).await?.saturating_sub(before);
     let idle_reads = idle.len() * IDLE_READS as usize;
     drop(idle);
@@ -152,7 +153,7 @@ pub async fn run(
     let mut runs = Vec::new();
     // Without, with, with, without: the growing database slows both alike.
     for is_watched in [false, true, true, false] {
-        let streams = if is_watched { watch(&chat, &hosts, 1, timeout).await? } else { Vec::new() };
+        let streams = if is_watched { open_streams(&chat, &hosts, 1, timeout).await? } else { Vec::new() };
         let _readers: JoinSet<usize> = streams.into_iter().map(|indexes| indexes.count()).collect();
         let run = measure::load(cluster, &chat, plan).await?;
         rates[usize::from(is_watched)] += run.figure("operations_per_second").unwrap_or(0.0) / 2.0;
@@ -171,7 +172,12 @@ pub async fn run(
 }
 
 /// Gives each user a stream with so many live reads, or with events if that is 0. Waits for its first message.
-async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) -> Result<Vec<Indexes>, Failure> {
+async fn open_streams(
+    chat: &Workload,
+    hosts: &[String],
+    reads: u32,
+    timeout: Timeout,
+) -> Result<Vec<Indexes>, Failure> {
     let users = chat.data.users;
     let addresses = hosts.iter().cycle().take(users.div_ceil(PER_CONNECTION).max(hosts.len()));
     let connections =
@@ -210,12 +216,12 @@ async fn watch(chat: &Workload, hosts: &[String], reads: u32, timeout: Timeout) 
         Ok(indexes)
     };
     let opened = stream::iter(0..users).map(open).buffered(CONCURRENCY).try_collect().await;
-    opened.map_err(|status: tonic::Status| Failure::of_read("subscribing", &status))
+    opened.map_err(|status: tonic::Status| Failure::from_read_status("subscribing", &status))
 }
 
 /// Writes to all chats at a steady rate. Returns the median and the p99 of the time until the last member has a
 /// message, in milliseconds, and the number of writes.
-async fn deliver(
+async fn measure_delivery(
     chat: &Arc<Workload>,
     hosts: &[String],
     streams: Vec<Indexes>,
@@ -229,7 +235,7 @@ async fn deliver(
         indexes.map(move |index| sender.send((user, index, Instant::now()))).count()
     };
     let _readers: JoinSet<usize> = streams.into_iter().enumerate().map(read).collect();
-    let links = Arc::new(Link::to_each(hosts, false, DELIVERY_LIMIT)?);
+    let links = Arc::new(Link::to_each(hosts, false, DELIVERY_TIMEOUT)?);
     let mut pace = tokio::time::interval(pause);
     let count = plan.measured.div_duration_f64(pace.period()).ceil() as usize;
     let mut writes = JoinSet::new();
@@ -247,11 +253,11 @@ async fn deliver(
     let mut arrived = vec![Vec::<(u64, Instant)>::new(); users];
     let mut times = Vec::new();
     for write in writes.join_all().await {
-        let (first, index, sent) = write.map_err(|status| Failure::of_status("writing", &status))?;
+        let (first, index, sent) = write.map_err(|status| Failure::from_status("writing", &status))?;
         let mut last = sent;
         for member in (first..users).step_by(chats) {
             while arrived[member].last().is_none_or(|(newest, _)| *newest < index) {
-                let next = tokio::time::timeout(DELIVERY_LIMIT, arrivals.recv()).await.ok().flatten();
+                let next = tokio::time::timeout(DELIVERY_TIMEOUT, arrivals.recv()).await.ok().flatten();
                 let (user, index, at) = next.ok_or_else(|| Failure::refused("a message did not reach all members"))?;
                 arrived[user].push((index, at));
             }

@@ -31,7 +31,7 @@ const UNANSWERED_MAX: usize = 10_000;
 const RAMP_FAILURES_MAX: u64 = 100;
 
 /// What the clients of a load share.
-struct Shared {
+struct LoadState {
     plan: Plan,
     workload: Arc<Workload>,
     /// The connections. Neighbors go to different hosts.
@@ -43,12 +43,12 @@ struct Shared {
     users: AtomicUsize,
     /// The earliest time for the next call of a throttled ramp.
     next_call: Mutex<Instant>,
-    begin: Instant,
+    started_at: Instant,
     /// No call begins after this time.
-    end: Instant,
+    ends_at: Instant,
 }
 
-impl Shared {
+impl LoadState {
     fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock()
     }
@@ -60,21 +60,21 @@ impl Shared {
 
     /// Waits until the ramp's rate allows another call. Returns `false` if the ramp ends before that.
     async fn throttle(&self) -> bool {
-        let Some(rate) = self.plan.rate() else { return Instant::now() < self.end };
+        let Some(rate) = self.plan.rate() else { return Instant::now() < self.ends_at };
         let at = {
             let mut next = self.next_call.lock();
             let at = Instant::now().max(*next);
             *next = at + Duration::from_secs(1) / rate;
             at
         };
-        sleep_until(at.min(self.end).into()).await;
-        at < self.end
+        sleep_until(at.min(self.ends_at).into()).await;
+        at < self.ends_at
     }
 }
 
 /// A running load. Dropping it ends its clients.
 pub struct Load {
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     tasks: JoinSet<()>,
 }
 
@@ -91,7 +91,17 @@ impl Load {
         let next_call = Mutex::new(begin);
         let end = begin + plan.warmup + plan.measured;
         let pauses = links.iter().map(|_| Mutex::new(begin)).collect();
-        let shared = Arc::new(Shared { plan, workload, links, pauses, tally, users, next_call, begin, end });
+        let shared = Arc::new(LoadState {
+            plan,
+            workload,
+            links,
+            pauses,
+            tally,
+            users,
+            next_call,
+            started_at: begin,
+            ends_at: end,
+        });
         let clients = (0..plan.clients).map(|number| Client::new(&shared, number));
         let tasks = match plan.pace {
             Pace::Closed => clients.map(Client::closed_loop).collect(),
@@ -120,16 +130,16 @@ impl Load {
     pub async fn finish(&mut self) {
         while let Some(ended) = self.tasks.join_next().await {
             if ended.is_err() {
-                self.tally().failed("CLIENT_DIED");
+                self.tally().record_failure("CLIENT_DIED");
             }
         }
     }
 }
 
 /// Begins calls at a fixed rate. A latency counts from the time at which the call was due, so it includes every delay.
-async fn open_loop(shared: Arc<Shared>, rate: u32) {
+async fn open_loop(shared: Arc<LoadState>, rate: u32) {
     let (due, mut dues) = mpsc::channel(UNANSWERED_MAX);
-    let Shared { begin, end, .. } = *shared;
+    let LoadState { started_at: begin, ends_at: end, .. } = *shared;
     // An overload needs no exact times, and a wake-up for each call would take the cores from the hosts.
     let sleep_min = Duration::from_millis(matches!(shared.plan.pace, Pace::Overload { .. }).into());
     // A thread of its own keeps the schedule: the runtime's timers have a resolution of a millisecond, which would be
@@ -147,12 +157,12 @@ async fn open_loop(shared: Arc<Shared>, rate: u32) {
     while let Some((number, at)) = dues.recv().await {
         while calls.try_join_next().is_some() {}
         if at < *shared.pause(number % shared.plan.clients) {
-            shared.tally().failed("HELD_BACK");
+            shared.tally().record_failure("HELD_BACK");
         } else if calls.len() < UNANSWERED_MAX {
             let mut client = Client::new(&shared, number % shared.plan.clients);
             calls.spawn(async move { client.read_or_write(at).await });
         } else {
-            shared.tally().failed("NOT_SENT");
+            shared.tally().record_failure("NOT_SENT");
         }
     }
     calls.join_all().await;
@@ -161,7 +171,7 @@ async fn open_loop(shared: Arc<Shared>, rate: u32) {
 
 /// One client of the load.
 struct Client {
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     number: usize,
     /// Position of the connection in use. It advances before each retry.
     link: usize,
@@ -172,7 +182,7 @@ struct Client {
 }
 
 impl Client {
-    fn new(shared: &Arc<Shared>, number: usize) -> Self {
+    fn new(shared: &Arc<LoadState>, number: usize) -> Self {
         let session = shared.plan.sessions.then(|| (unique_name().into(), 0));
         let index = shared.workload.index;
         Self { shared: shared.clone(), number, link: number, session, written: Bytes::new(), index }
@@ -181,7 +191,7 @@ impl Client {
     async fn closed_loop(mut self) {
         loop {
             let now = Instant::now();
-            if now >= self.shared.end {
+            if now >= self.shared.ends_at {
                 break;
             }
             self.read_or_write(now).await;
@@ -189,7 +199,7 @@ impl Client {
     }
 
     async fn read_or_write(&mut self, started_at: Instant) {
-        let Shared { plan, workload, .. } = &*self.shared;
+        let LoadState { plan, workload, .. } = &*self.shared;
         let call = if rand::random_range(0..100) < plan.reads_percent {
             workload.read(self.number, (plan.consistency, self.index), &self.written)
         } else {
@@ -201,9 +211,9 @@ impl Client {
     /// Again and again, on any host: reads the messages of any user, and writes to one of that user's chats.
     async fn ramp(mut self) {
         let shared = self.shared.clone();
-        let Shared { plan, workload, .. } = &*shared;
+        let LoadState { plan, workload, .. } = &*shared;
         let delay = plan.measured.mul_f64(self.number as f64 / plan.clients as f64);
-        sleep_until((shared.begin + plan.warmup + delay).into()).await;
+        sleep_until((shared.started_at + plan.warmup + delay).into()).await;
         shared.users.fetch_add(1, Relaxed);
         while shared.throttle().await {
             let [link, user, chat] = [shared.links.len(), workload.data.users, workload.data.chats_per_user]
@@ -227,13 +237,13 @@ impl Client {
         }
         loop {
             let outcome = shared.links[self.link % shared.links.len()].call(&call).await;
-            shared.workload.note(&call, outcome.as_ref().ok().map(|reply| &*reply.payload));
+            shared.workload.record_reply(&call, outcome.as_ref().ok().map(|reply| &*reply.payload));
             let status = match outcome {
                 Ok(reply) => {
                     let mut tally = shared.tally();
                     let now = Instant::now();
-                    tally.answered(is_read, started_at, now);
-                    tally.under_load += u64::from(now < shared.end);
+                    tally.record_answer(is_read, started_at, now);
+                    tally.under_load += u64::from(now < shared.ends_at);
                     if !is_read {
                         self.written = reply.payload;
                         self.index = reply.index;
@@ -242,8 +252,8 @@ impl Client {
                 }
                 Err(status) => status,
             };
-            shared.tally().failed(status_name(&status));
-            shared.tally().failed_because(status.message());
+            shared.tally().record_failure(status_name(&status));
+            shared.tally().record_failure_reason(status.message());
             if let Pace::Overload { pauses, .. } = shared.plan.pace {
                 if pauses && let Some(pause) = status.get_details_retry_info().and_then(|info| info.retry_delay) {
                     *shared.pause(self.link) = Instant::now() + pause.min(shared.plan.timeout);
@@ -251,7 +261,7 @@ impl Client {
                 return;
             }
             sleep(PAUSE_AFTER_FAILURE).await;
-            if shared.plan.loss.is_none() || !is_transient(&status) || Instant::now() >= shared.end {
+            if shared.plan.loss.is_none() || !is_transient(&status) || Instant::now() >= shared.ends_at {
                 return;
             }
             self.link += 1;

@@ -27,7 +27,7 @@ use telegraft_proto::v1::{
 use tonic::Code;
 
 use crate::{
-    cluster::{Cluster, LEADER_LIMIT, led_by},
+    cluster::{Cluster, ELECTION_WAIT_MAX, machines_led_by},
     link::Link,
     measure,
     plan::{Loss, Plan},
@@ -39,7 +39,7 @@ use crate::{
 /// Number of machines that are being created at the same time.
 const CREATORS: usize = 32;
 /// Time limit for the creation of one machine.
-const CREATION_LIMIT: Duration = Duration::from_secs(60);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the comparison of replicas to make progress.
 const COMPARING_TIME: Duration = Duration::from_secs(15);
 /// Time after which hosts have closed idle databases and freed their memory.
@@ -57,12 +57,12 @@ const APPLIED_POLL: Duration = Duration::from_millis(250);
 const ROUNDS: u32 = 2;
 
 /// The scenario's machines on a given cluster.
-pub struct Created {
+pub struct CreatedMachines {
     connection: Connection,
     count: u32,
 }
 
-impl Created {
+impl CreatedMachines {
     /// Drops those that exist. A creation that was interrupted may still complete afterwards; the next run then says
     /// so.
     pub async fn drop_all(self) -> Result<(), Failure> {
@@ -72,13 +72,14 @@ impl Created {
         let drop_one = async |name| {
             let dropped = connection
                 .machines()
-                .drop(connection.request_within(DropMachine { name, force: false }, CREATION_LIMIT))
+                .drop(connection.request_within(DropMachine { name, force: false }, CREATION_TIMEOUT))
                 .await;
             bar.inc(1);
             match dropped {
-                Err(status) if status.code() != Code::NotFound => {
-                    Err(left_behind(&format!("cannot drop the benchmark's machines: {}", status.message())))
-                }
+                Err(status) if status.code() != Code::NotFound => Err(leftover_machines_failure(&format!(
+                    "cannot drop the benchmark's machines: {}",
+                    status.message()
+                ))),
                 _ => Ok(()),
             }
         };
@@ -89,7 +90,7 @@ impl Created {
 }
 
 /// An error that says how to find the machines that a run has left.
-pub fn left_behind(what: &str) -> Failure {
+pub fn leftover_machines_failure(what: &str) -> Failure {
     Failure::refused(format!(
         "{what}. If an interrupted run has left machines, drop them: `telegraft machine list {MACHINES_PREFIX}` lists them"
     ))
@@ -102,7 +103,7 @@ pub async fn run(
     count: u32,
     plan: Plan,
     timeout: Timeout,
-    created: &Cell<Option<Created>>,
+    created: &Cell<Option<CreatedMachines>>,
 ) -> Result<(Value, Vec<Run>), Failure> {
     // The limit counts `main` too.
     let count = count.min(MACHINES_MAX as u32 - 1);
@@ -110,13 +111,13 @@ pub async fn run(
         return create_and_measure(cluster, count, plan, timeout).await;
     }
     let connection = Connection::to_any(&cluster.addresses, timeout).await?;
-    if let Some(found) = machines::all(&connection, MACHINES_PREFIX).await?.first() {
-        return Err(left_behind(&format!(
+    if let Some(found) = machines::local_list(&connection, MACHINES_PREFIX).await?.first() {
+        return Err(leftover_machines_failure(&format!(
             "the scenario many names its machines {MACHINES_PREFIX}N, and the cluster has the machine {}",
             found.name
         )));
     }
-    created.set(Some(Created { connection, count }));
+    created.set(Some(CreatedMachines { connection, count }));
     create_and_measure(cluster, count, plan, timeout).await
 }
 
@@ -137,17 +138,17 @@ async fn create_and_measure(
         merge(&mut results, measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?);
     }
     let active = ACTIVE_MAX.min(count as usize);
-    let (figures, runs) = write(cluster, active, plan).await?;
+    let (figures, runs) = measure_writes(cluster, active, plan).await?;
     merge(&mut results, figures);
     if cluster.is_given() {
         return Ok((results, runs));
     }
     let killed = if cluster.addresses.len() > 1 {
-        let (killed, figures) = fail_over(cluster, active).await?;
+        let (killed, figures) = measure_failover(cluster, active).await?;
         merge(&mut results, figures);
         killed
     } else {
-        cluster.end(0, Loss::Killed).await.map(|()| 0)?
+        cluster.end_host(0, Loss::Killed).await.map(|()| 0)?
     };
     let ready = start_again(cluster, killed).await?;
     stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
@@ -156,10 +157,10 @@ async fn create_and_measure(
 }
 
 /// Measures the writes to one, to a few and to all `active` machines, in turns.
-async fn write(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Value, Vec<Run>), Failure> {
+async fn measure_writes(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Value, Vec<Run>), Failure> {
     let mut rates = BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0)));
     let mut runs = Vec::new();
-    let opened = open(&cluster.addresses, active).await?;
+    let opened = measure_opening(&cluster.addresses, active).await?;
     stderr_line(format_args!("all hosts had applied a first write to {active} idle machines after {opened:.1?}"));
     for _ in 0..ROUNDS {
         for (spread, rate) in &mut rates {
@@ -195,7 +196,7 @@ async fn until_compared(address: &str) {
 }
 
 /// Writes to so many machines. Returns how long it took until all hosts had opened them.
-async fn open(addresses: &[String], count: usize) -> Result<Duration, Failure> {
+async fn measure_opening(addresses: &[String], count: usize) -> Result<Duration, Failure> {
     let started_at = Instant::now();
     Workload::set_up(Api::Machines(count), Data::default(), addresses).await?;
     until_applied(addresses).await.map(|()| started_at.elapsed())
@@ -204,7 +205,7 @@ async fn open(addresses: &[String], count: usize) -> Result<Duration, Failure> {
 /// Waits until the hosts have applied and committed all entries. A write is answered before its followers have, and
 /// their work would count in the next run.
 async fn until_applied(addresses: &[String]) -> Result<(), Failure> {
-    let deadline = Instant::now() + CREATION_LIMIT;
+    let deadline = Instant::now() + CREATION_TIMEOUT;
     for address in addresses {
         let connection = Connection::to_any(std::slice::from_ref(address), Timeout::default()).await?;
         // Later entries do not count: thousands of machines may have checkpoints all the time.
@@ -219,14 +220,14 @@ async fn until_applied(addresses: &[String]) -> Result<(), Failure> {
 }
 
 async fn status(connection: &Connection) -> Result<HostStatus, Failure> {
-    connection.status(false).await.map_err(|status| Failure::of_read("asking for a host's status", &status))
+    connection.status(false).await.map_err(|status| Failure::from_read_status("asking for a host's status", &status))
 }
 
 /// Has a host lead half of these machines, or somewhat more: it soon hands some back.
 async fn lead_half(address: &String, names: &[String]) -> Result<(), Failure> {
     let connection = Connection::to_any(std::slice::from_ref(address), Timeout::default()).await?;
     let to = status(&connection).await?.host_id;
-    let led = led_by(address).await.unwrap_or_default();
+    let led = machines_led_by(address).await.unwrap_or_default();
     let (own, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| led.contains(name));
     let transfers = others.into_iter().take((names.len() * LED_PERCENT / 100).saturating_sub(own.len())).map(|name| {
         let request = connection.request(TransferLeadership { machine: name.clone(), to });
@@ -240,22 +241,24 @@ async fn lead_half(address: &String, names: &[String]) -> Result<(), Failure> {
 
 /// Writes to all active machines at once, kills a host that leads half of them, and writes to all again. Returns that
 /// host, and the results.
-async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value), Failure> {
+async fn measure_failover(cluster: &mut Cluster, active: usize) -> Result<(usize, Value), Failure> {
     let names: Vec<String> = (0..active).map(machine_name).collect();
     let host = cluster.addresses.len() - 1;
-    let mut links = Link::to_each(&cluster.addresses, false, LEADER_LIMIT)?;
+    let mut links = Link::to_each(&cluster.addresses, false, ELECTION_WAIT_MAX)?;
     links.remove(host);
     let write_to_all = async || {
         let machines = (0..active).zip(links.iter().cycle());
-        try_join_all(machines.map(async |(machine, link)| link.insist(&write_to_machine(machine)).await)).await
+        try_join_all(machines.map(async |(machine, link)| link.call_with_retries(&write_to_machine(machine)).await))
+            .await
     };
     let started_at = Instant::now();
     write_to_all().await?;
     let before = started_at.elapsed();
     lead_half(&cluster.addresses[host], &names).await?;
-    let led = led_by(&cluster.addresses[host]).await.iter().flatten().filter(|name| names.contains(name)).count();
+    let led =
+        machines_led_by(&cluster.addresses[host]).await.iter().flatten().filter(|name| names.contains(name)).count();
     let killed_at = Instant::now();
-    cluster.end(host, Loss::Killed).await?;
+    cluster.end_host(host, Loss::Killed).await?;
     write_to_all().await?;
     let after = killed_at.elapsed();
     stderr_line(format_args!(
@@ -289,8 +292,8 @@ pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Ti
                 from: "main".to_owned(),
                 own_module: false,
             };
-            let created = connection.machines().create(connection.request_within(message, CREATION_LIMIT)).await;
-            created.map_err(|status| Failure::of_status("creating a machine", &status))?;
+            let created = connection.machines().create(connection.request_within(message, CREATION_TIMEOUT)).await;
+            created.map_err(|status| Failure::from_status("creating a machine", &status))?;
             bar.inc(1);
         }
     };
@@ -307,5 +310,5 @@ async fn start_again(cluster: &mut Cluster, host: usize) -> Result<Duration, Fai
 
 /// Waits until a host has answered a write to one of the machines.
 async fn until_served(address: &str) -> Result<(), Failure> {
-    Link::new(address, false, measure::PROBE_TIMEOUT)?.insist(&write_to_machine(0)).await.map(drop)
+    Link::new(address, false, measure::PROBE_TIMEOUT)?.call_with_retries(&write_to_machine(0)).await.map(drop)
 }

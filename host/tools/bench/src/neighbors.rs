@@ -63,7 +63,7 @@ pub async fn run(
             .machines()
             .create(create)
             .await
-            .map_err(|status| Failure::of_status("creating a machine", &status))?;
+            .map_err(|status| Failure::from_status("creating a machine", &status))?;
         connection.machine = name;
         activate(&connection, &upload(&connection, greedy.clone(), false).await?.digest, false).await?;
     }
@@ -72,9 +72,10 @@ pub async fn run(
     for count in (0..rounds).flat_map(|_| 0..=NEIGHBORS) {
         let is_over = AtomicBool::new(false);
         let load = async { measure::load(cluster, workload, plan).await.inspect(|_| is_over.store(true, Relaxed)) };
-        let callers = (0..count * CALLS).map(|caller| burn(&link, machine_name(caller / CALLS), &is_over));
+        let callers =
+            (0..count * CALLS).map(|caller| call_greedy_machine(&link, machine_name(caller / CALLS), &is_over));
         let (run, _) = tokio::try_join!(load, try_join_all(callers))?;
-        runs.push(run.named(&format!("{count} greedy")));
+        runs.push(run.with_label(&format!("{count} greedy")));
     }
     let medians = |figure| {
         let beside = |count| {
@@ -91,12 +92,12 @@ pub async fn run(
 }
 
 /// Calls a greedy machine again and again.
-async fn burn(link: &Link, machine: String, is_over: &AtomicBool) -> Result<(), Failure> {
+async fn call_greedy_machine(link: &Link, machine: String, is_over: &AtomicBool) -> Result<(), Failure> {
     let call = Call { machine, ..Call::new(ATTACK, &()) };
     while !is_over.load(Relaxed) {
         match link.call(&call).await {
             Err(status) if matches!(status.code(), Code::Aborted | Code::Unavailable | Code::ResourceExhausted) => {}
-            Err(status) => return Err(Failure::of_status("calling a greedy machine", &status)),
+            Err(status) => return Err(Failure::from_status("calling a greedy machine", &status)),
             Ok(_) => return Err(Failure::usage("the module of --greedy has not used all its fuel")),
         }
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use telegraft_cli_base::{failure::Failure, output::grouped, streams::stderr_line};
+use telegraft_cli_base::{failure::Failure, output::format_count, streams::stderr_line};
 
 use crate::{
     cluster::Cluster,
@@ -46,7 +46,7 @@ async fn round(
     done: impl Fn(&Run),
 ) -> Result<Vec<Run>, Failure> {
     let mut first = measure::load(cluster, workload, closed).await?;
-    add_share(&mut first);
+    add_client_cpu_share(&mut first);
     let cost = first.figure(HOSTS_CPU);
     let capacity = first.figure(GOODPUT).unwrap_or_default();
     done(&first);
@@ -59,7 +59,7 @@ async fn round(
         let mut run =
             measure::load(cluster, workload, Plan { pace: Pace::Overload { rate, pauses }, ..closed }).await?;
         let goodput = run.figure(GOODPUT).unwrap_or_default();
-        let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), name(times, pauses));
+        let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), overload_name(times, pauses));
         run.figures["run"] = json!(name);
         run.figures["times_capacity"] = json!(times);
         run.figures["clients_pause"] = json!(pauses);
@@ -67,33 +67,34 @@ async fn round(
         let efficiency = cost.zip(run.figure(HOSTS_CPU)).filter(|(_, now)| *now > 0.0);
         run.figures["goodput_per_host_cpu_percent"] =
             json!(efficiency.map(|(cost, now)| rounded(100.0 * cost / now, 1)));
-        add_share(&mut run);
+        add_client_cpu_share(&mut run);
         done(&run);
         runs.push(run);
     }
     Ok(runs)
 }
 
-fn name(times: u32, pauses: bool) -> String {
+fn overload_name(times: u32, pauses: bool) -> String {
     format!("{times}x, {}", if pauses { "clients pause" } else { "clients insist" })
 }
 
 /// The median goodput of each load, and its share of the peak: the highest of these medians.
 fn results(runs: &[Run]) -> Value {
-    let names = ["capacity".to_owned()].into_iter().chain(OVERLOADS.map(|(times, pauses)| name(times, pauses)));
+    let names =
+        ["capacity".to_owned()].into_iter().chain(OVERLOADS.map(|(times, pauses)| overload_name(times, pauses)));
     let of_load = |load| runs.iter().skip(load).step_by(1 + OVERLOADS.len()).filter_map(|run| run.figure(GOODPUT));
     let medians: Vec<_> = names.enumerate().map(|(load, name)| (name, median(of_load(load).collect()))).collect();
     let peak = medians.iter().map(|(_, goodput)| *goodput).fold(0.0, f64::max);
     let loads = medians.into_iter().map(|(load, goodput)| {
         let percent = rounded(100.0 * goodput / peak, 1);
-        stderr_line(format_args!("{load}: {} calls a second, {percent:.0}% of the peak", grouped(goodput as u64)));
+        stderr_line(format_args!("{load}: {} calls a second, {percent:.0}% of the peak", format_count(goodput as u64)));
         json!({ "load": load, "goodput_per_second": goodput, "percent_of_peak": percent })
     });
     json!({ "peak_per_second": peak, "loads": loads.collect::<Vec<_>>() })
 }
 
 /// Adds the clients' share of the CPU time that they and the hosts have used, if both are known.
-fn add_share(run: &mut Run) {
+fn add_client_cpu_share(run: &mut Run) {
     let both = run.figure("client_cpu_us_per_operation").zip(run.figure(HOSTS_CPU));
     let share = both.filter(|(_, hosts)| *hosts > 0.0).map(|(clients, hosts)| 100.0 * clients / (clients + hosts));
     run.figures["client_cpu_share_percent"] = json!(share.map(|share| rounded(share, 1)));

@@ -18,18 +18,18 @@ use crate::{
     cluster::Site,
     plan::Plan,
     postgres::{Postgres, Process, Programs},
-    processes::between,
+    processes::usage_between,
     progress::progress,
     report::{self, merge},
     tally::Tally,
 };
 
 /// Time limit for all clients to connect.
-const CONNECT_LIMIT: Duration = Duration::from_secs(120);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Size of about four lines of pgbench's log. A connection's first call is slow, because it compiles the function.
 const FIRST_CALLS_BYTES: u64 = 128;
 /// Pause between two looks at pgbench and the servers.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How the names of pgbench's logs begin. Each of its threads writes one.
 const LOG_PREFIX: &str = "calls";
 /// The end of both scripts.
@@ -85,7 +85,7 @@ impl StoredBank {
              --file=deposit.sql@{} --file=read.sql@{}",
             plan.clients,
             self.threads,
-            (CONNECT_LIMIT + plan.warmup + plan.measured).as_secs(),
+            (CONNECT_TIMEOUT + plan.warmup + plan.measured).as_secs(),
             100 - plan.reads_percent,
             plan.reads_percent,
         );
@@ -109,8 +109,8 @@ impl StoredBank {
         let calls = log.tally.all().len();
         let seconds = end.saturating_sub(begin).as_secs_f64();
         let mut figures = json!({ "clients": plan.clients });
-        merge(&mut figures, report::answers(&log.tally, seconds));
-        merge(&mut figures, report::costs(&between(&before, &after), None, calls, seconds));
+        merge(&mut figures, report::client_figures(&log.tally, seconds));
+        merge(&mut figures, report::costs(&usage_between(&before, &after), None, calls, seconds));
         Ok(figures)
     }
 
@@ -122,9 +122,9 @@ impl StoredBank {
             if bytes >= FIRST_CALLS_BYTES * clients as u64 {
                 return Ok(());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(Failure::refused(format!("PostgreSQL answered hardly any calls within {} s", CONNECT_LIMIT.as_secs())))
+        Err(Failure::refused(format!("PostgreSQL answered hardly any calls within {} s", CONNECT_TIMEOUT.as_secs())))
     }
 
     /// Shows the progress for some time. Fails as soon as pgbench or a server does.
@@ -136,7 +136,7 @@ impl StoredBank {
             self.postgres.check()?;
             pgbench.has_ended()?;
             bar.set_position(started_at.elapsed().as_secs());
-            tokio::time::sleep_until(until.min(Instant::now() + POLL).into()).await;
+            tokio::time::sleep_until(until.min(Instant::now() + POLL_INTERVAL).into()).await;
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl Log {
         self.deposits += u64::from(!is_read);
         if self.measured.contains(&ended) {
             let now = Instant::now();
-            self.tally.answered(is_read, now, now + latency);
+            self.tally.record_answer(is_read, now, now + latency);
         }
         Some(())
     }

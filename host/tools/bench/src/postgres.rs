@@ -30,9 +30,9 @@ use crate::{cluster::Site, processes::Usage, workload::unique_name};
 /// The user and the group `nobody`, as which PostgreSQL runs if the benchmark runs as root, which PostgreSQL refuses.
 const NOBODY: u32 = 65_534;
 /// Pause between two looks at a process or a server.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for a server to start, or for a standby to catch up.
-const READY_LIMIT: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The settings of all servers. `fsync` and `synchronous_commit` are on by default.
 const SETTINGS: [&str; 7] = [
     "listen_addresses=127.0.0.1",
@@ -108,7 +108,7 @@ impl Process {
     /// Waits for its end, and returns its output.
     pub async fn output(mut self) -> Result<String, Failure> {
         while !self.has_ended()? {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(fs::read_to_string(&self.log).map_err(anyhow::Error::from)?)
     }
@@ -197,12 +197,12 @@ impl Postgres {
             self.check()?;
             match self.psql(&["--command", READY]).await {
                 Ok(ready) if ready.trim() == standbys => return Ok(()),
-                _ if started_at.elapsed() < READY_LIMIT => tokio::time::sleep(POLL).await,
+                _ if started_at.elapsed() < READY_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
                 answer => {
                     return Err(Failure::refused(format!(
                         "only {} of {standbys} standbys of PostgreSQL caught up within {} s",
                         answer?.trim(),
-                        READY_LIMIT.as_secs()
+                        READY_TIMEOUT.as_secs()
                     )));
                 }
             }

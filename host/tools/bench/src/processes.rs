@@ -23,28 +23,28 @@ pub struct Usage {
 
 impl Usage {
     /// What a process has used since its start. `None` if it has ended, or if the system has no /proc.
-    pub fn of(pid: u32) -> Option<Self> {
+    pub fn of_process(pid: u32) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
         let status = read("status")?;
         let megabytes = |name| Some(field(&status, name)? * 1024 / 1_000_000);
         Some(Self {
-            cpu_seconds: cpu_time(&read("stat")?, OWN)?,
+            cpu_seconds: cpu_time(&read("stat")?, OWN_TIME_FIELDS)?,
             disk_bytes: read("io").and_then(|io| field(&io, "write_bytes:")),
             memory_mb: megabytes("VmRSS:")?,
             own_memory_mb: megabytes("RssAnon:").or_else(|| megabytes("VmRSS:"))?,
         })
     }
 
-    /// The CPU time of a process and its children, without the other figures. `None` like [`Self::of`].
+    /// The CPU time of a process and its children, without the other figures. `None` like [`Self::of_process`].
     pub fn of_family(pid: u32) -> Option<Self> {
-        let own = cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, WITH_ENDED)?;
+        let own = cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, FAMILY_TIME_FIELDS)?;
         let parent = pid.to_string();
         let stats =
             fs::read_dir("/proc").ok()?.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
         let children =
             stats.filter(|stat| fields_from(stat, 4).and_then(|mut fields| fields.next()) == Some(parent.as_str()));
         Some(Self {
-            cpu_seconds: own + children.filter_map(|stat| cpu_time(&stat, WITH_ENDED)).sum::<f64>(),
+            cpu_seconds: own + children.filter_map(|stat| cpu_time(&stat, FAMILY_TIME_FIELDS)).sum::<f64>(),
             ..Self::default()
         })
     }
@@ -62,7 +62,7 @@ impl Usage {
 }
 
 /// What each process has used between two samples; `None` for one that did not run at both.
-pub fn between(before: &[Option<Usage>], after: &[Option<Usage>]) -> Vec<Option<Usage>> {
+pub fn usage_between(before: &[Option<Usage>], after: &[Option<Usage>]) -> Vec<Option<Usage>> {
     before.iter().zip(after).map(|(before, after)| Some((*after)?.since((*before)?))).collect()
 }
 
@@ -79,8 +79,8 @@ fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> 
 
 /// How many CPU times of /proc/PID/stat are summed. The first two are the user and system time of the process, and the
 /// next two are those of its children that have ended.
-const OWN: usize = 2;
-const WITH_ENDED: usize = 4;
+const OWN_TIME_FIELDS: usize = 2;
+const FAMILY_TIME_FIELDS: usize = 4;
 
 /// The sum of so many CPU times, in seconds.
 fn cpu_time(stat: &str, times: usize) -> Option<f64> {
@@ -116,22 +116,22 @@ mod tests {
     #[test]
     fn a_program_name_with_parentheses_and_blanks_is_skipped() {
         let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20";
-        assert_eq!((cpu_time(stat, OWN), cpu_time(stat, WITH_ENDED)), (Some(2.0), Some(2.5)));
-        assert_eq!(cpu_time("42 (a) S 1", OWN), None);
-        assert_eq!(cpu_time("", OWN), None);
+        assert_eq!((cpu_time(stat, OWN_TIME_FIELDS), cpu_time(stat, FAMILY_TIME_FIELDS)), (Some(2.0), Some(2.5)));
+        assert_eq!(cpu_time("42 (a) S 1", OWN_TIME_FIELDS), None);
+        assert_eq!(cpu_time("", OWN_TIME_FIELDS), None);
     }
 
     #[test]
     fn the_times_of_this_process_can_be_read() {
-        assert!(Usage::of(std::process::id()).unwrap().memory_mb > 0);
-        assert!(Usage::of(u32::MAX).is_none());
+        assert!(Usage::of_process(std::process::id()).unwrap().memory_mb > 0);
+        assert!(Usage::of_process(u32::MAX).is_none());
         assert_eq!(field("cancelled_write_bytes: 1\nwrite_bytes: 4096\n", "write_bytes:"), Some(4_096));
     }
 
     #[test]
     fn percent_is_of_one_core() {
         let at = |cpu_seconds| Some(Usage { cpu_seconds, ..Usage::default() });
-        let used = between(&[at(1.0), at(0.0), at(0.0)], &[at(1.1), at(20.0), None]);
+        let used = usage_between(&[at(1.0), at(0.0), at(0.0)], &[at(1.1), at(20.0), None]);
         let percents: Vec<_> = used.into_iter().map(|used| Some(used?.cpu_percent(10.0))).collect();
         assert_eq!(percents, [Some(1.0), Some(200.0), None]);
     }

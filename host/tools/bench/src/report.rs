@@ -9,7 +9,7 @@ use comfy_table::Cell;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Value, json};
-use telegraft_cli_base::output::{Output, counted, grouped, number};
+use telegraft_cli_base::output::{Output, counted, format_count, number_cell};
 
 use crate::{
     plan::{Pace, Plan, name_of},
@@ -56,7 +56,7 @@ pub struct Run {
 
 impl Run {
     /// Adds the run's circumstances to its name.
-    pub fn named(mut self, circumstances: &str) -> Self {
+    pub fn with_label(mut self, circumstances: &str) -> Self {
         self.figures["run"] = json!(format!("{}, {circumstances}", self.figures["run"].as_str().unwrap_or_default()));
         self
     }
@@ -91,10 +91,10 @@ pub fn milliseconds(time: Duration) -> f64 {
 }
 
 /// A figure for people, with about three significant digits.
-pub fn shown(figure: Option<f64>) -> String {
+pub fn format_figure(figure: Option<f64>) -> String {
     match figure {
         None => "-".to_owned(),
-        Some(value) if value >= 100.0 || value.fract() == 0.0 => grouped(value.round() as u64),
+        Some(value) if value >= 100.0 || value.fract() == 0.0 => format_count(value.round() as u64),
         Some(value) if value >= 10.0 => format!("{value:.1}"),
         Some(value) => format!("{value:.2}"),
     }
@@ -106,7 +106,7 @@ pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usiz
     let consistency = name_of(&plan.consistency);
     let mut name = vec![counted(size as u64, "host")];
     name.extend((!matches!(plan.pace, Pace::Open(_) | Pace::Overload { .. })).then_some(clients));
-    name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));
+    name.extend(plan.rate().map(|rate| format!("{}/s", format_count(rate.into()))));
     name.extend((plan.reads_percent > 0).then(|| format!("{consistency} reads")));
     if let Api::Machines(count) | Api::Stores(count) = workload.api {
         name.push(counted(count as u64, "machine"));
@@ -133,7 +133,7 @@ pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usiz
 }
 
 /// The rate and the latencies of calls. Without calls, there are no latencies.
-pub fn speed(latencies: &Histogram<u64>, seconds: f64) -> Value {
+pub fn rate_and_latencies(latencies: &Histogram<u64>, seconds: f64) -> Value {
     let mut figures = json!({ "operations_per_second": rounded(latencies.len() as f64 / seconds, 1) });
     for (key, percentile) in PERCENTILES {
         let latency = Duration::from_micros(latencies.value_at_percentile(percentile));
@@ -144,12 +144,15 @@ pub fn speed(latencies: &Histogram<u64>, seconds: f64) -> Value {
 
 /// What the clients saw. The main figures cover reads and writes together; if there are reads, each kind is also
 /// reported separately. With retries, an operation counts once, and each failed attempt counts as an error.
-pub fn answers(tally: &Tally, seconds: f64) -> Value {
+pub fn client_figures(tally: &Tally, seconds: f64) -> Value {
     let all = tally.all();
     let mut figures = json!({ "operations": all.len(), "errors": tally.failures(), "errors_by_code": tally.errors, "errors_by_reason": tally.reasons });
-    merge(&mut figures, speed(&all, seconds));
+    merge(&mut figures, rate_and_latencies(&all, seconds));
     if !tally.reads.is_empty() {
-        merge(&mut figures, json!({ "writes": speed(&tally.writes, seconds), "reads": speed(&tally.reads, seconds) }));
+        merge(
+            &mut figures,
+            json!({ "writes": rate_and_latencies(&tally.writes, seconds), "reads": rate_and_latencies(&tally.reads, seconds) }),
+        );
     }
     figures
 }
@@ -192,8 +195,9 @@ fn buckets(latencies: &Histogram<u64>) -> Vec<(f64, f64, u64)> {
 }
 
 /// The rate and the latencies of a sample or a run, for the progress.
-pub fn in_one_line(figures: &Value, failures: u64) -> String {
-    let [rate, p50, p99] = ["operations_per_second", "p50_ms", "p99_ms"].map(|key| shown(figures[key].as_f64()));
+pub fn progress_line(figures: &Value, failures: u64) -> String {
+    let [rate, p50, p99] =
+        ["operations_per_second", "p50_ms", "p99_ms"].map(|key| format_figure(figures[key].as_f64()));
     format!("{rate} calls/s, p50 {p50} ms, p99 {p99} ms, {}", counted(failures, "error"))
 }
 
@@ -201,7 +205,7 @@ pub fn in_one_line(figures: &Value, failures: u64) -> String {
 pub fn table(headings: &[&str], rows: impl Iterator<Item = (String, Vec<String>)>) -> String {
     let mut table = Output { json: false, color: false }.table(headings);
     for (name, figures) in rows {
-        table.add_row([Cell::new(name)].into_iter().chain(figures.into_iter().map(number)));
+        table.add_row([Cell::new(name)].into_iter().chain(figures.into_iter().map(number_cell)));
     }
     table.trim_fmt()
 }
@@ -211,11 +215,11 @@ pub fn summary(runs: &[Run]) -> String {
     let columns = || COLUMNS.into_iter().filter(|(_, key)| runs.iter().any(|run| run.figure(key).is_some()));
     let headings: Vec<&str> = ["run"].into_iter().chain(columns().map(|(heading, _)| heading)).collect();
     let name = |run: &Run| run.figures["run"].as_str().unwrap_or_default().to_owned();
-    let rows = runs.iter().map(|run| (name(run), columns().map(|(_, key)| shown(run.figure(key))).collect()));
+    let rows = runs.iter().map(|run| (name(run), columns().map(|(_, key)| format_figure(run.figure(key))).collect()));
     let mut text = table(&headings, rows);
     for run in runs {
         for (code, count) in run.figures["errors_by_code"].as_object().into_iter().flatten() {
-            text += &format!("\n{}: {} failed with {code}", name(run), shown(count.as_f64()));
+            text += &format!("\n{}: {} failed with {code}", name(run), format_figure(count.as_f64()));
         }
         if run.figures["gave_up"] == true {
             text += &format!("\n{}: ended early because of these failures", name(run));
@@ -245,12 +249,12 @@ mod tests {
     fn reads_and_writes_are_reported_together_and_separately() {
         let now = Instant::now();
         let mut tally = Tally::new(now);
-        assert_eq!(answers(&tally, 2.0)["p50_ms"], Value::Null);
+        assert_eq!(client_figures(&tally, 2.0)["p50_ms"], Value::Null);
         for (is_read, ms) in [(false, 1), (false, 2), (false, 2), (true, 9_000)] {
-            tally.answered(is_read, now, now + Duration::from_millis(ms));
+            tally.record_answer(is_read, now, now + Duration::from_millis(ms));
         }
-        tally.failed("UNAVAILABLE");
-        let figures = answers(&tally, 2.0);
+        tally.record_failure("UNAVAILABLE");
+        let figures = client_figures(&tally, 2.0);
         assert_eq!([&figures["operations_per_second"], &figures["p50_ms"], &figures["errors"]], [2.0, 2.0, 1.0]);
         assert_eq!(figures["writes"]["operations_per_second"], 1.5);
         assert!(figures["reads"]["p50_ms"].as_f64().unwrap() >= 9_000.0);

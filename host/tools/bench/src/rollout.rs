@@ -19,7 +19,7 @@ use telegraft_directory::MACHINES_MAX;
 use telegraft_proto::v1::{GetRollout, Rollout, StartRollout, rollout::State};
 
 use crate::{
-    cluster::{Cluster, LEADER_LIMIT},
+    cluster::{Cluster, ELECTION_WAIT_MAX},
     join::p99_ms,
     many, measure,
     plan::Plan,
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Pause between two questions about the rollout.
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// An empty custom section with the name `next`. It gives a component another digest, and changes nothing else.
 const SECTION: &[u8] = b"\0\x05\x04next";
 
@@ -51,13 +51,13 @@ pub async fn run(
     let count = count.min(MACHINES_MAX as u32 - 1);
     many::create(&cluster.addresses, count, cluster.addresses.len().min(3) as u32, timeout).await?;
     let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
-    let mut runs = vec![measure::load(cluster, &workload, plan).await?.named("before the rollout")];
+    let mut runs = vec![measure::load(cluster, &workload, plan).await?.with_label("before the rollout")];
     let connection = Connection::to_any(&cluster.addresses, timeout).await?.to_machine(&format!("{MACHINES_PREFIX}*"));
     let is_done = AtomicBool::new(false);
     let load = async {
         loop {
             let plan = Plan { warmup: Duration::ZERO, ..plan };
-            runs.push(measure::load(cluster, &workload, plan).await?.named("during the rollout"));
+            runs.push(measure::load(cluster, &workload, plan).await?.with_label("during the rollout"));
             if is_done.load(Relaxed) {
                 return Ok(());
             }
@@ -92,15 +92,15 @@ async fn roll_out(connection: &Connection, module: Bytes) -> Result<(Rollout, Du
     let digest = upload(connection, module, false).await?.digest;
     let request = StartRollout { machines: connection.machine.clone(), digest, ..StartRollout::default() };
     let started = client.start(connection.request_within(request, UPLOAD_TIMEOUT)).await;
-    let mut rollout = started.map_err(|status| Failure::of_status("starting the rollout", &status))?.into_inner();
+    let mut rollout = started.map_err(|status| Failure::from_status("starting the rollout", &status))?.into_inner();
     let bar = progress(rollout.total.into(), "machines upgraded");
     while rollout.state() == State::Running {
-        tokio::time::sleep(POLL).await;
-        rollout = get(connection, rollout.number, false).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        rollout = get_rollout(connection, rollout.number, false).await?;
         bar.set_position(rollout.changed.into());
     }
     if rollout.state() != State::Done {
-        let outcomes = get(connection, rollout.number, true).await?.outcomes;
+        let outcomes = get_rollout(connection, rollout.number, true).await?.outcomes;
         let reason = outcomes.iter().map(|outcome| &*outcome.reason).find(|reason| !reason.is_empty());
         return Err(Failure::refused(format!(
             "the rollout has stopped: {}. {}",
@@ -111,8 +111,8 @@ async fn roll_out(connection: &Connection, module: Bytes) -> Result<(Rollout, Du
     Ok((rollout, started_at.elapsed()))
 }
 
-async fn get(connection: &Connection, number: u64, with_outcomes: bool) -> Result<Rollout, Failure> {
-    let request = connection.request_within(GetRollout { number, with_outcomes }, LEADER_LIMIT);
+async fn get_rollout(connection: &Connection, number: u64, with_outcomes: bool) -> Result<Rollout, Failure> {
+    let request = connection.request_within(GetRollout { number, with_outcomes }, ELECTION_WAIT_MAX);
     let got = connection.rollouts().get(request).await;
-    Ok(got.map_err(|status| Failure::of_read("watching the rollout", &status))?.into_inner())
+    Ok(got.map_err(|status| Failure::from_read_status("watching the rollout", &status))?.into_inner())
 }

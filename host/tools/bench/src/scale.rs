@@ -37,7 +37,7 @@ pub async fn run(
     let idle = results["idle_cpu_percent"].as_array().into_iter().flatten().filter_map(Value::as_f64).sum::<f64>()
         / hosts as f64;
     let workload = Workload::set_up(Api::Machines(count as usize), Data::default(), &cluster.addresses).await?;
-    let elections = cluster.counted(ELECTIONS).await?;
+    let elections = cluster.metric_sum(ELECTIONS).await?;
     let mut runs = Vec::new();
     for plan in plans {
         runs.push(measure::load(cluster, &workload, *plan).await?);
@@ -71,12 +71,12 @@ pub async fn run(
         "cpu_us_per_further_write": further,
         "cpu_us_per_write": runs.iter().map(|run| run.figure("cpu_us_per_operation")).collect::<Vec<_>>(),
         "failed_writes": runs.iter().filter_map(|run| run.figures["errors"].as_u64()).sum::<u64>(),
-        "elections_under_load": cluster.counted(ELECTIONS).await?.saturating_sub(elections),
+        "elections_under_load": cluster.metric_sum(ELECTIONS).await?.saturating_sub(elections),
     });
     merge(&mut results, figures);
-    if let Some(run) = capacity(cluster, &workload, plans[0]).await? {
+    if let Some(run) = measure_capacity(cluster, &workload, plans[0]).await? {
         results["capacity_per_second"] = run.figures["operations_per_second"].clone();
-        runs.push(run.named("each host with a third of a core"));
+        runs.push(run.with_label("each host with a third of a core"));
     }
     Ok((results, runs))
 }
@@ -84,7 +84,7 @@ pub async fn run(
 /// Confines each host to its share of a core, as if it had a small computer of its own, and writes as fast as the hosts
 /// answer. The plan's clients are those of one core. They run on any core, which favors a cluster that leaves one free.
 /// Returns `None` if the hosts do not fill whole cores, or need more than there are.
-async fn capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
+async fn measure_capacity(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -> Result<Option<Run>, Failure> {
     let processes = cluster.processes();
     let allowed = cores::allowed();
     let needed = processes.len() / HOSTS_PER_CORE;

@@ -28,7 +28,7 @@ pub async fn run(
 ) -> Result<Run, Failure> {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     let busy = busy.map_or(BUSY_PER_CORE * cores, usize::from);
-    let before = cluster.counted(ELECTIONS).await?;
+    let before = cluster.metric_sum(ELECTIONS).await?;
     let started_at = Instant::now();
     let running = Arc::new(());
     for _ in 0..busy {
@@ -43,7 +43,7 @@ pub async fn run(
     let load = fs::read_to_string("/proc/loadavg").ok().and_then(|text| text.split(' ').next()?.parse::<f64>().ok());
     drop(running);
     let hours = started_at.elapsed().as_secs_f64() / 3_600.0;
-    let elections = cluster.counted(ELECTIONS).await?.saturating_sub(before);
+    let elections = cluster.metric_sum(ELECTIONS).await?.saturating_sub(before);
     let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), counted(busy as u64, "busy thread"));
     let more = json!({
         "run": name, "busy_threads": busy, "cores": cores, "load_average": load,

@@ -40,7 +40,7 @@ const CONCURRENCY: usize = 16;
 const MESSAGE_PAUSE: Duration = Duration::from_millis(100);
 const MESSAGES_PER_SECOND: u64 = 20;
 /// Time limit for a message to reach all subscribers.
-const DELIVERY_LIMIT: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before the memory is read.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Number of times that the writes are measured with and without subscribers. The runs take turns, so that other work
@@ -70,7 +70,7 @@ pub async fn run(
     let data = Data { users: reached, chats: 1, chats_per_user: 1, preload: 0, ..workload.data };
     let chat = Workload::set_up(Api::Chat, data, &cluster.addresses).await?;
     let members = Members { chat, method: service.method(SUBSCRIBE)?, timeout };
-    let host = cluster.find(true).await?;
+    let host = cluster.find_host(true).await?;
     let address = [cluster.addresses[host].clone()];
 
     let memory = async |cluster: &Cluster| {
@@ -85,7 +85,7 @@ pub async fn run(
     stderr_line(format_args!("{} took {memory_mb} MB of their host", counted(idle as u64, "idle subscriber")));
 
     let messages = plan.measured.as_secs() * MESSAGES_PER_SECOND;
-    let times = members.deliver(&address, reached, messages).await?;
+    let times = members.measure_delivery(&address, reached, messages).await?;
     let [p50, p99] = [50, 99].map(|percent| milliseconds(times[(times.len() * percent).div_ceil(100) - 1]));
     let all = counted(reached as u64, "subscriber");
     stderr_line(format_args!("a write reached the last of {all} in {p50} ms (median), and {p99} ms (p99)"));
@@ -123,14 +123,19 @@ impl Members {
             let subscription = WatchEvents { method: SUBSCRIBE.to_owned(), request, ..WatchEvents::default() };
             let response = connections[number % connections.len()].events().watch(token::request(subscription)).await;
             bar.inc(1);
-            Ok(response.map_err(|status| Failure::of_read("subscribing", &status))?.into_inner())
+            Ok(response.map_err(|status| Failure::from_read_status("subscribing", &status))?.into_inner())
         };
         stream::iter(0..count).map(subscribe).buffer_unordered(CONCURRENCY).try_collect().await
     }
 
     /// Sends messages to the chat, one after the other. Returns the times from sending each until the last of `count`
     /// subscribers had it, sorted.
-    async fn deliver(&self, hosts: &[String; 1], count: usize, messages: u64) -> Result<Vec<Duration>, Failure> {
+    async fn measure_delivery(
+        &self,
+        hosts: &[String; 1],
+        count: usize,
+        messages: u64,
+    ) -> Result<Vec<Duration>, Failure> {
         let (sender, mut arrivals) = mpsc::unbounded_channel();
         let mut readers = JoinSet::new();
         for mut events in self.subscribe(hosts, count).await? {
@@ -143,16 +148,16 @@ impl Members {
                 }
             });
         }
-        let link = Link::new(&hosts[0], false, DELIVERY_LIMIT)?;
+        let link = Link::new(&hosts[0], false, DELIVERY_TIMEOUT)?;
         let bar = progress(messages, "messages");
         let mut times = Vec::new();
         for number in 0..messages as usize {
             sleep(MESSAGE_PAUSE).await;
             let sent = Instant::now();
             let mut arrived = Vec::new();
-            link.call(&self.chat.write(number, 0)).await.map_err(|status| Failure::of_status("writing", &status))?;
+            link.call(&self.chat.write(number, 0)).await.map_err(|status| Failure::from_status("writing", &status))?;
             while arrived.len() < count {
-                let more = tokio::time::timeout(DELIVERY_LIMIT, arrivals.recv_many(&mut arrived, count)).await;
+                let more = tokio::time::timeout(DELIVERY_TIMEOUT, arrivals.recv_many(&mut arrived, count)).await;
                 more.map_err(|_| Failure::refused("a message did not reach all subscribers"))?;
             }
             times.extend(arrived.iter().max().map(|last| *last - sent));

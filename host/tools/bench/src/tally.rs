@@ -28,7 +28,7 @@ pub struct Tally {
     /// The same by their messages, of which only the first different ones are kept.
     pub reasons: BTreeMap<String, u64>,
     /// The latest time at which a write began that has been answered.
-    pub newest_begun: Instant,
+    pub newest_answered_start: Instant,
     last_write: Instant,
     gap: Duration,
 }
@@ -48,14 +48,14 @@ impl Tally {
             under_load: 0,
             errors,
             reasons: BTreeMap::new(),
-            newest_begun: now,
+            newest_answered_start: now,
             last_write: now,
             gap: Duration::ZERO,
         }
     }
 
     /// Counts an answer.
-    pub fn answered(&mut self, is_read: bool, started_at: Instant, now: Instant) {
+    pub fn record_answer(&mut self, is_read: bool, started_at: Instant, now: Instant) {
         let latency_us = (now - started_at).as_micros() as u64;
         self.recent.saturating_record(latency_us);
         if is_read {
@@ -64,17 +64,17 @@ impl Tally {
             self.writes.saturating_record(latency_us);
             self.gap = self.gap(now);
             self.last_write = self.last_write.max(now);
-            self.newest_begun = self.newest_begun.max(started_at);
+            self.newest_answered_start = self.newest_answered_start.max(started_at);
         }
     }
 
     /// Counts a failed attempt.
-    pub fn failed(&mut self, code: &'static str) {
+    pub fn record_failure(&mut self, code: &'static str) {
         *self.errors.entry(code).or_default() += 1;
     }
 
     /// Notes why an attempt has failed.
-    pub fn failed_because(&mut self, why: &str) {
+    pub fn record_failure_reason(&mut self, why: &str) {
         let why =
             if self.reasons.len() < REASONS_MAX || self.reasons.contains_key(why) { why } else { "other reasons" };
         *self.reasons.entry(why.to_owned()).or_default() += 1;
@@ -107,7 +107,7 @@ mod tests {
         let at = |ms| origin + Duration::from_millis(ms);
         let mut tally = Tally::new(origin);
         for (is_read, ms) in [(false, 10), (false, 30), (false, 20), (true, 300), (false, 530), (false, 540)] {
-            tally.answered(is_read, origin, at(ms));
+            tally.record_answer(is_read, origin, at(ms));
         }
         assert_eq!(tally.gap(at(600)).as_millis(), 500);
         assert_eq!(tally.gap(at(2_000)).as_millis(), 1_460, "the time until the end counts");

@@ -127,7 +127,7 @@ impl Workload {
             Api::Chat => this.create_chats(&links).await?,
             Api::Kv | Api::Etcd => drop(send_all::<()>(&links, "keys", data.users, &|user| this.write(user, 0)).await?),
             Api::Bank(bank) => {
-                let calls = bank.opening();
+                let calls = bank.opening_calls();
                 send_all::<()>(&links, "parts of the bank", calls.len(), &|number| calls[number].clone()).await?;
             }
             Api::Poll | Api::Teller | Api::Floor | Api::Echo | Api::Stores(_) => {}
@@ -140,38 +140,38 @@ impl Workload {
         let links = Link::to_each(hosts, api != Api::Etcd, SET_UP_TIMEOUT)?;
         let preloaded = |number| this.write(data.users + number, number / data.users);
         send_all::<()>(&links, "preloaded", data.preload, &preloaded).await?;
-        this.index = this.until_served(hosts, SET_UP_TIMEOUT).await?;
+        this.index = this.wait_until_served(hosts, SET_UP_TIMEOUT).await?;
         Ok(Arc::new(this))
     }
 
     async fn create_chats(&mut self, links: &[Link]) -> Result<(), Failure> {
         let Data { users, chats, chats_per_user, .. } = self.data;
-        let user = |user| self.addressed(create_user(self.name_of(user)));
+        let user = |user| self.to_own_machine(create_user(self.name_of(user)));
         let created = send_all::<CreateUserReply>(links, "users", users, &user).await?;
         self.user_ids = created.into_iter().map(|reply| reply.user_id).collect();
         let chat = |chat| {
             let request = CreateChatRequest { creator_id: self.user_id(chat), title: self.name_of(chat) };
-            self.addressed(Call::new("/chat.v1.Chat/CreateChat", &request))
+            self.to_own_machine(Call::new("/chat.v1.Chat/CreateChat", &request))
         };
         let created = send_all::<CreateChatReply>(links, "chats", chats, &chat).await?;
         self.chat_ids = created.into_iter().map(|reply| reply.chat_id).collect();
         let join = |number| {
             let request =
                 JoinChatRequest { user_id: self.user_id(number), chat_id: self.chat_id(number, number / users) };
-            self.addressed(Call::new("/chat.v1.Chat/JoinChat", &request))
+            self.to_own_machine(Call::new("/chat.v1.Chat/JoinChat", &request))
         };
         send_all::<()>(links, "members", users * chats_per_user, &join).await.map(drop)
     }
 
     /// Waits until every host answers a linearizable read: it then knows a leader, and has all data. Returns the index.
-    pub async fn until_served(&self, hosts: &[String], attempt: Duration) -> Result<u64, Failure> {
+    pub async fn wait_until_served(&self, hosts: &[String], attempt: Duration) -> Result<u64, Failure> {
         let links = Link::to_each(hosts, false, attempt)?;
         let read = self.read(0, (Level::Linearizable, 0), &[]);
-        let replies = try_join_all(links.iter().map(|link| link.insist(&read))).await?;
+        let replies = try_join_all(links.iter().map(|link| link.call_with_retries(&read))).await?;
         Ok(replies.iter().map(|reply| reply.index).max().unwrap_or(0))
     }
 
-    fn addressed(&self, call: Call) -> Call {
+    fn to_own_machine(&self, call: Call) -> Call {
         Call { machine: self.machine.clone(), ..call }
     }
 
@@ -206,9 +206,11 @@ impl Workload {
             Api::Chat => {
                 let user_id = self.user_id(user);
                 let chat_id = self.chat_id(user, choice);
-                self.addressed(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
+                self.to_own_machine(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
             }
-            Api::Kv => self.addressed(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() })),
+            Api::Kv => {
+                self.to_own_machine(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() }))
+            }
             Api::Stores(count) => {
                 let put = Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() });
                 Call { machine: machine_name(rand::random_range(0..count)), ..put }
@@ -218,7 +220,7 @@ impl Workload {
                 Call::new("/poll.v1.Polls/CreatePoll", &CreatePollRequest { question: content, options })
             }
             Api::Bank(bank) => bank.deposit(user),
-            Api::Teller => self.addressed(Call::new(DEPOSIT, &DepositRequest { amount: 1 })),
+            Api::Teller => self.to_own_machine(Call::new(DEPOSIT, &DepositRequest { amount: 1 })),
             Api::Floor => Call::new("/kv.v1.Kv/Delete", &DeleteRequest { key: content }),
             Api::Echo => self.read(user, (Level::Local, 0), &[]),
             Api::Etcd => etcd::put(self.name_of(user), content),
@@ -247,13 +249,13 @@ impl Workload {
             // These machines have no data to read.
             Api::Machines(_) | Api::Stores(_) => return self.write(user, 0),
         };
-        Call { read: Some(consistency), ..self.addressed(call) }
+        Call { read: Some(consistency), ..self.to_own_machine(call) }
     }
 
     /// Takes note of the reply to a call of the load; `None` if the call has failed.
-    pub fn note(&self, call: &Call, reply: Option<&[u8]>) {
+    pub fn record_reply(&self, call: &Call, reply: Option<&[u8]>) {
         if let Api::Bank(_) = self.api {
-            self.receipts.note(call, reply);
+            self.receipts.record_reply(call, reply);
         }
     }
 }
@@ -286,8 +288,9 @@ async fn send_all<T: Message + Default>(
     call: &dyn Fn(usize) -> Call,
 ) -> Result<Vec<T>, Failure> {
     let bar = progress(count as u64, what);
-    let calls =
-        (0..count).zip(links.iter().cycle()).map(|(number, link)| async move { link.insist(&call(number)).await });
+    let calls = (0..count)
+        .zip(links.iter().cycle())
+        .map(|(number, link)| async move { link.call_with_retries(&call(number)).await });
     let mut replies = stream::iter(calls).buffered(SET_UP_CONCURRENCY);
     let mut all = Vec::new();
     while let Some(reply) = replies.next().await {

@@ -5,7 +5,7 @@
 use telegraft_proto::Selector;
 
 /// The commands that are about the default machine unless they name another one.
-const OF_ONE_MACHINE: &[&str] = &[
+const SINGLE_MACHINE_COMMANDS: &[&str] = &[
     "call",
     "destination allow",
     "export",
@@ -61,7 +61,9 @@ pub fn with_flags<'f>(text: &str, flags_of: impl Fn(&str) -> &'f str) -> String 
 fn lacks_machine(command: &str) -> bool {
     let begins_command =
         |words: &&str| command.strip_prefix(*words).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '));
-    OF_ONE_MACHINE.iter().any(begins_command) && !command.contains("--machine") && !command.contains("--defaults")
+    SINGLE_MACHINE_COMMANDS.iter().any(begins_command)
+        && !command.contains("--machine")
+        && !command.contains("--defaults")
 }
 
 #[cfg(test)]

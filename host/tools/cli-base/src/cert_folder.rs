@@ -20,15 +20,15 @@ use rustls::pki_types::CertificateDer;
 use telegraft_config::{
     settings::host_files,
     tls::{
-        authority::{Authority, CA_LIFE, Issued, Usage, block},
-        pem::{Facts, Pem},
+        authority::{Authority, CA_LIFETIME, IssuedCertificate, Usage, encode_pem_block},
+        pem::{CertificateInfo, Pem},
     },
 };
 
 use crate::{failure::Failure, files, secure::ClientFiles};
 
 /// The files of a client's certificate and key.
-const CLIENT: [&str; 2] = ["client.pem", "client.key"];
+const CLIENT_FILES: [&str; 2] = ["client.pem", "client.key"];
 /// The folder that has a subfolder for each host.
 pub const HOSTS: &str = "hosts";
 /// The folder that has a subfolder for each client.
@@ -38,20 +38,20 @@ const RENEWED: &str = "renewed";
 /// The name of the client that is created if the user names none.
 const FIRST_CLIENT: &str = "admin";
 /// The permissions of a private key.
-const SECRET: u32 = 0o600;
+const PRIVATE_KEY_MODE: u32 = 0o600;
 /// The permissions of all other files.
-const PUBLIC: u32 = 0o644;
+const PUBLIC_FILE_MODE: u32 = 0o644;
 
 /// A host or a client that gets certificates.
 #[derive(Clone, Debug)]
-pub struct Holder {
+pub struct CertificateHolder {
     /// Its name.
     pub name: String,
     /// A host's addresses. A client has none.
     pub addresses: Vec<String>,
 }
 
-impl Holder {
+impl CertificateHolder {
     /// Whether this is a host.
     pub fn is_host(&self) -> bool {
         !self.addresses.is_empty()
@@ -64,15 +64,15 @@ impl Holder {
 }
 
 /// The holders for a cluster on this computer: `hosts` hosts with loopback addresses, and one client.
-pub fn for_trying(hosts: usize) -> Vec<Holder> {
+pub fn local_holders(hosts: usize) -> Vec<CertificateHolder> {
     let addresses = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-    let hosts = (1..=hosts).map(|id| Holder { name: format!("host-{id}"), addresses: addresses.clone() });
-    hosts.chain([Holder { name: FIRST_CLIENT.to_owned(), addresses: Vec::new() }]).collect()
+    let hosts = (1..=hosts).map(|id| CertificateHolder { name: format!("host-{id}"), addresses: addresses.clone() });
+    hosts.chain([CertificateHolder { name: FIRST_CLIENT.to_owned(), addresses: Vec::new() }]).collect()
 }
 
 /// The files in a client's folder.
 pub fn client_files(folder: &Path) -> ClientFiles {
-    let [cert, key] = CLIENT.map(|name| folder.join(name));
+    let [cert, key] = CLIENT_FILES.map(|name| folder.join(name));
     ClientFiles { ca: folder.join(host_files::CLIENT_CA), cert, key }
 }
 
@@ -88,10 +88,10 @@ pub fn for_local_cluster(
     domains: &[String],
 ) -> Result<(Vec<PathBuf>, ClientFiles), Failure> {
     let authorities = Authorities::open_or_create(root)?;
-    let mut holders = for_trying(hosts);
+    let mut holders = local_holders(hosts);
     holders.iter_mut().filter(|holder| holder.is_host()).for_each(|host| host.addresses.extend_from_slice(domains));
     for holder in holders.iter().filter(|holder| !holder.folder(root).exists()) {
-        authorities.issue(holder, root, CA_LIFE)?;
+        authorities.issue(holder, root, CA_LIFETIME)?;
     }
     let hosts = holders.iter().filter(|holder| holder.is_host()).map(|holder| holder.folder(root));
     Ok((hosts.collect(), client_files(&root.join(CLIENTS).join(FIRST_CLIENT))))
@@ -143,11 +143,11 @@ impl Authorities {
         if root.join(HOSTS).exists() || root.join(CLIENTS).exists() {
             bail!("{} has certificates, but not their CAs: put these back, or name another --folder", root.display());
         }
-        private_folder(root)?;
+        create_private_folder(root)?;
         for (file, name) in files.iter().zip(["Telegraft client CA", "Telegraft peer CA"]) {
-            let Issued { cert, key, .. } = Authority::create(name)?;
-            write_new(&file.with_extension("key"), key.as_bytes(), SECRET)?;
-            write_new(file, cert.as_bytes(), PUBLIC)?;
+            let IssuedCertificate { cert, key, .. } = Authority::create(name)?;
+            write_new(&file.with_extension("key"), key.as_bytes(), PRIVATE_KEY_MODE)?;
+            write_new(file, cert.as_bytes(), PUBLIC_FILE_MODE)?;
         }
         Ok(Self { are_new: true, ..Self::open(root)? })
     }
@@ -162,7 +162,7 @@ impl Authorities {
             usage,
         };
         if !is_host {
-            return vec![slot(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
+            return vec![slot(&self.clients, host_files::CLIENT_CA, CLIENT_FILES, Usage::Client)];
         }
         vec![
             slot(&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
@@ -171,18 +171,18 @@ impl Authorities {
     }
 
     /// Writes the folder of a host or a client, whole or not at all. Returns when its first certificate expires.
-    pub fn issue(&self, holder: &Holder, root: &Path, life: Duration) -> anyhow::Result<SystemTime> {
+    pub fn issue(&self, holder: &CertificateHolder, root: &Path, life: Duration) -> anyhow::Result<SystemTime> {
         let folder = holder.folder(root);
         let parent = folder.parent().unwrap_or(root);
-        private_folder(parent)?;
+        create_private_folder(parent)?;
         let draft = tempfile::Builder::new().prefix(".new-").tempdir_in(parent);
         let draft = draft.with_context(|| format!("cannot write in {}", parent.display()))?;
         let mut expires = SystemTime::now() + life;
         for CertificateSlot { ca, ca_file, cert_file, key_file, usage } in self.certificates(holder.is_host()) {
             let issued = ca.issue(&holder.name, &holder.addresses, usage, life)?;
-            write_new(&draft.path().join(key_file), issued.key.as_bytes(), SECRET)?;
-            write_new(&draft.path().join(cert_file), issued.cert.as_bytes(), PUBLIC)?;
-            write_new(&draft.path().join(ca_file), ca.file.bytes(), PUBLIC)?;
+            write_new(&draft.path().join(key_file), issued.key.as_bytes(), PRIVATE_KEY_MODE)?;
+            write_new(&draft.path().join(cert_file), issued.cert.as_bytes(), PUBLIC_FILE_MODE)?;
+            write_new(&draft.path().join(ca_file), ca.file.bytes(), PUBLIC_FILE_MODE)?;
             expires = expires.min(issued.expires);
         }
         ensure!(folder.symlink_metadata().is_err(), "{} exists already", folder.display());
@@ -194,7 +194,7 @@ impl Authorities {
 
 /// The file that lists all certificates with the same key as `certificate`. Its name is made from the end of the key.
 fn renewals_file(root: &Path, certificate: &CertificateDer<'_>) -> anyhow::Result<PathBuf> {
-    let key = Facts::of(certificate).context("the certificate is damaged")?.public_key;
+    let key = CertificateInfo::parse(certificate).context("the certificate is damaged")?.public_key;
     let name: String = key.iter().rev().take(20).map(|byte| format!("{byte:02x}")).collect();
     Ok(root.join(RENEWED).join(name + ".pem"))
 }
@@ -216,9 +216,9 @@ pub fn with_renewals(
 /// Records that `new`, in PEM format, has the key of `old`. Forgets the certificates of that key that have expired.
 pub fn record_renewal(root: &Path, old: &CertificateDer<'static>, new: &str) -> anyhow::Result<()> {
     let mut earlier = with_renewals(root, old)?;
-    earlier.retain(|one| Facts::of(one).is_some_and(|facts| facts.expires > SystemTime::now()));
-    let text: String = earlier.iter().map(|one| block("CERTIFICATE", one)).collect();
-    private_folder(&root.join(RENEWED))?;
+    earlier.retain(|one| CertificateInfo::parse(one).is_some_and(|facts| facts.expires > SystemTime::now()));
+    let text: String = earlier.iter().map(|one| encode_pem_block("CERTIFICATE", one)).collect();
+    create_private_folder(&root.join(RENEWED))?;
     replace(&renewals_file(root, old)?, &(text + new))
 }
 
@@ -231,7 +231,7 @@ pub fn lock(root: &Path) -> anyhow::Result<fs::File> {
     Ok(folder)
 }
 
-fn private_folder(path: &Path) -> anyhow::Result<()> {
+fn create_private_folder(path: &Path) -> anyhow::Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.with_context(|| format!("cannot create the folder {}", path.display()))
 }
@@ -244,9 +244,9 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
 pub fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
     let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
-    write_new(&new, content.as_bytes(), PUBLIC)?;
+    write_new(&new, content.as_bytes(), PUBLIC_FILE_MODE)?;
     // The file must be readable whatever the umask is, because a host may run as another user. A failure is ignored,
     // because some file systems have no permissions.
-    let _ = fs::set_permissions(&new, fs::Permissions::from_mode(PUBLIC));
+    let _ = fs::set_permissions(&new, fs::Permissions::from_mode(PUBLIC_FILE_MODE));
     fs::rename(&new, path).with_context(|| format!("cannot replace {}", path.display()))
 }

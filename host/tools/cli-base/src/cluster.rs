@@ -27,5 +27,5 @@ pub async fn init(connection: &Connection, name: Option<String>) -> Result<Initi
 /// Returns the host's refusal.
 pub async fn hosts(connection: &Connection) -> Result<Vec<HostInfo>, Failure> {
     let list = client(connection).hosts(connection.request(ListHosts {})).await;
-    list.map(|list| list.into_inner().hosts).map_err(|status| Failure::of_read("listing the hosts", &status))
+    list.map(|list| list.into_inner().hosts).map_err(|status| Failure::from_read_status("listing the hosts", &status))
 }

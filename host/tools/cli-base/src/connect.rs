@@ -21,7 +21,7 @@ use tonic::{
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 use crate::{
-    failure::{Failure, Kind, PORT_MAY_BE_FULL, wrong_port},
+    failure::{Failure, FailureKind, PORT_MAY_BE_FULL, wrong_port},
     secure, token,
 };
 
@@ -58,7 +58,7 @@ pub struct Timeout(pub Option<Duration>);
 
 impl Timeout {
     /// The deadline of most calls.
-    pub fn usual(self) -> Duration {
+    pub fn for_ordinary_call(self) -> Duration {
         self.or(TIMEOUT)
     }
 
@@ -92,13 +92,13 @@ impl Target {
 
     /// Finds a replacement for the host at `address` if that host is not ready, as with a stalled disk. `None` if the
     /// host is ready, or if none of the target's other hosts is.
-    pub async fn instead_of(&self, address: &str) -> Option<Connection> {
-        if self.hosts.iter().all(|one| one == address) || self.if_ready(address).await.is_some() {
+    pub async fn replacement_if_not_ready(&self, address: &str) -> Option<Connection> {
+        if self.hosts.iter().all(|one| one == address) || self.connect_if_ready(address).await.is_some() {
             return None;
         }
         for other in &self.hosts {
             if other != address
-                && let Some(connection) = self.if_ready(other).await
+                && let Some(connection) = self.connect_if_ready(other).await
             {
                 return Some(connection);
             }
@@ -108,7 +108,7 @@ impl Target {
 
     /// Connects to a host if its health check says that it serves. The check uses a new connection, because an upload
     /// may keep an existing one busy.
-    async fn if_ready(&self, address: &str) -> Option<Connection> {
+    async fn connect_if_ready(&self, address: &str) -> Option<Connection> {
         let connection = Connection::to(address, self.timeout).await.ok()?;
         let mut health = HealthClient::new(connection.channel.clone());
         let answer = tokio::time::timeout(TIMEOUT, health.check(HealthCheckRequest::default())).await.ok()?.ok()?;
@@ -152,17 +152,17 @@ impl Connection {
     /// # Errors
     ///
     /// Fails if the address is malformed.
-    pub fn lasting(address: &str, target: &Target) -> Result<Self, String> {
+    pub fn reconnecting(address: &str, target: &Target) -> Result<Self, String> {
         let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-        let channel = secure::lazy_channel(endpoint, target.timeout.usual().min(CONNECT_TIMEOUT_MAX));
+        let channel = secure::lazy_channel(endpoint, target.timeout.for_ordinary_call().min(CONNECT_TIMEOUT_MAX));
         Ok(Self { address: address.to_owned(), channel, timeout: target.timeout, machine: target.machine.clone() })
     }
 
     async fn open(address: &str, timeout: Timeout) -> Result<Self, ConnectError> {
         let endpoint = endpoint(address)
             .map_err(|message| ConnectError { message, has_tls_advice: address.starts_with(HTTPS) })?;
-        let channel = secure::open_channel(endpoint, timeout.usual().min(CONNECT_TIMEOUT_MAX)).await;
-        let channel = channel.map_err(|error| match HandshakeError::within(&error).and_then(secure::advice) {
+        let channel = secure::open_channel(endpoint, timeout.for_ordinary_call().min(CONNECT_TIMEOUT_MAX)).await;
+        let channel = channel.map_err(|error| match HandshakeError::find_in(&error).and_then(secure::advice) {
             Some(advice) => ConnectError { message: format!("{}; {advice}", root_cause(&error)), has_tls_advice: true },
             None => ConnectError { message: root_cause(&error), has_tls_advice: false },
         })?;
@@ -171,9 +171,9 @@ impl Connection {
 
     /// Whether a host's client port answers, and the host is not starting or waiting for a cluster. An open connection
     /// does not show that, because the kernel of a frozen host still accepts connections.
-    async fn answers(&self) -> bool {
+    async fn is_answering(&self) -> bool {
         let mut health = HealthClient::new(self.channel.clone());
-        let limit = self.timeout.usual().min(CONNECT_TIMEOUT_MAX);
+        let limit = self.timeout.for_ordinary_call().min(CONNECT_TIMEOUT_MAX);
         let answer = tokio::time::timeout(limit, health.check(HealthCheckRequest::default())).await;
         let is_ready = |status: Status| wrong_port(&status).is_none() && status.code() != Code::Unavailable;
         answer.is_ok_and(|answer| answer.err().is_none_or(is_ready))
@@ -190,7 +190,7 @@ impl Connection {
         let mut first_silent = None;
         for address in addresses {
             match Self::open(address, timeout).await {
-                Ok(connection) if addresses.len() == 1 || connection.answers().await => return Ok(connection),
+                Ok(connection) if addresses.len() == 1 || connection.is_answering().await => return Ok(connection),
                 Ok(connection) => first_silent = first_silent.or(Some(connection)),
                 Err(error) => {
                     failures.push(format!("{address}: {}", error.message));
@@ -210,7 +210,7 @@ impl Connection {
                 _ => "\n  what to do: start a host that is down, or name another one with --host ADDR or TELEGRAFT_HOST",
             });
         }
-        Err(Failure::new(Kind::Unreachable, message))
+        Err(Failure::new(FailureKind::Unreachable, message))
     }
 
     /// The same connection, for calls about this machine.
@@ -348,9 +348,9 @@ pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
 ///
 /// Returns a message that says what an address must look like.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
-    let endpoint = parse(address)?;
+    let endpoint = parse_address(address)?;
     if address.starts_with(HTTPS) {
-        secure::demand()?;
+        secure::require_tls()?;
     }
     Ok(endpoint)
 }
@@ -361,10 +361,10 @@ pub fn endpoint(address: &str) -> Result<Endpoint, String> {
 ///
 /// As for [`endpoint`].
 pub fn port_of(address: &str) -> Result<u16, String> {
-    Ok(parse(address)?.uri().port_u16().unwrap_or_default())
+    Ok(parse_address(address)?.uri().port_u16().unwrap_or_default())
 }
 
-fn parse(address: &str) -> Result<Endpoint, String> {
+fn parse_address(address: &str) -> Result<Endpoint, String> {
     let malformed = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
     let bare = address.strip_prefix("http://").or(address.strip_prefix(HTTPS)).unwrap_or(address).trim_end_matches('/');
     let is_https = address.starts_with(HTTPS);
@@ -424,7 +424,7 @@ mod tests {
         let Err(failure) = Connection::to_any(std::slice::from_ref(&free), Timeout::default()).await else {
             panic!("another process listens on {free}");
         };
-        assert_eq!(failure.kind, Kind::Unreachable);
+        assert_eq!(failure.kind, FailureKind::Unreachable);
         assert!(failure.message.contains(&format!("{free}: connection refused")), "{}", failure.message);
     }
 }

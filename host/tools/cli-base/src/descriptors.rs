@@ -52,7 +52,7 @@ impl Service {
             .modules()
             .describe(request)
             .await
-            .map_err(|status| Failure::of_read("describing the active module", &status))?
+            .map_err(|status| Failure::from_read_status("describing the active module", &status))?
             .into_inner();
         if description.service.is_empty() {
             return Ok(None);
@@ -103,7 +103,8 @@ impl Service {
 
     /// Lists the methods, one per line, for an error message.
     fn listing(&self) -> String {
-        let listing: String = self.methods().map(|method| format!("\n  {}{}", method.name, method.note())).collect();
+        let listing: String =
+            self.methods().map(|method| format!("\n  {}{}", method.name, method.kind_suffix())).collect();
         if listing.is_empty() { " none".to_owned() } else { listing }
     }
 }
@@ -121,7 +122,7 @@ impl Method {
     }
 
     /// What follows the name in a list of methods.
-    fn note(&self) -> &'static str {
+    fn kind_suffix(&self) -> &'static str {
         match (self.streams, self.query) {
             (true, _) => "  (subscription)",
             (_, true) => "  (read)",
@@ -173,7 +174,7 @@ impl Method {
     ///
     /// Fails if the bytes are not such a message.
     pub fn decode(&self, payload: Bytes) -> Result<Value, Failure> {
-        self.json(&self.output, payload)
+        self.decode_as_json(&self.output, payload)
     }
 
     /// Decodes a request to JSON, including fields with default values.
@@ -182,10 +183,10 @@ impl Method {
     ///
     /// Fails if the bytes are not such a message.
     pub fn decode_request(&self, payload: Bytes) -> Result<Value, Failure> {
-        self.json(&self.input, payload)
+        self.decode_as_json(&self.input, payload)
     }
 
-    fn json(&self, message: &MessageDescriptor, payload: Bytes) -> Result<Value, Failure> {
+    fn decode_as_json(&self, message: &MessageDescriptor, payload: Bytes) -> Result<Value, Failure> {
         let decode_failure = |error: String| {
             Failure::refused(format!(
                 "cannot decode the message as {}: {error}\n  what to do: show its bytes with --raw",

@@ -12,13 +12,13 @@ pub use crate::error_details::{code_name, was_rejected};
 use crate::{
     advice::for_machine,
     error_details::{Cause, ErrorDetails, Reason, Refusal, WriteEffect},
-    shown::{marked_lines, one_line},
+    safe_text::{marked_lines, one_line},
     streams::stderr_line,
 };
 
 /// The kinds of failure. Each has an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum FailureKind {
     /// The cluster refused a request, or a check failed.
     Refused,
     /// The command line, the input or the configuration is wrong.
@@ -27,7 +27,7 @@ pub enum Kind {
     Unreachable,
 }
 
-impl Kind {
+impl FailureKind {
     /// The exit code of the process.
     pub fn exit_code(self) -> u8 {
         match self {
@@ -42,7 +42,7 @@ impl Kind {
 #[derive(Debug)]
 pub struct Failure {
     /// The kind of failure, which determines the exit code.
-    pub kind: Kind,
+    pub kind: FailureKind,
     /// Describes what happened and what to do, for people. Empty if the command's output has already said it. No
     /// command branches on this text.
     pub message: String,
@@ -62,7 +62,7 @@ pub struct CallAdvice<'a> {
 
 impl Failure {
     /// Creates a failure with a message.
-    pub fn new(kind: Kind, message: impl Into<String>) -> Self {
+    pub fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         let message = message.into();
         let details = Box::new(ErrorDetails::new(message.clone()));
         Self { kind, message, details }
@@ -70,16 +70,16 @@ impl Failure {
 
     /// Creates a failure because of wrong input.
     pub fn usage(message: impl Into<String>) -> Self {
-        Self::new(Kind::Usage, message)
+        Self::new(FailureKind::Usage, message)
     }
 
     /// Creates a failure because a request was refused or a check failed.
     pub fn refused(message: impl Into<String>) -> Self {
-        Self::new(Kind::Refused, message)
+        Self::new(FailureKind::Refused, message)
     }
 
     /// Creates a failure that the command's output has already reported. It only sets the exit code.
-    pub fn silent(kind: Kind) -> Self {
+    pub fn silent(kind: FailureKind) -> Self {
         let mut failure = Self::new(kind, "");
         failure.details.is_reported = true;
         failure
@@ -87,22 +87,22 @@ impl Failure {
 
     /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted, and
     /// must not state an outcome. Commands use an `Operation`, which has better advice.
-    pub fn of_status(doing: &str, status: &Status) -> Self {
-        Self::of_change(doing, status, "check whether it has happened before you repeat it")
+    pub fn from_status(doing: &str, status: &Status) -> Self {
+        Self::from_write_status(doing, status, "check whether it has happened before you repeat it")
     }
 
-    /// Like [`Self::of_status`], with the advice for an unknown outcome.
-    pub fn of_change(doing: &str, status: &Status, if_unknown: &str) -> Self {
-        Self::of_call(doing, status, CallAdvice { if_outcome_unknown: Some(if_unknown), if_limit_reached: None })
+    /// Like [`Self::from_status`], with the advice for an unknown outcome.
+    pub fn from_write_status(doing: &str, status: &Status, if_unknown: &str) -> Self {
+        Self::from_call(doing, status, CallAdvice { if_outcome_unknown: Some(if_unknown), if_limit_reached: None })
     }
 
-    /// Like [`Self::of_status`], for a call that cannot write. It does not say whether something was written.
-    pub fn of_read(doing: &str, status: &Status) -> Self {
-        Self::of_call(doing, status, CallAdvice::default())
+    /// Like [`Self::from_status`], for a call that cannot write. It does not say whether something was written.
+    pub fn from_read_status(doing: &str, status: &Status) -> Self {
+        Self::from_call(doing, status, CallAdvice::default())
     }
 
     /// Adds a note that says what earlier calls of the same command have done, and what to do about that.
-    pub fn after(mut self, done: &str) -> Self {
+    pub fn with_note(mut self, done: &str) -> Self {
         // "Nothing was written" is true of the last call only, and would contradict the note.
         self.message = format!("{}\n  note: {done}", self.message.replace(NOTHING_WRITTEN, ""));
         self.details.note = Some(done.to_owned());
@@ -120,7 +120,7 @@ impl Failure {
     }
 
     /// If a table is missing and `--machine` was not given, adds the note that the command has asked `main`.
-    pub fn with_default_machine(mut self, machine: &str) -> Self {
+    pub fn with_default_machine_note(mut self, machine: &str) -> Self {
         if machine.is_empty() && self.details.is_table_missing {
             self.message.push_str("\n  note: without --machine NAME, the machine is main");
         }
@@ -144,8 +144,8 @@ impl Failure {
     }
 
     /// Says that the failed call was a step of a change that the cluster may have begun.
-    pub fn of_begun_change(self) -> Self {
-        let mut failure = self.after(
+    pub fn with_partial_change_note(self) -> Self {
+        let mut failure = self.with_note(
             "the change may have begun, and is not undone: `telegraft cluster hosts` shows its state. To complete it, run the \
              command again, if necessary with another --host",
         );
@@ -154,11 +154,15 @@ impl Failure {
     }
 
     /// Creates a failure from a failed call, with the command's own advice for some cases.
-    pub fn of_call(doing: &str, status: &Status, own_advice: CallAdvice<'_>) -> Self {
+    pub fn from_call(doing: &str, status: &Status, own_advice: CallAdvice<'_>) -> Self {
         let (code, text) = code_and_text(status);
         let refusal = Refusal::from_status(status);
         // UNAVAILABLE without error details does not come from a host: the connection failed.
-        let kind = if code == Code::Unavailable && refusal.is_none() { Kind::Unreachable } else { Kind::Refused };
+        let kind = if code == Code::Unavailable && refusal.is_none() {
+            FailureKind::Unreachable
+        } else {
+            FailureKind::Refused
+        };
         let mut refusal = refusal.unwrap_or_else(|| Refusal::new(Reason::Unstated));
         let may_write = own_advice.if_outcome_unknown.is_some();
         let is_outcome_unknown = may_write && may_have_been_done(status);
@@ -187,7 +191,7 @@ impl Failure {
         if let Some(advice) = choose_advice(status, code, &refusal, own_advice) {
             message.push_str(&format!("\n  what to do: {advice}"));
         }
-        if is_broken(status) {
+        if is_connection_broken(status) {
             message.push_str(&format!("\n  {PORT_MAY_BE_FULL}"));
         }
 
@@ -220,7 +224,7 @@ impl From<Mistakes> for Failure {
             mistakes.0.iter().map(|mistake| json!({ "key": mistake.key, "message": mistake.message })).collect();
         let mut details = Box::new(ErrorDetails::new("bad configuration"));
         details.add("mistakes", list);
-        Self { kind: Kind::Usage, message: mistakes.to_string(), details }
+        Self { kind: FailureKind::Usage, message: mistakes.to_string(), details }
     }
 }
 
@@ -287,14 +291,14 @@ fn text_says_table_is_missing(text: &str) -> bool {
 fn code_and_text(status: &Status) -> (Code, &str) {
     match status.code() {
         Code::Cancelled if is_past_deadline(status) => (Code::DeadlineExceeded, "no reply before the deadline"),
-        _ if is_broken(status) => (Code::Unavailable, "the connection broke before the reply"),
+        _ if is_connection_broken(status) => (Code::Unavailable, "the connection broke before the reply"),
         code => (code, wrong_port(status).unwrap_or(status.message())),
     }
 }
 
 /// Whether the connection ended before the reply. The transport reports this as `UNKNOWN`, or as `CANCELLED` if the
 /// request had not been sent yet. A status that a host sent has no source.
-fn is_broken(status: &Status) -> bool {
+fn is_connection_broken(status: &Status) -> bool {
     status.source().is_some() && matches!(status.code(), Code::Unknown | Code::Cancelled) && !is_past_deadline(status)
 }
 
@@ -310,7 +314,7 @@ fn is_past_deadline(status: &Status) -> bool {
 
 /// Describes in one line why a call without effects failed.
 pub fn in_one_line(status: &Status) -> String {
-    if is_broken(status) {
+    if is_connection_broken(status) {
         return format!("the connection broke before the reply; {PORT_MAY_BE_FULL}");
     }
     if let Some(port) = wrong_port(status) {
@@ -451,13 +455,16 @@ mod tests {
 
     #[test]
     fn each_kind_has_its_exit_code() {
-        assert_eq!([Kind::Refused, Kind::Usage, Kind::Unreachable].map(Kind::exit_code), [1, 2, 3]);
+        assert_eq!(
+            [FailureKind::Refused, FailureKind::Usage, FailureKind::Unreachable].map(FailureKind::exit_code),
+            [1, 2, 3]
+        );
     }
 
     #[test]
     fn a_refusal_states_the_reason_the_leader_and_whether_it_was_applied() {
-        let failure = Failure::of_status("sending", &refusal(Code::Unavailable, "LEADER_CHANGED", "unknown"));
-        assert_eq!(failure.kind, Kind::Refused);
+        let failure = Failure::from_status("sending", &refusal(Code::Unavailable, "LEADER_CHANGED", "unknown"));
+        assert_eq!(failure.kind, FailureKind::Refused);
         for part in [
             "the outcome of sending is not known yet: UNAVAILABLE: it failed",
             "reason: LEADER_CHANGED",
@@ -480,26 +487,26 @@ mod tests {
             Status::from_error(reset()),
             Status::internal("a proxy has reset the stream"),
         ] {
-            let Failure { message, details, .. } = Failure::of_change("dropping", &status, "look");
+            let Failure { message, details, .. } = Failure::from_write_status("dropping", &status, "look");
             assert!(message.starts_with("the outcome of dropping is not known yet: "), "{message}");
             assert!(message.contains("what to do: look") && !message.contains("--"), "{message}");
             assert_eq!(details.to_json()["applied"], "unknown");
-            assert!(!Failure::of_read("listing", &status).message.contains("outcome"));
+            assert!(!Failure::from_read_status("listing", &status).message.contains("outcome"));
         }
         for status in [refusal(Code::DeadlineExceeded, "DEADLINE", "no"), Status::invalid_argument("too large")] {
-            let message = Failure::of_change("dropping", &status, "look").message;
+            let message = Failure::from_write_status("dropping", &status, "look").message;
             assert!(message.starts_with("dropping: ") && !message.contains("look"), "{message}");
         }
     }
 
     #[test]
     fn a_missing_module_comes_with_the_command_to_type() {
-        let failure = Failure::of_status("asking", &refusal(Code::FailedPrecondition, "NO_MODULE", "no"));
+        let failure = Failure::from_status("asking", &refusal(Code::FailedPrecondition, "NO_MODULE", "no"));
         assert!(failure.message.contains("telegraft module activate FILE"), "{}", failure.message);
         assert!(failure.message.contains("the default is `main`"), "{}", failure.message);
         let nothing_before = [("cause", "ROLLBACK_NOTHING_BEFORE")];
         let rollback = refusal_with(Code::FailedPrecondition, "NO_MODULE", "no", &nothing_before);
-        let failure = Failure::of_status("rolling back", &rollback);
+        let failure = Failure::from_status("rolling back", &rollback);
         assert!(!failure.message.contains("what to do"), "{}", failure.message);
     }
 
@@ -507,7 +514,7 @@ mod tests {
     fn machine_limits_is_suggested_only_for_limits_that_can_be_set() {
         let suggests = |code, further: &[(&str, &str)]| {
             let status = refusal_with(code, "REJECTED", "no", further);
-            Failure::of_status("sending", &status).message.contains("telegraft machine limits")
+            Failure::from_status("sending", &status).message.contains("telegraft machine limits")
         };
         let exhausted = Code::ResourceExhausted;
         assert!(suggests(exhausted, &[("cause", "LIMIT_REACHED"), ("limit", "sql_steps")]));
@@ -523,7 +530,7 @@ mod tests {
     fn a_command_can_replace_the_advice_for_a_limit() {
         let advice = CallAdvice { if_outcome_unknown: None, if_limit_reached: Some("change fewer rows") };
         let message = |further: &[(&str, &str)]| {
-            Failure::of_call("trying", &refusal_with(Code::Aborted, "REJECTED", "no", further), advice).message
+            Failure::from_call("trying", &refusal_with(Code::Aborted, "REJECTED", "no", further), advice).message
         };
         assert!(message(&[("limit", "rows")]).ends_with("\n  what to do: change fewer rows"));
         assert!(message(&[("cause", "TRAPPED")]).ends_with(SEE_LOGS));
@@ -532,7 +539,7 @@ mod tests {
     #[test]
     fn a_mistake_of_a_module_points_to_its_log_and_its_entry() {
         let message = |code, further: &[(&str, &str)]| {
-            Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).with_entry("shop").message
+            Failure::from_status("sending", &refusal_with(code, "REJECTED", "no", further)).with_entry("shop").message
         };
         let endless = message(Code::Aborted, &[("cause", "LIMIT_REACHED"), ("limit", "fuel"), ("index", "17")]);
         for part in ["endless loop", "`telegraft logs --machine shop`", "`telegraft machine explain 17 --machine shop`"]
@@ -548,8 +555,11 @@ mod tests {
 
     #[test]
     fn unavailable_without_details_is_unreachable() {
-        assert_eq!(Failure::of_status("asking", &Status::unavailable("connection reset")).kind, Kind::Unreachable);
-        assert_eq!(Failure::of_status("asking", &Status::not_found("no user")).kind, Kind::Refused);
+        assert_eq!(
+            Failure::from_status("asking", &Status::unavailable("connection reset")).kind,
+            FailureKind::Unreachable
+        );
+        assert_eq!(Failure::from_status("asking", &Status::not_found("no user")).kind, FailureKind::Refused);
     }
 
     #[test]
@@ -557,21 +567,25 @@ mod tests {
         let by_client = Status::from_error(Box::new(TimeoutExpired(())));
         let by_transport_of_host = Status::cancelled("in whatever words");
         for status in [by_client, by_transport_of_host] {
-            let failure = Failure::of_status("asking", &status);
-            assert_eq!((failure.kind, failure.details.code), (Kind::Refused, Some(Code::DeadlineExceeded)));
-            assert!(Failure::of_read("asking", &status).message.contains("--timeout"));
+            let failure = Failure::from_status("asking", &status);
+            assert_eq!((failure.kind, failure.details.code), (FailureKind::Refused, Some(Code::DeadlineExceeded)));
+            assert!(Failure::from_read_status("asking", &status).message.contains("--timeout"));
         }
         let by_host = refusal(Code::Cancelled, "TRIAL_FAILED", "no");
-        assert!(Failure::of_status("asking", &by_host).has_code(Code::Cancelled));
+        assert!(Failure::from_status("asking", &by_host).has_code(Code::Cancelled));
     }
 
     #[test]
     fn a_broken_connection_is_reported_as_unavailable() {
         let broken = Status::from_error(Box::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset)));
-        let failure = Failure::of_status("asking", &broken);
-        assert_eq!((failure.kind, failure.details.code), (Kind::Unreachable, Some(Code::Unavailable)), "{broken:?}");
-        let sent = Failure::of_status("asking", &Status::unknown("sent by a host"));
-        assert_eq!((sent.kind, sent.details.code), (Kind::Refused, Some(Code::Unknown)));
+        let failure = Failure::from_status("asking", &broken);
+        assert_eq!(
+            (failure.kind, failure.details.code),
+            (FailureKind::Unreachable, Some(Code::Unavailable)),
+            "{broken:?}"
+        );
+        let sent = Failure::from_status("asking", &Status::unknown("sent by a host"));
+        assert_eq!((sent.kind, sent.details.code), (FailureKind::Refused, Some(Code::Unknown)));
     }
 
     #[test]
@@ -579,7 +593,7 @@ mod tests {
         let mistakes =
             Mistakes(vec![telegraft_config::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
         let failure = Failure::from(mistakes);
-        assert_eq!(failure.kind, Kind::Usage);
+        assert_eq!(failure.kind, FailureKind::Usage);
         assert_eq!(failure.details.to_json()["mistakes"][0]["key"], "raft.tick");
     }
 }

@@ -25,8 +25,8 @@ const LINKS_MAX: usize = 40;
 /// # Errors
 ///
 /// If it cannot be read.
-pub fn bytes(file: &Path) -> Result<Vec<u8>, Failure> {
-    input::bytes(file, BYTES_MAX).map_err(|error| not_read(file, &error))
+pub fn read_bytes(file: &Path) -> Result<Vec<u8>, Failure> {
+    input::bytes(file, BYTES_MAX).map_err(|error| read_failure(file, &error))
 }
 
 /// Reads a text, in any form in which an editor saves it.
@@ -34,12 +34,12 @@ pub fn bytes(file: &Path) -> Result<Vec<u8>, Failure> {
 /// # Errors
 ///
 /// If it cannot be read, or is not Unicode.
-pub fn text(file: &Path) -> Result<String, Failure> {
-    input::text(file).map_err(|error| not_read(file, &error))
+pub fn read_text(file: &Path) -> Result<String, Failure> {
+    input::text(file).map_err(|error| read_failure(file, &error))
 }
 
 /// The failure of reading a file.
-pub fn not_read(file: &Path, error: &io::Error) -> Failure {
+pub fn read_failure(file: &Path, error: &io::Error) -> Failure {
     Failure::usage(format!("cannot read {}: {error}", input::name(file)))
 }
 
@@ -64,7 +64,7 @@ impl Destination {
     /// # Errors
     ///
     /// If it is a folder or a terminal, or cannot be opened.
-    pub fn of(name: &Path) -> io::Result<Self> {
+    pub fn open(name: &Path) -> io::Result<Self> {
         let stdout = stdout()?;
         let identity = |file: &fs::Metadata| (file.dev(), file.ino());
         let stream = match fs::metadata(name) {
@@ -77,18 +77,18 @@ impl Destination {
             Ok(metadata) if !metadata.is_file() => File::options().write(true).open(name)?,
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Err(error) if name.as_os_str().as_encoded_bytes().ends_with(b"/") => return Err(error),
-            _ => match behind_links(name) {
+            _ => match resolve_links(name) {
                 Some(file) => return Ok(Self::File(file)),
                 None => File::options().append(true).open(name)?,
             },
         };
-        unless_terminal(stream).map(Self::Stream)
+        refuse_terminal(stream).map(Self::Stream)
     }
 }
 
 /// The kind of a file, as its first bytes show it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content {
+pub enum FileKind {
     /// It has no byte.
     Empty,
     /// A SQLite database.
@@ -99,13 +99,13 @@ pub enum Content {
     Other,
 }
 
-impl Content {
+impl FileKind {
     /// Reads the beginning of a file, which must not be a pipe.
     ///
     /// # Errors
     ///
     /// If it cannot be read.
-    pub fn of(file: &Path) -> io::Result<Self> {
+    pub fn detect(file: &Path) -> io::Result<Self> {
         let mut start = Vec::new();
         io::Read::read_to_end(&mut io::Read::take(File::open(file)?, 512), &mut start)?;
         Ok(match start.get(257..263) {
@@ -125,7 +125,7 @@ impl Content {
 ///
 /// If it is a terminal.
 pub fn binary_stdout() -> io::Result<File> {
-    unless_terminal(stdout()?)
+    refuse_terminal(stdout()?)
 }
 
 /// Standard output, without the buffer for lines.
@@ -133,7 +133,7 @@ fn stdout() -> io::Result<File> {
     io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }
 
-fn unless_terminal(stream: File) -> io::Result<File> {
+fn refuse_terminal(stream: File) -> io::Result<File> {
     if stream.is_terminal() {
         Err(io::Error::other("it is a terminal: redirect the output, or name a file"))
     } else {
@@ -153,7 +153,7 @@ pub fn create(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 /// Follows symbolic links to the file at their end, which may be missing. `None` if they lead to an open file
 /// descriptor, as `/dev/stdout` does: such a file must be written in place, not replaced.
-fn behind_links(name: &Path) -> Option<PathBuf> {
+fn resolve_links(name: &Path) -> Option<PathBuf> {
     let mut file = name.to_owned();
     for _ in 0..LINKS_MAX {
         let folder = file.parent().unwrap_or(Path::new(""));
@@ -167,7 +167,7 @@ fn behind_links(name: &Path) -> Option<PathBuf> {
 }
 
 /// The failure of writing a file.
-pub fn not_written(file: &Path, error: &io::Error) -> Failure {
+pub fn write_failure(file: &Path, error: &io::Error) -> Failure {
     let name = if input::is_dash(file) { "standard output".to_owned() } else { file.display().to_string() };
     Failure::refused(format!("cannot write {name}: {error}"))
 }
@@ -185,9 +185,9 @@ mod tests {
         symlink("second", at("first")).unwrap();
         symlink("file", at("second")).unwrap();
         symlink("loop", at("loop")).unwrap();
-        assert!(matches!(Destination::of(&at("first")), Ok(Destination::File(file)) if file == at("file")));
-        assert!(Destination::of(&at("loop")).is_err() && Destination::of(&at("missing/")).is_err());
-        assert!(Destination::of(folder.path()).unwrap_err().to_string().contains("folder"));
+        assert!(matches!(Destination::open(&at("first")), Ok(Destination::File(file)) if file == at("file")));
+        assert!(Destination::open(&at("loop")).is_err() && Destination::open(&at("missing/")).is_err());
+        assert!(Destination::open(folder.path()).unwrap_err().to_string().contains("folder"));
     }
 
     #[test]
@@ -195,7 +195,7 @@ mod tests {
         let mut open = tempfile::NamedTempFile::new().unwrap();
         open.write_all(b"one ").unwrap();
         let name = PathBuf::from(format!("/dev/fd/{}", open.as_raw_fd()));
-        let Ok(Destination::Stream(mut stream)) = Destination::of(&name) else { panic!("not a stream") };
+        let Ok(Destination::Stream(mut stream)) = Destination::open(&name) else { panic!("not a stream") };
         stream.write_all(b"two").unwrap();
         assert_eq!(fs::read(open.path()).unwrap(), b"one two");
     }

@@ -2,7 +2,7 @@
 //!
 //! | modules | own |
 //! |---|---|
-//! | [`output`], [`shown`], [`streams`] | what a command prints |
+//! | [`output`], [`safe_text`], [`streams`] | what a command prints |
 //! | [`failure`], [`error_details`], [`advice`] | its failures, and its exit code |
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
@@ -24,8 +24,8 @@ pub mod machines;
 pub mod modules;
 pub mod operation;
 pub mod output;
+pub mod safe_text;
 pub mod secure;
-pub mod shown;
 pub mod signals;
 pub mod streams;
 pub mod switch;

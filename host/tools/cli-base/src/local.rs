@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Interval at which the hosts are polled.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Deadline of one status call to a host.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of lines of a dead host's log that are shown.
@@ -107,7 +107,7 @@ impl LocalHost {
     }
 
     /// The address of the host's client API.
-    pub fn client(&self) -> String {
+    pub fn client_address(&self) -> String {
         self.settings.client_listen.to_string()
     }
 
@@ -149,7 +149,7 @@ impl LocalCluster {
         let lock = lock(&folder)?;
         let mut base = settings_from_environment()?;
         token::become_admin(&folder, &mut base.access)?;
-        allow_calls(&folder, &mut base)?;
+        enable_outgoing_calls(&folder, &mut base)?;
         let listen = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let addresses: Vec<HostAddress> = (1..)
             .zip(ports)
@@ -194,7 +194,7 @@ impl LocalCluster {
     /// # Errors
     ///
     /// Fails if a file cannot be written.
-    pub fn announce(&mut self, peers: &[String]) -> Result<(), Failure> {
+    pub fn set_peer_addresses(&mut self, peers: &[String]) -> Result<(), Failure> {
         for (host, own_address) in self.hosts.iter_mut().zip(peers) {
             host.settings.peer_address.clone_from(own_address);
             host.settings.hosts.iter_mut().zip(peers).for_each(|(listed, peer)| listed.peer.clone_from(peer));
@@ -211,8 +211,9 @@ impl LocalCluster {
     pub fn start(&mut self) -> Result<(), Failure> {
         self.refuse_taken_ports()?;
         for host in self.hosts.iter_mut().filter(|host| host.pid().is_none()) {
-            let fitted = self.program.as_ref().map_or(Ok(()), |program| fit_config(&host.config, program));
-            let child = fitted.and_then(|()| spawn(host, self.program.clone(), self.nice, self.compiled.as_deref()));
+            let fitted = self.program.as_ref().map_or(Ok(()), |program| remove_unknown_settings(&host.config, program));
+            let child =
+                fitted.and_then(|()| spawn_host(host, self.program.clone(), self.nice, self.compiled.as_deref()));
             let child = child.map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?;
             host.process = child.into();
         }
@@ -261,12 +262,12 @@ impl LocalCluster {
     async fn wait_for_members(&mut self, started_at: Instant, limit: Duration) -> Result<(), Failure> {
         let mut is_new = false;
         loop {
-            if let Some(death) = self.deaths().into_iter().next() {
+            if let Some(death) = self.reap_exited_hosts().into_iter().next() {
                 return Err(Failure::refused(death.report));
             }
             let mut answers = Vec::new();
             for host in &self.hosts {
-                let Ok(connection) = Connection::to(&host.client(), Timeout(Some(STATUS_TIMEOUT))).await else {
+                let Ok(connection) = Connection::to(&host.client_address(), Timeout(Some(STATUS_TIMEOUT))).await else {
                     continue;
                 };
                 let Ok(status) = connection.status(false).await else { continue };
@@ -277,7 +278,7 @@ impl LocalCluster {
             {
                 // A host has the id 0 until it is a member of a cluster.
                 if answers.iter().all(|(_, status)| status.host_id == 0) {
-                    let first = self.hosts.first().map(LocalHost::client);
+                    let first = self.hosts.first().map(LocalHost::client_address);
                     cluster::init(&Connection::to_any(first.as_slice(), Timeout(Some(limit))).await?, None).await?;
                     is_new = true;
                 } else if let Ok(members) = cluster::hosts(first).await
@@ -288,13 +289,13 @@ impl LocalCluster {
                 }
             }
             if started_at.elapsed() > limit {
-                return Err(self.too_late("the hosts did not form a cluster", limit));
+                return Err(self.timeout_failure("the hosts did not form a cluster", limit));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn too_late(&self, what: &str, limit: Duration) -> Failure {
+    fn timeout_failure(&self, what: &str, limit: Duration) -> Failure {
         let logs: Vec<String> = self.hosts.iter().map(|host| host.log.display().to_string()).collect();
         Failure::refused(format!("{what} within {} s; see their logs: {}", limit.as_secs(), logs.join(", ")))
     }
@@ -309,7 +310,7 @@ impl LocalCluster {
         let started_at = Instant::now();
         self.wait_for_members(started_at, limit).await?;
         loop {
-            if let Some(death) = self.deaths().into_iter().next() {
+            if let Some(death) = self.reap_exited_hosts().into_iter().next() {
                 return Err(Failure::refused(death.report));
             }
             if let Some(leader) = self.leader().await
@@ -318,9 +319,9 @@ impl LocalCluster {
                 return Ok(leader.id);
             }
             if started_at.elapsed() > limit {
-                return Err(self.too_late("the hosts elected no leader", limit));
+                return Err(self.timeout_failure("the hosts elected no leader", limit));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -329,7 +330,7 @@ impl LocalCluster {
     pub async fn leader(&self) -> Option<Leader> {
         let running = self.hosts.iter().filter(|host| host.pid().is_some());
         let answers = futures::future::join_all(running.map(|host| async move {
-            let connection = Connection::to(&host.client(), Timeout(Some(STATUS_TIMEOUT))).await.ok()?;
+            let connection = Connection::to(&host.client_address(), Timeout(Some(STATUS_TIMEOUT))).await.ok()?;
             connection.status(false).await.ok()
         }))
         .await;
@@ -349,7 +350,7 @@ impl LocalCluster {
     }
 
     /// The hosts that have died since the last call, each with a report that includes the end of its log.
-    pub fn deaths(&mut self) -> Vec<Death> {
+    pub fn reap_exited_hosts(&mut self) -> Vec<HostExit> {
         let mut deaths = Vec::new();
         for host in &mut self.hosts {
             let Ok(Some(status)) = host.process.reap() else { continue };
@@ -359,7 +360,7 @@ impl LocalCluster {
             for line in lines {
                 report.push_str(&format!("\n  | {line}"));
             }
-            deaths.push(Death { id: host.id, config: host.config.clone(), report });
+            deaths.push(HostExit { id: host.id, config: host.config.clone(), report });
         }
         deaths
     }
@@ -370,12 +371,12 @@ impl LocalCluster {
     ///
     /// Fails if the host is not running.
     pub fn kill(&mut self, id: u64) -> Result<(), Failure> {
-        let killed = self.running(id, "kill")?.kill();
+        let killed = self.running_process(id, "kill")?.kill();
         killed.map_err(|error| Failure::refused(format!("cannot kill host {id}: {error}")))
     }
 
     /// The process of a host. `verb` says what cannot be done without one.
-    fn running(&mut self, id: u64, verb: &str) -> Result<&mut Process, Failure> {
+    fn running_process(&mut self, id: u64, verb: &str) -> Result<&mut Process, Failure> {
         let host = self.hosts.iter_mut().find(|host| host.id == id && host.pid().is_some());
         let host = host.ok_or_else(|| Failure::refused(format!("cannot {verb} host {id}: it is not running")))?;
         Ok(&mut host.process)
@@ -387,7 +388,7 @@ impl LocalCluster {
     ///
     /// Fails if the host is not running, or does not stop in time.
     pub async fn stop_host(&mut self, id: u64, grace: Duration) -> Result<(), Failure> {
-        if stop_all(&mut [self.running(id, "stop")?], grace).await {
+        if stop_all(&mut [self.running_process(id, "stop")?], grace).await {
             return Ok(());
         }
         Err(Failure::refused(format!("host {id} did not stop within {} s", grace.as_secs())))
@@ -427,18 +428,18 @@ async fn stop_all(processes: &mut [&mut Process], grace: Duration) -> bool {
     loop {
         let mut all_gone = true;
         for process in &mut *processes {
-            all_gone &= process.is_gone();
+            all_gone &= process.forget_if_ended();
         }
         if all_gone || started_at.elapsed() > grace {
             return all_gone;
         }
-        tokio::time::sleep(POLL / 2).await;
+        tokio::time::sleep(POLL_INTERVAL / 2).await;
     }
 }
 
 /// A host that has exited by itself.
 #[derive(Clone, Debug)]
-pub struct Death {
+pub struct HostExit {
     /// The host's id.
     pub id: u64,
     /// The settings file with which the host can be started again.
@@ -493,7 +494,7 @@ pub fn shared_variables(variables: &[(String, String)]) -> Vec<String> {
 
 /// The default settings, with those values from the environment that all hosts share.
 fn settings_from_environment() -> Result<Settings, Failure> {
-    let mut sources = Sources::of_process(None);
+    let mut sources = Sources::from_process(None);
     let shared = shared_variables(&sources.variables);
     sources.variables.retain(|(name, _)| shared.contains(name));
     Ok(load(&sources)?.settings)
@@ -501,21 +502,21 @@ fn settings_from_environment() -> Result<Settings, Failure> {
 
 /// Lets modules call servers on this computer, and gives the hosts a key for secrets beside their data folders, unless
 /// the environment says otherwise.
-fn allow_calls(folder: &Path, settings: &mut Settings) -> Result<(), Failure> {
+fn enable_outgoing_calls(folder: &Path, settings: &mut Settings) -> Result<(), Failure> {
     settings.destinations.loopback |= std::env::var_os("TELEGRAFT_DESTINATIONS_LOOPBACK").is_none();
     let file = &mut settings.secrets.key_file;
     if file.as_os_str().is_empty() {
         *file = folder.join("secrets.key");
         if !file.exists() {
             let key = format!("{:032x}{:032x}\n", rand::random::<u128>(), rand::random::<u128>());
-            files::create(file, key.as_bytes(), 0o600).map_err(|error| files::not_written(file, &error))?;
+            files::create(file, key.as_bytes(), 0o600).map_err(|error| files::write_failure(file, &error))?;
         }
     }
     Ok(())
 }
 
 /// Removes the settings that another program does not know from a host's file. An earlier release would refuse them.
-fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
+fn remove_unknown_settings(config: &Path, program: &Path) -> std::io::Result<()> {
     fn keep_known(settings: &mut toml::Table, known: &toml::Table) {
         settings.retain(|name, value| match (value, known.get(name)) {
             (toml::Value::Table(settings), Some(toml::Value::Table(known))) => {
@@ -538,7 +539,7 @@ fn fit_config(config: &Path, program: &Path) -> std::io::Result<()> {
     fs::write(config, settings.to_string())
 }
 
-fn spawn(
+fn spawn_host(
     host: &LocalHost,
     program: Option<PathBuf>,
     nice: Option<u8>,

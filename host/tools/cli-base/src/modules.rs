@@ -24,7 +24,7 @@ pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 ///
 /// Fails if the file cannot be read.
 pub fn read(file: &Path) -> Result<Bytes, Failure> {
-    files::bytes(file).map(Bytes::from)
+    files::read_bytes(file).map(Bytes::from)
 }
 
 /// The SHA-256 of a component in hexadecimal, which identifies the module.
@@ -39,7 +39,7 @@ pub fn digest_of(bytes: &[u8]) -> String {
 ///
 /// Returns the cluster's refusal.
 pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<UploadedModule, Failure> {
-    let bar = if bar { progress(bytes.len() as u64) } else { ProgressBar::hidden() };
+    let bar = if bar { upload_bar(bytes.len() as u64) } else { ProgressBar::hidden() };
     let stream_bar = bar.clone();
     let mut rest = bytes;
     let chunks = std::iter::from_fn(move || {
@@ -55,7 +55,7 @@ pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<
     Operation::repeatable("uploading the module").with_bar(bar).run(connection.modules().upload(request)).await
 }
 
-fn progress(bytes: u64) -> ProgressBar {
+fn upload_bar(bytes: u64) -> ProgressBar {
     let bar = ProgressBar::new(bytes);
     if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
         bar.set_style(style);
@@ -71,7 +71,7 @@ fn progress(bytes: u64) -> ProgressBar {
 pub async fn list(connection: &Connection) -> Result<Vec<ModuleInfo>, Failure> {
     let request = connection.request(ListModules { machine: connection.machine.clone() });
     let result = connection.modules().list(request).await;
-    Ok(result.map_err(|status| Failure::of_read("listing the modules", &status))?.into_inner().modules)
+    Ok(result.map_err(|status| Failure::from_read_status("listing the modules", &status))?.into_inner().modules)
 }
 
 /// Describes a module as JSON.

@@ -20,7 +20,7 @@ use crate::{
 /// How long a command waits before a terminal shows a spinner.
 const SPINNER_DELAY: Duration = Duration::from_secs(1);
 /// Interval between two frames of a spinner or a bar.
-const FRAME: Duration = Duration::from_millis(100);
+const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two lines of progress without a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -52,26 +52,26 @@ impl Operation {
     /// A change whose outcome the command `telegraft {shown_by}` shows.
     pub fn new(doing: &str, shown_by: &str) -> Self {
         let advice = format!("`telegraft {shown_by}` shows whether it has happened: look there before you repeat it");
-        Self::advised(doing, &advice)
+        Self::with_own_advice(doing, &advice)
     }
 
     /// Like [`Self::new`], for a change within a machine. An empty name means `main`.
-    pub fn within(machine: &str, doing: &str, shown_by: &str) -> Self {
+    pub fn in_machine(machine: &str, doing: &str, shown_by: &str) -> Self {
         Self::new(doing, &format!("{shown_by}{}", machine_flag(machine)))
     }
 
     /// A change with its own advice for an unknown outcome.
-    pub fn advised(doing: &str, advice: &str) -> Self {
+    pub fn with_own_advice(doing: &str, advice: &str) -> Self {
         Self { doing: doing.to_owned(), advice: advice.to_owned(), limit_advice: None, bar: None, unit: None }
     }
 
     /// A change that may be made twice without harm.
     pub fn repeatable(doing: &str) -> Self {
-        Self::advised(doing, "run the command again, which is safe")
+        Self::with_own_advice(doing, "run the command again, which is safe")
     }
 
     /// Adds a sentence to the advice.
-    pub fn and(self, advice: &str) -> Self {
+    pub fn and_advise(self, advice: &str) -> Self {
         Self { advice: format!("{}. {advice}", self.advice), ..self }
     }
 
@@ -113,7 +113,7 @@ impl Operation {
     /// The failure of a call that was to make the change.
     pub fn failure(&self, status: &Status) -> Failure {
         let advice = CallAdvice { if_outcome_unknown: Some(&self.advice), if_limit_reached: self.limit_advice };
-        Failure::of_call(&self.doing, status, advice)
+        Failure::from_call(&self.doing, status, advice)
     }
 
     /// Shows progress until the future is dropped: a bar or a spinner on a terminal, and otherwise a line now and then.
@@ -124,7 +124,7 @@ impl Operation {
         let is_terminal = io::stderr().is_terminal();
         // A spinner is erased when it is dropped.
         let bar = (is_wanted && is_terminal).then(|| self.bar.clone().unwrap_or_else(|| self.spinner()));
-        bar.iter().for_each(|bar| bar.enable_steady_tick(FRAME));
+        bar.iter().for_each(|bar| bar.enable_steady_tick(FRAME_INTERVAL));
         loop {
             sleep(LINE_INTERVAL).await;
             if is_wanted && !is_terminal {

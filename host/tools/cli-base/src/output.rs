@@ -8,9 +8,9 @@ use std::{
 
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
 use serde_json::Value;
-pub use telegraft_ports::sizes::grouped;
+pub use telegraft_ports::sizes::format_count;
 
-use crate::{failure::Failure, shown::Shown, streams::stdout_line};
+use crate::{failure::Failure, safe_text::SafeText, streams::stdout_line};
 
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug)]
@@ -30,11 +30,11 @@ impl Output {
 
     /// Prints one line on stdout. If that fails, the command fails at its end.
     pub fn line(&self, text: &str) {
-        self.print(&Shown::new(text));
+        self.print(&SafeText::new(text));
     }
 
     /// Like [`Self::line`], for a text that may have colors.
-    pub fn print(&self, text: &Shown) {
+    pub fn print(&self, text: &SafeText) {
         stdout_line(text);
     }
 
@@ -60,7 +60,7 @@ impl Output {
 
     /// Prints a table without trailing spaces.
     pub fn print_table(&self, table: &Table) {
-        self.print(&Shown::table(table));
+        self.print(&SafeText::table(table));
     }
 
     fn heading(&self, text: &str) -> Cell {
@@ -79,8 +79,8 @@ impl Output {
     }
 
     /// A verdict, green or red on a terminal.
-    pub fn verdict(&self, text: &str, good: bool) -> Shown {
-        if self.color { Shown::new(text).colored(good) } else { Shown::new(text) }
+    pub fn verdict(&self, text: &str, good: bool) -> SafeText {
+        if self.color { SafeText::new(text).colored(good) } else { SafeText::new(text) }
     }
 
     fn colored(&self, text: impl ToString, color: Color) -> Cell {
@@ -90,7 +90,7 @@ impl Output {
 }
 
 /// A table cell with a right-aligned number.
-pub fn number(value: impl ToString) -> Cell {
+pub fn number_cell(value: impl ToString) -> Cell {
     Cell::new(value.to_string()).set_alignment(CellAlignment::Right)
 }
 
@@ -102,7 +102,7 @@ pub fn short_digest(digest: &str) -> &str {
 /// Formats a count with its noun: `1 command`, `2,000 commands`.
 pub fn counted(number: u64, thing: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
-    format!("{} {thing}{ending}", grouped(number))
+    format!("{} {thing}{ending}", format_count(number))
 }
 
 /// A path, quoted for a shell if necessary.
@@ -113,7 +113,7 @@ pub fn quoted(path: &Path) -> String {
 }
 
 /// Formats a time in UTC, to the second. A time beyond the year 9999 is printed in microseconds.
-pub fn time(time_us: u64) -> String {
+pub fn format_time(time_us: u64) -> String {
     /// 9999-12-31T23:59:59Z, the last time that RFC 3339 can represent.
     const LAST_SECOND: u64 = 253_402_300_799;
     if time_us / 1_000_000 > LAST_SECOND {
@@ -123,7 +123,7 @@ pub fn time(time_us: u64) -> String {
 }
 
 /// Formats nanoseconds in a suitable unit.
-pub fn elapsed(nanoseconds: u64) -> String {
+pub fn format_elapsed(nanoseconds: u64) -> String {
     let value = nanoseconds as f64;
     match nanoseconds {
         0 => "0".to_owned(),
@@ -155,8 +155,10 @@ mod tests {
     fn a_table_without_a_terminal_has_no_color_and_no_trailing_blanks() {
         let output = Output { json: false, color: false };
         let mut table = output.table(&["host", "state"]);
-        table.add_row(vec![number(1), output.good("ok")]).add_row(vec![number(20), output.bad("unreachable")]);
-        let text = Shown::table(&table);
+        table
+            .add_row(vec![number_cell(1), output.good("ok")])
+            .add_row(vec![number_cell(20), output.bad("unreachable")]);
+        let text = SafeText::table(&table);
         assert!(text.starts_with("HOST"), "{text:?}");
         assert!(!text.contains('\u{1b}'), "{text:?}");
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
@@ -173,7 +175,7 @@ mod tests {
     fn colored_headings_are_above_their_columns() {
         let mut table = Output { json: false, color: true }.table(&["host"]);
         table.add_row(vec!["one"]).enforce_styling();
-        let text = Shown::table(&table);
+        let text = SafeText::table(&table);
         let (heading, row) = text.split_once('\n').unwrap();
         assert!(heading.starts_with('\u{1b}') && heading.contains("mHOST"), "{text:?}");
         assert!(row.starts_with("one"), "{text:?}");
@@ -182,14 +184,14 @@ mod tests {
     #[test]
     fn times_are_shown_in_a_suitable_unit() {
         for (ns, text) in [(0, "0"), (1_500, "1.5 µs"), (2_500_000, "2.5 ms"), (61_000_000_000, "61.00 s")] {
-            assert_eq!(elapsed(ns), text);
+            assert_eq!(format_elapsed(ns), text);
         }
     }
 
     #[test]
     fn long_numbers_are_grouped() {
         for (number, text) in [(0, "0"), (999, "999"), (1000, "1,000"), (1_234_567, "1,234,567")] {
-            assert_eq!(grouped(number), text);
+            assert_eq!(format_count(number), text);
         }
     }
 

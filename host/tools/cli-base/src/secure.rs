@@ -36,7 +36,7 @@ static IS_PUBLIC: OnceLock<()> = OnceLock::new();
 /// Hosts list each other by internal addresses, for which they have no public certificates. But all hosts have the
 /// certificate of the cluster's public name, so a caller without the cluster's own CA can verify any of them by this
 /// name.
-static PROVEN: OnceLock<String> = OnceLock::new();
+static VERIFIED_NAME: OnceLock<String> = OnceLock::new();
 
 /// The files with which the command line uses TLS.
 #[derive(Args, Clone, Debug, Default)]
@@ -104,7 +104,7 @@ impl ClientFiles {
 fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
     let load = || {
         let identity = identity.map(|(cert, key)| anyhow::Ok((Pem::read(cert)?, Pem::read(key)?))).transpose()?;
-        credentials::of_client(&Pem::read(ca)?, identity.as_ref().map(|(cert, key)| (cert, key)))
+        credentials::client_config(&Pem::read(ca)?, identity.as_ref().map(|(cert, key)| (cert, key)))
     };
     let config = load().map_err(|error| Failure::usage(format!("cannot use TLS: {}", chain(&*error))))?;
     CONFIG.get_or_init(|| config);
@@ -112,9 +112,10 @@ fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
 }
 
 /// Makes all connections of this process use TLS. Unless the flags have named CAs, it trusts those of the system.
-pub(crate) fn demand() -> Result<(), String> {
+pub(crate) fn require_tls() -> Result<(), String> {
     if !is_on() {
-        let config = credentials::of_public_client().map_err(|error| format!("{error}: give one with --ca FILE"))?;
+        let config =
+            credentials::public_client_config().map_err(|error| format!("{error}: give one with --ca FILE"))?;
         CONFIG.get_or_init(|| config);
         IS_PUBLIC.get_or_init(|| ());
     }
@@ -137,20 +138,20 @@ pub fn is_on() -> bool {
 ///
 /// Fails if the host cannot be reached, or if either side does not accept the other.
 pub async fn open_stream(address: String) -> Result<Stream, DialError> {
-    stream_within(address, CONNECT_TIMEOUT).await
+    open_stream_within(address, CONNECT_TIMEOUT).await
 }
 
 /// Like [`open_stream`], with a time limit for each connection and each handshake.
-async fn stream_within(address: String, timeout: Duration) -> Result<Stream, DialError> {
-    let socket = dial::socket(&address, timeout).await?;
+async fn open_stream_within(address: String, timeout: Duration) -> Result<Stream, DialError> {
+    let socket = dial::connect_tcp(&address, timeout).await?;
     let Some(config) = CONFIG.get() else { return Ok(Stream::Plain(socket)) };
     let has_dns_name = address.parse::<SocketAddr>().is_err();
     // A host's public certificate is for a DNS name, so a host at an IP address is verified by the known name at once.
-    let name = if is_public() && !has_dns_name { PROVEN.get().unwrap_or(&address) } else { &address };
+    let name = if is_public() && !has_dns_name { VERIFIED_NAME.get().unwrap_or(&address) } else { &address };
     let error = match dial::handshake(socket, name, config.clone(), timeout).await {
         Ok((stream, _)) => {
             if has_dns_name {
-                PROVEN.get_or_init(|| address.clone());
+                VERIFIED_NAME.get_or_init(|| address.clone());
             }
             return Ok(stream);
         }
@@ -160,10 +161,10 @@ async fn stream_within(address: String, timeout: Duration) -> Result<Stream, Dia
         error,
         HandshakeError::Untrusted(CertificateError::UnknownIssuer | CertificateError::NotValidForNameContext { .. })
     );
-    match PROVEN.get() {
+    match VERIFIED_NAME.get() {
         // The host may still prove the name that another host has proven. If it does not, the first error is reported.
         Some(verified_name) if is_name_unverified && verified_name != name => {
-            let socket = dial::socket(&address, timeout).await?;
+            let socket = dial::connect_tcp(&address, timeout).await?;
             let (stream, _) =
                 dial::handshake(socket, verified_name, config.clone(), timeout).await.map_err(|_| error)?;
             Ok(stream)
@@ -181,14 +182,14 @@ pub async fn open_channel(endpoint: Endpoint, timeout: Duration) -> Result<Chann
     if !is_on() {
         return endpoint.connect_timeout(timeout).connect().await;
     }
-    let connector = dial::connector(move |address| stream_within(address, timeout));
+    let connector = dial::connector(move |address| open_stream_within(address, timeout));
     dial::as_https(endpoint).connect_with_connector(connector).await
 }
 
 /// Like [`open_channel`], but connects on first use.
 pub fn lazy_channel(endpoint: Endpoint, timeout: Duration) -> Channel {
     let endpoint = if is_on() { dial::as_https(endpoint) } else { endpoint };
-    endpoint.connect_with_connector_lazy(dial::connector(move |address| stream_within(address, timeout)))
+    endpoint.connect_with_connector_lazy(dial::connector(move |address| open_stream_within(address, timeout)))
 }
 
 /// What the user can do about a failed handshake.

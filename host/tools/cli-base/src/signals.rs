@@ -31,7 +31,7 @@ impl StopSignals {
     /// Fails if the system refuses to install a handler.
     pub fn new() -> Result<Self, Failure> {
         let signals = Self::without_hangup()?;
-        Ok(Self { hangup: Some(on(SignalKind::hangup())?), ..signals })
+        Ok(Self { hangup: Some(install_handler(SignalKind::hangup())?), ..signals })
     }
 
     /// Like [`Self::new`], but leaves SIGHUP alone. This is for long work, because a handler of SIGHUP would undo
@@ -41,7 +41,11 @@ impl StopSignals {
     ///
     /// Fails if the system refuses to install a handler.
     pub fn without_hangup() -> Result<Self, Failure> {
-        Ok(Self { interrupt: on(SignalKind::interrupt())?, terminate: on(SignalKind::terminate())?, hangup: None })
+        Ok(Self {
+            interrupt: install_handler(SignalKind::interrupt())?,
+            terminate: install_handler(SignalKind::terminate())?,
+            hangup: None,
+        })
     }
 
     /// Waits for the first of the signals.
@@ -94,6 +98,6 @@ pub async fn unless_stopped<T>(
     result
 }
 
-fn on(kind: SignalKind) -> Result<Signal, Failure> {
+fn install_handler(kind: SignalKind) -> Result<Signal, Failure> {
     signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")))
 }

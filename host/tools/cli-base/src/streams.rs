@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use crate::shown::Shown;
+use crate::safe_text::SafeText;
 
 /// The first error on stdout, except for closed pipes.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
@@ -29,7 +29,7 @@ pub fn is_stderr_json() -> bool {
 }
 
 /// Prints one line on stdout, and returns whether it was written. [`stdout_error`] reports a failure.
-pub fn stdout_line(text: &Shown) -> bool {
+pub fn stdout_line(text: &SafeText) -> bool {
     let written = writeln!(io::stdout().lock(), "{text}");
     let is_written = written.is_ok();
     check_stdout(written);
@@ -39,7 +39,7 @@ pub fn stdout_line(text: &Shown) -> bool {
 /// Prints data for another program, unchanged, with a line feed. A terminal gets it as any other text.
 pub fn stdout_data(data: &str) {
     if io::stdout().is_terminal() {
-        stdout_line(&Shown::new(data));
+        stdout_line(&SafeText::new(data));
     } else {
         check_stdout(writeln!(io::stdout().lock(), "{data}"));
     }
@@ -47,7 +47,7 @@ pub fn stdout_data(data: &str) {
 
 /// Prints one line on stderr. A failure is ignored, because it cannot be reported.
 pub fn stderr_line(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "{}", Shown::new(text));
+    let _ = writeln!(io::stderr().lock(), "{}", SafeText::new(text));
 }
 
 /// Records the result of a write to stdout.

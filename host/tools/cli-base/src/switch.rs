@@ -15,19 +15,19 @@ use crate::{
     error_details::{Cause, Reason, WriteEffect},
     failure::{Failure, may_have_been_done, was_rejected},
     operation::Operation,
-    shown::marked_lines,
+    safe_text::marked_lines,
 };
 
 /// Default time limit of a switch. An activation waits until every host has compiled the module, and both may migrate
 /// all data.
-const TIMEOUT: Duration = Duration::from_secs(3600);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which the history is read.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of the history's newest entries that are searched for the result.
 const ENTRIES_MAX: u32 = 100;
 
 /// How the command has learned the result of a switch.
-enum Done<T> {
+enum SwitchOutcome<T> {
     /// The host has replied with success.
     Replied(T),
     /// The host stopped waiting, and the result was found in the history later. It may be a refusal.
@@ -53,15 +53,15 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
         reuse,
         ..ActivateModule::default()
     };
-    let call = async { connection.modules().activate(connection.request_within(message, TIMEOUT)).await };
-    let operation = Operation::within(&connection.machine, "activating the module", "machine history");
+    let call = async { connection.modules().activate(connection.request_within(message, SWITCH_TIMEOUT)).await };
+    let operation = Operation::in_machine(&connection.machine, "activating the module", "machine history");
     let is_result = |entry: &HistoryEntry| {
         matches!(&*entry.what, "activated" | "activation-refused") && entry.digest.starts_with(digest)
     };
-    let outcome = operation.wait(switch(connection, call, is_result)).await;
-    match outcome.map_err(|status| failure_of(&operation, connection, &status))? {
-        Done::Replied(activated) => Ok(activated),
-        Done::Recorded(recorded) => {
+    let outcome = operation.wait(call_and_await_result(connection, call, is_result)).await;
+    match outcome.map_err(|status| switch_failure(&operation, connection, &status))? {
+        SwitchOutcome::Replied(activated) => Ok(activated),
+        SwitchOutcome::Recorded(recorded) => {
             check_not_refused(&recorded.entry, "the activation")?;
             Ok(ActivatedModule { index: recorded.entry.index, module: recorded.module })
         }
@@ -76,14 +76,14 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
 pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> Result<RolledBack, Failure> {
     let machine = connection.machine.clone();
     let message = RollbackModule { machine, discard_since_activation: discards, from_digest: from.to_owned() };
-    let call = async { connection.modules().rollback(connection.request_within(message, TIMEOUT)).await };
-    let mut operation = Operation::within(&connection.machine, "rolling back", "machine history");
+    let call = async { connection.modules().rollback(connection.request_within(message, SWITCH_TIMEOUT)).await };
+    let mut operation = Operation::in_machine(&connection.machine, "rolling back", "machine history");
     if !from.is_empty() {
-        operation = operation.and(&format!("Or repeat it with --from {from:.12}, which never rolls back twice"));
+        operation = operation.and_advise(&format!("Or repeat it with --from {from:.12}, which never rolls back twice"));
     }
     let is_result = |entry: &HistoryEntry| matches!(&*entry.what, "rolled-back" | "rollback-refused");
-    let outcome = operation.wait(switch(connection, call, is_result)).await.map_err(|status| {
-        let mut failure = failure_of(&operation, connection, &status);
+    let outcome = operation.wait(call_and_await_result(connection, call, is_result)).await.map_err(|status| {
+        let mut failure = switch_failure(&operation, connection, &status);
         if discards && was_rejected(&status) {
             failure.message.push_str(
                 "\n  what to do: try without --discard-since-activation; that works if the previous module can use the data \
@@ -93,8 +93,8 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
         failure
     })?;
     match outcome {
-        Done::Replied(rolled_back) => Ok(rolled_back),
-        Done::Recorded(recorded) => {
+        SwitchOutcome::Replied(rolled_back) => Ok(rolled_back),
+        SwitchOutcome::Recorded(recorded) => {
             check_not_refused(&recorded.entry, "the rollback")?;
             Ok(rollback_reply(*recorded))
         }
@@ -102,7 +102,7 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
 }
 
 /// The failure of a switch. If a migration has failed, the message also names the command that explains its entry.
-fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -> Failure {
+fn switch_failure(operation: &Operation, connection: &Connection, status: &Status) -> Failure {
     let failure = operation.failure(status);
     if failure.details.cause == Some(Cause::MigrationFailed) {
         failure.with_entry(&connection.machine)
@@ -113,16 +113,16 @@ fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -
 
 /// Makes the call of a switch. If the host stops waiting before this command does, polls the history for the first new
 /// entry that satisfies `is_result`.
-async fn switch<T>(
+async fn call_and_await_result<T>(
     connection: &Connection,
     call: impl Future<Output = Result<Response<T>, Status>>,
     is_result: impl Fn(&HistoryEntry) -> bool,
-) -> Result<Done<T>, Status> {
+) -> Result<SwitchOutcome<T>, Status> {
     // Only entries after this index can be the result. Without it, an old entry could be mistaken for one.
     let index_before = history(connection, 1).await.map(|newest| newest.first().map_or(0, |entry| entry.index));
     let started_at = Instant::now();
     let status = match call.await {
-        Ok(reply) => return Ok(Done::Replied(reply.into_inner())),
+        Ok(reply) => return Ok(SwitchOutcome::Replied(reply.into_inner())),
         Err(status) => status,
     };
     let is_under_way = status.code() == Code::DeadlineExceeded && may_have_been_done(&status);
@@ -136,15 +136,15 @@ async fn switch<T>(
             if let Some(entry) = oldest_first.filter(|entry| entry.index > index_before).find(&is_result) {
                 return entry;
             }
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    let time_left = connection.timeout.or(TIMEOUT).saturating_sub(started_at.elapsed());
+    let time_left = connection.timeout.or(SWITCH_TIMEOUT).saturating_sub(started_at.elapsed());
     let entry = timeout(time_left, result).await.map_err(|_| status)?;
     let listed =
         connection.modules().list(connection.request(ListModules { machine: connection.machine.clone() })).await;
     let module = listed.into_iter().flat_map(|list| list.into_inner().modules).find(|one| one.digest == entry.digest);
-    Ok(Done::Recorded(Box::new(RecordedSwitch { entry, module })))
+    Ok(SwitchOutcome::Recorded(Box::new(RecordedSwitch { entry, module })))
 }
 
 /// The newest entries of the history, the newest first. `None` if the call fails.

@@ -88,12 +88,12 @@ pub fn become_admin(folder: &Path, access: &mut AccessSettings) -> Result<(), Fa
 }
 
 /// The command of a shell after which the command line uses the token in `file`.
-pub fn export(file: &Path) -> String {
+pub fn export_command(file: &Path) -> String {
     format!("export {VARIABLE}=$(cat {})", quoted(file))
 }
 
 /// The token, if there is one.
-pub fn text() -> Option<String> {
+pub fn current() -> Option<String> {
     Some(AUTHORIZATION.get()?.to_str().ok()?.strip_prefix("Bearer ")?.to_owned())
 }
 

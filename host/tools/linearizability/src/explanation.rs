@@ -7,8 +7,8 @@
 
 use std::fmt;
 
-use super::search::judge;
-use super::{Found, Model, Moment, Operation, Outcome};
+use super::search::simplify_and_find_order;
+use super::{Model, Moment, Operation, Outcome, SearchResult};
 
 /// Maximum number of operations shown from the end of the order that was found.
 const PLACED_SHOWN_MAX: usize = 8;
@@ -48,18 +48,18 @@ pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: 
     let mut bad_count = returns.len();
     while bad_count - good_count > 1 {
         let middle = good_count.midpoint(bad_count);
-        match judge(&cut::<M>(operations, returns[middle - 1]), model, steps_max) {
-            Found::Order(_) => good_count = middle,
-            Found::Stuck { .. } => bad_count = middle,
-            Found::OutOfSteps { .. } => break,
+        match simplify_and_find_order(&truncate_at::<M>(operations, returns[middle - 1]), model, steps_max) {
+            SearchResult::Order(_) => good_count = middle,
+            SearchResult::Stuck { .. } => bad_count = middle,
+            SearchResult::OutOfSteps { .. } => break,
         }
     }
     let is_first = bad_count - good_count == 1;
     let end = returns[bad_count - 1];
-    let operations = cut::<M>(operations, end);
-    let longest = match judge(&operations, model, steps_max) {
-        Found::Stuck { longest } | Found::OutOfSteps { longest, .. } => longest,
-        Found::Order(_) => Vec::new(),
+    let operations = truncate_at::<M>(operations, end);
+    let longest = match simplify_and_find_order(&operations, model, steps_max) {
+        SearchResult::Stuck { longest } | SearchResult::OutOfSteps { longest, .. } => longest,
+        SearchResult::Order(_) => Vec::new(),
     };
     let mut opening = format!("it stops being linearizable at time {}", end.time());
     if !is_first {
@@ -69,12 +69,12 @@ pub(super) fn explain<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: 
         let description = model.describe(&operation.op, operation.ret());
         opening.push_str(&format!(", when client {} sees: {description}", operation.process));
     }
-    let text = Timeline { model, operations: &operations, longest: &longest, end }.write(opening);
+    let text = Timeline { model, operations: &operations, longest: &longest, end }.render(opening);
     Explanation { at: end.time(), is_first, placed: longest.len(), text }
 }
 
 /// Describes how far an undecided search got.
-pub(super) fn progress_of<M: Model>(
+pub(super) fn explain_progress<M: Model>(
     operations: &[Operation<M::Op, M::Ret>],
     model: &M,
     longest: &[usize],
@@ -90,13 +90,13 @@ pub(super) fn progress_of<M: Model>(
     };
     // Include later responses, because the order that was found depends on them.
     let opening = format!("the search got to time {}", end.time());
-    let text = Timeline { model, operations, longest, end }.write(opening);
+    let text = Timeline { model, operations, longest, end }.render(opening);
     Explanation { at: end.time(), is_first: false, placed: longest.len(), text }
 }
 
 /// The operations as they were known at `end`: later calls have no effect, and later responses are unknown. The
 /// operations keep their positions.
-fn cut<M: Model>(operations: &[Operation<M::Op, M::Ret>], end: Moment) -> Vec<Operation<M::Op, M::Ret>> {
+fn truncate_at<M: Model>(operations: &[Operation<M::Op, M::Ret>], end: Moment) -> Vec<Operation<M::Op, M::Ret>> {
     let mut operations = operations.to_vec();
     for operation in &mut operations {
         if operation.called > end {
@@ -118,7 +118,7 @@ struct Timeline<'a, M: Model> {
 
 impl<M: Model> Timeline<'_, M> {
     /// Returns the text of the explanation: `opening`, followed by the timeline.
-    fn write(&self, opening: String) -> String {
+    fn render(&self, opening: String) -> String {
         let mut text = opening;
         let placed = &self.longest[self.longest.len().saturating_sub(PLACED_SHOWN_MAX)..];
         let (answered_candidates, unanswered_candidates) = self.unplaced();
@@ -130,8 +130,12 @@ impl<M: Model> Timeline<'_, M> {
             || shown.iter().map(|&position| &self.operations[position]).filter(|operation| operation.ret().is_some());
         let from = answered().map(|operation| operation.called).min().unwrap_or(self.end).time();
         let to = answered().filter_map(Operation::returned_at).max().unwrap_or(self.end).time();
-        let width =
-            shown.iter().map(|&position| self.what(position).chars().count()).max().unwrap_or(0).min(WHAT_WIDTH_MAX);
+        let width = shown
+            .iter()
+            .map(|&position| self.describe_operation(position).chars().count())
+            .max()
+            .unwrap_or(0)
+            .min(WHAT_WIDTH_MAX);
 
         let state = self.state_after_longest();
         let count = self.longest.len();
@@ -140,12 +144,12 @@ impl<M: Model> Timeline<'_, M> {
             text.push_str(&format!("; its last {}", placed.len()));
         }
         text.push_str(":\n");
-        self.rows(&mut text, placed, from, to, width);
+        self.append_rows(&mut text, placed, from, to, width);
         text.push_str("  none of these fits next:\n");
-        self.rows(&mut text, &answered_candidates, from, to, width);
+        self.append_rows(&mut text, &answered_candidates, from, to, width);
         if !unanswered_candidates.is_empty() {
             text.push_str("  not needed or not usable, as their outcome was not known at that time:\n");
-            self.rows(&mut text, &unanswered_candidates, from, to, width);
+            self.append_rows(&mut text, &unanswered_candidates, from, to, width);
         }
         text
     }
@@ -185,7 +189,7 @@ impl<M: Model> Timeline<'_, M> {
         self.model.describe_state(&state)
     }
 
-    fn what(&self, position: usize) -> String {
+    fn describe_operation(&self, position: usize) -> String {
         let Operation { op, outcome, .. } = &self.operations[position];
         match outcome {
             Outcome::Returned { ret, .. } => self.model.describe(op, Some(ret)),
@@ -195,12 +199,12 @@ impl<M: Model> Timeline<'_, M> {
 
     /// Appends one row for each of these operations. The bars show the time from `from` to `to`, and the descriptions
     /// are padded to `width` characters.
-    fn rows(&self, text: &mut String, positions: &[usize], from: u64, to: u64, width: usize) {
+    fn append_rows(&self, text: &mut String, positions: &[usize], from: u64, to: u64, width: usize) {
         for &position in positions {
             let operation = &self.operations[position];
             let called = operation.called.time();
             let returned = operation.returned_at().map(Moment::time);
-            let description: String = self.what(position).chars().take(WHAT_WIDTH_MAX).collect();
+            let description: String = self.describe_operation(position).chars().take(WHAT_WIDTH_MAX).collect();
             let times = match returned {
                 Some(returned) => format!("{called}..{returned}"),
                 None => format!("{called}.."),

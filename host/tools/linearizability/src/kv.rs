@@ -80,7 +80,7 @@ impl Model for Kv {
         match (op, ret) {
             (KvOp::Get, None) => Some(state.clone()),
             (KvOp::Get, Some(KvRet::Value(seen))) => (seen == state).then(|| state.clone()),
-            (KvOp::Put(value), None | Some(KvRet::Version(_))) => write(state, value, ret),
+            (KvOp::Put(value), None | Some(KvRet::Version(_))) => state_after_write(state, value, ret),
             (KvOp::Delete, None) => Some(None),
             (KvOp::Delete, Some(KvRet::Existed(existed))) => (*existed == state.is_some()).then_some(None),
             (KvOp::CompareAndSet { expected, value }, None | Some(KvRet::Version(_) | KvRet::Refused)) => {
@@ -88,7 +88,7 @@ impl Model for Kv {
                 match ret {
                     Some(KvRet::Refused) => (!holds).then(|| state.clone()),
                     None if !holds => Some(state.clone()),
-                    _ if holds => write(state, value, ret),
+                    _ if holds => state_after_write(state, value, ret),
                     _ => None,
                 }
             }
@@ -160,14 +160,14 @@ impl Model for Kv {
     fn describe_state(&self, state: &Self::State) -> String {
         match state {
             None => "no key".to_owned(),
-            Some((value, version)) => format!("{} at version {version}", Shown(value)),
+            Some((value, version)) => format!("{} at version {version}", ValueDisplay(value)),
         }
     }
 }
 
 /// The state after a write, which is always `Some` value. The outer `None` means that the write is impossible, because
 /// the response `ret` has another version.
-fn write(state: &Option<(Value, u64)>, value: &Value, ret: Option<&KvRet>) -> Option<Option<(Value, u64)>> {
+fn state_after_write(state: &Option<(Value, u64)>, value: &Value, ret: Option<&KvRet>) -> Option<Option<(Value, u64)>> {
     let version = state.as_ref().map_or(0, |(_, version)| *version) + 1;
     match ret {
         Some(KvRet::Version(returned)) if *returned != version => None,
@@ -184,11 +184,11 @@ impl Debug for KvOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KvOp::Get => write!(f, "get"),
-            KvOp::Put(value) => write!(f, "put {}", Shown(value)),
+            KvOp::Put(value) => write!(f, "put {}", ValueDisplay(value)),
             KvOp::Delete => write!(f, "delete"),
-            KvOp::CompareAndSet { expected: None, value } => write!(f, "set {} if absent", Shown(value)),
+            KvOp::CompareAndSet { expected: None, value } => write!(f, "set {} if absent", ValueDisplay(value)),
             KvOp::CompareAndSet { expected: Some(expected), value } => {
-                write!(f, "set {} if {}", Shown(value), Shown(expected))
+                write!(f, "set {} if {}", ValueDisplay(value), ValueDisplay(expected))
             }
         }
     }
@@ -198,7 +198,7 @@ impl Debug for KvRet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             KvRet::Value(None) => write!(f, "no key"),
-            KvRet::Value(Some((value, version))) => write!(f, "{} at version {version}", Shown(value)),
+            KvRet::Value(Some((value, version))) => write!(f, "{} at version {version}", ValueDisplay(value)),
             KvRet::Version(version) => write!(f, "version {version}"),
             KvRet::Existed(true) => write!(f, "existed"),
             KvRet::Existed(false) => write!(f, "no key"),
@@ -208,9 +208,9 @@ impl Debug for KvRet {
 }
 
 /// Formats a value: shortened, and as text if possible.
-struct Shown<'a>(&'a [u8]);
+struct ValueDisplay<'a>(&'a [u8]);
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for ValueDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const BYTES_SHOWN_MAX: usize = 16;
         match std::str::from_utf8(self.0) {

@@ -46,7 +46,7 @@ use std::fmt::{self, Debug, Display};
 pub use explanation::Explanation;
 pub use history::{Call, History, Moment, Operation, Outcome};
 pub use model::Model;
-pub use search::{Found, find_order};
+pub use search::{SearchResult, find_order};
 
 /// The default step limit for one key. A search with this many steps takes a few seconds and a few hundred megabytes.
 pub const STEPS_MAX: u64 = 20_000_000;
@@ -145,15 +145,15 @@ where
     }
     let mut undecided = None;
     for (key, operations) in by_key {
-        match search::judge(&operations, model, steps_max) {
-            Found::Order(_) => {}
-            Found::Stuck { .. } => {
+        match search::simplify_and_find_order(&operations, model, steps_max) {
+            SearchResult::Order(_) => {}
+            SearchResult::Stuck { .. } => {
                 let explanation = explanation::explain(&operations, model, steps_max);
                 return Verdict::NotLinearizable { key: key.clone(), explanation };
             }
-            Found::OutOfSteps { after, longest } => {
+            SearchResult::OutOfSteps { after, longest } => {
                 undecided.get_or_insert_with(|| {
-                    let explanation = explanation::progress_of(&operations, model, &longest);
+                    let explanation = explanation::explain_progress(&operations, model, &longest);
                     Verdict::Undecided { key: key.clone(), after, explanation }
                 });
             }

@@ -23,7 +23,7 @@ use std::collections::{BinaryHeap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 
 use super::placing::{OpenList, PlacedSet};
-use super::unknowns::{self, Taken, Unknowns, is_subset};
+use super::unknowns::{self, PlacedCounts, UnknownGroup, is_subset};
 use super::{Model, Moment, Operation, Outcome};
 
 /// How many more responses an explanation must cover than another to have used one unknown operation more. If it is too
@@ -33,7 +33,7 @@ const UNKNOWN_COST: i64 = 8;
 
 /// The result of a search. Operations are named by their position in the slice that was searched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum SearchResult {
     /// An order that the model allows. It contains all operations that returned, and of the unknown ones those that had
     /// to take effect.
     Order(Vec<usize>),
@@ -52,20 +52,24 @@ pub enum Found {
 }
 
 /// Searches for an order of the operations, after the model has simplified them.
-pub(super) fn judge<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
+pub(super) fn simplify_and_find_order<M: Model>(
+    operations: &[Operation<M::Op, M::Ret>],
+    model: &M,
+    steps_max: u64,
+) -> SearchResult {
     find_order(&model.simplify(operations.to_vec()), model, steps_max)
 }
 
 /// Searches for an order of one object's operations that `model` allows, with at most `steps_max` of its steps.
-pub fn find_order<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
+pub fn find_order<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> SearchResult {
     let mut search = Search::new(operations, model, steps_max);
     let result = search.run();
     let longest = search.longest;
-    let order = search.places(longest);
+    let order = search.order_of(longest);
     match result {
-        Ok(true) => Found::Order(order),
-        Ok(false) => Found::Stuck { longest: order },
-        Err(OutOfSteps) => Found::OutOfSteps { after: steps_max, longest: order },
+        Ok(true) => SearchResult::Order(order),
+        Ok(false) => SearchResult::Stuck { longest: order },
+        Err(OutOfSteps) => SearchResult::OutOfSteps { after: steps_max, longest: order },
     }
 }
 
@@ -73,9 +77,9 @@ pub fn find_order<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, 
 struct OutOfSteps;
 
 /// An operation whose response is known.
-struct Known<'a, M: Model> {
+struct KnownOperation<'a, M: Model> {
     /// The operation's position in the slice that is searched.
-    place: usize,
+    position: usize,
     op: &'a M::Op,
     ret: &'a M::Ret,
     returned: Moment,
@@ -100,7 +104,7 @@ struct Mark {
 }
 
 /// A configuration, reached from an earlier one.
-struct Config<State> {
+struct Configuration<State> {
     parent: usize,
     /// Number of configurations before this one on its path.
     generation: usize,
@@ -117,7 +121,7 @@ struct Config<State> {
 
 /// What the search can try next from a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Next {
+enum TrialKind {
     Unknown,
     Known,
 }
@@ -125,9 +129,9 @@ enum Next {
 /// A step that the search has yet to try. The greatest trial comes first, and the fields are compared in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Trial {
-    /// How promising the step is; see [`promise`].
+    /// How promising the step is; see [`score_of`].
     score: i64,
-    kind: Next,
+    kind: TrialKind,
     /// The parent of `config`. Among equals, the children of the latest and thus deepest parent come first.
     parent: usize,
     /// The configuration from which to continue. Among siblings, the one that was added first comes first.
@@ -135,23 +139,23 @@ struct Trial {
 }
 
 /// For each distinct set of known operations and state, the minimal sets of unknown operations it was reached with.
-type Seen<State> = HashMap<(Box<[u64]>, State), Vec<Taken>, BuildHasherDefault<DefaultHasher>>;
+type VisitedConfigurations<State> = HashMap<(Box<[u64]>, State), Vec<PlacedCounts>, BuildHasherDefault<DefaultHasher>>;
 
 struct Search<'a, M: Model> {
     model: &'a M,
-    known: Vec<Known<'a, M>>,
-    unknown: Vec<Unknowns<'a, M>>,
+    known: Vec<KnownOperation<'a, M>>,
+    unknown: Vec<UnknownGroup<'a, M>>,
     /// The operations that are not placed in the configuration `current`.
     open: OpenList,
     /// The order under construction.
     placed: Vec<Choice>,
     placed_known: PlacedSet,
     current: usize,
-    configs: Vec<Config<M::State>>,
+    configs: Vec<Configuration<M::State>>,
     /// The first configuration with the largest number of known operations.
     longest: usize,
     trials: BinaryHeap<Trial>,
-    seen: Seen<M::State>,
+    visited: VisitedConfigurations<M::State>,
     steps: u64,
     steps_max: u64,
 }
@@ -166,11 +170,11 @@ impl<'a, M: Model> Search<'a, M> {
             let Operation { op, called, outcome, .. } = &operations[place];
             if let Outcome::Returned { ret, at } = outcome {
                 let changes_nothing = model.changes_nothing(op, Some(ret));
-                known.push(Known { place, op, ret, returned: *at, changes_nothing });
+                known.push(KnownOperation { position: place, op, ret, returned: *at, changes_nothing });
                 calls.push(*called);
             }
         }
-        let unknown = unknowns::groups(by_call.iter().map(|&place| (place, &operations[place])), model);
+        let unknown = unknowns::group_by_request(by_call.iter().map(|&place| (place, &operations[place])), model);
         let returns: Vec<Moment> = known.iter().map(|known| known.returned).collect();
         Search {
             model,
@@ -181,7 +185,7 @@ impl<'a, M: Model> Search<'a, M> {
             placed: Vec::new(),
             current: 0,
             // Nothing is placed in the root: all other configurations start there.
-            configs: vec![Config {
+            configs: vec![Configuration {
                 parent: 0,
                 generation: 0,
                 before: Mark { placed: 0, first_open: 0, top: 0 },
@@ -192,7 +196,7 @@ impl<'a, M: Model> Search<'a, M> {
             }],
             longest: 0,
             trials: BinaryHeap::new(),
-            seen: Seen::default(),
+            visited: VisitedConfigurations::default(),
             steps: 0,
             steps_max,
         }
@@ -202,15 +206,15 @@ impl<'a, M: Model> Search<'a, M> {
     fn run(&mut self) -> Result<bool, OutOfSteps> {
         let before = self.mark();
         let state = self.model.init();
-        self.add(before, state)?;
+        self.add_configuration(before, state)?;
         loop {
             if self.configs[self.longest].known == self.known.len() {
                 return Ok(true);
             }
             let Some(Trial { kind, config: Reverse(config), .. }) = self.trials.pop() else { return Ok(false) };
             match kind {
-                Next::Known => self.try_known(config)?,
-                Next::Unknown => self.try_unknown(config)?,
+                TrialKind::Known => self.try_known(config)?,
+                TrialKind::Unknown => self.try_unknown(config)?,
             }
         }
     }
@@ -223,16 +227,16 @@ impl<'a, M: Model> Search<'a, M> {
         let mut next: Vec<usize> = self.open.calls().filter(|&index| !self.known[index].changes_nothing).collect();
         next.sort_by_key(|&index| self.known[index].returned);
         for index in next {
-            let Known { op, ret, .. } = self.known[index];
+            let KnownOperation { op, ret, .. } = self.known[index];
             if let Some(next) = self.step(&state, op, Some(ret))? {
                 self.place(Choice::Known(index));
-                self.add(before, next)?;
+                self.add_configuration(before, next)?;
             }
         }
-        let Config { parent, known, unknown, .. } = self.configs[config];
+        let Configuration { parent, known, unknown, .. } = self.configs[config];
         // Unknown operations are tried from here only later, when nothing more promising is left.
-        let score = promise(known, unknown + 1);
-        self.trials.push(Trial { score, kind: Next::Unknown, parent, config: Reverse(config) });
+        let score = score_of(known, unknown + 1);
+        self.trials.push(Trial { score, kind: TrialKind::Unknown, parent, config: Reverse(config) });
         Ok(())
     }
 
@@ -245,7 +249,7 @@ impl<'a, M: Model> Search<'a, M> {
             return Ok(());
         };
         for group in 0..self.unknown.len() {
-            let Unknowns { op, calls, taken, .. } = &self.unknown[group];
+            let UnknownGroup { op, calls, taken, .. } = &self.unknown[group];
             let op = *op;
             if calls.get(*taken).is_some_and(|(called, _)| *called < first_return)
                 && self.may_help(&state, op)?
@@ -253,7 +257,7 @@ impl<'a, M: Model> Search<'a, M> {
                 && next != state
             {
                 self.place(Choice::Unknown(group));
-                self.add(before, next)?;
+                self.add_configuration(before, next)?;
             }
         }
         Ok(())
@@ -262,7 +266,7 @@ impl<'a, M: Model> Search<'a, M> {
     /// Whether an unknown operation may help a known one that could come next.
     fn may_help(&mut self, state: &M::State, op: &M::Op) -> Result<bool, OutOfSteps> {
         let helped = self.open.calls().position(|index| {
-            let Known { op: open, ret, .. } = self.known[index];
+            let KnownOperation { op: open, ret, .. } = self.known[index];
             self.model.may_help(state, op, open, ret)
         });
         // Each question to the model counts as a step.
@@ -272,23 +276,31 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Adds the order under construction, which leads to `state`, as a child of the current configuration, unless an
     /// earlier configuration makes it redundant. Then undoes all choices since `before`.
-    fn add(&mut self, before: Mark, state: M::State) -> Result<(), OutOfSteps> {
+    fn add_configuration(&mut self, before: Mark, state: M::State) -> Result<(), OutOfSteps> {
         self.place_what_changes_nothing(&state)?;
-        if self.is_new(&state) {
+        if self.record_if_new(&state) {
             let known = self.placed_known.len;
             let unknown = self.placed.len() - known;
             let generation = self.configs[self.current].generation + 1;
             let placed = self.placed[before.placed..].into();
             self.trials.push(Trial {
-                score: promise(known, unknown),
-                kind: Next::Known,
+                score: score_of(known, unknown),
+                kind: TrialKind::Known,
                 parent: self.current,
                 config: Reverse(self.configs.len()),
             });
             if known > self.configs[self.longest].known {
                 self.longest = self.configs.len();
             }
-            self.configs.push(Config { parent: self.current, generation, before, placed, known, unknown, state });
+            self.configs.push(Configuration {
+                parent: self.current,
+                generation,
+                before,
+                placed,
+                known,
+                unknown,
+                state,
+            });
         }
         self.undo_to(before);
         Ok(())
@@ -301,7 +313,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut entry = self.open.first();
         while let Some(index) = self.open.call(entry) {
             entry = self.open.after(entry);
-            let Known { op, ret, changes_nothing, .. } = self.known[index];
+            let KnownOperation { op, ret, changes_nothing, .. } = self.known[index];
             if changes_nothing && self.step(state, op, Some(ret))?.is_some() {
                 // The entry after a call may be its own return, which leaves the list with it.
                 if self.open.is_return_of(entry, index) {
@@ -325,9 +337,9 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Applies rule 2: returns whether no earlier configuration makes the current one redundant. If so, records the
     /// current one.
-    fn is_new(&mut self, state: &M::State) -> bool {
-        let taken = unknowns::taken(&self.unknown);
-        let minimal_sets = self.seen.entry((self.placed_known.key(), state.clone())).or_default();
+    fn record_if_new(&mut self, state: &M::State) -> bool {
+        let taken = unknowns::placed_counts(&self.unknown);
+        let minimal_sets = self.visited.entry((self.placed_known.key(), state.clone())).or_default();
         // Count a long comparison as steps too. Otherwise the limit would not bound the work.
         self.steps += minimal_sets.len() as u64 / 16;
         if minimal_sets.iter().any(|earlier| is_subset(earlier, &taken)) {
@@ -348,7 +360,7 @@ impl<'a, M: Model> Search<'a, M> {
                 ahead.push(target);
                 target = self.configs[target].parent;
             } else {
-                let Config { before, parent, .. } = self.configs[self.current];
+                let Configuration { before, parent, .. } = self.configs[self.current];
                 self.undo_to(before);
                 self.current = parent;
             }
@@ -392,14 +404,14 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// The positions of the operations in the order that leads to a configuration. This starts again from the root, so
     /// it works even if the search stopped in the middle of another configuration.
-    fn places(&mut self, config: usize) -> Vec<usize> {
+    fn order_of(&mut self, config: usize) -> Vec<usize> {
         self.undo_to(self.configs[0].before);
         self.current = 0;
         self.go_to(config);
         let mut taken = vec![0; self.unknown.len()];
         (self.placed.iter())
             .map(|choice| match *choice {
-                Choice::Known(index) => self.known[index].place,
+                Choice::Known(index) => self.known[index].position,
                 Choice::Unknown(group) => {
                     taken[group] += 1;
                     self.unknown[group].calls[taken[group] - 1].1
@@ -410,6 +422,6 @@ impl<'a, M: Model> Search<'a, M> {
 }
 
 /// Rates how promising a configuration is. The search continues from the highest.
-fn promise(known: usize, unknown: usize) -> i64 {
+fn score_of(known: usize, unknown: usize) -> i64 {
     known as i64 - UNKNOWN_COST * unknown as i64
 }

@@ -47,11 +47,11 @@ impl Process {
     }
 
     /// The exit status, if the process has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.as_mut()?.try_wait().ok()?
     }
 
-    /// Like [`Self::ended`], but forgets a process that has ended.
+    /// Like [`Self::exit_status`], but forgets a process that has ended.
     ///
     /// # Errors
     ///
@@ -63,7 +63,7 @@ impl Process {
     }
 
     /// Forgets the process unless it is still running. Returns whether no process is left.
-    pub fn is_gone(&mut self) -> bool {
+    pub fn forget_if_ended(&mut self) -> bool {
         self.0.take_if(|child| !matches!(child.try_wait(), Ok(None)));
         self.0.is_none()
     }

@@ -39,7 +39,7 @@ fn a_module_that_takes_too_much_memory_is_refused_and_nothing_is_remembered_of_i
         assert!(matches!(&refusal, BadModule::TooExpensive(why) if why.contains("1 MiB of memory")), "{refusal}");
     }
     let prepared = starved.prepare(&Digest::of(KV), || Ok(KV.to_vec())).unwrap();
-    assert!(prepared.is_err_and(|bad| bad.is_of_this_host()), "it is no property of the bytes");
+    assert!(prepared.is_err_and(|bad| bad.is_host_failure()), "it is no property of the bytes");
     // It finds what another compiler leaves in the folder.
     compiler(folder.path(), 4 << 30).inspect(CHAT).unwrap();
     starved.inspect(CHAT).unwrap();

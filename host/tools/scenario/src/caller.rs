@@ -27,7 +27,7 @@ enum RawKind {
 
 /// The caller that a name or a table describes, as a host passes it: roles and claims are sorted, and an anonymous
 /// caller without roles is `None`. The error says what is wrong.
-pub(crate) fn described(value: &Value) -> Result<Option<Caller>, String> {
+pub(crate) fn parse_caller(value: &Value) -> Result<Option<Caller>, String> {
     let RawCaller { principal, kind, roles, claims } = match value {
         Value::String(name) => RawCaller { principal: name.clone(), ..RawCaller::default() },
         Value::Object(_) => RawCaller::deserialize(value).map_err(|error| format!("caller: {error}; {FORMS}"))?,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_machine::trial::{LiveCheck, Stale};
+use telegraft_machine::trial::{LiveCheck, StaleRead};
 use telegraft_proto::internal::{Command, command::Body};
 use telegraft_raft::{Entry, EntryKind, Index};
 use telegraft_sim::{
@@ -17,35 +17,35 @@ use telegraft_sim::{
 use crate::{cluster::Cluster, failure::Failure, machine::Machine};
 
 /// Number of entries that the new machine applies in one batch.
-const BATCH: usize = 64;
+const BATCH_ENTRIES: usize = 64;
 
 /// The index of each request's first entry, by its client and its number.
 type FirstEntries = BTreeMap<(String, u64), Index>;
 
-fn broken<T>(checker: char, what: String) -> Result<T, Failure> {
+fn violation<T>(checker: char, what: String) -> Result<T, Failure> {
     Err(Failure::Broken(Violation { checker, what }))
 }
 
 /// The request in a log entry, with its time.
-struct Carried {
+struct LoggedRequest {
     /// The client's id and the request's number.
     session: Option<(String, u64)>,
     time_us: u64,
 }
 
-impl Carried {
-    fn of(entry: &Entry) -> Option<Self> {
+impl LoggedRequest {
+    fn from_entry(entry: &Entry) -> Option<Self> {
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return None;
         }
         let command = Command::decode(entry.data.clone()).ok()?;
         let session = (!command.client_id.is_empty()).then_some((command.client_id, command.request_id));
-        Some(Carried { session, time_us: command.time_us })
+        Some(LoggedRequest { session, time_us: command.time_us })
     }
 }
 
 /// The index at which a machine's audit of reuse found a difference, if `entry` reports one.
-fn audited(entry: &Entry) -> Option<Index> {
+fn reuse_difference_index(entry: &Entry) -> Option<Index> {
     let command = Command::decode(entry.data.clone()).ok()?;
     if let Some(Body::EndReuse(end)) = command.body { Some(end.index) } else { None }
 }
@@ -60,17 +60,19 @@ impl Cluster {
     /// The first rule that is violated.
     pub fn check(&mut self) -> Result<(), Failure> {
         self.stop_random_events();
-        self.tell(|| "all faults end, and the cluster becomes idle".to_owned());
-        self.machines.iter_mut().try_for_each(|machine| machine.world.settle().map_err(|it| machine.broken(it)))?;
+        self.add_to_story(|| "all faults end, and the cluster becomes idle".to_owned());
+        self.machines
+            .iter_mut()
+            .try_for_each(|machine| machine.world.settle().map_err(|it| machine.violation_failure(it)))?;
         self.process_notices()?;
         self.tally.duplicates = 0;
         for machine in &mut self.machines {
             self.tally.duplicates += machine.check().map_err(|failure| match failure {
-                Failure::Broken(violation) => machine.broken(violation),
+                Failure::Broken(violation) => machine.violation_failure(violation),
                 other => other,
             })?;
         }
-        self.tell(|| "the replicas are equal, and every write was applied once".to_owned());
+        self.add_to_story(|| "the replicas are equal, and every write was applied once".to_owned());
         Ok(())
     }
 }
@@ -95,13 +97,13 @@ impl Machine {
             LiveCheck::new(machine.reader().ok_or_else(|| Failure::unable("the machine has no reader"))?, &self.live);
         for committed in &self.world.judge().committed {
             machine.apply(std::slice::from_ref(&committed.entry))?;
-            if let Some(Stale { read, index }) = check.compare()? {
+            if let Some(StaleRead { read, index }) = check.compare()? {
                 let what = format!(
                     "after entry {index}, the live read {} has another result than a fresh one. A live read does not run again \
                      for the time, the index or random numbers: let it use only data",
                     read.method
                 );
-                return broken('L', what);
+                return violation('L', what);
             }
         }
         Ok(())
@@ -116,19 +118,21 @@ impl Machine {
         let mut first = FirstEntries::new();
         let mut duplicates = 0;
         for committed in &judge.committed {
-            if let Some(at) = audited(&committed.entry) {
-                return broken(
+            if let Some(at) = reuse_difference_index(&committed.entry) {
+                return violation(
                     'R',
                     format!("entry {at} had different effects in the reused instance than in a fresh one"),
                 );
             }
-            let Some(session) = Carried::of(&committed.entry).and_then(|logged| logged.session) else { continue };
+            let Some(session) = LoggedRequest::from_entry(&committed.entry).and_then(|logged| logged.session) else {
+                continue;
+            };
             let index = committed.entry.index;
             let first_index = *first.entry(session.clone()).or_insert(index);
             duplicates += u64::from(first_index != index);
             if outcome(first_index) != outcome(index) {
                 let (client, request) = session;
-                return broken(
+                return violation(
                     'O',
                     format!(
                         "request {request} of {client} is at index {first_index} and again at {index}, with a different outcome"
@@ -142,10 +146,10 @@ impl Machine {
                 format!("request {} of {}, acknowledged at index {index},", acknowledged.request, acknowledged.client);
             match judge.committed_at(index) {
                 Some(committed) if committed.data == acknowledged.data => {}
-                _ => return broken('D', format!("{subject} is not what is committed there")),
+                _ => return violation('D', format!("{subject} is not what is committed there")),
             }
             if outcome(index).is_some_and(|outcome| outcome != acknowledged.outcome) {
-                return broken('O', format!("{subject} got a different reply than the hosts' machines produced"));
+                return violation('O', format!("{subject} got a different reply than the hosts' machines produced"));
             }
         }
         Ok((first, duplicates))
@@ -157,9 +161,9 @@ impl Machine {
         let mut disk = WasmDisk::new()?;
         let mut machine = disk.open()?;
         let judge = self.world.judge();
-        for batch in judge.committed.chunks(BATCH) {
+        for batch in judge.committed.chunks(BATCH_ENTRIES) {
             let entries: Vec<(Entry, bool)> =
-                batch.iter().map(|committed| once(committed.entry.clone(), first)).collect();
+                batch.iter().map(|committed| without_duplicate(committed.entry.clone(), first)).collect();
             let plain: Vec<Entry> = entries.iter().map(|(entry, _)| entry.clone()).collect();
             let outcomes = machine.apply(&plain)?;
             for ((entry, is_first), outcome) in entries.iter().zip(&outcomes) {
@@ -170,7 +174,7 @@ impl Machine {
                 let Some(hosts_outcome) = judge.outcomes.get(at).copied().flatten() else { continue };
                 if hosts_outcome != outcome_hash(outcome) {
                     let index = entry.index;
-                    return broken(
+                    return violation(
                         'S',
                         format!(
                             "a new machine that applies the log gets {outcome:?} from entry {index}, but the hosts got a different outcome"
@@ -182,7 +186,7 @@ impl Machine {
         let (_, expected) = machine.state_digest()?;
         let (index, actual) = self.world.state_digest()?;
         if machine.effect_digest().map(|(_, digest)| digest) != self.world.effect_digest().map(|(_, digest)| digest) {
-            return broken(
+            return violation(
                 'O',
                 format!(
                     "up to index {index} the entries had different effects on the hosts than on a new machine that applies each request once"
@@ -190,7 +194,7 @@ impl Machine {
             );
         }
         if expected != actual {
-            return broken(
+            return violation(
                 'O',
                 format!(
                     "the hosts' state at index {index} is not that of a new machine that applies each request of the log once"
@@ -202,8 +206,8 @@ impl Machine {
 }
 
 /// Returns the entry, and whether it is complete. If its request occurred in an earlier entry, only its time is kept.
-fn once(mut entry: Entry, first: &FirstEntries) -> (Entry, bool) {
-    if let Some(Carried { session: Some(session), time_us }) = Carried::of(&entry)
+fn without_duplicate(mut entry: Entry, first: &FirstEntries) -> (Entry, bool) {
+    if let Some(LoggedRequest { session: Some(session), time_us }) = LoggedRequest::from_entry(&entry)
         && first.get(&session).is_some_and(|first| *first < entry.index)
     {
         entry.data = Bytes::from(Command { time_us, ..Command::default() }.encode_to_vec());

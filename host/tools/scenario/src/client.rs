@@ -3,32 +3,32 @@
 use telegraft_ports::Outcome;
 use telegraft_proto::internal::{Caller, Command, command::Body};
 use telegraft_raft::{Index, NodeId};
-use telegraft_sim::{clients::Reading, settings::Micros};
+use telegraft_sim::{clients::ModuleRead, settings::Micros};
 
 use crate::{event::Host, service::Method};
 
 /// How long a client retries a request, in simulated microseconds.
-pub(crate) const ANSWER_WITHIN: Micros = 60_000_000;
+pub(crate) const ANSWER_TIMEOUT_US: Micros = 60_000_000;
 /// The owner number of the clients' timers.
-pub(crate) const CLIENTS: u64 = 0;
+pub(crate) const CLIENT_TIMERS: u64 = 0;
 
 /// A client's request.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most of them are writes")]
-pub(crate) enum Ask {
+pub(crate) enum ClientRequest {
     /// A write: its description, the body of the log entry's command, and its caller.
     Write(String, Body, Option<Box<Caller>>),
     /// A read of this host's current state, which may be outdated.
-    Local(Host, Box<Reading>),
+    Local(Host, Box<ModuleRead>),
     /// A linearizable read.
-    Linearizable(Box<Reading>),
+    Linearizable(Box<ModuleRead>),
 }
 
-impl Ask {
+impl ClientRequest {
     pub fn describe(&self) -> &str {
         match self {
-            Ask::Write(words, ..) => words,
-            Ask::Local(_, call) | Ask::Linearizable(call) => &call.method,
+            ClientRequest::Write(words, ..) => words,
+            ClientRequest::Local(_, call) | ClientRequest::Linearizable(call) => &call.method,
         }
     }
 }
@@ -44,7 +44,7 @@ pub(crate) struct Answer {
 
 /// A write that was acknowledged.
 #[derive(Clone, Debug)]
-pub(crate) struct Acknowledged {
+pub(crate) struct AcknowledgedWrite {
     pub client: String,
     pub request: u64,
     pub index: Index,
@@ -64,18 +64,18 @@ pub(crate) struct Client {
     pub attempt: u64,
     /// The host that the client takes for the leader; 0 if it knows none.
     pub leader: NodeId,
-    pub current: Option<Current>,
+    pub current: Option<ActiveRequest>,
 }
 
 /// A request that has no reply yet.
 #[derive(Debug)]
-pub(crate) struct Current {
+pub(crate) struct ActiveRequest {
     /// The number of the machine that is asked.
     pub machine: usize,
-    pub ask: Ask,
+    pub request: ClientRequest,
     /// For a write: the command with its session, which every attempt sends unchanged.
     pub command: Option<Box<Command>>,
-    pub begun: Micros,
+    pub started_at: Micros,
     pub tries: u32,
     /// Whether the client pauses before its next attempt.
     pub pausing: bool,

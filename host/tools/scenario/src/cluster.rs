@@ -18,23 +18,23 @@ use telegraft_sim::{
 };
 
 use crate::{
-    client::{ANSWER_WITHIN, Answer, Ask, CLIENTS, Client, Stream},
+    client::{ANSWER_TIMEOUT_US, Answer, CLIENT_TIMERS, Client, ClientRequest, Stream},
     event::{Chaos, Event, Host, RESTART},
     failure::Failure,
-    machine::{Declared, FIRST, MAIN, Machine},
-    outgoing::{Outgoing, Outside},
+    machine::{FIRST, MAIN, Machine, MachineSpec},
+    outgoing::{Environment, OutgoingCalls},
     service::{Method, Module},
     tally::{Story, Tally},
 };
 
 /// The owner number of timers that end faults between clients and hosts.
-pub(crate) const DELIVERY: u64 = 1;
+pub(crate) const DELIVERY_TIMERS: u64 = 1;
 /// The owner number of timers for random events.
-pub(crate) const RANDOM: u64 = 2;
+pub(crate) const RANDOM_EVENT_TIMERS: u64 = 2;
 /// The owner number of timers that callers set.
-const CALLERS: u64 = 3;
+const CALLER_TIMERS: u64 = 3;
 /// The owner number of timers that only cause a step when something is due for the modules' calls.
-pub(crate) const SENDERS: u64 = 4;
+pub(crate) const SENDER_TIMERS: u64 = 4;
 /// A duration that is longer than any simulation.
 pub(crate) const FOREVER: Micros = 1 << 50;
 /// Maximum number of hosts in a cluster.
@@ -101,24 +101,24 @@ impl Call {
 pub struct Cluster {
     /// There is at least one. Their worlds have the same time, and the first one has all timers.
     pub(crate) machines: Vec<Machine>,
-    pub(crate) outgoing: Outgoing,
+    pub(crate) outgoing: OutgoingCalls,
     pub(crate) rng: Rng,
     pub(crate) hosts: u64,
     /// Client 0 is the operator.
     pub(crate) clients: Vec<Client>,
     /// The replies that have not been taken yet, each with the number of its client.
-    pub(crate) done: VecDeque<(usize, Answer)>,
+    pub(crate) answers: VecDeque<(usize, Answer)>,
     pub(crate) story: Story,
     pub(crate) tally: Tally,
     /// The streams of a scenario, by their names.
     pub(crate) streams: BTreeMap<String, Stream>,
-    timers: Vec<u64>,
+    due_timers: Vec<u64>,
     pub(crate) chaos: Chaos,
-    pub(crate) random: Rng,
+    pub(crate) event_rng: Rng,
     /// The random events that are to come, each with the number of its machine.
     pub(crate) scheduled: BTreeMap<u64, (usize, Event)>,
     pub(crate) scheduled_count: u64,
-    seen: Vec<NodeState>,
+    observed_nodes: Vec<NodeState>,
 }
 
 impl Cluster {
@@ -137,40 +137,45 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::new`].
     pub fn with(seed: u64, module: &Module, setup: Setup) -> Result<Self, Failure> {
-        Cluster::of(seed, &[Declared::new(MAIN, module.clone())], Outside::default(), setup)
+        Cluster::with_machines(seed, &[MachineSpec::new(MAIN, module.clone())], Environment::default(), setup)
     }
 
     /// Creates a cluster with these machines, of which there is at least one.
-    pub(crate) fn of(seed: u64, declared: &[Declared], outside: Outside, setup: Setup) -> Result<Self, Failure> {
+    pub(crate) fn with_machines(
+        seed: u64,
+        declared: &[MachineSpec],
+        outside: Environment,
+        setup: Setup,
+    ) -> Result<Self, Failure> {
         if !(1..=HOSTS_MAX).contains(&setup.hosts) {
             return Err(Failure::unable(format!("a cluster has 1 to {HOSTS_MAX} hosts, not {}", setup.hosts)));
         }
         let open = |number| Machine::open(declared, number, seed, setup.hosts, setup.reuse);
         let mut cluster = Cluster {
             machines: (0..declared.len()).map(open).collect::<Result<_, _>>()?,
-            outgoing: Outgoing::new(seed, outside),
+            outgoing: OutgoingCalls::new(seed, outside),
             rng: Rng::with_seed(seed ^ 0x00c1_0573),
             hosts: setup.hosts,
             clients: vec![Client::new(0)],
-            done: VecDeque::new(),
+            answers: VecDeque::new(),
             story: Story(setup.story.then(Vec::new)),
             tally: Tally::default(),
             streams: BTreeMap::new(),
-            timers: Vec::new(),
+            due_timers: Vec::new(),
             chaos: Chaos::NONE,
-            random: Rng::with_seed(seed ^ 0x0c4a_2ce5),
+            event_rng: Rng::with_seed(seed ^ 0x0c4a_2ce5),
             scheduled: BTreeMap::new(),
             scheduled_count: 0,
-            seen: Vec::new(),
+            observed_nodes: Vec::new(),
         };
         for (machine, declared) in declared.iter().enumerate() {
             // The first migration reads the settings.
             if let Some(body) = declared.settings_entry() {
-                cluster.operate(machine, "changes the settings".to_owned(), body)?;
+                cluster.write_as_operator(machine, "changes the settings".to_owned(), body)?;
             }
             cluster.install(machine, &declared.module)?;
             for body in &declared.uploads {
-                cluster.operate(machine, "uploads a file".to_owned(), body.clone())?;
+                cluster.write_as_operator(machine, "uploads a file".to_owned(), body.clone())?;
             }
         }
         cluster.outgoing.may_send = true;
@@ -186,10 +191,10 @@ impl Cluster {
     /// Returns [`Failure::Rejected`] if the module refuses the call. Also fails if the module has no such method, or if
     /// a rule is violated.
     pub fn call(&mut self, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.machines[FIRST].ask_for(method, &request, None, None)?;
-        self.begin(1, FIRST, ask)?;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, None)?;
+        self.begin_request(1, FIRST, ask)?;
         let answer = self.wait_for(1)?;
-        reply_of(&method, answer)
+        decode_answer(&method, answer)
     }
 
     /// Reads one host's state, which may be outdated.
@@ -197,10 +202,10 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::call`].
     pub fn read_local(&mut self, host: Host, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.machines[FIRST].ask_for(method, &request, None, Some(host))?;
-        self.begin(1, FIRST, ask)?;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, Some(host))?;
+        self.begin_request(1, FIRST, ask)?;
         let answer = self.wait_for(1)?;
-        reply_of(&method, answer)
+        decode_answer(&method, answer)
     }
 
     /// Makes calls concurrently, each with a client of its own. Returns their replies in the order of the calls.
@@ -210,16 +215,16 @@ impl Cluster {
     pub fn call_concurrently(&mut self, calls: &[Call]) -> Result<Vec<Result<Value, Rejection>>, Failure> {
         let mut methods = Vec::with_capacity(calls.len());
         for (call, client) in calls.iter().zip(1..) {
-            let (method, ask) = self.machines[FIRST].ask_for(&call.method, &call.request, None, None)?;
-            self.begin(client, FIRST, ask)?;
+            let (method, ask) = self.machines[FIRST].prepare_request(&call.method, &call.request, None, None)?;
+            self.begin_request(client, FIRST, ask)?;
             methods.push(method);
         }
         let mut answers: BTreeMap<usize, Answer> = BTreeMap::new();
         while answers.len() < calls.len() {
             self.step()?;
-            answers.extend(self.done.drain(..));
+            answers.extend(self.answers.drain(..));
         }
-        let reply = |(answer, method): (Answer, &Method)| match reply_of(method, answer) {
+        let reply = |(answer, method): (Answer, &Method)| match decode_answer(method, answer) {
             Ok(reply) => Ok(Ok(reply)),
             Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
             Err(failure) => Err(failure),
@@ -289,7 +294,7 @@ impl Cluster {
         while self.now() < until {
             self.step()?;
         }
-        self.timers.clear();
+        self.due_timers.clear();
         Ok(())
     }
 
@@ -304,23 +309,23 @@ impl Cluster {
 
     fn install(&mut self, machine: usize, module: &Module) -> Result<(), Failure> {
         for (description, body) in self.machines[machine].installation(module) {
-            self.operate(machine, description, body)?;
+            self.write_as_operator(machine, description, body)?;
         }
-        self.machines[machine].installed(module);
+        self.machines[machine].record_activation(module);
         Ok(())
     }
 
     /// Makes a write as the operator, and waits for its reply.
-    fn operate(&mut self, machine: usize, description: String, body: Body) -> Result<(), Failure> {
-        self.begin(0, machine, Ask::Write(description, body, None))?;
+    fn write_as_operator(&mut self, machine: usize, description: String, body: Body) -> Result<(), Failure> {
+        self.begin_request(0, machine, ClientRequest::Write(description, body, None))?;
         self.wait_for(0)?.outcome.map(drop).map_err(Failure::Rejected)
     }
 
     /// Runs the simulation until this client has its reply.
     pub(crate) fn wait_for(&mut self, client: usize) -> Result<Answer, Failure> {
         loop {
-            if let Some(at) = self.done.iter().position(|(number, _)| *number == client)
-                && let Some((_, answer)) = self.done.remove(at)
+            if let Some(at) = self.answers.iter().position(|(number, _)| *number == client)
+                && let Some((_, answer)) = self.answers.remove(at)
             {
                 return Ok(answer);
             }
@@ -332,7 +337,7 @@ impl Cluster {
     pub(crate) fn step(&mut self) -> Result<(), Failure> {
         let next = self.machines.iter_mut().min_by_key(|machine| machine.world.next_event_at().unwrap_or(Micros::MAX));
         let Some(machine) = next else { return Ok(()) };
-        machine.world.step().map_err(|violation| machine.broken(violation))?;
+        machine.world.step().map_err(|violation| machine.violation_failure(violation))?;
         let now = machine.world.now();
         self.machines.iter_mut().for_each(|machine| machine.world.idle_until(now));
         self.process_notices()?;
@@ -356,7 +361,7 @@ impl Cluster {
 
     /// Sets a timer. `owner` is one of the constants for timers, and says who gets `token` when the timer is due.
     pub(crate) fn set_timer(&mut self, delay: Micros, owner: u64, token: u64) {
-        self.machines[FIRST].world.timer(delay, owner, token);
+        self.machines[FIRST].world.set_timer(delay, owner, token);
     }
 
     /// Processes the notifications from the worlds' hosts.
@@ -365,20 +370,20 @@ impl Cluster {
         let notices: Vec<_> = self.machines.iter_mut().flat_map(|machine| machine.world.take_notices()).collect();
         for notice in notices {
             match notice {
-                Notice::Reply { client: NODE_ITSELF, attempt, reply } => self.outgoing.hear(attempt, reply),
-                Notice::Timer { whose: SENDERS, .. } => self.outgoing.wakes_at = None,
-                Notice::Reply { client, attempt, reply } => self.client_hears(client, attempt, reply),
-                Notice::Timer { whose: CLIENTS, which } => self.client_wakes(which)?,
-                Notice::Timer { whose: DELIVERY, .. } => {
+                Notice::Reply { client: NODE_ITSELF, attempt, reply } => self.outgoing.record_reply(attempt, reply),
+                Notice::Timer { whose: SENDER_TIMERS, .. } => self.outgoing.wakes_at = None,
+                Notice::Reply { client, attempt, reply } => self.handle_client_reply(client, attempt, reply),
+                Notice::Timer { whose: CLIENT_TIMERS, which } => self.handle_client_timer(which)?,
+                Notice::Timer { whose: DELIVERY_TIMERS, .. } => {
                     self.reset_delivery();
-                    self.story.tell(self.now(), || "requests and replies arrive exactly once again".to_owned());
+                    self.story.add_line(self.now(), || "requests and replies arrive exactly once again".to_owned());
                 }
-                Notice::Timer { whose: RANDOM, which } => {
+                Notice::Timer { whose: RANDOM_EVENT_TIMERS, which } => {
                     if let Some((machine, event)) = self.scheduled.remove(&which) {
                         self.inject_for(machine, &event)?;
                     }
                 }
-                Notice::Timer { which, .. } => self.timers.push(which),
+                Notice::Timer { which, .. } => self.due_timers.push(which),
             }
         }
         Ok(())
@@ -386,12 +391,12 @@ impl Cluster {
 
     /// Sets a timer, which [`Cluster::take_timers`] returns when it is due.
     pub(crate) fn timer(&mut self, delay: Duration, token: u64) {
-        self.set_timer(micros(delay), CALLERS, token);
+        self.set_timer(micros(delay), CALLER_TIMERS, token);
     }
 
     /// Returns the timers that are due.
     pub(crate) fn take_timers(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.timers)
+        std::mem::take(&mut self.due_timers)
     }
 
     /// Records in the story which hosts run, and which one leads.
@@ -402,7 +407,7 @@ impl Cluster {
             if leader != std::mem::replace(last_leader, leader) {
                 self.tally.leaders += u64::from(leader.is_some());
                 let term = world.nodes().find_map(|node| if Some(node.id) == leader { node.leads } else { None });
-                self.story.tell(now, || match (leader, term) {
+                self.story.add_line(now, || match (leader, term) {
                     (Some(host), Some(term)) => format!("{prefix}HOST {host} leads in term {term}"),
                     _ => format!("{prefix}NO HOST leads"),
                 });
@@ -413,13 +418,13 @@ impl Cluster {
         }
         let nodes: Vec<NodeState> = self.machines[FIRST].world.nodes().collect();
         for node in &nodes {
-            let before = self.seen.iter().find(|before| before.id == node.id);
+            let before = self.observed_nodes.iter().find(|before| before.id == node.id);
             let was_running = before.is_some_and(|before| before.runs && before.incarnation == node.incarnation);
             if node.runs && !was_running {
-                self.story.tell(now, || format!("HOST {} starts", node.id));
+                self.story.add_line(now, || format!("HOST {} starts", node.id));
             }
         }
-        self.seen = nodes;
+        self.observed_nodes = nodes;
     }
 
     /// Counters of all events so far.
@@ -439,13 +444,13 @@ impl Cluster {
     }
 
     /// Adds a line to the story. `line` is only called if a story is recorded.
-    pub(crate) fn tell(&mut self, line: impl FnOnce() -> String) {
-        self.story.tell(self.now(), line);
+    pub(crate) fn add_to_story(&mut self, line: impl FnOnce() -> String) {
+        self.story.add_line(self.now(), line);
     }
 }
 
 /// Converts an answer: a reply to JSON, and a rejection to a failure.
-pub(crate) fn reply_of(method: &Method, answer: Answer) -> Result<Value, Failure> {
+pub(crate) fn decode_answer(method: &Method, answer: Answer) -> Result<Value, Failure> {
     match answer.outcome {
         Ok(_) if method.streams => Err(Failure::bad_call(format!("{} has a stream: subscribe to it", method.name))),
         Ok(reply) => method.decode(reply),
@@ -455,5 +460,5 @@ pub(crate) fn reply_of(method: &Method, answer: Answer) -> Result<Value, Failure
 
 /// Converts a duration to simulated microseconds.
 pub(crate) fn micros(time: Duration) -> Micros {
-    Micros::try_from(time.as_micros()).unwrap_or(FOREVER).clamp(1, 100 * ANSWER_WITHIN)
+    Micros::try_from(time.as_micros()).unwrap_or(FOREVER).clamp(1, 100 * ANSWER_TIMEOUT_US)
 }

@@ -105,10 +105,10 @@ const CODES: [(Code, &str); 12] = [
 const CODES_OF_CALLS: [(u32, &str); 3] = [(1, "CANCELLED"), (4, "DEADLINE_EXCEEDED"), (14, "UNAVAILABLE")];
 
 /// The number of the code with this name, for the failure of a module's call. The error lists all names.
-pub(crate) fn code_of_a_call(name: &str) -> Result<u32, String> {
+pub(crate) fn call_error_code(name: &str) -> Result<u32, String> {
     match CODES_OF_CALLS.iter().find(|(_, known)| *known == name) {
         Some((code, _)) => Ok(*code),
-        None => code_named(name)
+        None => parse_code(name)
             .map(|code| code as u32)
             .map_err(|codes| format!("{codes}, {}", CODES_OF_CALLS.map(|(_, name)| name).join(", "))),
     }
@@ -123,7 +123,7 @@ pub fn code_name(code: Code) -> &'static str {
 ///
 /// # Errors
 /// Returns a message that lists all names.
-pub(crate) fn code_named(name: &str) -> Result<Code, String> {
+pub(crate) fn parse_code(name: &str) -> Result<Code, String> {
     CODES.iter().find(|(_, known)| *known == name).map(|(code, _)| *code).ok_or_else(|| {
         let names: Vec<&str> = CODES.iter().map(|(_, name)| *name).collect();
         format!("{name:?} is not a code; the codes are {}", names.join(", "))

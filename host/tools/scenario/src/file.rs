@@ -16,30 +16,30 @@ use std::{
 use anyhow::Context;
 use bytes::Bytes;
 use serde_json::Value;
-use telegraft_ports::Advised;
+use telegraft_ports::ErrorWithAdvice;
 use toml::Spanned;
 
-use self::raw::{OneOrMore, RawChaos, RawFile, RawHost, RawStep, json, plain};
+use self::raw::{OneOrMore, RawChaos, RawFile, RawHost, RawStep, json, toml_to_json};
 use crate::{
     caller,
     cluster::HOSTS_MAX,
     event::{Chaos, Event, Host, RESTART},
-    failure::code_named,
-    machine::{Declared, FIRST},
-    outgoing::Outside,
-    scenario::{Action, Asking, Branch, Expect, Mistake, Receive, Scenario, Step, What},
+    failure::parse_code,
+    machine::{FIRST, MachineSpec},
+    outgoing::Environment,
+    scenario::{Action, ActionKind, Branch, CallAction, Expectation, Mistake, ReceiveAction, Scenario, Step},
     service::Module,
-    template::{is_name, uses},
+    template::{is_name, variables_in},
     time::ADVANCE_MAX,
 };
 
 /// Maximum number of a branch's clients, and of repetitions by each client.
-const MANY: u64 = 1_000;
+const COUNT_MAX: u64 = 1_000;
 /// Variables that always exist.
 const BUILT_IN: [&str; 3] = ["client", "round", "seed"];
 
-/// What is wrong in a step, and what to do: an error or a text. [`Reader::wrong`] adds the line.
-type Why = Box<dyn Error + Send + Sync>;
+/// What is wrong in a step, and what to do: an error or a text. [`ScenarioReader::mistake_at`] adds the line.
+type StepError = Box<dyn Error + Send + Sync>;
 
 /// The name of the event that lets time pass.
 const ADVANCE_TIME: &str = "advance-time";
@@ -64,13 +64,13 @@ const EVENTS: [(&str, &[&str]); 13] = [
 ];
 
 /// Reads a file from top to bottom. Knows the variables and modules that exist at the current step.
-struct Reader<'a> {
+struct ScenarioReader<'a> {
     name: &'a str,
     text: &'a str,
     hosts: u64,
     modules: BTreeMap<String, Module>,
-    machines: Vec<Declared>,
-    outside: Outside,
+    machines: Vec<MachineSpec>,
+    outside: Environment,
     /// The module of each machine that is active at the current step. Calls are checked against it.
     active: Vec<Module>,
     /// The number of the current step's machine.
@@ -121,13 +121,13 @@ fn read(
         // The error itself would repeat the line.
         Mistake::new(name, error.span().map(|span| line_of(text, &span)), error.message().trim_end())
     })?;
-    let mut reader = Reader {
+    let mut reader = ScenarioReader {
         name,
         text,
         hosts: 3,
         modules: BTreeMap::new(),
         machines: Vec::new(),
-        outside: Outside::default(),
+        outside: Environment::default(),
         active: Vec::new(),
         machine: FIRST,
         variables: BUILT_IN.iter().map(|name| (*name).to_owned()).collect(),
@@ -136,14 +136,15 @@ fn read(
     if let Some(hosts) = &raw.hosts {
         reader.hosts = *hosts.get_ref();
         if !(1..=HOSTS_MAX).contains(&reader.hosts) {
-            return reader.wrong(&hosts.span(), format!("a cluster has 1 to {HOSTS_MAX} hosts, not {}", reader.hosts));
+            return reader
+                .mistake_at(&hosts.span(), format!("a cluster has 1 to {HOSTS_MAX} hosts, not {}", reader.hosts));
         }
     }
     for (alias, file) in &raw.modules {
         let made = bytes_of(file.get_ref()).and_then(|bytes| Ok(Module::new(bytes)?));
         match made.with_context(|| format!("module {alias}")) {
             Ok(module) => reader.modules.insert(alias.clone(), module),
-            Err(error) => return reader.wrong(&file.span(), error),
+            Err(error) => return reader.mistake_at(&file.span(), error),
         };
     }
     reader.machines = reader.machines(&raw, module, bytes_of)?;
@@ -158,7 +159,7 @@ fn read(
         return Err(Mistake::new(name, None, why));
     }
     let steps = raw.step.iter().map(|step| reader.step(step)).collect::<Result<_, _>>()?;
-    let Reader { hosts, modules, machines, outside, .. } = reader;
+    let ScenarioReader { hosts, modules, machines, outside, .. } = reader;
     Ok(Scenario { name: name.to_owned(), hosts, reuse: raw.reuse, chaos, machines, outside, modules, steps })
 }
 
@@ -167,9 +168,9 @@ fn line_of(text: &str, span: &Range<usize>) -> usize {
     text.bytes().take(span.start).filter(|byte| *byte == b'\n').count() + 1
 }
 
-impl Reader<'_> {
+impl ScenarioReader<'_> {
     /// Fails with a mistake in the line in which `span` begins.
-    fn wrong<T>(&self, span: &Range<usize>, why: impl Into<Why>) -> Result<T, Mistake> {
+    fn mistake_at<T>(&self, span: &Range<usize>, why: impl Into<StepError>) -> Result<T, Mistake> {
         Err(Mistake::new(self.name, Some(line_of(self.text, span)), why))
     }
 
@@ -177,7 +178,7 @@ impl Reader<'_> {
     fn rate(&self, span: &Range<usize>, name: &str, given: Option<f64>, usual: f64) -> Result<f64, Mistake> {
         match given.unwrap_or(usual) {
             rate if (0.0..=1.0).contains(&rate) => Ok(rate),
-            rate => self.wrong(span, format!("{name} is a probability from 0 to 1, not {rate}")),
+            rate => self.mistake_at(span, format!("{name} is a probability from 0 to 1, not {rate}")),
         }
     }
 
@@ -207,7 +208,7 @@ impl Reader<'_> {
             let action = self.action(raw, &[])?;
             return Ok(Step { branches: vec![Branch { clients: 1, times: 1, after: None, actions: vec![action] }] });
         };
-        step.only("a step that is parallel", &["parallel"]).or_else(|message| self.wrong(&span, message))?;
+        step.check_keys("a step that is parallel", &["parallel"]).or_else(|message| self.mistake_at(&span, message))?;
         let before = self.variables.clone();
         let mut after = before.clone();
         let mut upgrades = 0;
@@ -219,16 +220,17 @@ impl Reader<'_> {
             if branch.is_single() {
                 after.extend(std::mem::take(&mut self.variables));
             }
-            upgrades += branch.actions.iter().filter(|action| matches!(action.what, What::Upgrade { .. })).count();
-            let repeats_upgrade = upgrades == 1 && !branch.is_single() && branch_upgrades(&branch);
+            upgrades +=
+                branch.actions.iter().filter(|action| matches!(action.kind, ActionKind::Upgrade { .. })).count();
+            let repeats_upgrade = upgrades == 1 && !branch.is_single() && has_upgrade(&branch);
             if upgrades > 1 || repeats_upgrade {
                 return self
-                    .wrong(&raw.span(), "only one upgrade can be in progress: move the next one to another step");
+                    .mistake_at(&raw.span(), "only one upgrade can be in progress: move the next one to another step");
             }
             branches.push(branch);
         }
         if branches.is_empty() {
-            return self.wrong(&span, "parallel is empty: list calls, reads and events");
+            return self.mistake_at(&span, "parallel is empty: list calls, reads and events");
         }
         self.variables = after;
         Ok(Step { branches })
@@ -240,17 +242,17 @@ impl Reader<'_> {
         let step = raw.get_ref();
         let span = raw.span();
         let within = |what: &str, number: Option<u64>| match number.unwrap_or(1) {
-            number if (1..=MANY).contains(&number) => Ok(number),
-            number => self.wrong(&span, format!("{what} is a number from 1 to {MANY}, not {number}")),
+            number if (1..=COUNT_MAX).contains(&number) => Ok(number),
+            number => self.mistake_at(&span, format!("{what} is a number from 1 to {COUNT_MAX}, not {number}")),
         };
         let clients = within("clients", step.clients)?;
         let times = within("times", step.times)?;
-        let after = step.after.as_deref().map(duration).transpose().or_else(|why| self.wrong(&span, why))?;
+        let after = step.after.as_deref().map(parse_duration).transpose().or_else(|why| self.mistake_at(&span, why))?;
         let actions = match &step.steps {
             None => vec![self.action(raw, &OWN)?],
             Some(steps) => {
-                step.only("a list of steps", &["steps", "clients", "times", "after"])
-                    .or_else(|message| self.wrong(&span, message))?;
+                step.check_keys("a list of steps", &["steps", "clients", "times", "after"])
+                    .or_else(|message| self.mistake_at(&span, message))?;
                 steps.iter().map(|raw| self.action(raw, &[])).collect::<Result<_, _>>()?
             }
         };
@@ -262,19 +264,22 @@ impl Reader<'_> {
         let step = raw.get_ref();
         let span = raw.span();
         let line = line_of(self.text, &span);
-        self.machine = self.machine_named(step.machine.as_deref()).or_else(|why| self.wrong(&span, why))?;
+        self.machine = self.machine_named(step.machine.as_deref()).or_else(|why| self.mistake_at(&span, why))?;
         let of_machine = &[more, &["machine"]].concat();
         let kinds = [&step.call, &step.read, &step.subscribe, &step.receive, &step.requests, &step.answer, &step.event];
         let what = match kinds {
-            [Some(method), None, None, None, None, None, None] => self.asking(step, method, false, of_machine),
-            [None, Some(method), None, None, None, None, None] => self.asking(step, method, true, of_machine),
+            [Some(method), None, None, None, None, None, None] => self.call_or_read(step, method, false, of_machine),
+            [None, Some(method), None, None, None, None, None] => self.call_or_read(step, method, true, of_machine),
             [None, None, Some(method), None, None, None, None] => self.subscribe(step, method, of_machine),
             [None, None, None, Some(stream), None, None, None] => self.receive(step, stream, more),
             [None, None, None, None, Some(url), None, None] => self.requests(step, url, of_machine),
             [None, None, None, None, None, Some(to), None] => self.answer(step, to, of_machine),
             [None, None, None, None, None, None, Some(event)] => match event.as_str() {
                 ADVANCE_TIME => advance_time(step, more),
-                SETTLE => step.only(SETTLE, &[&["event"], more].concat()).map(|()| What::Settle).map_err(Why::from),
+                SETTLE => step
+                    .check_keys(SETTLE, &[&["event"], more].concat())
+                    .map(|()| ActionKind::Settle)
+                    .map_err(StepError::from),
                 _ => self.event(step, event, more),
             },
             _ => Err(format!(
@@ -284,35 +289,41 @@ impl Reader<'_> {
             .into()),
         };
         match what {
-            Ok(what) => Ok(Action { line, machine: self.machine, what }),
-            Err(why) => self.wrong(&span, why),
+            Ok(what) => Ok(Action { line, machine: self.machine, kind: what }),
+            Err(why) => self.mistake_at(&span, why),
         }
     }
 
     /// Reads a step `call`, or a step `read` if `is_read`. `more` lists further keys that are allowed.
-    fn asking(&mut self, step: &RawStep, name: &str, is_read: bool, more: &[&str]) -> Result<What, Why> {
+    fn call_or_read(
+        &mut self,
+        step: &RawStep,
+        name: &str,
+        is_read: bool,
+        more: &[&str],
+    ) -> Result<ActionKind, StepError> {
         let mut allowed = vec!["request", "caller", "expect", "expect_error", "may_fail", "save"];
         allowed.extend(if is_read { &["read", "consistency", "host", "live"][..] } else { &["call"] });
         allowed.extend(more);
-        step.only(if is_read { "a read" } else { "a call" }, &allowed)?;
-        Ok(What::Call(Box::new(self.request(step, name)?)))
+        step.check_keys(if is_read { "a read" } else { "a call" }, &allowed)?;
+        Ok(ActionKind::Call(Box::new(self.request(step, name)?)))
     }
 
-    fn subscribe(&mut self, step: &RawStep, method: &str, more: &[&str]) -> Result<What, Why> {
-        step.only("subscribe", &[&["subscribe", "as", "request", "caller", "expect_error"], more].concat())?;
+    fn subscribe(&mut self, step: &RawStep, method: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("subscribe", &[&["subscribe", "as", "request", "caller", "expect_error"], more].concat())?;
         let mut asking = self.request(step, method)?;
         let name = step.r#as.clone().unwrap_or_else(|| method.to_owned());
-        self.check_known(uses(&Value::from(&*name)))?;
+        self.check_known(variables_in(&Value::from(&*name)))?;
         if step.expect_error.is_none() {
             self.streams.insert(name.clone());
         }
         asking.stream = Some(name);
-        Ok(What::Call(Box::new(asking)))
+        Ok(ActionKind::Call(Box::new(asking)))
     }
 
-    fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<What, Why> {
-        step.only("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
-        let has_variables = |name: &str| !uses(&Value::from(name)).is_empty();
+    fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
+        let has_variables = |name: &str| !variables_in(&Value::from(name)).is_empty();
         // A name with variables is known only during the run, so it could match any other.
         if !has_variables(stream) && !self.streams.iter().any(|known| known == stream || has_variables(known)) {
             let known: Vec<&str> = self.streams.iter().map(String::as_str).collect();
@@ -324,21 +335,21 @@ impl Reader<'_> {
         if messages.as_ref().is_some_and(|messages| !messages.is_array()) {
             return Err("receive expects a list of messages: write expect = [{ ... }], or [] for none".into());
         }
-        self.check_known(messages.iter().chain([&Value::from(stream)]).flat_map(uses))?;
+        self.check_known(messages.iter().chain([&Value::from(stream)]).flat_map(variables_in))?;
         let expect = self.expect(step, messages)?;
         let save = self.save(step, &expect)?;
-        Ok(What::Receive(Box::new(Receive { stream: stream.to_owned(), expect, save })))
+        Ok(ActionKind::Receive(Box::new(ReceiveAction { stream: stream.to_owned(), expect, save })))
     }
 
     /// Reads what a call, a read or a subscription asks of the method `name`, and what it expects.
-    fn request(&mut self, step: &RawStep, name: &str) -> Result<Asking, Why> {
+    fn request(&mut self, step: &RawStep, name: &str) -> Result<CallAction, StepError> {
         let candidates = [&self.active[self.machine], &self.machines[self.machine].module];
         let Some((module, method)) =
             candidates.into_iter().find_map(|module| Some((module.label(), module.method(name)?.clone())))
         else {
             return Err(format!(
                 "no module that is active at that point has exactly one method {name:?}; {}",
-                self.active[self.machine].listing()
+                self.active[self.machine].describe_methods()
             )
             .into());
         };
@@ -351,15 +362,15 @@ impl Reader<'_> {
             return Err(format!("{} of {} is a write: use call instead of read", method.name, module).into());
         }
         let request = json(step.request.as_ref())?.unwrap_or_else(|| Value::Object(serde_json::Map::new()));
-        let used = uses(&request);
+        let used = variables_in(&request);
         // A request with variables can be encoded only during the run.
         if used.is_empty() {
             method.encode(&request)?;
         }
         let reply = json(step.expect.as_ref())?;
-        let caller = step.caller.as_ref().map(plain);
-        caller.as_ref().map(caller::described).transpose()?;
-        self.check_known(used.into_iter().chain(reply.iter().chain(&caller).flat_map(uses)))?;
+        let caller = step.caller.as_ref().map(toml_to_json);
+        caller.as_ref().map(caller::parse_caller).transpose()?;
+        self.check_known(used.into_iter().chain(reply.iter().chain(&caller).flat_map(variables_in)))?;
         let expect = self.expect(step, reply)?;
         let save = self.save(step, &expect)?;
         let local = match (step.consistency.as_deref(), &step.host) {
@@ -377,7 +388,7 @@ impl Reader<'_> {
             }
         };
         let method = method.name.clone();
-        Ok(Asking { method, request, caller, local, is_live: step.live == Some(true), stream: None, expect, save })
+        Ok(CallAction { method, request, caller, local, is_live: step.live == Some(true), stream: None, expect, save })
     }
 
     /// Refuses variables that no earlier step has saved.
@@ -388,7 +399,7 @@ impl Reader<'_> {
     }
 
     /// Reads the variables that a step saves, which later steps can use.
-    fn save(&mut self, step: &RawStep, expect: &Expect) -> Result<BTreeMap<String, String>, Why> {
+    fn save(&mut self, step: &RawStep, expect: &Expectation) -> Result<BTreeMap<String, String>, StepError> {
         let save = step.save.clone().unwrap_or_default();
         for name in save.keys() {
             if !is_name(name) || BUILT_IN.contains(&name.as_str()) {
@@ -399,7 +410,7 @@ impl Reader<'_> {
                 .into());
             }
         }
-        if !save.is_empty() && matches!(expect, Expect::Rejection { .. }) {
+        if !save.is_empty() && matches!(expect, Expectation::Rejection { .. }) {
             return Err("a call that must be refused has no reply to save from".into());
         }
         self.variables.extend(save.keys().cloned());
@@ -407,7 +418,7 @@ impl Reader<'_> {
     }
 
     /// Combines a step's expected `reply` with its keys `expect_error` and `may_fail`.
-    fn expect(&self, step: &RawStep, reply: Option<Value>) -> Result<Expect, String> {
+    fn expect(&self, step: &RawStep, reply: Option<Value>) -> Result<Expectation, String> {
         let rejection = step.expect_error.as_ref();
         match (&step.may_fail, rejection) {
             (Some(_), Some(_)) => {
@@ -417,27 +428,27 @@ impl Reader<'_> {
                 Err("expect is for a reply and expect_error for a refusal: remove one of them".to_owned())
             }
             (None, Some(raw)) => {
-                let code = raw.code.as_deref().map(code_named).transpose()?;
-                Ok(Expect::Rejection { code, message: raw.message.clone() })
+                let code = raw.code.as_deref().map(parse_code).transpose()?;
+                Ok(Expectation::Rejection { code, message: raw.message.clone() })
             }
             (Some(codes), None) => {
                 let names = match codes {
                     OneOrMore::One(name) => std::slice::from_ref(name),
                     OneOrMore::More(names) => names,
                 };
-                Ok(Expect::ReplyOr(names.iter().map(|name| code_named(name)).collect::<Result<_, _>>()?, reply))
+                Ok(Expectation::ReplyOr(names.iter().map(|name| parse_code(name)).collect::<Result<_, _>>()?, reply))
             }
-            (None, None) => Ok(Expect::Reply(reply)),
+            (None, None) => Ok(Expectation::Reply(reply)),
         }
     }
 
     /// Reads a step `event`, other than `advance-time` and `settle`. `more` lists further keys that are allowed.
-    fn event(&mut self, step: &RawStep, name: &str, more: &[&str]) -> Result<What, Why> {
+    fn event(&mut self, step: &RawStep, name: &str, more: &[&str]) -> Result<ActionKind, StepError> {
         if name == "wait" {
             let allowed: Vec<&str> = ["event", "lasting"].iter().chain(more).copied().collect();
-            step.only("wait", &allowed)?;
+            step.check_keys("wait", &allowed)?;
             let lasting = step.lasting.as_deref().ok_or("wait needs lasting, for example lasting = \"200ms\"")?;
-            return Ok(What::Wait(duration(lasting)?));
+            return Ok(ActionKind::Wait(parse_duration(lasting)?));
         }
         let Some((_, keys)) = EVENTS.iter().find(|(known, _)| *known == name) else {
             let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait", ADVANCE_TIME, SETTLE]).collect();
@@ -446,8 +457,8 @@ impl Reader<'_> {
         let takes_machine = keys.iter().any(|key| ["host", "to", "module"].contains(key)) || name == "kill-leader";
         let mut allowed = [&["event"][..], keys, more].concat();
         allowed.extend(takes_machine.then_some("machine"));
-        step.only(name, &allowed)?;
-        let lasting = step.lasting.as_deref().map(duration).transpose()?;
+        step.check_keys(name, &allowed)?;
+        let lasting = step.lasting.as_deref().map(parse_duration).transpose()?;
         let lasting_or_default = lasting.unwrap_or(Duration::from_millis(500));
         let percent = match step.percent.unwrap_or(50) {
             percent if percent <= 100 => percent,
@@ -471,7 +482,7 @@ impl Reader<'_> {
         };
         // For events that can apply to all hosts: `None` stands for all, and the leader is the default.
         let target = if is_for_all { None } else { Some(single_host.unwrap_or(Host::Leader)) };
-        Ok(What::Event(match name {
+        Ok(ActionKind::Event(match name {
             "kill-leader" => Event::Kill { host: Some(Host::Leader), lasting: lasting_or_default, power: false },
             "kill" => Event::Kill { host: target, lasting: lasting_or_default, power: false },
             "restart" => Event::Kill { host: target, lasting: RESTART, power: false },
@@ -493,7 +504,7 @@ impl Reader<'_> {
     }
 
     /// Reads an `upgrade`. Unless it must be refused, later steps are checked against the new module.
-    fn upgrade(&mut self, step: &RawStep) -> Result<What, String> {
+    fn upgrade(&mut self, step: &RawStep) -> Result<ActionKind, String> {
         let known: Vec<&str> = self.modules.keys().map(String::as_str).collect();
         let alias = step.module.clone().unwrap_or_default();
         let Some(module) = self.modules.get(&alias) else {
@@ -507,10 +518,10 @@ impl Reader<'_> {
             ));
         };
         let expect = self.expect(step, None)?;
-        if matches!(expect, Expect::Reply(_)) {
+        if matches!(expect, Expectation::Reply(_)) {
             self.active[self.machine] = module.clone();
         }
-        Ok(What::Upgrade { module: alias, expect })
+        Ok(ActionKind::Upgrade { module: alias, expect })
     }
 
     fn host(&self, raw: &RawHost) -> Result<Host, String> {
@@ -527,29 +538,29 @@ impl Reader<'_> {
     }
 }
 
-fn branch_upgrades(branch: &Branch) -> bool {
-    branch.actions.iter().any(|action| matches!(action.what, What::Upgrade { .. }))
+fn has_upgrade(branch: &Branch) -> bool {
+    branch.actions.iter().any(|action| matches!(action.kind, ActionKind::Upgrade { .. }))
 }
 
-fn advance_time(step: &RawStep, more: &[&str]) -> Result<What, Why> {
-    step.only(ADVANCE_TIME, &[&["event", "by"], more].concat())?;
+fn advance_time(step: &RawStep, more: &[&str]) -> Result<ActionKind, StepError> {
+    step.check_keys(ADVANCE_TIME, &[&["event", "by"], more].concat())?;
     let text = step.by.as_deref().ok_or("advance-time needs by, for example by = \"2h\"")?;
     match humantime::parse_duration(text) {
-        Ok(by) if by <= ADVANCE_MAX => Ok(What::AdvanceTime(by)),
+        Ok(by) if by <= ADVANCE_MAX => Ok(ActionKind::AdvanceTime(by)),
         Ok(_) => Err(format!("the time advances by at most 100 years, not by {text}").into()),
         Err(error) => {
-            let error = anyhow::Error::new(Advised::new(error, "Write \"90s\", \"2h\" or \"30d\""));
+            let error = anyhow::Error::new(ErrorWithAdvice::new(error, "Write \"90s\", \"2h\" or \"30d\""));
             Err(error.context(format!("{text:?} is not a time")).into())
         }
     }
 }
 
-fn duration(text: &str) -> Result<Duration, Why> {
+fn parse_duration(text: &str) -> Result<Duration, StepError> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() && time <= Duration::from_secs(600) => Ok(time),
         Ok(_) => Err(format!("{text:?} is not a valid time for a simulation: use 1us to 10m").into()),
         Err(error) => {
-            let error = anyhow::Error::new(Advised::new(error, "Write \"200ms\" or \"2s\""));
+            let error = anyhow::Error::new(ErrorWithAdvice::new(error, "Write \"200ms\" or \"2s\""));
             Err(error.context(format!("{text:?} is not a time")).into())
         }
     }

@@ -9,7 +9,7 @@ use telegraft_sim::{
 };
 
 use crate::{
-    cluster::{Cluster, DELIVERY, FOREVER, RANDOM, micros},
+    cluster::{Cluster, DELIVERY_TIMERS, FOREVER, RANDOM_EVENT_TIMERS, micros},
     event::{Chaos, Event, Host},
     failure::Failure,
     machine::FIRST,
@@ -18,11 +18,11 @@ use crate::{
 impl Cluster {
     /// Schedules the random events of one call of a machine.
     pub(crate) fn schedule_random_events(&mut self, machine: usize) {
-        for event in self.chaos.draw(&mut self.random) {
+        for event in self.chaos.draw(&mut self.event_rng) {
             self.scheduled_count += 1;
-            let delay = self.random.u64(1..40_000);
+            let delay = self.event_rng.u64(1..40_000);
             self.scheduled.insert(self.scheduled_count, (machine, event));
-            self.set_timer(delay, RANDOM, self.scheduled_count);
+            self.set_timer(delay, RANDOM_EVENT_TIMERS, self.scheduled_count);
         }
     }
 
@@ -48,7 +48,7 @@ impl Cluster {
     }
 
     /// The id of the host that `host` describes now, for a machine.
-    pub(crate) fn resolve(&mut self, machine: usize, host: Host) -> u64 {
+    pub(crate) fn resolve_host(&mut self, machine: usize, host: Host) -> u64 {
         let leader = self.machines[machine].world.current_leader();
         match host {
             Host::Number(id) => id,
@@ -77,16 +77,16 @@ impl Cluster {
             Event::Pause { host, lasting } => {
                 let ids =
                     self.inject_on(machine, Some(*host), |target| Fault::Pause { target, lasting: micros(*lasting) })?;
-                format!("host {}: paused for {}", list(&ids), humantime::format_duration(*lasting))
+                format!("host {}: paused for {}", format_ids(&ids), humantime::format_duration(*lasting))
             }
-            Event::Partition { hosts, lasting } => self.split(machine, hosts, *lasting)?,
+            Event::Partition { hosts, lasting } => self.inject_partition(machine, hosts, *lasting)?,
             Event::BadNetwork { percent, lasting } => {
                 let loss_percent = *percent;
                 let repeat_percent = *percent;
                 let lasting_us = lasting.map_or(FOREVER, micros);
                 let fault = Fault::BadNetwork { loss_percent, repeat_percent, delay_max: 50_000, lasting: lasting_us };
                 self.inject_everywhere(&fault)?;
-                format!("the network loses and duplicates {percent}% of all messages, {}", until(*lasting))
+                format!("the network loses and duplicates {percent}% of all messages, {}", describe_duration(*lasting))
             }
             Event::Heal => {
                 self.machines.iter_mut().for_each(|machine| machine.world.end_all_faults());
@@ -95,35 +95,35 @@ impl Cluster {
             }
             Event::Snapshot { host } => {
                 let ids = self.inject_on(machine, *host, |target| Fault::Snapshot { target, compact_behind: 0 })?;
-                format!("host {}: a snapshot is made, the log before it dropped", list(&ids))
+                format!("host {}: a snapshot is made, the log before it dropped", format_ids(&ids))
             }
             Event::TransferLeader { to } => {
-                let ids = self.ids(machine, Some(*to))?;
+                let ids = self.host_ids(machine, Some(*to))?;
                 for id in &ids {
                     self.machines[machine].world.inject(Fault::Transfer { to: Target::Node(*id), lost: false })?;
                 }
-                format!("leadership is to be transferred to host {}", list(&ids))
+                format!("leadership is to be transferred to host {}", format_ids(&ids))
             }
             Event::LoseReplies { percent, lasting } => {
                 self.set_delivery(Delivery { lose_percent: *percent, ..self.machines[FIRST].world.delivery() });
                 self.end_delivery_fault(*lasting);
-                format!("{percent}% of all replies get lost, {}", until(*lasting))
+                format!("{percent}% of all replies get lost, {}", describe_duration(*lasting))
             }
             Event::DuplicateReplies { percent, lasting } => {
                 self.set_delivery(Delivery { repeat_percent: *percent, ..self.machines[FIRST].world.delivery() });
                 self.end_delivery_fault(*lasting);
-                format!("{percent}% of all requests and replies arrive twice, {}", until(*lasting))
+                format!("{percent}% of all requests and replies arrive twice, {}", describe_duration(*lasting))
             }
         };
-        self.story.tell(now, || format!("EVENT {}: {description}", event.name()));
+        self.story.add_line(now, || format!("EVENT {}: {description}", event.name()));
         self.process_notices()
     }
 
     /// The ids of the described host, or of all hosts if there is none.
-    fn ids(&mut self, machine: usize, host: Option<Host>) -> Result<Vec<u64>, Failure> {
+    fn host_ids(&mut self, machine: usize, host: Option<Host>) -> Result<Vec<u64>, Failure> {
         let all = 1..=self.hosts;
         let ids = match host {
-            Some(host) => vec![self.resolve(machine, host)],
+            Some(host) => vec![self.resolve_host(machine, host)],
             None => all.clone().collect(),
         };
         match ids.iter().find(|id| !all.contains(id)) {
@@ -139,7 +139,7 @@ impl Cluster {
         host: Option<Host>,
         fault: impl Fn(Target) -> Fault,
     ) -> Result<Vec<u64>, Failure> {
-        let ids = self.ids(machine, host)?;
+        let ids = self.host_ids(machine, host)?;
         for id in &ids {
             self.inject_everywhere(&fault(Target::Node(*id)))?;
         }
@@ -153,32 +153,37 @@ impl Cluster {
             if power { Fault::LosePower { target, down_for } } else { Fault::Kill { target, down_for } }
         })?;
         let what = if power { "power lost" } else { "killed" };
-        Ok(format!("host {}: {what}, back in {}", list(&ids), humantime::format_duration(lasting)))
+        Ok(format!("host {}: {what}, back in {}", format_ids(&ids), humantime::format_duration(lasting)))
     }
 
     /// Partitions these hosts from the others, and returns the line for the story.
-    fn split(&mut self, machine: usize, hosts: &[Host], lasting: Option<Duration>) -> Result<String, Failure> {
+    fn inject_partition(
+        &mut self,
+        machine: usize,
+        hosts: &[Host],
+        lasting: Option<Duration>,
+    ) -> Result<String, Failure> {
         let mut ids = Vec::new();
         for host in hosts {
-            ids.extend(self.ids(machine, Some(*host))?);
+            ids.extend(self.host_ids(machine, Some(*host))?);
         }
         let bits = ids.iter().fold(0, |bits: u64, id| bits | (1 << id));
         self.inject_everywhere(&Fault::Cut { cut: Cut::Split(bits), lasting: lasting.map_or(FOREVER, micros) })?;
-        Ok(format!("host {}: partitioned from the others, {}", list(&ids), until(lasting)))
+        Ok(format!("host {}: partitioned from the others, {}", format_ids(&ids), describe_duration(lasting)))
     }
 
     /// Schedules the end of lost or duplicated replies, unless they last until the cluster is healed.
     fn end_delivery_fault(&mut self, lasting: Option<Duration>) {
         if let Some(lasting) = lasting {
-            self.set_timer(micros(lasting), DELIVERY, 0);
+            self.set_timer(micros(lasting), DELIVERY_TIMERS, 0);
         }
     }
 }
 
-fn until(lasting: Option<Duration>) -> String {
+fn describe_duration(lasting: Option<Duration>) -> String {
     lasting.map_or_else(|| "until healed".to_owned(), |time| format!("for {}", humantime::format_duration(time)))
 }
 
-fn list(ids: &[u64]) -> String {
+fn format_ids(ids: &[u64]) -> String {
     ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use telegraft_machine::Read;
 use telegraft_proto::internal::{Activate, Call, Caller, ChangeSettings, Setting, caller::Kind, command::Body};
 use telegraft_sim::{
-    clients::{Reading, upload},
+    clients::{ModuleRead, upload},
     judge::Violation,
     machine::{MachineDisk, wasm::WasmDisk},
     settings::Settings,
@@ -15,7 +15,7 @@ use telegraft_sim::{
 };
 
 use crate::{
-    client::{Acknowledged, Ask},
+    client::{AcknowledgedWrite, ClientRequest},
     event::Host,
     failure::Failure,
     service::{Method, Module},
@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// A machine as a test declares it.
 #[derive(Clone, Debug)]
-pub(crate) struct Declared {
+pub(crate) struct MachineSpec {
     pub name: String,
     pub module: Module,
     pub settings: BTreeMap<String, String>,
@@ -39,10 +39,10 @@ pub(crate) struct Declared {
     pub uploads: Vec<Body>,
 }
 
-impl Declared {
+impl MachineSpec {
     /// A machine without settings, roles and files.
     pub fn new(name: &str, module: Module) -> Self {
-        Declared {
+        MachineSpec {
             name: name.to_owned(),
             module,
             settings: BTreeMap::new(),
@@ -66,7 +66,7 @@ pub(crate) struct Machine {
     /// What the machines that it calls see of it.
     pub caller: Caller,
     pub world: World,
-    pub acknowledged: Vec<Acknowledged>,
+    pub acknowledged: Vec<AcknowledgedWrite>,
     /// The leader that the story has last named.
     pub leader: Option<u64>,
     /// The reads that are checked as live ones.
@@ -79,10 +79,10 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Creates the machine with this number among `all`, whose nodes are about to start. It has no module yet.
-    pub fn open(all: &[Declared], number: usize, seed: u64, hosts: u64, reuse: bool) -> Result<Self, Failure> {
-        let Declared { name, roles, .. } = &all[number];
+    pub fn open(all: &[MachineSpec], number: usize, seed: u64, hosts: u64, reuse: bool) -> Result<Self, Failure> {
+        let MachineSpec { name, roles, .. } = &all[number];
         let disk = || -> anyhow::Result<Box<dyn MachineDisk>> { Ok(Box::new(WasmDisk::new()?)) };
-        let settings = Settings::of_hosts(seed ^ ((number as u64) << 56), hosts);
+        let settings = Settings::for_hosts(seed ^ ((number as u64) << 56), hosts);
         let principal = format!("machine:{name}");
         let roles = roles.iter().cloned().collect();
         Ok(Machine {
@@ -100,7 +100,7 @@ impl Machine {
     }
 
     /// The failure for a rule that is violated in this machine.
-    pub fn broken(&self, Violation { checker, what }: Violation) -> Failure {
+    pub fn violation_failure(&self, Violation { checker, what }: Violation) -> Failure {
         Failure::Broken(Violation { checker, what: format!("{}{what}", self.prefix) })
     }
 
@@ -120,14 +120,14 @@ impl Machine {
     }
 
     /// Records that the module is now active.
-    pub fn installed(&mut self, module: &Module) {
+    pub fn record_activation(&mut self, module: &Module) {
         self.modules.push(module.clone());
     }
 
     /// Has a read checked as a live one.
-    pub fn keep_live(&mut self, ask: &Ask) {
-        let (Ask::Local(_, call) | Ask::Linearizable(call)) = ask else { return };
-        let Reading { method, payload, caller } = Reading::clone(call);
+    pub fn keep_live(&mut self, ask: &ClientRequest) {
+        let (ClientRequest::Local(_, call) | ClientRequest::Linearizable(call)) = ask else { return };
+        let ModuleRead { method, payload, caller } = ModuleRead::clone(call);
         let read = Read { method, payload, caller };
         if !self.live.contains(&read) {
             self.live.push(read);
@@ -136,15 +136,15 @@ impl Machine {
 
     /// Encodes a request for the newest module that has a method with this name. The method decides whether it is a
     /// write or a linearizable read. With `local`, it is a read of that host's state.
-    pub fn ask_for(
+    pub fn prepare_request(
         &self,
         name: &str,
         request: &Value,
         caller: Option<Caller>,
         local: Option<Host>,
-    ) -> Result<(Method, Ask), Failure> {
+    ) -> Result<(Method, ClientRequest), Failure> {
         let Some(method) = self.modules.iter().rev().find_map(|module| module.method(name)) else {
-            let listing = self.modules.last().map(Module::listing).unwrap_or_default();
+            let listing = self.modules.last().map(Module::describe_methods).unwrap_or_default();
             return Err(Failure::bad_call(format!("the module does not have exactly one method {name:?}; {listing}")));
         };
         let payload = method.encode(request)?;
@@ -157,13 +157,15 @@ impl Machine {
             Some(_) if !method.query => {
                 return Err(Failure::bad_call(format!("{} is a write: use a call, not a read", method.name)));
             }
-            Some(host) => Ask::Local(host, Box::new(Reading { method: method.name.clone(), payload, caller })),
+            Some(host) => {
+                ClientRequest::Local(host, Box::new(ModuleRead { method: method.name.clone(), payload, caller }))
+            }
             None if method.query => {
-                Ask::Linearizable(Box::new(Reading { method: method.name.clone(), payload, caller }))
+                ClientRequest::Linearizable(Box::new(ModuleRead { method: method.name.clone(), payload, caller }))
             }
             None => {
                 let call = Call { method: method.name.clone(), payload };
-                Ask::Write(method.name.clone(), Body::Call(call), caller.map(Box::new))
+                ClientRequest::Write(method.name.clone(), Body::Call(call), caller.map(Box::new))
             }
         };
         Ok((method.clone(), ask))

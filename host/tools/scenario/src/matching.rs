@@ -6,17 +6,17 @@ use serde_json::Value;
 /// Finds the first difference. Returns a description with its position in the reply, or `None` if the reply is as
 /// expected.
 pub fn difference(expected: &Value, actual: &Value) -> Option<String> {
-    at("reply", expected, actual)
+    difference_at("reply", expected, actual)
 }
 
 /// Like [`difference`], for a value with the name `place`.
-pub fn at(place: &str, expected: &Value, actual: &Value) -> Option<String> {
+pub fn difference_at(place: &str, expected: &Value, actual: &Value) -> Option<String> {
     match (expected, actual) {
         (Value::Object(expected), Value::Object(actual)) => expected.iter().find_map(|(name, value)| {
             let place = format!("{place}.{name}");
             // The expectation may have the field's name in snake_case.
-            match actual.get(name).or_else(|| actual.get(&camel(name))) {
-                Some(found) => at(&place, value, found),
+            match actual.get(name).or_else(|| actual.get(&to_camel_case(name))) {
+                Some(found) => difference_at(&place, value, found),
                 None => {
                     let fields: Vec<&str> = actual.keys().map(String::as_str).collect();
                     Some(format!("{place} is missing; there are {}", fields.join(", ")))
@@ -28,7 +28,7 @@ pub fn at(place: &str, expected: &Value, actual: &Value) -> Option<String> {
         }
         (Value::Array(expected), Value::Array(actual)) => {
             let mut pairs = expected.iter().zip(actual).enumerate();
-            pairs.find_map(|(number, (expected, actual))| at(&format!("{place}.{number}"), expected, actual))
+            pairs.find_map(|(number, (expected, actual))| difference_at(&format!("{place}.{number}"), expected, actual))
         }
         _ if equal(expected, actual) => None,
         _ => Some(format!("{place} is {actual}, expected {expected}")),
@@ -49,14 +49,14 @@ fn equal(expected: &Value, actual: &Value) -> bool {
 /// Finds the value at a path, for example `messages.0.id`.
 pub fn find<'a>(path: &str, reply: &'a Value) -> Option<&'a Value> {
     path.split('.').try_fold(reply, |value, part| match value {
-        Value::Object(fields) => fields.get(part).or_else(|| fields.get(&camel(part))),
+        Value::Object(fields) => fields.get(part).or_else(|| fields.get(&to_camel_case(part))),
         Value::Array(elements) => elements.get(part.parse::<usize>().ok()?),
         _ => None,
     })
 }
 
 /// Converts a field's name to its JSON name, in camelCase.
-fn camel(name: &str) -> String {
+fn to_camel_case(name: &str) -> String {
     let mut words = name.split('_');
     let first = words.next().unwrap_or_default().to_owned();
     words.fold(first, |text, word| {

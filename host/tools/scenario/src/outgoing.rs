@@ -8,14 +8,14 @@ use std::{
 };
 
 use fastrand::Rng;
-use telegraft_machine::{Attempt, CallChange, Sender, Shipment, Shipped};
+use telegraft_machine::{Attempt, CallChange, Sender, Shipment, ShipmentOutcome};
 use telegraft_ports::Outcome;
 use telegraft_proto::internal::{DeliverRequest, EndCalls};
 use telegraft_raft::{Index, NodeId, Term};
 use telegraft_sim::{clients::Reply, settings::Micros};
 
 use crate::{
-    servers::{CallId, Sent, Server, Servers},
+    servers::{CallId, SentRequest, Server, Servers},
     service::Module,
 };
 
@@ -23,30 +23,30 @@ use crate::{
 /// every seed.
 const LOSSES_MAX: u32 = 2;
 /// Maximum time for the way to a server or another machine, usually and with a delay, in microseconds.
-const WAY_MAX_US: u64 = 3_000;
+const LATENCY_MAX_US: u64 = 3_000;
 const DELAY_MAX_US: u64 = 2_000_000;
 /// Time after which a host gives up entries whose outcomes it does not know, in microseconds.
 const ROUND_MAX_US: u64 = 2_000_000;
 
 /// The probabilities that an attempt of a call is lost, repeated and delayed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Mishaps {
+pub(crate) struct CallFaultRates {
     pub lose: f64,
     pub repeat: f64,
     pub delay: f64,
 }
 
-impl Default for Mishaps {
+impl Default for CallFaultRates {
     fn default() -> Self {
-        Mishaps { lose: 0.15, repeat: 0.1, delay: 0.2 }
+        CallFaultRates { lose: 0.15, repeat: 0.1, delay: 0.2 }
     }
 }
 
 /// What a test says about the world outside its machines.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Outside {
+pub(crate) struct Environment {
     pub servers: Vec<Server>,
-    pub mishaps: Mishaps,
+    pub mishaps: CallFaultRates,
     /// The modules whose services describe the calls of machines that the test does not have.
     pub modules: Vec<Module>,
 }
@@ -63,7 +63,7 @@ pub(crate) enum Loss {
 }
 
 /// What happens to one attempt.
-pub(crate) struct Fate {
+pub(crate) struct AttemptFaults {
     pub loss: Option<Loss>,
     /// The time for the way there, if that is longer than usual.
     pub delay_us: Option<u64>,
@@ -73,7 +73,7 @@ pub(crate) struct Fate {
 
 /// Identifies a sender: one node's leadership of a machine in one term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tenure {
+pub(crate) struct SenderId {
     pub machine: usize,
     pub node: NodeId,
     pub term: Term,
@@ -82,26 +82,26 @@ pub(crate) struct Tenure {
 }
 
 /// The sender of a node that leads, or believes that it does.
-pub(crate) struct Leading {
+pub(crate) struct LeaderSender {
     pub sender: Sender,
     pub changes: mpsc::Receiver<Vec<(Index, CallChange)>>,
     /// The tasks that only a step can answer, by their first calls, with their reports for when it has.
-    pub held: BTreeMap<u64, Report>,
+    pub held: BTreeMap<u64, TaskReport>,
 }
 
 /// How a task of a sender has ended.
-pub(crate) enum Report {
+pub(crate) enum TaskReport {
     Attempted(u64, Attempt),
-    Shipped(Box<Shipment>, Shipped),
+    Shipped(Box<Shipment>, ShipmentOutcome),
     Proposed(Vec<EndCalls>),
 }
 
-impl Leading {
-    pub fn report(&mut self, report: Report, now_us: u64) {
+impl LeaderSender {
+    pub fn report(&mut self, report: TaskReport, now_us: u64) {
         match report {
-            Report::Attempted(id, attempt) => self.sender.attempted(id, attempt, now_us),
-            Report::Shipped(shipment, shipped) => self.sender.shipped(&shipment, shipped, now_us),
-            Report::Proposed(left) => self.sender.proposed(left, now_us),
+            TaskReport::Attempted(id, attempt) => self.sender.finish_request(id, attempt, now_us),
+            TaskReport::Shipped(shipment, shipped) => self.sender.finish_shipment(&shipment, shipped, now_us),
+            TaskReport::Proposed(left) => self.sender.finish_proposal(left, now_us),
         }
     }
 
@@ -124,11 +124,11 @@ impl Leading {
 /// The end of something that travels.
 pub(crate) enum Arrival {
     /// A sender learns how a task has ended.
-    Report(Tenure, Report),
+    Report(SenderId, TaskReport),
     /// A request reaches its server. Has the sender that waits for the response and its deadline; `None` if none waits.
-    Request(Box<Sent>, Option<(Tenure, u64)>),
+    Request(Box<SentRequest>, Option<(SenderId, u64)>),
     /// Calls reach their machine. Has their shipment if the sender waits for the reply.
-    Calls(Tenure, DeliverRequest, Option<Box<Shipment>>),
+    Calls(SenderId, DeliverRequest, Option<Box<Shipment>>),
 }
 
 /// Why a host has proposed entries.
@@ -139,41 +139,41 @@ pub(crate) enum Purpose {
 }
 
 /// Entries that a host has proposed together, for a sender.
-pub(crate) struct Round {
-    pub of: Tenure,
+pub(crate) struct ProposalBatch {
+    pub sender: SenderId,
     pub purpose: Purpose,
     /// The outcome of each entry that is known to be applied.
     pub outcomes: Vec<Option<Outcome>>,
     /// Number of entries without a reply.
-    open: usize,
+    unanswered: usize,
     deadline_us: u64,
 }
 
 /// The calls of one run.
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingCalls {
     /// Whether all machines have their modules.
     pub may_send: bool,
     pub servers: Servers,
     pub modules: Vec<Module>,
-    pub senders: BTreeMap<Tenure, Leading>,
+    pub senders: BTreeMap<SenderId, LeaderSender>,
     /// The calls that steps have begun to answer.
     pub answered: BTreeSet<CallId>,
     /// The simulated time of a timer that is set for the calls.
     pub wakes_at: Option<Micros>,
     rng: Rng,
-    mishaps: Mishaps,
+    mishaps: CallFaultRates,
     losses: BTreeMap<CallId, u32>,
     /// By their times, and then in the order in which they have left.
     arrivals: BTreeMap<(u64, u64), Arrival>,
     /// By the numbers of their first entries.
-    rounds: BTreeMap<u64, Round>,
+    rounds: BTreeMap<u64, ProposalBatch>,
     /// The next number for an arrival or an entry.
     number: u64,
 }
 
-impl Outgoing {
-    pub fn new(seed: u64, Outside { servers, mishaps, modules }: Outside) -> Self {
-        Outgoing {
+impl OutgoingCalls {
+    pub fn new(seed: u64, Environment { servers, mishaps, modules }: Environment) -> Self {
+        OutgoingCalls {
             may_send: false,
             servers: Servers::new(servers),
             modules,
@@ -190,7 +190,7 @@ impl Outgoing {
     }
 
     /// Draws what happens to an attempt of a call.
-    pub fn fate(&mut self, call: CallId) -> Fate {
+    pub fn draw_faults(&mut self, call: CallId) -> AttemptFaults {
         let rng = &mut self.rng;
         let losses = self.losses.entry(call).or_default();
         let is_lost = *losses < LOSSES_MAX && rng.f64() < self.mishaps.lose;
@@ -201,16 +201,16 @@ impl Outgoing {
             let is_late = loss != Some(Loss::Connection) && rng.f64() < rate;
             is_late.then(|| rng.u64(DELAY_MAX_US / 2..DELAY_MAX_US) >> rng.u8(..8))
         };
-        Fate { loss, delay_us: late(self.mishaps.delay), copy_us: late(self.mishaps.repeat) }
+        AttemptFaults { loss, delay_us: late(self.mishaps.delay), copy_us: late(self.mishaps.repeat) }
     }
 
     /// Draws the usual time for one way.
-    pub fn way_us(&mut self) -> u64 {
-        self.rng.u64(100..WAY_MAX_US)
+    pub fn draw_latency_us(&mut self) -> u64 {
+        self.rng.u64(100..LATENCY_MAX_US)
     }
 
     /// Lets something arrive at the time `at_us`.
-    pub fn travel(&mut self, at_us: u64, arrival: Arrival) {
+    pub fn schedule_arrival(&mut self, at_us: u64, arrival: Arrival) {
         self.number += 1;
         self.arrivals.insert((at_us, self.number), arrival);
     }
@@ -221,35 +221,43 @@ impl Outgoing {
     }
 
     /// The requests that are on their way to a server.
-    pub fn traveling(&self) -> impl Iterator<Item = &Sent> {
+    pub fn traveling(&self) -> impl Iterator<Item = &SentRequest> {
         self.arrivals.values().filter_map(|it| if let Arrival::Request(sent, _) = it { Some(&**sent) } else { None })
     }
 
     /// Begins a round of at least one entry. Returns the number of the first one, which the others follow.
-    pub fn begin_round(&mut self, sender_id: Tenure, purpose: Purpose, entries: usize, now_us: u64) -> u64 {
+    pub fn begin_round(&mut self, sender_id: SenderId, purpose: Purpose, entries: usize, now_us: u64) -> u64 {
         let first = self.number + 1;
         let deadline_us = now_us + ROUND_MAX_US;
         self.number += entries as u64;
-        self.rounds
-            .insert(first, Round { of: sender_id, purpose, outcomes: vec![None; entries], open: entries, deadline_us });
+        self.rounds.insert(
+            first,
+            ProposalBatch {
+                sender: sender_id,
+                purpose,
+                outcomes: vec![None; entries],
+                unanswered: entries,
+                deadline_us,
+            },
+        );
         first
     }
 
     /// Takes a host's reply for the entry with this number.
-    pub fn hear(&mut self, number: u64, reply: Reply) {
+    pub fn record_reply(&mut self, number: u64, reply: Reply) {
         let Some((first, round)) = self.rounds.range_mut(..=number).next_back() else { return };
         let Some(known) = usize::try_from(number - first).ok().and_then(|at| round.outcomes.get_mut(at)) else {
             return;
         };
-        round.open = round.open.saturating_sub(1);
+        round.unanswered = round.unanswered.saturating_sub(1);
         if let Reply::Applied { outcome, .. } = reply {
             *known = Some(outcome);
         }
     }
 
     /// Takes the rounds that have all replies, or no more time.
-    pub fn take_rounds(&mut self, now_us: u64) -> Vec<Round> {
-        let ended = self.rounds.extract_if(.., |_, round| round.open == 0 || round.deadline_us <= now_us);
+    pub fn take_rounds(&mut self, now_us: u64) -> Vec<ProposalBatch> {
+        let ended = self.rounds.extract_if(.., |_, round| round.unanswered == 0 || round.deadline_us <= now_us);
         ended.map(|(_, round)| round).collect()
     }
 

@@ -15,13 +15,13 @@ use telegraft_raft::Index;
 use telegraft_sim::settings::Micros;
 
 use crate::{
-    client::Ask,
+    client::ClientRequest,
     cluster::Cluster,
     failure::Failure,
-    scenario::{ByHand, Given},
-    servers::{Filter, Sent, response},
+    scenario::{ManualAnswer, ManualResult},
+    servers::{Filter, SentRequest, parse_response},
     service::Method,
-    streams::EXPECTED_WITHIN,
+    streams::EXPECTATION_TIMEOUT_US,
     template::{Variables, fill},
 };
 
@@ -31,14 +31,14 @@ const LISTED_MAX: usize = 10;
 const NEEDS_TYPES: &str = "add types = { request = \"package.Request\", reply = \"package.Reply\" }, or a module with the method to [modules]";
 
 /// A wait for calls.
-pub(crate) struct Waiting {
+pub(crate) struct CallWait {
     /// For each machine, an entry whose calls count.
     committed: Vec<Index>,
     since: Micros,
 }
 
 /// A call that is pending, or whose handler has failed.
-pub(crate) struct Pending {
+pub(crate) struct PendingCall {
     /// The number of its machine.
     pub machine: usize,
     /// What steps see.
@@ -52,22 +52,24 @@ pub(crate) struct Pending {
     needs_step: bool,
 }
 
-impl Pending {
+impl PendingCall {
     /// The write that gives the call this result.
-    pub fn answered(&self, result: &Given, variables: &Variables) -> Result<Ask, Failure> {
+    pub fn answer_request(&self, result: &ManualResult, variables: &Variables) -> Result<ClientRequest, Failure> {
         let filled = |value| fill(value, variables).map_err(Failure::bad_call);
         let outcome = match (result, &self.method) {
-            (Given::Error(error), _) => Outcome::Failure(error.clone()),
-            (Given::Response(_), _) if self.shown.get("url").is_none() => {
+            (ManualResult::Error(error), _) => Outcome::Failure(error.clone()),
+            (ManualResult::Response(_), _) if self.shown.get("url").is_none() => {
                 return Err(Failure::bad_call("the call is one of a machine: write reply instead of response"));
             }
-            (Given::Response(value), _) => Outcome::Response(response(&filled(value)?).map_err(Failure::bad_call)?),
-            (Given::Reply(_), _) if self.shown.get("url").is_some() => {
+            (ManualResult::Response(value), _) => {
+                Outcome::Response(parse_response(&filled(value)?).map_err(Failure::bad_call)?)
+            }
+            (ManualResult::Reply(_), _) if self.shown.get("url").is_some() => {
                 return Err(Failure::bad_call("the call is an HTTP request: write response instead of reply"));
             }
-            (Given::Reply(value), Some(method)) => Outcome::Reply(method.encode_reply(&filled(value)?)?),
-            (Given::Reply(value), None) if *value == json!({}) => Outcome::Reply(Bytes::new()),
-            (Given::Reply(_), None) => {
+            (ManualResult::Reply(value), Some(method)) => Outcome::Reply(method.encode_reply(&filled(value)?)?),
+            (ManualResult::Reply(value), None) if *value == json!({}) => Outcome::Reply(Bytes::new()),
+            (ManualResult::Reply(_), None) => {
                 return Err(Failure::bad_call(format!(
                     "the reply of {} is not known: {NEEDS_TYPES}",
                     self.shown["method"]
@@ -76,7 +78,7 @@ impl Pending {
         };
         let result = CallResult { id: self.id, outcome: Some(outcome), ..CallResult::default() }.encode_to_vec().into();
         let end = EndCalls { calls: vec![EndedCall { result, ..EndedCall::default() }] };
-        Ok(Ask::Write(format!("answers call {}", self.id), Body::EndCalls(end), None))
+        Ok(ClientRequest::Write(format!("answers call {}", self.id), Body::EndCalls(end), None))
     }
 
     fn describe(&self) -> String {
@@ -95,25 +97,25 @@ impl Pending {
 
 impl Cluster {
     /// Begins to wait for calls, including all of the committed entries.
-    pub(crate) fn begin_waiting(&self) -> Waiting {
-        Waiting { committed: self.committed(), since: self.now() }
+    pub(crate) fn begin_waiting(&self) -> CallWait {
+        CallWait { committed: self.committed(), since: self.now() }
     }
 
     /// Takes the selected requests that no step has seen yet. Returns `None` while fewer than `count` have arrived, or
-    /// a selected call is still on its way. After [`EXPECTED_WITHIN`] it returns whatever has arrived.
+    /// a selected call is still on its way. After [`EXPECTATION_TIMEOUT_US`] it returns whatever has arrived.
     pub(crate) fn take_requests(
         &mut self,
         filter: &Filter,
         count: usize,
-        waiting: &Waiting,
+        waiting: &CallWait,
     ) -> Result<Option<Vec<Value>>, Failure> {
-        if self.now() - waiting.since < EXPECTED_WITHIN {
+        if self.now() - waiting.since < EXPECTATION_TIMEOUT_US {
             if self.outgoing.servers.count(filter) < count {
                 return Ok(None);
             }
-            let Some(pending) = self.pending(&waiting.committed, None)? else { return Ok(None) };
+            let Some(pending) = self.list_pending_calls(&waiting.committed, None)? else { return Ok(None) };
             let is_to_come = |call, shown: &Value| !self.outgoing.servers.has_arrived(call) && filter.selects(shown);
-            let is_sent = |call: &&Pending| !call.needs_step && call.failure.is_none();
+            let is_sent = |call: &&PendingCall| !call.needs_step && call.failure.is_none();
             if pending.iter().filter(is_sent).any(|call| is_to_come((call.machine, call.id), &call.shown))
                 || self.outgoing.traveling().any(|sent| is_to_come(sent.call, &sent.shown))
             {
@@ -127,18 +129,19 @@ impl Cluster {
     pub(crate) fn take_call(
         &mut self,
         filter: &Filter,
-        by_hand: &ByHand,
-        waiting: &Waiting,
-    ) -> Result<Option<Pending>, Failure> {
-        let pending = self.pending(&waiting.committed, by_hand.types.as_ref())?.unwrap_or_default();
-        let is_open = |call: &Pending| call.needs_step && !self.outgoing.answered.contains(&(call.machine, call.id));
+        by_hand: &ManualAnswer,
+        waiting: &CallWait,
+    ) -> Result<Option<PendingCall>, Failure> {
+        let pending = self.list_pending_calls(&waiting.committed, by_hand.types.as_ref())?.unwrap_or_default();
+        let is_open =
+            |call: &PendingCall| call.needs_step && !self.outgoing.answered.contains(&(call.machine, call.id));
         match pending.into_iter().find(|call| is_open(call) && filter.selects(&call.shown)) {
             Some(call) => {
                 self.outgoing.answered.insert((call.machine, call.id));
                 Ok(Some(call))
             }
-            None if self.now() - waiting.since < EXPECTED_WITHIN => Ok(None),
-            None => Err(self.unsettled(
+            None if self.now() - waiting.since < EXPECTATION_TIMEOUT_US => Ok(None),
+            None => Err(self.unsettled_failure(
                 "no such call waits for an answer",
                 "check the destination, `method` and `when`; a step cannot answer a call that a [[server]] takes",
             )),
@@ -146,8 +149,8 @@ impl Cluster {
     }
 
     /// A failure that lists the calls.
-    pub(crate) fn unsettled(&mut self, what: &str, advice: &str) -> Failure {
-        let pending = match self.pending(&[], None) {
+    pub(crate) fn unsettled_failure(&mut self, what: &str, advice: &str) -> Failure {
+        let pending = match self.list_pending_calls(&[], None) {
             Ok(pending) => pending.unwrap_or_default(),
             Err(failure) => return failure,
         };
@@ -164,7 +167,11 @@ impl Cluster {
 
     /// The calls of all machines, in their order. `None` while a machine has no running replica with its entry in
     /// `committed`.
-    fn pending(&mut self, committed: &[Index], types: Option<&Method>) -> Result<Option<Vec<Pending>>, Failure> {
+    fn list_pending_calls(
+        &mut self,
+        committed: &[Index],
+        types: Option<&Method>,
+    ) -> Result<Option<Vec<PendingCall>>, Failure> {
         let mut all = Vec::new();
         for machine in 0..self.machines.len() {
             let index_min = committed.get(machine).copied().unwrap_or(0);
@@ -183,24 +190,24 @@ impl Cluster {
             for call in listed.iter_mut().filter_map(|listed| listed.call.as_mut()) {
                 if call.body_bytes > call.body.len() as u64 {
                     let mut slot = Slot { id: call.id, index: call.index, call: None };
-                    reader.fill(std::slice::from_mut(&mut slot))?;
+                    reader.fill_slots(std::slice::from_mut(&mut slot))?;
                     call.body = slot.call.map(|whole| whole.body.clone()).unwrap_or_default();
                 }
             }
-            all.extend(listed.into_iter().filter_map(|listed| self.shown(machine, listed, types)));
+            all.extend(listed.into_iter().filter_map(|listed| self.describe_call(machine, listed, types)));
         }
         Ok(Some(all))
     }
 
     /// Converts a listed call to what steps see. `types` has the messages for a call of a machine, if the step names
     /// them.
-    fn shown(&self, machine: usize, listed: ListedCall, types: Option<&Method>) -> Option<Pending> {
+    fn describe_call(&self, machine: usize, listed: ListedCall, types: Option<&Method>) -> Option<PendingCall> {
         let is_pending = listed.state() == CallState::Pending;
         let call = listed.call?;
         let from = &*self.machines[machine].name;
         let (shown, method, is_served) = match call.target.as_ref()? {
             Target::Request(request) => {
-                let Sent { shown, .. } = Sent::new(machine, from, &call, request);
+                let SentRequest { shown, .. } = SentRequest::new(machine, from, &call, request);
                 let is_served = self.outgoing.servers.serves(&shown);
                 (shown, None, is_served)
             }
@@ -215,6 +222,6 @@ impl Cluster {
             }
         };
         let failure = (!is_pending).then_some(listed.failure);
-        Some(Pending { machine, shown, id: call.id, failure, method, needs_step: is_pending && !is_served })
+        Some(PendingCall { machine, shown, id: call.id, failure, method, needs_step: is_pending && !is_served })
     }
 }

@@ -10,7 +10,7 @@ use telegraft_sim::{
 };
 
 use crate::{
-    client::{ANSWER_WITHIN, Acknowledged, Answer, Ask, CLIENTS, Client, Current},
+    client::{ANSWER_TIMEOUT_US, AcknowledgedWrite, ActiveRequest, Answer, CLIENT_TIMERS, Client, ClientRequest},
     cluster::Cluster,
     failure::{Failure, code_name},
 };
@@ -20,13 +20,13 @@ const ATTEMPT_BITS: u32 = 40;
 
 impl Cluster {
     /// Starts a request of a client, which must be idle, to the machine with this number.
-    pub(crate) fn begin(&mut self, number: usize, machine: usize, ask: Ask) -> Result<(), Failure> {
+    pub(crate) fn begin_request(&mut self, number: usize, machine: usize, ask: ClientRequest) -> Result<(), Failure> {
         while self.clients.len() <= number {
             self.clients.push(Client::new(self.clients.len()));
         }
         let begun = self.now();
         let client = &mut self.clients[number];
-        let command = if let Ask::Write(_, body, caller) = &ask {
+        let command = if let ClientRequest::Write(_, body, caller) = &ask {
             client.requests += 1;
             let client_id = client.name.clone();
             let request_id = client.requests;
@@ -37,24 +37,31 @@ impl Cluster {
             None
         };
         let line = || format!("{}: {}{}", self.clients[number].name, self.machines[machine].prefix, ask.describe());
-        self.story.tell(begun, line);
-        self.clients[number].current =
-            Some(Current { machine, ask, command, begun, tries: 0, pausing: false, told_to_wait: false });
+        self.story.add_line(begun, line);
+        self.clients[number].current = Some(ActiveRequest {
+            machine,
+            request: ask,
+            command,
+            started_at: begun,
+            tries: 0,
+            pausing: false,
+            told_to_wait: false,
+        });
         self.tally.calls += u64::from(number > 0);
         if number > 0 {
             self.schedule_random_events(machine);
         }
-        self.send(number)
+        self.send_attempt(number)
     }
 
     /// Sends the next attempt of a client's request, and sets the timer for a retry. Fails once the request is too old.
-    fn send(&mut self, number: usize) -> Result<(), Failure> {
+    fn send_attempt(&mut self, number: usize) -> Result<(), Failure> {
         let now = self.now();
         let client = &mut self.clients[number];
         let Some(current) = &mut client.current else { return Ok(()) };
-        if now - current.begun > ANSWER_WITHIN {
-            let what = format!("{} of {}", current.ask.describe(), client.name);
-            let within = std::time::Duration::from_micros(ANSWER_WITHIN);
+        if now - current.started_at > ANSWER_TIMEOUT_US {
+            let what = format!("{} of {}", current.request.describe(), client.name);
+            let within = std::time::Duration::from_micros(ANSWER_TIMEOUT_US);
             return Err(Failure::NoAnswer { what, within });
         }
         client.attempt += 1;
@@ -64,31 +71,31 @@ impl Cluster {
         let attempt = client.attempt;
         let machine = current.machine;
         let known_leader = client.leader;
-        let (request, local_host) = match (&current.ask, &current.command) {
-            (Ask::Local(host, call), _) => (Request::Query(Consistency::Local, call.clone()), Some(*host)),
-            (Ask::Linearizable(call), _) => (Request::Query(Consistency::Linearizable, call.clone()), None),
-            (Ask::Write(..), Some(command)) => (Request::Write(command.clone()), None),
-            (Ask::Write(..), None) => return Ok(()),
+        let (request, local_host) = match (&current.request, &current.command) {
+            (ClientRequest::Local(host, call), _) => (Request::Query(Consistency::Local, call.clone()), Some(*host)),
+            (ClientRequest::Linearizable(call), _) => (Request::Query(Consistency::Linearizable, call.clone()), None),
+            (ClientRequest::Write(..), Some(command)) => (Request::Write(command.clone()), None),
+            (ClientRequest::Write(..), None) => return Ok(()),
         };
         // One write in four goes to a random host although the leader is known.
         let to_leader = known_leader != 0 && matches!(request, Request::Write(_)) && self.rng.u8(..4) > 0;
         let node = match local_host {
-            Some(host) => self.resolve(machine, host),
+            Some(host) => self.resolve_host(machine, host),
             None if to_leader => known_leader,
             None => self.rng.u64(1..=self.hosts),
         };
         let retry_delay_us = self.rng.u64(250_000..1_200_000);
-        self.machines[machine].world.ask(number, attempt, node, request);
-        self.wake(number, attempt, retry_delay_us);
+        self.machines[machine].world.send_request(number, attempt, node, request);
+        self.set_client_timer(number, attempt, retry_delay_us);
         Ok(())
     }
 
-    fn wake(&mut self, number: usize, attempt: u64, delay: Micros) {
-        self.set_timer(delay, CLIENTS, ((number as u64) << ATTEMPT_BITS) | attempt);
+    fn set_client_timer(&mut self, number: usize, attempt: u64, delay: Micros) {
+        self.set_timer(delay, CLIENT_TIMERS, ((number as u64) << ATTEMPT_BITS) | attempt);
     }
 
     /// Handles a client's timer: no reply arrived in time, or a pause has ended.
-    pub(crate) fn client_wakes(&mut self, token: u64) -> Result<(), Failure> {
+    pub(crate) fn handle_client_timer(&mut self, token: u64) -> Result<(), Failure> {
         let number = usize::try_from(token >> ATTEMPT_BITS).unwrap_or(usize::MAX);
         let now = self.now();
         let Some(client) = self.clients.get_mut(number) else { return Ok(()) };
@@ -99,13 +106,13 @@ impl Cluster {
         }
         if !current.pausing {
             client.leader = 0;
-            self.story.tell(now, || format!("{} received no reply and asks again", client.name));
+            self.story.add_line(now, || format!("{} received no reply and asks again", client.name));
         }
-        self.send(number)
+        self.send_attempt(number)
     }
 
     /// Handles a reply to a client's attempt. Replies to old attempts, and duplicate ones, are ignored.
-    pub(crate) fn client_hears(&mut self, number: usize, attempt: u64, reply: Reply) {
+    pub(crate) fn handle_client_reply(&mut self, number: usize, attempt: u64, reply: Reply) {
         let now = self.now();
         let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
         let Some(current) = &mut client.current else { return };
@@ -114,7 +121,7 @@ impl Cluster {
         }
         let pause_us = match reply {
             Reply::Applied { index, outcome, data } => {
-                let acknowledged = Acknowledged {
+                let acknowledged = AcknowledgedWrite {
                     client: client.name.clone(),
                     request: client.requests,
                     index,
@@ -122,9 +129,9 @@ impl Cluster {
                     outcome: outcome_hash(&outcome),
                 };
                 self.machines[current.machine].acknowledged.push(acknowledged);
-                return self.answered(number, index, outcome);
+                return self.complete_request(number, index, outcome);
             }
-            Reply::Read { index, outcome } => return self.answered(number, index, outcome),
+            Reply::Read { index, outcome } => return self.complete_request(number, index, outcome),
             Reply::Elsewhere(leader) => {
                 client.leader = leader;
                 // If there is no leader at the moment, wait a little longer.
@@ -137,13 +144,13 @@ impl Cluster {
         let attempt = client.attempt;
         if pause_us > 3_000 && !current.told_to_wait {
             current.told_to_wait = true;
-            self.story.tell(now, || format!("{} must try again later", client.name));
+            self.story.add_line(now, || format!("{} must try again later", client.name));
         }
-        self.wake(number, attempt, pause_us);
+        self.set_client_timer(number, attempt, pause_us);
     }
 
     /// Ends a client's request, and queues its reply for the test.
-    fn answered(&mut self, number: usize, index: Index, outcome: Outcome) {
+    fn complete_request(&mut self, number: usize, index: Index, outcome: Outcome) {
         let now = self.now();
         let client = &mut self.clients[number];
         let Some(current) = client.current.take() else { return };
@@ -151,10 +158,10 @@ impl Cluster {
             Ok(reply) => format!("{} bytes", reply.len()),
             Err(rejection) => format!("{}: {}", code_name(rejection.code()), rejection.message()),
         };
-        self.story.tell(now, || {
+        self.story.add_line(now, || {
             let tries = if current.tries > 1 { format!(", asked {} times", current.tries) } else { String::new() };
-            format!("{}: {} answered at index {index}{tries}: {summary}", client.name, current.ask.describe())
+            format!("{}: {} answered at index {index}{tries}: {summary}", client.name, current.request.describe())
         });
-        self.done.push_back((number, Answer { index, outcome }));
+        self.answers.push_back((number, Answer { index, outcome }));
     }
 }

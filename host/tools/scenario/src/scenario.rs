@@ -9,9 +9,9 @@ use telegraft_proto::v1::CallError;
 use crate::{
     event::{Chaos, Event, Host},
     failure::{Failure, code_name},
-    machine::Declared,
+    machine::MachineSpec,
     matching::difference,
-    outgoing::Outside,
+    outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
 };
@@ -25,8 +25,8 @@ pub struct Scenario {
     pub(crate) reuse: bool,
     pub(crate) chaos: Chaos,
     /// The machine of the module under test, and the further ones.
-    pub(crate) machines: Vec<Declared>,
-    pub(crate) outside: Outside,
+    pub(crate) machines: Vec<MachineSpec>,
+    pub(crate) outside: Environment,
     /// The modules for upgrades, by their names in the file.
     pub(crate) modules: BTreeMap<String, Module>,
     pub(crate) steps: Vec<Step>,
@@ -63,26 +63,26 @@ pub(crate) struct Action {
     pub line: usize,
     /// The number of its machine.
     pub machine: usize,
-    pub what: What,
+    pub kind: ActionKind,
 }
 
 /// What an action does.
 #[derive(Clone, Debug)]
-pub(crate) enum What {
-    Call(Box<Asking>),
+pub(crate) enum ActionKind {
+    Call(Box<CallAction>),
     Event(Event),
-    Upgrade { module: String, expect: Expect },
+    Upgrade { module: String, expect: Expectation },
     Wait(Duration),
     AdvanceTime(Duration),
-    Receive(Box<Receive>),
+    Receive(Box<ReceiveAction>),
     Settle,
-    Requests(Box<Looking>),
-    Answer(Box<Looking>, Box<ByHand>),
+    Requests(Box<CallSelection>),
+    Answer(Box<CallSelection>, Box<ManualAnswer>),
 }
 
 /// A wait for calls of the modules.
 #[derive(Clone, Debug)]
-pub(crate) struct Looking {
+pub(crate) struct CallSelection {
     /// Selects the calls; it may have variables.
     pub filter: Filter,
     /// What is expected of the list of requests, or of the call that is answered.
@@ -93,17 +93,17 @@ pub(crate) struct Looking {
 
 /// A step's answer to a pending call.
 #[derive(Clone, Debug)]
-pub(crate) struct ByHand {
-    pub result: Given,
+pub(crate) struct ManualAnswer {
+    pub result: ManualResult,
     /// The messages of the called method, if the step names them.
     pub types: Option<Method>,
     /// What is expected of the handler.
-    pub handler: Expect,
+    pub handler: Expectation,
 }
 
 /// The result that a step gives to a call, as in the file.
 #[derive(Clone, Debug)]
-pub(crate) enum Given {
+pub(crate) enum ManualResult {
     Response(Value),
     Reply(Value),
     Error(CallError),
@@ -111,18 +111,18 @@ pub(crate) enum Given {
 
 /// A wait for the messages of a stream.
 #[derive(Clone, Debug)]
-pub(crate) struct Receive {
+pub(crate) struct ReceiveAction {
     /// The stream's name, which may have variables.
     pub stream: String,
     /// What is expected of the list of messages.
-    pub expect: Expect,
+    pub expect: Expectation,
     /// Variables to save, with their paths in that list.
     pub save: BTreeMap<String, String>,
 }
 
 /// A call, a read, or the request of a subscription.
 #[derive(Clone, Debug)]
-pub(crate) struct Asking {
+pub(crate) struct CallAction {
     pub method: String,
     pub request: Value,
     /// Who asks, as in the file; `None` if the caller is anonymous.
@@ -133,14 +133,14 @@ pub(crate) struct Asking {
     pub is_live: bool,
     /// For a subscription: the stream's name, which may have variables.
     pub stream: Option<String>,
-    pub expect: Expect,
+    pub expect: Expectation,
     /// Variables to save, with their paths in the reply.
     pub save: BTreeMap<String, String>,
 }
 
 /// The expected result of a call.
 #[derive(Clone, Debug)]
-pub(crate) enum Expect {
+pub(crate) enum Expectation {
     /// A reply. If there is a value, the reply must match it.
     Reply(Option<Value>),
     /// A rejection, with this code and this text in its message, if they are set.
@@ -158,27 +158,27 @@ pub(crate) struct Mismatch {
     pub actual: String,
 }
 
-impl Expect {
+impl Expectation {
     /// Compares an answer with the expectation.
-    pub fn judge(&self, answer: &Result<Value, Rejection>) -> Result<(), Mismatch> {
+    pub fn check(&self, answer: &Result<Value, Rejection>) -> Result<(), Mismatch> {
         let actual = match answer {
             Ok(reply) => reply.to_string(),
             Err(rejection) => format!("{}: {}", code_name(rejection.code()), rejection.message()),
         };
         match (self, answer) {
-            (Expect::Reply(None) | Expect::ReplyOr(_, None), Ok(_)) => Ok(()),
-            (Expect::Reply(Some(expected)) | Expect::ReplyOr(_, Some(expected)), Ok(reply)) => {
+            (Expectation::Reply(None) | Expectation::ReplyOr(_, None), Ok(_)) => Ok(()),
+            (Expectation::Reply(Some(expected)) | Expectation::ReplyOr(_, Some(expected)), Ok(reply)) => {
                 match difference(expected, reply) {
                     None => Ok(()),
                     Some(what) => Err(Mismatch { what, expected: expected.to_string(), actual }),
                 }
             }
-            (Expect::ReplyOr(codes, _), Err(rejection)) if codes.contains(&rejection.code()) => Ok(()),
-            (Expect::Reply(expected) | Expect::ReplyOr(_, expected), Err(_)) => {
+            (Expectation::ReplyOr(codes, _), Err(rejection)) if codes.contains(&rejection.code()) => Ok(()),
+            (Expectation::Reply(expected) | Expectation::ReplyOr(_, expected), Err(_)) => {
                 let expected = expected.as_ref().map_or_else(|| "a reply".to_owned(), Value::to_string);
                 Err(Mismatch { what: "it was refused".to_owned(), expected, actual })
             }
-            (Expect::Rejection { code, message }, answer) => {
+            (Expectation::Rejection { code, message }, answer) => {
                 let message = message.as_deref().unwrap_or_default();
                 let has_code =
                     |rejection: &Rejection| code.is_none_or(|code| code_name(code) == code_name(rejection.code()));
@@ -223,7 +223,7 @@ impl Scenario {
 
 /// The failure of a step, in the terms of the scenario's file.
 #[derive(Clone, Debug)]
-pub struct Wrong {
+pub struct StepFailure {
     /// The step's line; `None` if no single step is the cause. The first line is 1.
     pub line: Option<usize>,
     /// A description of the step.
@@ -238,9 +238,9 @@ pub struct Wrong {
     pub mistake: bool,
 }
 
-impl Wrong {
-    pub(crate) fn of(line: Option<usize>, step: &str, failure: &Failure) -> Self {
+impl StepFailure {
+    pub(crate) fn from_failure(line: Option<usize>, step: &str, failure: &Failure) -> Self {
         let mistake = matches!(failure, Failure::BadCall(_));
-        Wrong { line, step: step.to_owned(), what: chain(failure), expected: None, actual: None, mistake }
+        StepFailure { line, step: step.to_owned(), what: chain(failure), expected: None, actual: None, mistake }
     }
 }

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use telegraft_sim::panics::keep_panics_quiet;
 
 use crate::{
-    play::Played,
-    scenario::{Mistake, Scenario, Wrong},
+    play::SeedResult,
+    scenario::{Mistake, Scenario, StepFailure},
     tally::Tally,
 };
 
@@ -42,22 +42,22 @@ impl Report {
 
 /// A failed seed, with its story.
 #[derive(Clone, Debug)]
-pub struct Failed {
+pub struct FailedSeed {
     /// The name of the scenario's file.
     pub scenario: String,
     /// The failure.
-    pub wrong: Wrong,
+    pub failure: StepFailure,
     /// The result of the seed, with its story.
-    pub played: Played,
+    pub result: SeedResult,
     /// The report of the seeds that were played before.
     pub before: Report,
 }
 
-impl std::error::Error for Failed {}
+impl std::error::Error for FailedSeed {}
 
-impl fmt::Display for Failed {
+impl fmt::Display for FailedSeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Wrong { line, step, what, expected, actual, .. } = &self.wrong;
+        let StepFailure { line, step, what, expected, actual, .. } = &self.failure;
         write!(f, "{}", self.scenario)?;
         if let Some(line) = line {
             write!(f, ":{line}")?;
@@ -69,11 +69,11 @@ impl fmt::Display for Failed {
         if let Some(actual) = actual {
             write!(f, "\n  actual:   {}", shortened(actual))?;
         }
-        write!(f, "\n  seed:     {} (event digest {})", self.played.seed, self.played.digest)
+        write!(f, "\n  seed:     {} (event digest {})", self.result.seed, self.result.digest)
     }
 }
 
-/// Shortens a value for display. [`Wrong`] always has the whole value.
+/// Shortens a value for display. [`StepFailure`] always has the whole value.
 fn shortened(value: &str) -> String {
     match value.char_indices().nth(VALUE_SHOWN_MAX) {
         Some((end, _)) => format!("{}… ({} bytes in all)", &value[..end], value.len()),
@@ -83,23 +83,23 @@ fn shortened(value: &str) -> String {
 
 /// Why not all seeds passed.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum NotPassed {
+pub enum RunError {
     /// The scenario's file is wrong, not the module.
     #[error(transparent)]
     Mistake(#[from] Mistake),
     /// A seed failed.
     #[error(transparent)]
-    Failed(Box<Failed>),
+    Failed(Box<FailedSeed>),
 }
 
 /// Which seeds to run, and how.
-pub struct Seeds<'a> {
+pub struct SeedRun<'a> {
     /// The seeds to play.
     pub seeds: Range<u64>,
     /// Number of concurrent seeds; 0: one per core.
     pub jobs: usize,
     /// Called after each seed.
-    pub progress: &'a (dyn Fn(&Played) + Sync),
+    pub progress: &'a (dyn Fn(&SeedResult) + Sync),
     /// Stops the run: no further seed starts once this is set.
     pub stop: &'a AtomicBool,
 }
@@ -111,7 +111,7 @@ struct RunTotals {
     /// The sum of the counters of the seeds that passed.
     tally: Tally,
     /// The lowest seed that failed.
-    first_failure: Option<Played>,
+    first_failure: Option<SeedResult>,
 }
 
 /// Keeps the messages of simulated hosts' panics for the reports of their seeds, instead of printing them. Applies to
@@ -126,15 +126,15 @@ impl Scenario {
     ///
     /// # Errors
     /// Returns the lowest seed that failed, with its failure and its story.
-    pub fn run(&self, seeds: Range<u64>) -> Result<Report, NotPassed> {
-        self.run_seeds(&Seeds { seeds, jobs: 0, progress: &|_| (), stop: &AtomicBool::new(false) })
+    pub fn run(&self, seeds: Range<u64>) -> Result<Report, RunError> {
+        self.run_seeds(&SeedRun { seeds, jobs: 0, progress: &|_| (), stop: &AtomicBool::new(false) })
     }
 
     /// Plays seeds like [`Scenario::run`], with progress and a stop flag.
     ///
     /// # Errors
     /// Those of [`Scenario::run`].
-    pub fn run_seeds(&self, run: &Seeds<'_>) -> Result<Report, NotPassed> {
+    pub fn run_seeds(&self, run: &SeedRun<'_>) -> Result<Report, RunError> {
         quiet_panics();
         let started_at = Instant::now();
         let next = AtomicU64::new(run.seeds.start);
@@ -150,7 +150,7 @@ impl Scenario {
                 let played = self.play(seed, false);
                 (run.progress)(&played);
                 let mut collected = collected.lock();
-                if played.wrong.is_none() {
+                if played.failure.is_none() {
                     collected.passed += 1;
                     collected.tally.add(&played.tally);
                 } else if seed < failed_at.fetch_min(seed, Relaxed) {
@@ -172,7 +172,7 @@ impl Scenario {
         // events.
         let replayed = self.play(played.seed, true);
         let is_reproduced = replayed.digest == played.digest;
-        let wrong = match (replayed.wrong.clone(), played.wrong) {
+        let wrong = match (replayed.failure.clone(), played.failure) {
             (Some(wrong), _) if is_reproduced => wrong,
             (_, Some(mut wrong)) => {
                 wrong.what += "\n  in addition, replaying the seed gave different events: please report this with the module and the scenario";
@@ -183,12 +183,12 @@ impl Scenario {
         };
         if wrong.mistake {
             let message = format!("{}: {}", wrong.step, wrong.what);
-            return Err(NotPassed::Mistake(Mistake::new(&self.name, wrong.line, message)));
+            return Err(RunError::Mistake(Mistake::new(&self.name, wrong.line, message)));
         }
-        Err(NotPassed::Failed(Box::new(Failed {
+        Err(RunError::Failed(Box::new(FailedSeed {
             scenario: self.name.clone(),
-            wrong,
-            played: replayed,
+            failure: wrong,
+            result: replayed,
             before: report,
         })))
     }

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, sync::mpsc};
 
 use telegraft_machine::{
-    Attempt, Declined, Receiver, Shipment, Shipped, Slot, Step, Task, answer_delivery, delivery_command,
+    Attempt, DeliveryRejection, Receiver, Shipment, ShipmentOutcome, Slot, Step, Task, answer_delivery,
+    delivery_command,
 };
 use telegraft_proto::{
     internal::{Command, DeliverReply, command::Body},
@@ -13,11 +14,11 @@ use telegraft_proto::{
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
-    cluster::{Cluster, SENDERS, micros},
+    cluster::{Cluster, SENDER_TIMERS, micros},
     failure::Failure,
     machine::Machine,
-    outgoing::{Arrival, Fate, Leading, Loss, Purpose, Report, Round, Tenure},
-    servers::{Sent, Served},
+    outgoing::{Arrival, AttemptFaults, LeaderSender, Loss, ProposalBatch, Purpose, SenderId, TaskReport},
+    servers::{SentRequest, ServerBehavior},
 };
 
 /// By how much a timer may be late before another one is set, in microseconds. The clocks drift.
@@ -32,8 +33,11 @@ fn command(body: Body) -> Command {
 }
 
 /// The report of a shipment that has had no reply.
-fn unanswered(shipment: Box<Shipment>, why: &str) -> Report {
-    Report::Shipped(shipment, Shipped::Sent(DeliverReply { why: why.to_owned(), ..DeliverReply::default() }))
+fn unanswered(shipment: Box<Shipment>, why: &str) -> TaskReport {
+    TaskReport::Shipped(
+        shipment,
+        ShipmentOutcome::Sent(DeliverReply { why: why.to_owned(), ..DeliverReply::default() }),
+    )
 }
 
 /// The pause that a response asks for in seconds, in microseconds; otherwise 0.
@@ -71,7 +75,7 @@ impl Cluster {
             && self.outgoing.wakes_at.is_none_or(|at| self.now() + delay + WAKE_SLACK_US < at)
         {
             self.outgoing.wakes_at = Some(self.now() + delay);
-            self.set_timer(delay + 1, SENDERS, 0);
+            self.set_timer(delay + 1, SENDER_TIMERS, 0);
         }
         Ok(())
     }
@@ -111,13 +115,13 @@ impl Cluster {
                 let committed = &self.machines[machine].world.judge().committed;
                 committed.partition_point(|committed| committed.entry.term < term) as Index + 1
             };
-            self.begin_sending(Tenure { machine, node, term, own_from })?;
+            self.begin_sending(SenderId { machine, node, term, own_from })?;
         }
         Ok(())
     }
 
     /// Starts a sender, once the leader has applied the entries of all earlier leaders, and if it has pending calls.
-    fn begin_sending(&mut self, sender_id: Tenure) -> Result<(), Failure> {
+    fn begin_sending(&mut self, sender_id: SenderId) -> Result<(), Failure> {
         let now_us = self.clock_us();
         let Some(machine) = self.machines[sender_id.machine].world.machine_of(sender_id.node) else { return Ok(()) };
         if machine.applied_index() < sender_id.own_from
@@ -130,20 +134,20 @@ impl Cluster {
         let (change_sender, changes) = mpsc::channel();
         reader.listen_to_calls(Some(Box::new(move |changes| drop(change_sender.send(changes)))));
         let sender = reader.sender(sender_id.own_from, now_us)?;
-        self.outgoing.senders.insert(sender_id, Leading { sender, changes, held: BTreeMap::new() });
+        self.outgoing.senders.insert(sender_id, LeaderSender { sender, changes, held: BTreeMap::new() });
         Ok(())
     }
 
     /// Begins a task that a sender has handed out.
-    fn carry_out(&mut self, sender_id: Tenure, task: Task, now_us: u64) -> Result<(), Failure> {
+    fn carry_out(&mut self, sender_id: SenderId, task: Task, now_us: u64) -> Result<(), Failure> {
         match task {
             Task::Request(mut slot, _) => {
-                self.fill(sender_id, std::slice::from_mut(&mut slot))?;
-                self.request(sender_id, &slot, now_us);
+                self.load_calls(sender_id, std::slice::from_mut(&mut slot))?;
+                self.send_http_request(sender_id, &slot, now_us);
                 Ok(())
             }
             Task::Ship(mut shipment) => {
-                self.fill(sender_id, &mut shipment.slots)?;
+                self.load_calls(sender_id, &mut shipment.slots)?;
                 self.ship(sender_id, Box::new(shipment), now_us)
             }
             Task::Propose(entries) => {
@@ -154,27 +158,27 @@ impl Cluster {
     }
 
     /// Reads the calls that a sender does not have at hand.
-    fn fill(&mut self, sender_id: Tenure, slots: &mut [Slot]) -> Result<(), Failure> {
+    fn load_calls(&mut self, sender_id: SenderId, slots: &mut [Slot]) -> Result<(), Failure> {
         if slots.iter().any(|slot| slot.call.is_none())
             && let Some(machine) = self.machines[sender_id.machine].world.machine_of(sender_id.node)
         {
             machine.make_visible()?;
-            machine.reader().map(|reader| reader.fill(slots)).transpose()?;
+            machine.reader().map(|reader| reader.fill_slots(slots)).transpose()?;
         }
         Ok(())
     }
 
     /// Parks a task that only a step can answer. The sender gets `report` when the task's first call, `id`, has ended.
-    fn hold(&mut self, sender_id: Tenure, id: u64, to: &str, report: Report) {
-        self.tell_of(sender_id.machine, || format!("call {id} of {to}: {BY_HAND}"));
+    fn hold_for_step(&mut self, sender_id: SenderId, id: u64, to: &str, report: TaskReport) {
+        self.add_call_to_story(sender_id.machine, || format!("call {id} of {to}: {BY_HAND}"));
         if let Some(leading) = self.outgoing.senders.get_mut(&sender_id) {
             leading.held.insert(id, report);
         }
     }
 
     /// Draws what happens to an attempt, and records it. `id` is its first call.
-    fn fate(&mut self, sender_id: Tenure, id: u64, what: impl FnOnce() -> String) -> Fate {
-        let faults = self.outgoing.fate((sender_id.machine, id));
+    fn draw_and_record_faults(&mut self, sender_id: SenderId, id: u64, what: impl FnOnce() -> String) -> AttemptFaults {
+        let faults = self.outgoing.draw_faults((sender_id.machine, id));
         let loss = faults.loss.map(|loss| match loss {
             Loss::Connection => ("lose-call", "; there is no connection"),
             Loss::Request => ("lose-call", "; it is lost"),
@@ -184,51 +188,63 @@ impl Cluster {
         let mishaps = [loss, delay, faults.copy_us.map(|_| ("repeat-call", "; it is repeated"))].into_iter().flatten();
         mishaps.clone().for_each(|(name, _)| *self.tally.events.entry(name).or_default() += 1);
         let words = || mishaps.map(|(_, words)| words).collect::<String>();
-        self.tell_of(sender_id.machine, || format!("host {} sends {}{}", sender_id.node, what(), words()));
+        self.add_call_to_story(sender_id.machine, || format!("host {} sends {}{}", sender_id.node, what(), words()));
         faults
     }
 
     /// Begins an attempt of an HTTP call.
-    fn request(&mut self, sender_id: Tenure, slot: &Slot, now_us: u64) {
-        let report_of = |attempt| Report::Attempted(slot.id, attempt);
+    fn send_http_request(&mut self, sender_id: SenderId, slot: &Slot, now_us: u64) {
+        let report_of = |attempt| TaskReport::Attempted(slot.id, attempt);
         let Some((call, Some(Target::Request(request)))) = slot.call.as_ref().map(|call| (call, &call.target)) else {
             let gone = report_of(Attempt::Postponed("the call is gone".to_owned()));
-            return self.outgoing.travel(now_us, Arrival::Report(sender_id, gone));
+            return self.outgoing.schedule_arrival(now_us, Arrival::Report(sender_id, gone));
         };
-        let sent = Box::new(Sent::new(sender_id.machine, &self.machines[sender_id.machine].name, call, request));
+        let sent = Box::new(SentRequest::new(sender_id.machine, &self.machines[sender_id.machine].name, call, request));
         if !self.outgoing.servers.serves(&sent.shown) {
-            return self.hold(sender_id, slot.id, &request.url, report_of(Attempt::Postponed(BY_HAND.to_owned())));
+            return self.hold_for_step(
+                sender_id,
+                slot.id,
+                &request.url,
+                report_of(Attempt::Postponed(BY_HAND.to_owned())),
+            );
         }
-        let faults = self.fate(sender_id, slot.id, || format!("call {}, {} {}", slot.id, request.method, request.url));
-        let latency_us = self.outgoing.way_us();
+        let faults = self.draw_and_record_faults(sender_id, slot.id, || {
+            format!("call {}, {} {}", slot.id, request.method, request.url)
+        });
+        let latency_us = self.outgoing.draw_latency_us();
         let timeout_us = u64::from(request.timeout_ms) * 1_000;
         if let Some(copy_us) = faults.copy_us {
-            self.outgoing.travel(now_us + copy_us, Arrival::Request(sent.clone(), None));
+            self.outgoing.schedule_arrival(now_us + copy_us, Arrival::Request(sent.clone(), None));
         }
         let request_delay_us = faults.delay_us.unwrap_or(latency_us);
         let failure = match faults.loss {
             Some(Loss::Connection) => Attempt::NotConnected(NOT_CONNECTED.to_owned()),
             Some(Loss::Request) => Attempt::Broken(BROKEN.to_owned()),
             Some(Loss::Response) => {
-                self.outgoing.travel(now_us + request_delay_us, Arrival::Request(sent, None));
+                self.outgoing.schedule_arrival(now_us + request_delay_us, Arrival::Request(sent, None));
                 Attempt::Broken(BROKEN.to_owned())
             }
             None => {
                 // The delay is capped, because an attempt that timed out would be one more loss than the seed allows.
                 let arrival = Arrival::Request(sent, Some((sender_id, now_us + timeout_us)));
-                return self.outgoing.travel(now_us + request_delay_us.min(timeout_us / 2), arrival);
+                return self.outgoing.schedule_arrival(now_us + request_delay_us.min(timeout_us / 2), arrival);
             }
         };
-        self.outgoing.travel(now_us + latency_us, Arrival::Report(sender_id, report_of(failure)));
+        self.outgoing.schedule_arrival(now_us + latency_us, Arrival::Report(sender_id, report_of(failure)));
     }
 
     /// Takes the next step with a shipment of calls to another machine. In the simulation, a machine's group is its
     /// number plus 1, and its name never moves to another machine.
-    fn ship(&mut self, sender_id: Tenure, shipment: Box<Shipment>, now_us: u64) -> Result<(), Failure> {
+    fn ship(&mut self, sender_id: SenderId, shipment: Box<Shipment>, now_us: u64) -> Result<(), Failure> {
         let name = shipment.name.clone();
         let first = shipment.slots.first().map_or(0, |slot| slot.id);
         let Some(to) = self.machines.iter().position(|machine| machine.name == *name && !shipment.is_drop) else {
-            self.hold(sender_id, first, &name, Report::Shipped(shipment, Shipped::Postponed(BY_HAND.to_owned())));
+            self.hold_for_step(
+                sender_id,
+                first,
+                &name,
+                TaskReport::Shipped(shipment, ShipmentOutcome::Postponed(BY_HAND.to_owned())),
+            );
             return Ok(());
         };
         let receiver =
@@ -240,28 +256,30 @@ impl Cluster {
                 return self.propose(sender_id.machine, sender_id.node, commands, sender_id, Purpose::Route(shipment));
             }
             Step::Refuse(code, why) => {
-                self.outgoing
-                    .travel(now_us, Arrival::Report(sender_id, Report::Shipped(shipment, Shipped::Refused(code, why))));
+                self.outgoing.schedule_arrival(
+                    now_us,
+                    Arrival::Report(sender_id, TaskReport::Shipped(shipment, ShipmentOutcome::Refused(code, why))),
+                );
                 return Ok(());
             }
         };
-        let faults = self.fate(sender_id, first, || {
+        let faults = self.draw_and_record_faults(sender_id, first, || {
             let ids: Vec<_> = request.calls.iter().map(|call| call.id.to_string()).collect();
             format!("call {} to {name}", ids.join(", "))
         });
-        let latency_us = self.outgoing.way_us();
+        let latency_us = self.outgoing.draw_latency_us();
         if let Some(copy_us) = faults.copy_us {
-            self.outgoing.travel(now_us + copy_us, Arrival::Calls(sender_id, request.clone(), None));
+            self.outgoing.schedule_arrival(now_us + copy_us, Arrival::Calls(sender_id, request.clone(), None));
         }
         let arrival_us = now_us + faults.delay_us.unwrap_or(latency_us);
         if faults.loss.is_none() {
-            self.outgoing.travel(arrival_us, Arrival::Calls(sender_id, request, Some(shipment)));
+            self.outgoing.schedule_arrival(arrival_us, Arrival::Calls(sender_id, request, Some(shipment)));
             return Ok(());
         }
         if faults.loss == Some(Loss::Response) {
-            self.outgoing.travel(arrival_us, Arrival::Calls(sender_id, request, None));
+            self.outgoing.schedule_arrival(arrival_us, Arrival::Calls(sender_id, request, None));
         }
-        self.outgoing.travel(now_us + latency_us, Arrival::Report(sender_id, unanswered(shipment, BROKEN)));
+        self.outgoing.schedule_arrival(now_us + latency_us, Arrival::Report(sender_id, unanswered(shipment, BROKEN)));
         Ok(())
     }
 
@@ -291,32 +309,32 @@ impl Cluster {
     }
 
     /// Lets a server answer a request. `waiting` has the sender that waits for the response, and its deadline.
-    fn serve(&mut self, sent: &Sent, waiting: Option<(Tenure, u64)>, now_us: u64) -> Result<(), Failure> {
+    fn serve(&mut self, sent: &SentRequest, waiting: Option<(SenderId, u64)>, now_us: u64) -> Result<(), Failure> {
         let (machine, id) = sent.call;
         let served = self.outgoing.servers.arrive(sent, waiting.is_some())?;
-        self.tell_of(machine, || match &served {
-            Served::Down => format!("call {id} finds its server down"),
+        self.add_call_to_story(machine, || match &served {
+            ServerBehavior::Down => format!("call {id} finds its server down"),
             _ if waiting.is_none() => format!("call {id} arrives at its server, and nobody waits for the response"),
-            Served::Response(response, _) => {
+            ServerBehavior::Response(response, _) => {
                 format!("call {id} arrives at its server, which answers {}", response.status)
             }
-            Served::NoAnswer => format!("call {id} arrives at its server, which does not answer"),
-            Served::Broken => format!("call {id} arrives at its server, which closes the connection"),
+            ServerBehavior::NoAnswer => format!("call {id} arrives at its server, which does not answer"),
+            ServerBehavior::Broken => format!("call {id} arrives at its server, which closes the connection"),
         });
         let Some((sender_id, deadline_us)) = waiting else { return Ok(()) };
-        let return_us = now_us + self.outgoing.way_us();
+        let return_us = now_us + self.outgoing.draw_latency_us();
         let (at_us, attempt) = match served {
-            Served::Response(response, after) if now_us + micros(after) < deadline_us => {
+            ServerBehavior::Response(response, after) if now_us + micros(after) < deadline_us => {
                 let pause_us = retry_after_us(&response);
                 (return_us + micros(after), Attempt::Responded(response, pause_us))
             }
-            Served::Response(..) | Served::NoAnswer => {
+            ServerBehavior::Response(..) | ServerBehavior::NoAnswer => {
                 (deadline_us, Attempt::TimedOut("the server did not answer in time".to_owned()))
             }
-            Served::Broken => (return_us, Attempt::Broken(BROKEN.to_owned())),
-            Served::Down => (return_us, Attempt::NotConnected(NOT_CONNECTED.to_owned())),
+            ServerBehavior::Broken => (return_us, Attempt::Broken(BROKEN.to_owned())),
+            ServerBehavior::Down => (return_us, Attempt::NotConnected(NOT_CONNECTED.to_owned())),
         };
-        self.outgoing.travel(at_us, Arrival::Report(sender_id, Report::Attempted(id, attempt)));
+        self.outgoing.schedule_arrival(at_us, Arrival::Report(sender_id, TaskReport::Attempted(id, attempt)));
         Ok(())
     }
 
@@ -327,48 +345,51 @@ impl Cluster {
         machine: usize,
         node: NodeId,
         commands: Vec<Command>,
-        sender_id: Tenure,
+        sender_id: SenderId,
         purpose: Purpose,
     ) -> Result<(), Failure> {
         let first = self.outgoing.begin_round(sender_id, purpose, commands.len().max(1), self.clock_us());
         let machine = &mut self.machines[machine];
-        let submit = |(command, number)| machine.world.submit(number, node, command).map_err(|it| machine.broken(it));
+        let submit =
+            |(command, number)| machine.world.submit(number, node, command).map_err(|it| machine.violation_failure(it));
         commands.into_iter().zip(first..).try_for_each(submit)
     }
 
     /// Tells a sender the outcomes of a round, up to the first entry that is not known to be applied.
-    fn end_round(&mut self, Round { of, purpose, outcomes, .. }: Round, now_us: u64) {
+    fn end_round(&mut self, ProposalBatch { sender: of, purpose, outcomes, .. }: ProposalBatch, now_us: u64) {
         let outcomes: Vec<_> = outcomes.into_iter().map_while(|outcome| outcome).collect();
         let (way_us, report) = match purpose {
             Purpose::Results(mut entries) => {
                 for rejection in outcomes.iter().filter_map(|outcome| outcome.as_ref().err()) {
-                    self.tell_of(of.machine, || format!("a handler fails: {}", rejection.message()));
+                    self.add_call_to_story(of.machine, || format!("a handler fails: {}", rejection.message()));
                 }
-                (0, Report::Proposed(entries.split_off(outcomes.len().min(entries.len()))))
+                (0, TaskReport::Proposed(entries.split_off(outcomes.len().min(entries.len()))))
             }
             Purpose::Route(shipment) if outcomes.is_empty() => {
-                (0, Report::Shipped(shipment, Shipped::Postponed("the leader has changed".to_owned())))
+                (0, TaskReport::Shipped(shipment, ShipmentOutcome::Postponed("the leader has changed".to_owned())))
             }
-            Purpose::Route(shipment) => (0, Report::Shipped(shipment, Shipped::Routed)),
+            Purpose::Route(shipment) => (0, TaskReport::Shipped(shipment, ShipmentOutcome::Routed)),
             Purpose::Deliveries(_, None) => return,
             Purpose::Deliveries(request, Some(shipment)) => {
                 let mut reply =
                     DeliverReply { why: "the receiver has no leader".to_owned(), ..DeliverReply::default() };
                 for (outcome, delivery) in outcomes.into_iter().zip(&request.calls) {
-                    if !answer_delivery(&mut reply, delivery, outcome.map_err(Declined::from)) {
+                    if !answer_delivery(&mut reply, delivery, outcome.map_err(DeliveryRejection::from)) {
                         break;
                     }
                 }
-                self.tell_of(of.machine, || format!("{} has answered calls: {}", shipment.name, reply.results.len()));
-                (self.outgoing.way_us(), Report::Shipped(shipment, Shipped::Sent(reply)))
+                self.add_call_to_story(of.machine, || {
+                    format!("{} has answered calls: {}", shipment.name, reply.results.len())
+                });
+                (self.outgoing.draw_latency_us(), TaskReport::Shipped(shipment, ShipmentOutcome::Sent(reply)))
             }
         };
-        self.outgoing.travel(now_us + way_us, Arrival::Report(of, report));
+        self.outgoing.schedule_arrival(now_us + way_us, Arrival::Report(of, report));
     }
 
     /// Adds a line about a machine's calls to the story.
-    fn tell_of(&mut self, machine: usize, line: impl FnOnce() -> String) {
+    fn add_call_to_story(&mut self, machine: usize, line: impl FnOnce() -> String) {
         let Machine { prefix, world, .. } = &self.machines[machine];
-        self.story.tell(world.now(), || format!("{prefix}{}", line()));
+        self.story.add_line(world.now(), || format!("{prefix}{}", line()));
     }
 }

@@ -56,7 +56,7 @@ impl Filter {
     }
 
     /// The filter with its variables replaced.
-    pub fn filled(&self, variables: &Variables) -> Result<Filter, String> {
+    pub fn with_variables(&self, variables: &Variables) -> Result<Filter, String> {
         let to = match fill(&Value::from(&*self.to), variables)? {
             Value::String(text) => text,
             other => other.to_string(),
@@ -68,7 +68,7 @@ impl Filter {
 
 /// What a server does with one attempt.
 #[derive(Clone, Debug)]
-pub(crate) enum Served {
+pub(crate) enum ServerBehavior {
     /// It responds after this time.
     Response(HttpResponse, Duration),
     /// It gets the request, and never responds.
@@ -84,16 +84,16 @@ pub(crate) enum Served {
 pub(crate) struct Server {
     pub filter: Filter,
     /// For the attempts of each request, in order. There is at least one, and the last one is repeated.
-    pub answers: Vec<Served>,
+    pub answers: Vec<ServerBehavior>,
 }
 
 impl Server {
     /// Stands for the hosts, which answer the request with which a module ends logins.
-    pub fn of_logins() -> Self {
+    pub fn for_logins() -> Self {
         let filter =
             Filter { to: "https://sign-in.telegraft.invalid/end".to_owned(), method: None, from: None, when: None };
         let ended = HttpResponse { status: 204, ..HttpResponse::default() };
-        Server { filter, answers: vec![Served::Response(ended, Duration::ZERO)] }
+        Server { filter, answers: vec![ServerBehavior::Response(ended, Duration::ZERO)] }
     }
 }
 
@@ -108,7 +108,7 @@ struct RawResponse {
 }
 
 /// The response that a table describes. The error says what is wrong.
-pub(crate) fn response(value: &Value) -> Result<HttpResponse, String> {
+pub(crate) fn parse_response(value: &Value) -> Result<HttpResponse, String> {
     if !value.is_object() {
         return Err(format!("{value} is not a response: {RESPONSE_FORM}"));
     }
@@ -135,23 +135,23 @@ pub(crate) fn response(value: &Value) -> Result<HttpResponse, String> {
 
 /// An HTTP call as a server gets it.
 #[derive(Clone, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct SentRequest {
     pub call: CallId,
     /// What steps see.
     pub shown: Value,
-    identity: Identity,
+    identity: RequestIdentity,
 }
 
 /// Requests in which all of this is equal are repetitions, for a server that honors keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Identity {
+struct RequestIdentity {
     key: String,
     method: String,
     url: String,
     body: Bytes,
 }
 
-impl Sent {
+impl SentRequest {
     /// The request of a call that the machine with the number `machine` and the name `from` makes.
     pub fn new(machine: usize, from: &str, call: &OutgoingCall, request: &OutgoingRequest) -> Self {
         let own_key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
@@ -168,7 +168,11 @@ impl Sent {
         let text = String::from_utf8_lossy(&call.body);
         let json = telegraft_json::to_value(&text).unwrap_or_default();
         let shown = json!({ "from": from, "method": method, "url": url, "key": key, "headers": headers, "body": text, "json": json });
-        Sent { call: (machine, call.id), shown, identity: Identity { key, method, url, body: call.body.clone() } }
+        SentRequest {
+            call: (machine, call.id),
+            shown,
+            identity: RequestIdentity { key, method, url, body: call.body.clone() },
+        }
     }
 }
 
@@ -177,11 +181,11 @@ impl Sent {
 pub(crate) struct Servers {
     servers: Vec<Server>,
     /// Number of each request's attempts that have had an answer.
-    attempts: BTreeMap<Identity, usize>,
+    attempts: BTreeMap<RequestIdentity, usize>,
     /// The key of each call that has arrived.
     keys: BTreeMap<CallId, String>,
     /// The first call of each request that has arrived, with what steps see until one has taken it.
-    arrived: BTreeMap<Identity, (CallId, Option<Value>)>,
+    arrived: BTreeMap<RequestIdentity, (CallId, Option<Value>)>,
 }
 
 impl Servers {
@@ -201,12 +205,14 @@ impl Servers {
     /// Takes a request to the first server that selects it, and returns that server's behavior for this attempt. A
     /// request whose sender does not wait uses up none of the server's answers. Fails if a call comes with another
     /// idempotency key than before.
-    pub fn arrive(&mut self, sent: &Sent, is_awaited: bool) -> Result<Served, Violation> {
+    pub fn arrive(&mut self, sent: &SentRequest, is_awaited: bool) -> Result<ServerBehavior, Violation> {
         let server = self.servers.iter().find(|server| server.filter.selects(&sent.shown));
         let attempts = self.attempts.entry(sent.identity.clone()).or_default();
         let served = server.and_then(|server| server.answers.get(*attempts).or_else(|| server.answers.last()));
         *attempts += usize::from(is_awaited);
-        let Some(served) = served.filter(|served| !matches!(served, Served::Down)) else { return Ok(Served::Down) };
+        let Some(served) = served.filter(|served| !matches!(served, ServerBehavior::Down)) else {
+            return Ok(ServerBehavior::Down);
+        };
         let key = &sent.identity.key;
         let first = self.keys.entry(sent.call).or_insert_with(|| sent.identity.key.clone());
         if first != key {

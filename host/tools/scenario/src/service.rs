@@ -4,7 +4,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
-use telegraft_ports::{Advised, Digest};
+use telegraft_ports::{Digest, ErrorWithAdvice};
 use telegraft_proto::route;
 use telegraft_sim::machine::wasm::shared_compiler;
 
@@ -81,7 +81,7 @@ impl Module {
 
     /// Describes a write of another machine, by the full names of its request and its reply. The error lists the
     /// module's messages.
-    pub(crate) fn write_with(&self, request: &str, reply: &str) -> Result<Method, String> {
+    pub(crate) fn write_method(&self, request: &str, reply: &str) -> Result<Method, String> {
         let message = |name: &str| {
             self.pool.get_message_by_name(name).ok_or_else(|| {
                 let all = self.pool.all_messages().map(|message| message.full_name().to_owned());
@@ -94,7 +94,7 @@ impl Module {
     }
 
     /// Lists the methods, one per line, for an error message.
-    pub(crate) fn listing(&self) -> String {
+    pub(crate) fn describe_methods(&self) -> String {
         if self.methods.is_empty() {
             return format!("{} declares no service, so JSON requests cannot be encoded", self.label);
         }
@@ -166,7 +166,7 @@ fn encode(message: &MessageDescriptor, json: &Value) -> Result<Bytes, Failure> {
         } else {
             format!("Its fields are {}", fields.join(", "))
         };
-        let error = anyhow::Error::new(Advised::new(error, advice));
+        let error = anyhow::Error::new(ErrorWithAdvice::new(error, advice));
         Failure::bad_call(error.context(format!("{json} is not a {}", message.full_name())))
     })
 }

@@ -7,11 +7,11 @@ use serde_json::Value;
 use telegraft_raft::Index;
 use telegraft_sim::{
     settings::Micros,
-    subscribers::{Refused, Subscribed, Wanted},
+    subscribers::{EventSelector, ResumeRefusal, SubscriberRecord},
 };
 
 use crate::{
-    client::{ANSWER_WITHIN, Answer, Ask, Stream},
+    client::{ANSWER_TIMEOUT_US, Answer, ClientRequest, Stream},
     cluster::Cluster,
     failure::Failure,
     machine::FIRST,
@@ -19,13 +19,13 @@ use crate::{
 };
 
 /// Interval at which a test checks for something that it waits for.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a step waits for expected messages and calls that no committed entry has caused yet, in simulated
 /// microseconds.
-pub(crate) const EXPECTED_WITHIN: Micros = 20_000_000;
+pub(crate) const EXPECTATION_TIMEOUT_US: Micros = 20_000_000;
 
 /// A wait for the messages of a stream.
-pub(crate) struct Receiving {
+pub(crate) struct MessageWait {
     /// For each machine, the entry up to which its streams must have come.
     through: Vec<Index>,
     /// Number of messages that are expected.
@@ -39,11 +39,11 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::call`].
     pub fn subscribe(&mut self, method: &str, request: Value) -> Result<Stream, Failure> {
-        let (method, ask) = self.machines[FIRST].ask_for(method, &request, None, None)?;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, None)?;
         if !method.streams {
             return Err(Failure::bad_call(format!("{} has no stream: use a call", method.name)));
         }
-        self.begin(1, FIRST, ask.clone())?;
+        self.begin_request(1, FIRST, ask.clone())?;
         let answer = self.wait_for(1)?;
         self.open_stream(FIRST, method, ask, answer)
     }
@@ -56,10 +56,10 @@ impl Cluster {
     pub fn receive(&mut self, stream: &mut Stream) -> Result<Vec<Value>, Failure> {
         let receiving = self.begin_receiving(0);
         loop {
-            if let Some(messages) = self.received(stream, &receiving)? {
+            if let Some(messages) = self.take_messages(stream, &receiving)? {
                 return Ok(messages);
             }
-            self.run_for(LOOK_EVERY)?;
+            self.run_for(POLL_INTERVAL)?;
         }
     }
 
@@ -68,22 +68,28 @@ impl Cluster {
         &mut self,
         machine: usize,
         method: Method,
-        ask: Ask,
+        ask: ClientRequest,
         answer: Answer,
     ) -> Result<Stream, Failure> {
         answer.outcome.map_err(Failure::Rejected)?;
-        let Ask::Linearizable(call) = ask else { return Err(Failure::bad_call("a stream begins with a read")) };
-        let subscriber = self.machines[machine].world.subscribe(Wanted::Method(call), answer.index);
+        let ClientRequest::Linearizable(call) = ask else {
+            return Err(Failure::bad_call("a stream begins with a read"));
+        };
+        let subscriber = self.machines[machine].world.subscribe(EventSelector::Method(call), answer.index);
         Ok(Stream { machine, subscriber, method, taken: 0 })
     }
 
     /// Begins to wait for the messages of all committed entries, and for at least `count` of them.
-    pub(crate) fn begin_receiving(&self, count: usize) -> Receiving {
-        Receiving { through: self.committed(), count, since: self.now() }
+    pub(crate) fn begin_receiving(&self, count: usize) -> MessageWait {
+        MessageWait { through: self.committed(), count, since: self.now() }
     }
 
     /// Takes a stream's new messages, or returns `None` if more are to come.
-    pub(crate) fn received(&mut self, stream: &mut Stream, wait: &Receiving) -> Result<Option<Vec<Value>>, Failure> {
+    pub(crate) fn take_messages(
+        &mut self,
+        stream: &mut Stream,
+        wait: &MessageWait,
+    ) -> Result<Option<Vec<Value>>, Failure> {
         let Stream { machine, subscriber, method, taken } = stream;
         let subscription = self.machines.get(*machine).and_then(|machine| machine.world.subscribers().nth(*subscriber));
         let (Some(subscription), Some(&through)) = (subscription, wait.through.get(*machine)) else {
@@ -92,12 +98,12 @@ impl Cluster {
         check_not_ended(subscription, method)?;
         let new = subscription.received.get(*taken..).unwrap_or_default();
         let waited = self.now() - wait.since;
-        if subscription.position.complete_through() < through && waited > ANSWER_WITHIN {
+        if subscription.position.complete_through() < through && waited > ANSWER_TIMEOUT_US {
             let what = format!("the stream of {}", method.name);
-            return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_WITHIN) });
+            return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_TIMEOUT_US) });
         }
         let is_behind = subscription.position.complete_through() < through;
-        let expects_more = new.len() < wait.count && waited < EXPECTED_WITHIN;
+        let expects_more = new.len() < wait.count && waited < EXPECTATION_TIMEOUT_US;
         if is_behind || expects_more {
             return Ok(None);
         }
@@ -113,16 +119,16 @@ impl Cluster {
         let count = messages.len();
         let position = subscription.position;
         let streams = subscription.streams;
-        self.tell(|| format!("{}: {count} messages up to {position}, in stream number {streams}", method.name));
+        self.add_to_story(|| format!("{}: {count} messages up to {position}, in stream number {streams}", method.name));
         Ok(Some(messages))
     }
 }
 
 /// Fails if the module has refused to resume the stream, or its subscriber has missed events.
-fn check_not_ended(subscription: &Subscribed, method: &Method) -> Result<(), Failure> {
+fn check_not_ended(subscription: &SubscriberRecord, method: &Method) -> Result<(), Failure> {
     match (&subscription.refused, subscription.skipped.first()) {
-        (Some(Refused::Rejected(rejection)), _) => Err(Failure::Rejected(rejection.clone())),
-        (Some(Refused::NoSelection), _) => {
+        (Some(ResumeRefusal::Rejected(rejection)), _) => Err(Failure::Rejected(rejection.clone())),
+        (Some(ResumeRefusal::NoSelection), _) => {
             Err(Failure::bad_reply(format!("the reply of {} is not a telegraft.v1.TopicSelection", method.name)))
         }
         (None, Some((from, _))) => {

@@ -43,7 +43,7 @@ impl Tally {
 pub(crate) struct Story(pub(crate) Option<Vec<String>>);
 
 impl Story {
-    pub fn tell(&mut self, at: Micros, line: impl FnOnce() -> String) {
+    pub fn add_line(&mut self, at: Micros, line: impl FnOnce() -> String) {
         if let Some(lines) = &mut self.0 {
             let mut text = String::new();
             // Writing to a string does not fail.

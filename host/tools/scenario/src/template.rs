@@ -16,10 +16,10 @@ pub fn is_name(text: &str) -> bool {
 }
 
 /// The names of the variables that a value uses.
-pub fn uses(value: &Value) -> BTreeSet<String> {
+pub fn variables_in(value: &Value) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     // This call replaces nothing, and only records each name.
-    let _ = each_text(value, &mut |text| {
+    let _ = map_strings(value, &mut |text| {
         replace(text, &mut |name| {
             found.insert(name.to_owned());
             Some(Value::Null)
@@ -33,17 +33,17 @@ pub fn uses(value: &Value) -> BTreeSet<String> {
 /// # Errors
 /// Fails if a variable does not exist. The message names it.
 pub fn fill(value: &Value, variables: &Variables) -> Result<Value, String> {
-    each_text(value, &mut |text| replace(text, &mut |name| variables.get(name).cloned()))
+    map_strings(value, &mut |text| replace(text, &mut |name| variables.get(name).cloned()))
 }
 
-fn each_text(value: &Value, with: &mut dyn FnMut(&str) -> Result<Value, String>) -> Result<Value, String> {
+fn map_strings(value: &Value, with: &mut dyn FnMut(&str) -> Result<Value, String>) -> Result<Value, String> {
     Ok(match value {
         Value::String(text) => with(text)?,
         Value::Array(elements) => {
-            Value::Array(elements.iter().map(|element| each_text(element, with)).collect::<Result<_, _>>()?)
+            Value::Array(elements.iter().map(|element| map_strings(element, with)).collect::<Result<_, _>>()?)
         }
         Value::Object(fields) => {
-            let field = |(name, value): (&String, &Value)| Ok((name.clone(), each_text(value, with)?));
+            let field = |(name, value): (&String, &Value)| Ok((name.clone(), map_strings(value, with)?));
             Value::Object(fields.iter().map(field).collect::<Result<_, String>>()?)
         }
         plain => plain.clone(),
@@ -94,6 +94,6 @@ mod tests {
     #[test]
     fn the_names_used_are_found_everywhere() {
         let value = json!({ "a": "$n", "b": [{ "c": "{{x}}{{ y }}" }, 3, "$$z"] });
-        assert_eq!(uses(&value), ["n", "x", "y"].map(str::to_owned).into());
+        assert_eq!(variables_in(&value), ["n", "x", "y"].map(str::to_owned).into());
     }
 }

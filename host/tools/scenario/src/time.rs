@@ -7,11 +7,11 @@ use telegraft_raft::Index;
 use telegraft_sim::settings::Micros;
 
 use crate::{
-    client::ANSWER_WITHIN,
+    client::ANSWER_TIMEOUT_US,
     cluster::Cluster,
     failure::Failure,
     machine::Machine,
-    streams::{EXPECTED_WITHIN, LOOK_EVERY},
+    streams::{EXPECTATION_TIMEOUT_US, POLL_INTERVAL},
 };
 
 /// Longest time that can be skipped at once: 100 years.
@@ -25,7 +25,7 @@ const ENDLESS_ADVICE: &str =
     "end a loop of calls before this step, and make sure that a majority of the hosts is connected";
 
 /// What is to come in all machines. Times are in microseconds since the Unix epoch.
-struct Due {
+struct UpcomingWork {
     alarm_us: Option<u64>,
     /// When something happens to a call, or a handler gets a result again.
     call_us: Option<u64>,
@@ -34,7 +34,7 @@ struct Due {
 }
 
 /// An advance of the time that is under way.
-pub(crate) struct Advance {
+pub(crate) struct TimeAdvance {
     /// The time that all clocks are to reach, in microseconds since the Unix epoch. `None`: until all calls are
     /// settled.
     until_us: Option<u64>,
@@ -57,44 +57,52 @@ impl Cluster {
     pub fn advance_time(&mut self, by: Duration) -> Result<(), Failure> {
         let mut advance = self.begin_advance(by);
         while !self.continue_advance(&mut advance)? {
-            self.run_for(LOOK_EVERY)?;
+            self.run_for(POLL_INTERVAL)?;
         }
         Ok(())
     }
 
-    pub(crate) fn begin_advance(&mut self, by: Duration) -> Advance {
+    pub(crate) fn begin_advance(&mut self, by: Duration) -> TimeAdvance {
         *self.tally.events.entry("advance-time").or_default() += 1;
-        self.tell(|| format!("the time advances by {}", humantime::format_duration(by)));
+        self.add_to_story(|| format!("the time advances by {}", humantime::format_duration(by)));
         let latest_us = self.machines.iter().map(|machine| machine.world.clocks().1).max().unwrap_or_default();
         let until_us = latest_us.saturating_add(u64::try_from(by.min(ADVANCE_MAX).as_micros()).unwrap_or(0));
-        Advance { until_us: Some(until_us), committed: self.committed(), delivered: None, jumps: 0, since: self.now() }
+        TimeAdvance {
+            until_us: Some(until_us),
+            committed: self.committed(),
+            delivered: None,
+            jumps: 0,
+            since: self.now(),
+        }
     }
 
     /// Begins an advance that ends when all calls have their results, and the handlers have taken them.
-    pub(crate) fn begin_settling(&mut self) -> Advance {
-        self.tell(|| "the time advances until all calls are settled".to_owned());
-        Advance { until_us: None, committed: self.committed(), delivered: None, jumps: 0, since: self.now() }
+    pub(crate) fn begin_settling(&mut self) -> TimeAdvance {
+        self.add_to_story(|| "the time advances until all calls are settled".to_owned());
+        TimeAdvance { until_us: None, committed: self.committed(), delivered: None, jumps: 0, since: self.now() }
     }
 
     /// Takes one step of an advance. If nothing is left to do at the clocks' time, lets them jump to the next alarm or
     /// attempt of a call, or to the end of the advance. Returns whether the advance is complete; if not, the caller
     /// lets simulated time pass, and calls this again.
-    pub(crate) fn continue_advance(&mut self, advance: &mut Advance) -> Result<bool, Failure> {
+    pub(crate) fn continue_advance(&mut self, advance: &mut TimeAdvance) -> Result<bool, Failure> {
         let waited = self.now() - advance.since;
-        if waited > ANSWER_WITHIN {
+        if waited > ANSWER_TIMEOUT_US {
             if self.outgoing.is_in_flight() {
-                return Err(self.endless());
+                return Err(self.endless_calls_failure());
             }
             let what = "the wait for the end of the alarms and calls that are due".to_owned();
-            return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_WITHIN) });
+            return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_TIMEOUT_US) });
         }
-        let Some(Due { alarm_us, call_us, calls }) = self.due(&mut advance.committed) else { return Ok(false) };
+        let Some(UpcomingWork { alarm_us, call_us, calls }) = self.upcoming_work(&mut advance.committed) else {
+            return Ok(false);
+        };
         let until_us = match (advance.until_us, call_us) {
             (Some(until_us), _) | (None, Some(until_us)) => until_us,
             (None, None) if calls == 0 => return Ok(true),
             // Another branch may still answer them.
-            (None, None) if waited < EXPECTED_WITHIN => return Ok(false),
-            (None, None) => return Err(self.unsettled("calls are stuck", STUCK_ADVICE)),
+            (None, None) if waited < EXPECTATION_TIMEOUT_US => return Ok(false),
+            (None, None) => return Err(self.unsettled_failure("calls are stuck", STUCK_ADVICE)),
         };
         let next_us = alarm_us.into_iter().chain(call_us).min().filter(|due_us| *due_us <= until_us);
         let now_us = self.clock_us();
@@ -113,7 +121,7 @@ impl Cluster {
             return Ok(false);
         }
         match (advance.jumps, advance.until_us) {
-            (JUMPS_MAX, None) => return Err(self.endless()),
+            (JUMPS_MAX, None) => return Err(self.endless_calls_failure()),
             (JUMPS_MAX, Some(_)) => {
                 let what = if call_us.is_some() { "alarms and calls" } else { "alarms" };
                 return Err(Failure::bad_call(format!(
@@ -131,9 +139,9 @@ impl Cluster {
     /// What is due next in all machines, according to the newest replica of each. Raises `committed` to the indexes of
     /// those replicas. Returns `None` while that is not known: a replica is behind `committed`, pending calls have no
     /// sender yet, or entries for calls are in flight.
-    fn due(&mut self, committed: &mut [Index]) -> Option<Due> {
+    fn upcoming_work(&mut self, committed: &mut [Index]) -> Option<UpcomingWork> {
         let earlier = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
-        let mut due = Due { alarm_us: None, call_us: self.outgoing.next_us(), calls: 0 };
+        let mut due = UpcomingWork { alarm_us: None, call_us: self.outgoing.next_us(), calls: 0 };
         for (machine, committed) in committed.iter_mut().enumerate() {
             let newest = self.machines[machine].world.newest_machine()?;
             let index = newest.applied_index();
@@ -154,7 +162,7 @@ impl Cluster {
         (!self.outgoing.is_in_flight()).then_some(due)
     }
 
-    fn endless(&mut self) -> Failure {
-        self.unsettled("the calls do not end", ENDLESS_ADVICE)
+    fn endless_calls_failure(&mut self) -> Failure {
+        self.unsettled_failure("the calls do not end", ENDLESS_ADVICE)
     }
 }

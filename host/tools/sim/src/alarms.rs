@@ -75,7 +75,7 @@ impl World {
     pub fn advance_clocks(&mut self, by: Micros) {
         self.trace.event(&[17, self.now, by]);
         self.trace.line(self.now, || format!("all clocks jump by {by} us"));
-        self.advanced = self.advanced.saturating_add(by);
+        self.clock_offset = self.clock_offset.saturating_add(by);
     }
 
     /// The time that a node's clock shows, which drifts from the simulated time.

@@ -3,15 +3,15 @@
 
 use std::error::Error;
 
-use telegraft_machine::{Label, back_up_marked, found, read_backup};
+use telegraft_machine::{BackupLabel, back_up, bootstrap_from_backup, read_backup};
 use telegraft_node::AppliedEntry;
 use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::{Entry, Index, NodeId};
 
 use crate::{
-    clients::{Consistency, PlainRead, get_call, seen_in},
-    counts::Counted,
-    judge::{Violation, own_fault, violation},
+    clients::{Consistency, NonLinearizableRead, get_call, read_result},
+    counts::RareEvent,
+    judge::{Violation, unexpected_fault, violation},
     machine::{
         MachineDisk, RunningMachine,
         parcel::file_fault,
@@ -23,12 +23,12 @@ use crate::{
 /// One in so many backups is damaged before it is restored.
 const DAMAGED_ONE_IN: u8 = 3;
 /// The id by which the checkers know a restored machine.
-const RESTORED: NodeId = 0;
+const RESTORED_NODE_ID: NodeId = 0;
 
 /// Restores a backup on an empty disk, as the first host of a new group does.
 fn restore(backup: &[u8], disk: &mut WasmDisk) -> Result<Box<dyn RunningMachine>, Box<dyn Error>> {
     let folder = disk.folder().ok_or("the disk has no folder")?;
-    found(folder, &read_backup(backup, Some((folder, 0)))?, 1, 0)?;
+    bootstrap_from_backup(folder, &read_backup(backup, Some((folder, 0)))?, 1, 0)?;
     Ok(disk.open()?)
 }
 
@@ -41,11 +41,11 @@ impl World {
         self.compare_digest(node)?;
         let Some(reader) = self.running(node).and_then(|running| running.machine.reader()) else { return Ok(()) };
         let mut bytes = Vec::new();
-        let folder = wasm::folder().map_err(file_fault);
+        let folder = wasm::temporary_folder().map_err(file_fault);
         let taken = folder.and_then(|folder| {
-            back_up_marked(reader, folder.path(), 0, Label::new("sim", "main"), &mut bytes, &|| false)
+            back_up(reader, folder.path(), 0, BackupLabel::new("sim", "main"), &mut bytes, &|| false)
         });
-        let index = taken.map_err(|fault| own_fault(node, &fault))?.index;
+        let index = taken.map_err(|fault| unexpected_fault(node, &fault))?.index;
         self.trace.line(self.now, || format!("n{node} has taken a backup at {index}"));
         self.backups.push((index, bytes));
         Ok(())
@@ -59,16 +59,20 @@ impl World {
                 let at = self.rng.usize(..bytes.len());
                 if self.rng.bool() { bytes[at] ^= 1 << self.rng.u8(..8) } else { bytes.truncate(at) }
             }
-            let mut disk = WasmDisk::new().map_err(|fault| own_fault(RESTORED, &fault))?;
+            let mut disk = WasmDisk::new().map_err(|fault| unexpected_fault(RESTORED_NODE_ID, &fault))?;
             match restore(&bytes, &mut disk) {
                 Ok(mut machine) => {
-                    self.judge_restored(index, &mut *machine).map_err(|Violation { checker, what }| Violation {
-                        checker,
-                        what: format!("node {RESTORED} is restored from the backup at index {index}: {what}"),
+                    self.check_restored_machine(index, &mut *machine).map_err(|Violation { checker, what }| {
+                        Violation {
+                            checker,
+                            what: format!(
+                                "node {RESTORED_NODE_ID} is restored from the backup at index {index}: {what}"
+                            ),
+                        }
                     })?;
-                    self.note(RESTORED, Counted::BackupRestored);
+                    self.record_rare_event(RESTORED_NODE_ID, RareEvent::BackupRestored);
                 }
-                Err(_) if is_damaged => self.note(RESTORED, Counted::BackupRefused),
+                Err(_) if is_damaged => self.record_rare_event(RESTORED_NODE_ID, RareEvent::BackupRefused),
                 Err(error) => {
                     return violation('D', format!("the backup at index {index} is refused: {}", chain(&*error)));
                 }
@@ -79,20 +83,25 @@ impl World {
 
     /// Checks a machine that was restored from the backup at `index`. It must have the group's state at that index,
     /// and give the group's outcomes for all later entries.
-    fn judge_restored(&mut self, index: Index, machine: &mut dyn RunningMachine) -> Result<(), Violation> {
-        let failed = |fault: MachineFault| own_fault(RESTORED, &fault);
+    fn check_restored_machine(&mut self, index: Index, machine: &mut dyn RunningMachine) -> Result<(), Violation> {
+        let failed = |fault: MachineFault| unexpected_fault(RESTORED_NODE_ID, &fault);
         let (digest_index, digest) = machine.state_digest().map_err(failed)?;
         if digest_index != index {
             return violation('D', format!("it begins at index {digest_index}"));
         }
-        self.judge.digest(RESTORED, digest_index, digest)?;
+        self.judge.check_state_digest(RESTORED_NODE_ID, digest_index, digest)?;
         if !self.settings.live {
             // The model of the store checks these reads at the end, together with those of the clients.
             for key in 0..self.settings.keys {
                 let (method, payload) = get_call(key);
                 let (_, outcome) = machine.query(method, &payload, None).map_err(failed)?;
-                if let Some(seen) = seen_in(&outcome) {
-                    self.seen.plain_reads.push(PlainRead { index, key, seen, asked: Consistency::Local });
+                if let Some(seen) = read_result(&outcome) {
+                    self.observations.plain_reads.push(NonLinearizableRead {
+                        index,
+                        key,
+                        seen,
+                        consistency: Consistency::Local,
+                    });
                 }
             }
         }
@@ -103,8 +112,12 @@ impl World {
             return violation('S', format!("it halts: {:?}", machine.halted()));
         }
         let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
-        self.judge.applied(RESTORED, &later_entries.iter().zip(outcomes).map(applied).collect::<Vec<_>>(), index)?;
+        self.judge.check_applied_entries(
+            RESTORED_NODE_ID,
+            &later_entries.iter().zip(outcomes).map(applied).collect::<Vec<_>>(),
+            index,
+        )?;
         let (digest_index, digest) = machine.state_digest().map_err(failed)?;
-        self.judge.digest(RESTORED, digest_index, digest)
+        self.judge.check_state_digest(RESTORED_NODE_ID, digest_index, digest)
     }
 }

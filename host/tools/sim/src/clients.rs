@@ -42,12 +42,12 @@ pub enum Request {
     /// A read of a key in the store.
     Read(Consistency, u64),
     /// A read by method and payload, for an external client.
-    Query(Consistency, Box<Reading>),
+    Query(Consistency, Box<ModuleRead>),
 }
 
 /// A read of a module.
 #[derive(Clone, Debug)]
-pub struct Reading {
+pub struct ModuleRead {
     /// The full name of the method.
     pub method: String,
     /// The encoded request message.
@@ -85,7 +85,7 @@ pub enum Reply {
 
 impl Reply {
     /// A number that identifies the reply, for the digest of events.
-    pub fn number(&self) -> u64 {
+    pub fn digest_number(&self) -> u64 {
         match self {
             Reply::Applied { index, outcome, .. } => index ^ outcome_hash(outcome),
             Reply::Read { index, outcome } => (index << 1) ^ outcome_hash(outcome),
@@ -106,7 +106,7 @@ pub fn outcome_hash(outcome: &Outcome) -> u64 {
 
 /// A read that was not linearizable. It is compared with the state at its index.
 #[derive(Clone, Debug)]
-pub struct PlainRead {
+pub struct NonLinearizableRead {
     /// The index at which the key was read.
     pub index: Index,
     /// The key.
@@ -114,12 +114,12 @@ pub struct PlainRead {
     /// The result that the client got.
     pub seen: KvRet,
     /// The consistency that the client requested.
-    pub asked: Consistency,
+    pub consistency: Consistency,
 }
 
 /// A write that a client knows to be applied.
 #[derive(Clone, Copy, Debug)]
-pub struct Acknowledged {
+pub struct AcknowledgedWrite {
     /// Index of the write's log entry.
     pub index: Index,
     /// Hash of the entry's data.
@@ -127,7 +127,7 @@ pub struct Acknowledged {
 }
 
 /// The kind of a client's operation.
-enum Work {
+enum OperationKind {
     /// An operation on the key-value store.
     Kv {
         key: u64,
@@ -144,8 +144,8 @@ enum Work {
 }
 
 /// The operation that a client is trying to complete, with one attempt after the other.
-struct Current {
-    work: Work,
+struct PendingOperation {
+    work: OperationKind,
     /// The command of a write; `None` for a read.
     command: Option<Box<Command>>,
     give_up_at: Micros,
@@ -157,28 +157,28 @@ struct Current {
 pub struct Client {
     number: usize,
     rng: Rng,
-    think: Micros,
-    keys: u64,
+    pause_max: Micros,
+    key_count: u64,
     /// Number of the current attempt; incremented by everything that makes earlier timers and replies obsolete.
     pub attempt: u64,
-    current: Option<Current>,
-    requests: u64,
-    values: u64,
+    current: Option<PendingOperation>,
+    last_request_id: u64,
+    value_count: u64,
     /// The last value that the client has seen for each key.
-    known: Vec<Option<Bytes>>,
+    last_seen_values: Vec<Option<Bytes>>,
     /// The highest index in any reply to this client.
     newest_index: Index,
     /// The node that was last named as the leader.
     leader: Option<NodeId>,
     /// The operator's remaining steps, each with the pause before it.
     script: VecDeque<(Micros, Body)>,
-    operator: bool,
+    is_operator: bool,
     /// Whether the module is `beacon`.
     live: bool,
 }
 
 /// A client's next action.
-pub enum Step {
+pub enum ClientAction {
     /// Send this request to this node, and wait this long for a reply.
     Send(NodeId, Request, Micros),
     /// Do nothing for this long.
@@ -189,13 +189,13 @@ pub enum Step {
 
 /// The observations of all clients.
 #[derive(Default)]
-pub struct Seen {
+pub struct ClientObservations {
     /// Writes and linearizable reads.
     pub history: History<(u64, KvOp), KvRet>,
     /// Reads that were not linearizable.
-    pub plain_reads: Vec<PlainRead>,
+    pub plain_reads: Vec<NonLinearizableRead>,
     /// Writes that were acknowledged.
-    pub acknowledged: Vec<Acknowledged>,
+    pub acknowledged: Vec<AcknowledgedWrite>,
     /// Number of operations that were answered.
     pub answered: u64,
     /// Number of answered operations that need a working group: writes and linearizable reads.
@@ -203,9 +203,9 @@ pub struct Seen {
     /// Number of operations whose outcome no client knows.
     pub unknown: u64,
     /// A result that no machine should give, if there was one.
-    pub absurd: Option<String>,
+    pub impossible_result: Option<String>,
     /// Number of the operator's steps that are done.
-    pub operated: usize,
+    pub operator_steps_done: usize,
 }
 
 /// The name of a key in the store.
@@ -219,17 +219,17 @@ impl Client {
         Client {
             number,
             rng: Rng::with_seed(settings.seed ^ ((number as u64 + 1) << 40) ^ 0xc11e47),
-            think: settings.think,
-            keys: settings.keys,
+            pause_max: settings.think,
+            key_count: settings.keys,
             attempt: 0,
             current: None,
-            requests: 0,
-            values: 0,
-            known: vec![None; settings.keys as usize],
+            last_request_id: 0,
+            value_count: 0,
+            last_seen_values: vec![None; settings.keys as usize],
             newest_index: 0,
             leader: None,
             script: VecDeque::new(),
-            operator: number == 0,
+            is_operator: number == 0,
             live: settings.live,
         }
     }
@@ -241,7 +241,7 @@ impl Client {
 
     /// Adds steps for the operator. The first one begins `after` this time since the previous step, and the others
     /// follow at once.
-    pub fn operate(&mut self, after: Micros, bodies: Vec<Body>) {
+    pub fn add_operator_steps(&mut self, after: Micros, bodies: Vec<Body>) {
         let mut pause = after;
         for body in bodies {
             self.script.push_back((pause, body));
@@ -251,46 +251,66 @@ impl Client {
 
     /// Handles an expired timer: retries the current operation, whose outcome is then in doubt, or starts a new one.
     /// With `should_rest`, only the operator starts new operations.
-    pub fn wake(&mut self, now: Micros, nodes: &[NodeId], should_rest: bool, observations: &mut Seen) -> Step {
+    pub fn wake(
+        &mut self,
+        now: Micros,
+        nodes: &[NodeId],
+        should_rest: bool,
+        observations: &mut ClientObservations,
+    ) -> ClientAction {
         self.attempt += 1;
         match self.current.take() {
             Some(current) => {
                 self.leader = None;
-                self.again(now, nodes, Current { in_doubt: true, ..current }, observations)
+                self.retry_or_give_up(now, nodes, PendingOperation { in_doubt: true, ..current }, observations)
             }
-            None if self.operator => match self.script.pop_front() {
+            None if self.is_operator => match self.script.pop_front() {
                 Some((0, body)) => {
-                    let command = Box::new(self.command(body, true));
-                    let work = Work::Operator;
-                    let current = Current { work, command: Some(command), give_up_at: Micros::MAX, in_doubt: false };
+                    let command = Box::new(self.new_command(body, true));
+                    let work = OperationKind::Operator;
+                    let current =
+                        PendingOperation { work, command: Some(command), give_up_at: Micros::MAX, in_doubt: false };
                     self.send(nodes, current)
                 }
                 Some((pause, body)) => {
                     self.script.push_front((0, body));
-                    Step::Pause(pause)
+                    ClientAction::Pause(pause)
                 }
-                None => Step::Done,
+                None => ClientAction::Done,
             },
-            None if should_rest => Step::Done,
+            None if should_rest => ClientAction::Done,
             None if self.live => {
                 let call = Body::Call(scripts::draw(&mut self.rng));
-                let command = Box::new(self.command(call, true));
+                let command = Box::new(self.new_command(call, true));
                 let give_up_at = now + self.rng.u64(500_000..4_000_000);
-                self.send(nodes, Current { work: Work::Script, command: Some(command), give_up_at, in_doubt: false })
+                self.send(
+                    nodes,
+                    PendingOperation {
+                        work: OperationKind::Script,
+                        command: Some(command),
+                        give_up_at,
+                        in_doubt: false,
+                    },
+                )
             }
-            None => self.begin(now, nodes, observations),
+            None => self.begin_kv_operation(now, nodes, observations),
         }
     }
 
     /// Draws an operation on the key-value store, and sends its first attempt.
-    fn begin(&mut self, now: Micros, nodes: &[NodeId], observations: &mut Seen) -> Step {
-        let key = self.rng.u64(..self.keys);
+    fn begin_kv_operation(
+        &mut self,
+        now: Micros,
+        nodes: &[NodeId],
+        observations: &mut ClientObservations,
+    ) -> ClientAction {
+        let key = self.rng.u64(..self.key_count);
         let op = match self.rng.u8(..10) {
             0..4 => KvOp::Get,
-            4..7 => KvOp::put(self.value()),
+            4..7 => KvOp::put(self.next_unique_value()),
             7..9 => {
-                let expected = self.known.get(key as usize).cloned().flatten();
-                KvOp::compare_and_set(expected.as_deref(), self.value())
+                let expected = self.last_seen_values.get(key as usize).cloned().flatten();
+                KvOp::compare_and_set(expected.as_deref(), self.next_unique_value())
             }
             _ => KvOp::Delete,
         };
@@ -304,38 +324,41 @@ impl Client {
         let call = is_in_history.then(|| observations.history.call(self.number as u64, (key, op.clone()), now));
         let command = read.is_none().then(|| {
             let has_session = self.rng.u8(..4) > 0;
-            Box::new(self.command(Body::Call(guest_call(key, &op)), has_session))
+            Box::new(self.new_command(Body::Call(guest_call(key, &op)), has_session))
         });
         let give_up_at = now + self.rng.u64(500_000..4_000_000);
-        self.send(nodes, Current { work: Work::Kv { key, op, read, call }, command, give_up_at, in_doubt: false })
+        self.send(
+            nodes,
+            PendingOperation { work: OperationKind::Kv { key, op, read, call }, command, give_up_at, in_doubt: false },
+        )
     }
 
     /// A value that no client has written before: this client's number, and a counter.
-    fn value(&mut self) -> [u8; 12] {
-        self.values += 1;
+    fn next_unique_value(&mut self) -> [u8; 12] {
+        self.value_count += 1;
         let mut value = [0; 12];
         value[..4].copy_from_slice(&(self.number as u32).to_be_bytes());
-        value[4..].copy_from_slice(&self.values.to_be_bytes());
+        value[4..].copy_from_slice(&self.value_count.to_be_bytes());
         value
     }
 
     /// Creates a command. With a session, it gets a new request id, so that a retry is not applied twice.
-    fn command(&mut self, body: Body, has_session: bool) -> Command {
+    fn new_command(&mut self, body: Body, has_session: bool) -> Command {
         let mut command = Command { body: Some(body), ..Command::default() };
         if has_session {
-            self.requests += 1;
+            self.last_request_id += 1;
             command.client_id = format!("client-{}", self.number);
-            command.request_id = self.requests;
+            command.request_id = self.last_request_id;
         }
         command
     }
 
     /// Makes an attempt of an operation. Most writes go to the known leader; the others, and all reads, go to any node.
-    fn send(&mut self, nodes: &[NodeId], current: Current) -> Step {
+    fn send(&mut self, nodes: &[NodeId], current: PendingOperation) -> ClientAction {
         let request = match (&current.work, &current.command) {
-            (Work::Kv { key, read: Some(consistency), .. }, _) => Request::Read(*consistency, *key),
+            (OperationKind::Kv { key, read: Some(consistency), .. }, _) => Request::Read(*consistency, *key),
             (_, Some(command)) => Request::Write(command.clone()),
-            _ => return Step::Done,
+            _ => return ClientAction::Done,
         };
         let asks_any_node = matches!(request, Request::Read(..)) || self.rng.u8(..4) == 0;
         let to = match self.leader.filter(|leader| !asks_any_node && nodes.contains(leader)) {
@@ -343,18 +366,24 @@ impl Client {
             None => nodes[self.rng.usize(..nodes.len())],
         };
         self.current = Some(current);
-        Step::Send(to, request, self.rng.u64(250_000..1_200_000))
+        ClientAction::Send(to, request, self.rng.u64(250_000..1_200_000))
     }
 
     /// Makes another attempt of an operation, or gives it up: if its time is over, or if it is a write without a
     /// session that may already have been applied.
-    fn again(&mut self, now: Micros, nodes: &[NodeId], current: Current, observations: &mut Seen) -> Step {
+    fn retry_or_give_up(
+        &mut self,
+        now: Micros,
+        nodes: &[NodeId],
+        current: PendingOperation,
+        observations: &mut ClientObservations,
+    ) -> ClientAction {
         let has_session = current.command.as_ref().is_none_or(|command| !command.client_id.is_empty());
         let is_safe_to_retry = has_session || !current.in_doubt;
         if is_safe_to_retry && now < current.give_up_at {
             return self.send(nodes, current);
         }
-        if let Work::Kv { call: Some(call), read, .. } = current.work {
+        if let OperationKind::Kv { call: Some(call), read, .. } = current.work {
             if read.is_some() || !current.in_doubt {
                 observations.history.no_effect(call);
             } else {
@@ -365,18 +394,24 @@ impl Client {
         self.pause()
     }
 
-    fn pause(&mut self) -> Step {
-        Step::Pause(self.rng.u64(1_000..=self.think))
+    fn pause(&mut self) -> ClientAction {
+        ClientAction::Pause(self.rng.u64(1_000..=self.pause_max))
     }
 
     /// Handles a reply to the current attempt, and records it for the checkers. Returns the client's next action;
     /// `None` if the client has no operation in progress.
-    pub fn reply(&mut self, now: Micros, nodes: &[NodeId], reply: Reply, seen: &mut Seen) -> Option<Step> {
+    pub fn handle_reply(
+        &mut self,
+        now: Micros,
+        nodes: &[NodeId],
+        reply: Reply,
+        seen: &mut ClientObservations,
+    ) -> Option<ClientAction> {
         let mut current = self.current.take()?;
         self.attempt += 1;
         let (index, outcome) = match reply {
             Reply::Applied { index, outcome, data } => {
-                seen.acknowledged.push(Acknowledged { index, data });
+                seen.acknowledged.push(AcknowledgedWrite { index, data });
                 (index, outcome)
             }
             Reply::Read { index, outcome } => (index, outcome),
@@ -386,47 +421,52 @@ impl Client {
                 let pause = if leader == 0 { 100_000 } else { 5_000 };
                 if now + pause < current.give_up_at {
                     self.current = Some(current);
-                    return Some(Step::Pause(pause));
+                    return Some(ClientAction::Pause(pause));
                 }
-                return Some(self.again(now + pause, nodes, current, seen));
+                return Some(self.retry_or_give_up(now + pause, nodes, current, seen));
             }
-            Reply::NotApplied => return Some(self.again(now, nodes, current, seen)),
+            Reply::NotApplied => return Some(self.retry_or_give_up(now, nodes, current, seen)),
             Reply::Unknown => {
                 current.in_doubt = true;
-                return Some(self.again(now, nodes, current, seen));
+                return Some(self.retry_or_give_up(now, nodes, current, seen));
             }
         };
         seen.answered += 1;
         self.newest_index = self.newest_index.max(index);
         match current.work {
-            Work::Operator => {
-                seen.operated += 1;
-                Some(Step::Pause(1_000))
+            OperationKind::Operator => {
+                seen.operator_steps_done += 1;
+                Some(ClientAction::Pause(1_000))
             }
-            Work::Script => {
+            OperationKind::Script => {
                 seen.served += 1;
                 Some(self.pause())
             }
-            Work::Kv { key, op, read, call } => {
-                match answer(&op, &outcome, call.is_none()) {
-                    Answer::Ret(ret) => {
+            OperationKind::Kv { key, op, read, call } => {
+                match interpret_outcome(&op, &outcome, call.is_none()) {
+                    KvAnswer::Returned(ret) => {
                         if let KvRet::Value(value) = &ret {
-                            self.known[key as usize] = value.as_ref().map(|(v, _)| Bytes::copy_from_slice(v.as_ref()));
+                            self.last_seen_values[key as usize] =
+                                value.as_ref().map(|(v, _)| Bytes::copy_from_slice(v.as_ref()));
                         }
                         seen.served += u64::from(call.is_some());
                         match (call, read) {
                             (Some(call), _) => seen.history.returned(call, ret, now),
-                            (None, Some(asked)) => seen.plain_reads.push(PlainRead { index, key, seen: ret, asked }),
+                            (None, Some(asked)) => {
+                                seen.plain_reads.push(NonLinearizableRead { index, key, seen: ret, consistency: asked })
+                            }
                             (None, None) => {}
                         }
                     }
                     // Another module was active, so the operation certainly had no effect.
-                    Answer::NoEffect => {
+                    KvAnswer::NoEffect => {
                         if let Some(call) = call {
                             seen.history.no_effect(call);
                         }
                     }
-                    Answer::Absurd => seen.absurd = Some(format!("{op:?} was answered with {outcome:?}")),
+                    KvAnswer::Impossible => {
+                        seen.impossible_result = Some(format!("{op:?} was answered with {outcome:?}"))
+                    }
                 }
                 Some(self.pause())
             }
@@ -434,39 +474,39 @@ impl Client {
     }
 
     /// The key that attempt `attempt` reads. `None` if it is not the current attempt, or not a read.
-    pub fn reads(&self, attempt: u64) -> Option<u64> {
+    pub fn key_read_by(&self, attempt: u64) -> Option<u64> {
         if self.attempt != attempt {
             return None;
         }
         match &self.current.as_ref()?.work {
-            Work::Kv { key, read: Some(_), .. } => Some(*key),
+            OperationKind::Kv { key, read: Some(_), .. } => Some(*key),
             _ => None,
         }
     }
 }
 
 /// The meaning of a machine's outcome for an operation on the key-value store.
-enum Answer {
+enum KvAnswer {
     /// The operation has returned this result.
-    Ret(KvRet),
+    Returned(KvRet),
     /// The key-value module was not active, so the operation had no effect.
     NoEffect,
     /// No correct machine gives this outcome.
-    Absurd,
+    Impossible,
 }
 
 /// Interprets an outcome. `may_be_stale` is set for a read that a replica may have answered from an old state.
-fn answer(op: &KvOp, outcome: &Outcome, may_be_stale: bool) -> Answer {
+fn interpret_outcome(op: &KvOp, outcome: &Outcome, may_be_stale: bool) -> KvAnswer {
     let reply = match outcome {
         Ok(reply) => reply.clone(),
         Err(rejection) => {
             return match (op, rejection.code()) {
-                (_, Code::Unimplemented) => Answer::NoEffect,
+                (_, Code::Unimplemented) => KvAnswer::NoEffect,
                 // On a replica that is behind, the module may not be active yet.
-                (KvOp::Get, Code::FailedPrecondition) if may_be_stale => Answer::NoEffect,
-                (KvOp::Get, Code::NotFound) => Answer::Ret(KvRet::Value(None)),
-                (KvOp::CompareAndSet { .. }, Code::FailedPrecondition) => Answer::Ret(KvRet::Refused),
-                _ => Answer::Absurd,
+                (KvOp::Get, Code::FailedPrecondition) if may_be_stale => KvAnswer::NoEffect,
+                (KvOp::Get, Code::NotFound) => KvAnswer::Returned(KvRet::Value(None)),
+                (KvOp::CompareAndSet { .. }, Code::FailedPrecondition) => KvAnswer::Returned(KvRet::Refused),
+                _ => KvAnswer::Impossible,
             };
         }
     };
@@ -477,14 +517,14 @@ fn answer(op: &KvOp, outcome: &Outcome, may_be_stale: bool) -> Answer {
         }
         KvOp::Delete => kv::DeleteReply::decode(reply).map(|reply| KvRet::Existed(reply.existed)),
     };
-    ret.map_or(Answer::Absurd, Answer::Ret)
+    ret.map_or(KvAnswer::Impossible, KvAnswer::Returned)
 }
 
 /// The result of reading a key, as the client sees it. `None` if it says nothing about the key.
-pub fn seen_in(outcome: &Outcome) -> Option<KvRet> {
-    match answer(&KvOp::Get, outcome, true) {
-        Answer::Ret(ret) => Some(ret),
-        Answer::NoEffect | Answer::Absurd => None,
+pub fn read_result(outcome: &Outcome) -> Option<KvRet> {
+    match interpret_outcome(&KvOp::Get, outcome, true) {
+        KvAnswer::Returned(ret) => Some(ret),
+        KvAnswer::NoEffect | KvAnswer::Impossible => None,
     }
 }
 

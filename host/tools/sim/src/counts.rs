@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt};
 /// A rare event that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "`Counted::ALL` describes them")]
-pub enum Counted {
+pub enum RareEvent {
     Compaction,
     SnapshotWritten,
     SnapshotStreamed,
@@ -30,9 +30,9 @@ pub enum Counted {
     SlowElection,
 }
 
-impl Counted {
+impl RareEvent {
     /// Everything that is counted, with its name in reports.
-    pub const ALL: [(Counted, &str); 21] = [
+    pub const ALL: [(RareEvent, &str); 21] = [
         (Self::Compaction, "compactions"),
         (Self::SnapshotWritten, "snapshots kept as files"),
         (Self::SnapshotStreamed, "snapshots streamed"),
@@ -59,11 +59,11 @@ impl Counted {
 
 /// How often each thing has happened.
 #[derive(Clone, Debug, Default)]
-pub struct Counts(BTreeMap<Counted, u64>);
+pub struct Counts(BTreeMap<RareEvent, u64>);
 
 impl Counts {
     /// How often one thing has happened.
-    pub fn of(&self, what: Counted) -> u64 {
+    pub fn get(&self, what: RareEvent) -> u64 {
         self.0.get(&what).copied().unwrap_or(0)
     }
 
@@ -72,13 +72,13 @@ impl Counts {
         other.0.iter().for_each(|(what, count)| *self.0.entry(*what).or_default() += count);
     }
 
-    pub(crate) fn raise(&mut self, what: Counted) {
+    pub(crate) fn increment(&mut self, what: RareEvent) {
         *self.0.entry(what).or_default() += 1;
     }
 
     /// The counts as a JSON object.
     pub fn json(&self) -> String {
-        let fields = Counted::ALL.map(|(what, name)| format!("\"{}\":{}", name.replace(' ', "_"), self.of(what)));
+        let fields = RareEvent::ALL.map(|(what, name)| format!("\"{}\":{}", name.replace(' ', "_"), self.get(what)));
         format!("{{{}}}", fields.join(","))
     }
 }
@@ -86,7 +86,7 @@ impl Counts {
 /// One line for each thing that has happened.
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut happened = Counted::ALL.iter().filter(|(what, _)| self.of(*what) > 0);
-        happened.try_for_each(|(what, name)| writeln!(f, "{:>9} {name}", self.of(*what)))
+        let mut happened = RareEvent::ALL.iter().filter(|(what, _)| self.get(*what) > 0);
+        happened.try_for_each(|(what, name)| writeln!(f, "{:>9} {name}", self.get(*what)))
     }
 }

@@ -7,7 +7,7 @@ use crate::settings::MachineKind;
 
 /// A class of bugs, and the defect that represents it.
 #[derive(Clone, Copy, Debug)]
-pub struct Class {
+pub struct BugClass {
     /// The class's number in the table.
     pub number: u32,
     /// The bug, and the system in which it was found.
@@ -22,30 +22,30 @@ pub struct Class {
     pub is_rare: bool,
 }
 
-const fn class(number: u32, name: &'static str, defect: Defect) -> Class {
-    Class { number, name, defect, machine: MachineKind::Plain, voters: 0, is_rare: false }
+const fn class(number: u32, name: &'static str, defect: Defect) -> BugClass {
+    BugClass { number, name, defect, machine: MachineKind::Plain, voters: 0, is_rare: false }
 }
 
-const fn wasm(class: Class) -> Class {
-    Class { machine: MachineKind::Wasm, ..class }
+const fn wasm(class: BugClass) -> BugClass {
+    BugClass { machine: MachineKind::Wasm, ..class }
 }
 
-const fn of(voters: u64, class: Class) -> Class {
-    Class { voters, ..class }
+const fn with_voters(voters: u64, class: BugClass) -> BugClass {
+    BugClass { voters, ..class }
 }
 
-const fn rare(class: Class) -> Class {
-    Class { is_rare: true, ..class }
+const fn rare(class: BugClass) -> BugClass {
+    BugClass { is_rare: true, ..class }
 }
 
 /// Bugs that Telegraft itself had or guards against, numbered from 101: once reintroduced, they must be found again.
-pub const FOUND_HERE: &[Class] = &[
+pub const FOUND_HERE: &[BugClass] = &[
     class(
         101,
         "a candidate asks before its own vote is durable, and forgets that it asked",
         Defect::AskedBeforeDurable,
     ),
-    of(
+    with_voters(
         1,
         class(
             102,
@@ -77,17 +77,17 @@ pub const FOUND_HERE: &[Class] = &[
 ];
 
 /// Finds the class whose defect has this name.
-pub fn named(name: &str) -> Option<&'static Class> {
+pub fn class_by_defect_name(name: &str) -> Option<&'static BugClass> {
     CLASSES.iter().chain(FOUND_HERE).find(|class| format!("{:?}", class.defect) == name)
 }
 
 /// All classes, in the order of their numbers.
-pub const CLASSES: &[Class] = &[
+pub const CLASSES: &[BugClass] = &[
     class(1, "an entry of an earlier term committed by counting (logcabin#44)", Defect::CommitByCountingEarlierTerms),
     class(2, "a change while another is uncommitted (Ongaro, raft-dev)", Defect::ChangesWithoutWaiting),
     class(3, "term and vote not written together (hashicorp/raft#661)", Defect::TermWrittenWithoutVote),
     class(4, "acknowledged before fsync (NATS 2.12.1, etcd#14143)", Defect::AcknowledgedBeforeSync),
-    of(
+    with_voters(
         1,
         class(5, "a single node acknowledges before its log is durable (etcd#14370)", Defect::AloneCommitsBeforeSync),
     ),

@@ -1,7 +1,7 @@
 //! The interface for external drivers: a group of nodes as hosts run it, whose clients, modules and faults come from a
 //! driver.
 //!
-//! The driver sends requests ([`World::ask`]), sets timers ([`World::timer`]), injects faults when it wants them
+//! The driver sends requests ([`World::send_request`]), sets timers ([`World::set_timer`]), injects faults when it wants them
 //! ([`World::inject`]), and processes one event after another ([`World::step`]); then it fetches its notifications
 //! ([`World::take_notices`]). All randomness still comes from the seed: a driver that does the same things gets the
 //! same world. For several groups, a driver steps the world whose event is next ([`World::next_event_at`]).
@@ -15,7 +15,7 @@ use crate::{
     clients::{Reply, Request},
     judge::{Judge, Violation, violation},
     machine::{MachineDisk, RunningMachine},
-    plan::{Fault, Planned},
+    plan::{Fault, PlannedFault},
     requests::describe_request,
     settings::{Micros, Settings},
     trace::Digest,
@@ -58,29 +58,29 @@ impl World {
             reads: Vec::new(),
         };
         let modules = Modules { store: &[], other: &[], foreign: &[] };
-        let mut world = World::idle(settings, Vec::new(), modules, Vec::new(), machine, keep_lines)?;
+        let mut world = World::without_events(settings, Vec::new(), modules, Vec::new(), machine, keep_lines)?;
         world.external = Some(external);
         for id in 1..=world.settings.voters {
             let at = world.rng.u64(..50_000);
-            world.at(at, Event::Restart(id));
+            world.schedule_at(at, Event::Restart(id));
         }
         Ok(world)
     }
 
     /// Sends a request to a node, and makes it the client's newest attempt.
-    pub fn ask(&mut self, client: usize, attempt: u64, node: NodeId, request: Request) {
+    pub fn send_request(&mut self, client: usize, attempt: u64, node: NodeId, request: Request) {
         let Some(external) = &mut self.external else { return };
         if external.reads.len() <= client {
             external.reads.resize(client + 1, (0, None));
         }
         let call = if let Request::Query(_, call) = &request { Some(call.clone()) } else { None };
         external.reads[client] = (attempt, call);
-        let copies = external.copies();
+        let copies = external.draw_copies();
         self.trace.event(&[12, self.now, client as u64, attempt, node]);
         self.trace.line(self.now, || format!("client {client} asks n{node}: {}", describe_request(&request)));
         for _ in 0..copies {
             if let Some(delay) = self.network.send_client() {
-                self.after(delay, Event::ToNode(node, client, attempt, Box::new(request.clone())));
+                self.schedule_after(delay, Event::ToNode(node, client, attempt, Box::new(request.clone())));
             }
         }
     }
@@ -91,12 +91,12 @@ impl World {
     /// Fails if this violates a rule.
     pub fn submit(&mut self, attempt: u64, node: NodeId, command: Command) -> Result<(), Violation> {
         self.trace.event(&[12, self.now, NODE_ITSELF as u64, attempt, node]);
-        self.request(node, NODE_ITSELF, attempt, Request::Write(Box::new(command)))
+        self.handle_request(node, NODE_ITSELF, attempt, Request::Write(Box::new(command)))
     }
 
     /// Sends [`Notice::Timer`] to the driver after `delay`.
-    pub fn timer(&mut self, delay: Micros, owner: u64, number: u64) {
-        self.after(delay.max(1), Event::Timer(owner, number));
+    pub fn set_timer(&mut self, delay: Micros, owner: u64, number: u64) {
+        self.schedule_after(delay.max(1), Event::Timer(owner, number));
     }
 
     pub(crate) fn timer_due(&mut self, whose: u64, which: u64) {
@@ -106,7 +106,7 @@ impl World {
     }
 
     pub(crate) fn notify_reply(&mut self, client: usize, attempt: u64, reply: Reply) {
-        self.trace.event(&[11, self.now, client as u64, attempt, reply.number()]);
+        self.trace.event(&[11, self.now, client as u64, attempt, reply.digest_number()]);
         self.trace.line(self.now, || format!("client {client} receives {reply:?}"));
         if let Some(external) = &mut self.external {
             external.notices.push(Notice::Reply { client, attempt, reply });
@@ -124,7 +124,7 @@ impl World {
     /// Fails if this violates a rule.
     pub fn inject(&mut self, fault: Fault) -> Result<usize, Violation> {
         let number = self.plan.len();
-        self.plan.push(Some(Planned { at: self.now, is_second: false, fault: fault.clone() }));
+        self.plan.push(Some(PlannedFault { at: self.now, is_second: false, fault: fault.clone() }));
         self.faults += 1;
         self.trace.event(&[1, self.now, number as u64]);
         self.trace.line(self.now, || format!("FAULT {number}: {fault:?}"));
@@ -153,7 +153,7 @@ impl World {
             if let Some(process) = self.processes.get_mut(&id) {
                 process.recover(self.now);
             }
-            self.after(1, Event::Restart(id));
+            self.schedule_after(1, Event::Restart(id));
         }
     }
 
@@ -259,14 +259,14 @@ impl World {
 
     /// The time that is added to simulated time when nodes stamp commands.
     pub(crate) fn epoch(&self) -> Micros {
-        if self.external.is_some() { EPOCH + self.advanced } else { 0 }
+        if self.external.is_some() { EPOCH + self.clock_offset } else { 0 }
     }
 }
 
 impl Settings {
     /// Settings of nodes that are configured as on real hosts: pre-vote, check-quorum, read-index reads. The seed
     /// decides the rates of their clocks.
-    pub fn of_hosts(seed: u64, hosts: u64) -> Self {
+    pub fn for_hosts(seed: u64, hosts: u64) -> Self {
         let mut rng = Rng::with_seed(seed ^ 0x0040_57ed);
         let clock = |_| crate::settings::NodeSettings {
             pre_vote: true,

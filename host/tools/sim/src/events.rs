@@ -5,7 +5,7 @@ use telegraft_node::Input;
 use telegraft_raft::NodeId;
 
 use crate::{
-    counts::Counted,
+    counts::RareEvent,
     judge::{Violation, violation},
     process::Process,
     settings::TICK,
@@ -34,7 +34,7 @@ impl World {
     pub fn run(&mut self) -> Result<(), Violation> {
         self.run_period()?;
         if let Some(second) = self.settings.second {
-            self.begin_second(second)?;
+            self.begin_second_period(second)?;
             self.run_period()?;
             self.restore_backups()?;
         }
@@ -42,16 +42,16 @@ impl World {
             self.run_period()?;
         }
         if self.upgrade.is_some() {
-            self.counts.raise(Counted::EngineChanged);
+            self.counts.increment(RareEvent::EngineChanged);
         }
         if self.settings.live {
-            let observed = self.observed()?;
+            let observed = self.live_observations()?;
             let received = observed.subscribers.iter().flat_map(|seen| &seen.received);
             let rows = received.filter(|event| event.topic.starts_with(CHANGES_PREFIX));
-            rows.for_each(|_| self.counts.raise(Counted::RowChangeReceived));
-            self.judge.checks += crate::judge::live::judge(&self.judge.committed, &observed)?;
+            rows.for_each(|_| self.counts.increment(RareEvent::RowChangeReceived));
+            self.judge.checks += crate::judge::live::check_events_and_alarms(&self.judge.committed, &observed)?;
         }
-        crate::judge::after::judge(&mut self.judge, &self.seen, self.swapped)
+        crate::judge::after::check_observations(&mut self.judge, &self.observations, self.has_swapped_modules)
     }
 
     /// Runs the world until it has recovered from its faults, and compares the replicas.
@@ -105,33 +105,33 @@ impl World {
         }
         match event {
             Event::Tick(node, incarnation) => {
-                self.listen(node);
-                self.input(node, Input::Tick);
+                self.detect_silent_peers(node);
+                self.send_input(node, Input::Tick);
                 let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
-                self.after(period, Event::Tick(node, incarnation));
+                self.schedule_after(period, Event::Tick(node, incarnation));
                 self.fire_alarms(node);
                 self.tick_machine(node)
             }
             Event::Turn(node, _) => self.turn(node),
-            Event::LogDone(node, _) => self.log_done(node),
-            Event::MachineDone(node, _, job) => self.machine_done(node, *job),
+            Event::LogDone(node, _) => self.finish_log_write(node),
+            Event::MachineDone(node, _, job) => self.finish_machine_job(node, *job),
             Event::Fetch(node, _) => self.continue_fetch(node),
             Event::Repair(node, _) => self.repair(node),
             Event::Upkeep => self.upkeep(),
             Event::Deliver(message) => self.deliver(*message),
             Event::SnapshotSent { node, incarnation, to, arrived } => {
                 if self.process_status(node, incarnation) != ProcessStatus::Ended {
-                    self.input(node, Input::SnapshotSent { to, arrived });
+                    self.send_input(node, Input::SnapshotSent { to, arrived });
                 }
                 Ok(())
             }
             Event::ClientWakes(client, attempt) => {
-                self.client_wakes(client, attempt);
+                self.wake_client(client, attempt);
                 Ok(())
             }
-            Event::ToNode(node, client, attempt, request) => self.request(node, client, attempt, *request),
+            Event::ToNode(node, client, attempt, request) => self.handle_request(node, client, attempt, *request),
             Event::ToClient(client, attempt, reply) => {
-                self.reply(client, attempt, *reply);
+                self.deliver_reply(client, attempt, *reply);
                 Ok(())
             }
             Event::Inject(number) => self.inject_planned(number),
@@ -154,14 +154,14 @@ impl World {
     }
 
     /// Lets a host notice which others are silent.
-    fn listen(&mut self, node: NodeId) {
+    fn detect_silent_peers(&mut self, node: NodeId) {
         let is_heard = |(id, process): (&NodeId, &Process)| {
             let runs = process.running.is_some() && process.paused_until <= self.now;
             (*id, runs && self.network.carries(*id, node))
         };
         let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(is_heard).collect();
         if let Some(process) = self.processes.get_mut(&node) {
-            others.into_iter().for_each(|(id, heard)| process.hear(id, heard));
+            others.into_iter().for_each(|(id, heard)| process.record_peer_liveness(id, heard));
         }
     }
 
@@ -183,7 +183,7 @@ impl World {
     /// Schedules an event of a paused process again, for the end of the pause.
     fn postpone(&mut self, node: NodeId, event: Event) -> Result<(), Violation> {
         let until = self.processes.get(&node).map_or(0, |process| process.paused_until);
-        self.at(until.max(self.now + 1), event);
+        self.schedule_at(until.max(self.now + 1), event);
         Ok(())
     }
 }

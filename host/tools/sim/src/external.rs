@@ -3,7 +3,7 @@
 use fastrand::Rng;
 
 use crate::{
-    clients::{Reading, Reply},
+    clients::{ModuleRead, Reply},
     process::Ticket,
 };
 
@@ -47,23 +47,23 @@ pub struct ExternalClients {
     pub(crate) rng: Rng,
     pub(crate) notices: Vec<Notice>,
     /// For each client, its newest attempt, and the read that this attempt makes.
-    pub(crate) reads: Vec<(u64, Option<Box<Reading>>)>,
+    pub(crate) reads: Vec<(u64, Option<Box<ModuleRead>>)>,
 }
 
 impl ExternalClients {
     /// The read that a ticket's attempt makes. `None` if that is not its client's newest attempt, or not a read.
-    pub(crate) fn asked(&self, ticket: Ticket) -> Option<Reading> {
+    pub(crate) fn read_for(&self, ticket: Ticket) -> Option<ModuleRead> {
         let (attempt, call) = self.reads.get(ticket.client)?;
         if *attempt == ticket.attempt { call.as_deref().cloned() } else { None }
     }
 
     /// Draws how often a reply is delivered: not at all, once, or twice.
-    pub(crate) fn copies_of_a_reply(&mut self) -> usize {
-        if self.rng.u8(..100) < self.delivery.lose_percent { 0 } else { self.copies() }
+    pub(crate) fn draw_reply_copies(&mut self) -> usize {
+        if self.rng.u8(..100) < self.delivery.lose_percent { 0 } else { self.draw_copies() }
     }
 
     /// Draws how often a message that is not lost is delivered: once or twice.
-    pub(crate) fn copies(&mut self) -> usize {
+    pub(crate) fn draw_copies(&mut self) -> usize {
         1 + usize::from(self.rng.u8(..100) < self.delivery.repeat_percent)
     }
 }

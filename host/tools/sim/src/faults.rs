@@ -10,10 +10,10 @@ use crate::{
     disk::IoError,
     judge::Violation,
     network::Conditions,
-    plan::{Change, Cut, Fault, Leave, Point, Target},
+    plan::{CrashPoint, Cut, Fault, LeaveMode, MembershipChange, Target},
     process::{DISK_DELAY, MACHINE_DELAY, MachineJob, Process},
     settings::{MachineKind, Micros},
-    world::{ArmedCrash, Event, Isolation, Upgrade, World},
+    world::{ArmedCrash, Event, LeaderIsolation, RollingUpgrade, World},
 };
 
 /// How long a node has been lost when the operator removes it.
@@ -24,11 +24,11 @@ impl World {
     pub(crate) fn inject_fault(&mut self, number: usize, fault: Fault) -> Result<(), Violation> {
         match fault {
             Fault::Kill { target, down_for } => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 self.take_down(node, down_for, false);
             }
             Fault::LosePower { target, down_for } => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 self.take_down(node, down_for, true);
             }
             Fault::LoseAllPower { down_for } => {
@@ -36,22 +36,22 @@ impl World {
                 all.into_iter().for_each(|node| self.take_down(node, down_for, true));
             }
             Fault::CrashAt { point, power, down_for } => {
-                self.armed.push(ArmedCrash { point, loses_power: power, down_for });
+                self.armed_crashes.push(ArmedCrash { point, loses_power: power, down_for });
             }
             Fault::Pause { target, lasting } => {
                 let until = self.now + lasting;
-                if let Some(process) = self.target(target) {
+                if let Some(process) = self.target_process(target) {
                     process.paused_until = process.paused_until.max(until);
                 }
             }
             Fault::Cut { cut, lasting } => {
-                let links = self.links(&cut);
+                let links = self.links_cut_by(&cut);
                 self.network.cut(number, links);
-                self.after(lasting, Event::EndFault(number));
+                self.schedule_after(lasting, Event::EndFault(number));
             }
             Fault::BadNetwork { loss_percent, repeat_percent, delay_max, lasting } => {
                 self.network.set_conditions(number, Conditions { loss_percent, repeat_percent, delay_max });
-                self.after(lasting, Event::EndFault(number));
+                self.schedule_after(lasting, Event::EndFault(number));
             }
             Fault::SlowDisk { target, delay_max, lasting } => {
                 self.slow_down(number, target, lasting, |process| process.disk_delay_max = delay_max);
@@ -61,7 +61,7 @@ impl World {
             }
             Fault::FailDisk { target, down_for } => {
                 let until = self.now + down_for;
-                if let Some(process) = self.target(target).filter(|process| process.running.is_some()) {
+                if let Some(process) = self.target_process(target).filter(|process| process.running.is_some()) {
                     process.disk.fail_next(IoError::Failed);
                     process.down_until = process.down_until.max(until);
                 }
@@ -70,76 +70,78 @@ impl World {
             Fault::FlipBit { target } => self.flip_bit(target),
             Fault::ChangeMembers(change) => return self.change_members(change),
             Fault::Transfer { to, lost } => self.transfer(to, lost),
-            Fault::Snapshot { target, compact_behind } => self.job(target, MachineJob::Snapshot { compact_behind }),
-            Fault::MakeDurable { target } => self.job(target, MachineJob::MakeDurable),
+            Fault::Snapshot { target, compact_behind } => {
+                self.queue_machine_job(target, MachineJob::Snapshot { compact_behind })
+            }
+            Fault::MakeDurable { target } => self.queue_machine_job(target, MachineJob::MakeDurable),
             Fault::SwapModule => self.swap_module(),
-            _ => return self.inject_second(number, fault),
+            _ => return self.inject_second_period_fault(number, fault),
         }
         Ok(())
     }
 
     /// Injects one of the faults that only second periods have.
-    fn inject_second(&mut self, number: usize, fault: Fault) -> Result<(), Violation> {
+    fn inject_second_period_fault(&mut self, number: usize, fault: Fault) -> Result<(), Violation> {
         match fault {
             Fault::IsolateLeaders { elections, lasting } => {
-                self.isolation = Some(Isolation { number, elections, lasting, until: 0 });
+                self.isolation = Some(LeaderIsolation { number, elections, lasting, until: 0 });
             }
             Fault::DamageData { target, harm, while_running, snapshots_too } => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 self.damage_data(node, harm, while_running, snapshots_too)?;
             }
             Fault::DamageSnapshots { target } => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 self.damage_snapshots(node)?;
             }
             Fault::BackUp { target } => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 self.back_up(node)?;
             }
             Fault::RollBack { to_kept_state, after } => self.roll_back(to_kept_state, after),
             Fault::SnapshotWhenRestored => self.snapshots_when_restored = true,
             Fault::WatchTables => self.watch_tables(),
-            Fault::Upgrade { is_hasty } => self.upgrade = Some(Upgrade::new(is_hasty)),
+            Fault::Upgrade { is_hasty } => self.upgrade = Some(RollingUpgrade::new(is_hasty)),
             _ => {}
         }
         Ok(())
     }
 
     /// The node that a fault affects, whether its process runs or not.
-    fn target(&mut self, target: Target) -> Option<&mut Process> {
-        let node = self.resolve(target);
+    fn target_process(&mut self, target: Target) -> Option<&mut Process> {
+        let node = self.resolve_target(target);
         self.processes.get_mut(&node)
     }
 
     fn slow_down(&mut self, number: usize, target: Target, lasting: Micros, slow: impl FnOnce(&mut Process)) {
         let until = self.now + lasting;
-        if let Some(process) = self.target(target) {
+        if let Some(process) = self.target_process(target) {
             slow(process);
             process.slow_until = process.slow_until.max(until);
         }
-        self.after(lasting, Event::EndFault(number));
+        self.schedule_after(lasting, Event::EndFault(number));
     }
 
     fn fill_disk(&mut self, number: usize, target: Target, lasting: Micros) {
         let until = self.now + lasting;
-        if let Some(process) = self.target(target).filter(|process| process.running.is_some()) {
+        if let Some(process) = self.target_process(target).filter(|process| process.running.is_some()) {
             process.disk.set_full(true);
             process.full_until = process.full_until.max(until);
             process.down_until = process.down_until.max(until);
         }
-        self.after(lasting, Event::EndFault(number));
+        self.schedule_after(lasting, Event::EndFault(number));
     }
 
     /// Asks the leader or any other node to transfer leadership. If `is_lost`, the network loses the message to the
     /// target.
     fn transfer(&mut self, to: Target, is_lost: bool) {
-        self.transfers_lost += u32::from(is_lost);
-        let to = self.resolve(to);
+        self.transfers_to_lose += u32::from(is_lost);
+        let to = self.resolve_target(to);
         let leader = self.leader();
         let anyone = self.processes.values().find(|process| process.running.is_some()).map(|process| process.id);
         let requester = if self.random().bool() { leader } else { anyone };
         if let Some(requester) = requester.or(leader) {
-            self.input(requester, Input::TransferLeader(to));
+            self.send_input(requester, Input::TransferLeader(to));
         }
     }
 
@@ -171,7 +173,7 @@ impl World {
     }
 
     /// The node that a target means at this moment. Node 1 stands in if there is no such node.
-    fn resolve(&mut self, target: Target) -> NodeId {
+    fn resolve_target(&mut self, target: Target) -> NodeId {
         let leader = self.leader();
         match target {
             Target::Node(id) => id,
@@ -186,9 +188,9 @@ impl World {
     }
 
     /// Crashes a process that has reached `point`, if a crash is armed for that point. Returns whether it has crashed.
-    pub(crate) fn passes(&mut self, node: NodeId, point: Point) -> bool {
-        let Some(position) = self.armed.iter().position(|crash| crash.point == point) else { return false };
-        let ArmedCrash { loses_power, down_for, .. } = self.armed.swap_remove(position);
+    pub(crate) fn crash_if_armed(&mut self, node: NodeId, point: CrashPoint) -> bool {
+        let Some(position) = self.armed_crashes.iter().position(|crash| crash.point == point) else { return false };
+        let ArmedCrash { loses_power, down_for, .. } = self.armed_crashes.swap_remove(position);
         self.trace.event(&[15, self.now, node, point as u64]);
         self.trace.line(self.now, || format!("n{node} CRASHES at {point:?}"));
         self.take_down(node, down_for, loses_power);
@@ -209,11 +211,11 @@ impl World {
         process.paused_until = 0;
         process.down_until = process.down_until.max(until);
         let until = process.down_until;
-        self.at(until, Event::Restart(node));
+        self.schedule_at(until, Event::Restart(node));
     }
 
     /// The links that a cut breaks at this moment, as pairs of sender and receiver.
-    pub(crate) fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {
+    pub(crate) fn links_cut_by(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {
         let ids: Vec<NodeId> = self.processes.keys().copied().collect();
         let pairs = |is_cut: &dyn Fn(NodeId, NodeId) -> bool| {
             let all = ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to)));
@@ -221,16 +223,16 @@ impl World {
         };
         match *cut {
             Cut::Isolate(target) => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 pairs(&|from, to| from == node || to == node)
             }
             Cut::Split(bits) => pairs(&|from, to| (bits >> from) & 1 != (bits >> to) & 1),
             Cut::OneWay(target, inbound) => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 pairs(&|from, to| if inbound { to == node } else { from == node })
             }
             Cut::Bridge(target) => {
-                let bridge = self.resolve(target);
+                let bridge = self.resolve_target(target);
                 pairs(&|from, to| from != bridge && to != bridge && from % 2 != to % 2)
             }
             Cut::NewMembers => {
@@ -240,7 +242,7 @@ impl World {
                 pairs(&|from, to| is_with_leader(from) != is_with_leader(to))
             }
             Cut::Link(target, to) => {
-                let node = self.resolve(target);
+                let node = self.resolve_target(target);
                 pairs(&|from, other| from == node && other == to)
             }
         }
@@ -248,9 +250,9 @@ impl World {
 
     /// Flips a bit on one disk, if the group can work without this node.
     fn flip_bit(&mut self, target: Target) {
-        let node = self.resolve(target);
+        let node = self.resolve_target(target);
         let members = self.judge.newest_members();
-        let is_undamaged = |id: NodeId| id != node && !self.processes[&id].flipped;
+        let is_undamaged = |id: NodeId| id != node && !self.processes[&id].has_flipped_bit;
         let is_dispensable = members.is_quorum(is_undamaged) && members.voters.len() >= 3 && !members.is_joint();
         let mut rng = self.random().fork();
         let Some(process) = self.processes.get_mut(&node).filter(|process| is_dispensable && process.incarnation > 0)
@@ -258,7 +260,7 @@ impl World {
             return;
         };
         if process.disk.flip_bit(&mut rng) {
-            process.flipped = true;
+            process.has_flipped_bit = true;
             // The process finds the damage when it restarts.
             self.take_down(node, 100_000, false);
         }
@@ -280,7 +282,7 @@ impl World {
         let cut =
             if self.settings.voters > 3 && matches!(cut, Cut::Bridge(_)) { Cut::OneWay(target, true) } else { cut };
         self.trace.line(self.now, || format!("permanent cut: {cut:?}"));
-        let links = self.links(&cut);
+        let links = self.links_cut_by(&cut);
         self.network.cut(usize::MAX, links);
         self.permanently_cut = true;
     }
@@ -291,19 +293,19 @@ impl World {
         if !self.settings.loss || self.permanently_cut || members.voters.len() < 3 || members.is_joint() {
             return;
         }
-        let node = self.resolve(Target::Follower(self.settings.seed));
-        let is_other_healthy_node = |id: NodeId| id != node && !self.processes[&id].flipped;
+        let node = self.resolve_target(Target::Follower(self.settings.seed));
+        let is_other_healthy_node = |id: NodeId| id != node && !self.processes[&id].has_flipped_bit;
         if !members.all().contains(&node) || !members.is_quorum(is_other_healthy_node) {
             return;
         }
         self.trace.line(self.now, || format!("n{node} is lost permanently"));
         self.take_down(node, 0, true);
-        self.lost = Some(node);
+        self.lost_node = Some(node);
     }
 
     /// Gives a job to the machine stage of a node, if its process runs.
-    fn job(&mut self, target: Target, job: MachineJob) {
-        let node = self.resolve(target);
+    fn queue_machine_job(&mut self, target: Target, job: MachineJob) {
+        let node = self.resolve_target(target);
         if let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) {
             running.jobs.push_back(job);
             self.start_machine(node);
@@ -312,19 +314,19 @@ impl World {
 
     /// Activates another module for a short time, then the first one again.
     fn swap_module(&mut self) {
-        if self.settings.machine != MachineKind::Wasm || self.swapped {
+        if self.settings.machine != MachineKind::Wasm || self.has_swapped_modules {
             return;
         }
-        self.swapped = true;
+        self.has_swapped_modules = true;
         let mut steps = upload(self.modules.other, 64 << 10);
         steps.push(activate(self.modules.other));
-        self.operate(0, steps);
-        self.operate(300_000, vec![activate(self.modules.store)]);
+        self.add_operator_steps(0, steps);
+        self.add_operator_steps(300_000, vec![activate(self.modules.store)]);
     }
 
     /// Lets the operator propose a membership change to the leader, and starts the node that joins. Does nothing if
     /// there is no leader, or if no node fits the change.
-    fn change_members(&mut self, change: Change) -> Result<(), Violation> {
+    fn change_members(&mut self, change: MembershipChange) -> Result<(), Violation> {
         let Some(leader) = self.leader() else { return Ok(()) };
         let Some(running) = self.processes.get(&leader).and_then(|process| process.running.as_ref()) else {
             return Ok(());
@@ -333,51 +335,53 @@ impl World {
         let non_member = self.processes.keys().copied().find(|id| {
             let lists =
                 [&conf_state.voters, &conf_state.learners, &conf_state.voters_outgoing, &conf_state.learners_next];
-            !lists.iter().any(|list| list.contains(id)) && !self.processes[id].flipped
+            !lists.iter().any(|list| list.contains(id)) && !self.processes[id].has_flipped_bit
         });
         let single = |kind, node| ConfChangeSingle { kind, node };
         let single_change = |kind, node| ConfChangeV2 { changes: vec![single(kind, node)], ..ConfChangeV2::default() };
         use ConfChangeKind::{AddLearnerNode, AddNode, RemoveNode};
         // While a node has a damaged log, the group needs all others.
-        let shrinks = matches!(change, Change::Remove(_) | Change::Demote(_) | Change::Replace(..));
-        if shrinks && (conf_state.voters.len() < 2 || self.processes.values().any(|process| process.flipped)) {
+        let shrinks =
+            matches!(change, MembershipChange::Remove(_) | MembershipChange::Demote(_) | MembershipChange::Replace(..));
+        if shrinks && (conf_state.voters.len() < 2 || self.processes.values().any(|process| process.has_flipped_bit)) {
             return Ok(());
         }
-        let voter = |world: &mut World, target| Some(world.resolve(target)).filter(|id| conf_state.voters.contains(id));
+        let voter =
+            |world: &mut World, target| Some(world.resolve_target(target)).filter(|id| conf_state.voters.contains(id));
         let (change, joining_node) = match change {
-            Change::AddLearner => match non_member {
+            MembershipChange::AddLearner => match non_member {
                 Some(id) => (single_change(AddLearnerNode, id), Some(id)),
                 None => return Ok(()),
             },
-            Change::AddVoter => match non_member {
+            MembershipChange::AddVoter => match non_member {
                 Some(id) => (single_change(AddNode, id), Some(id)),
                 None => return Ok(()),
             },
-            Change::Promote => match conf_state.learners.first() {
+            MembershipChange::Promote => match conf_state.learners.first() {
                 Some(id) => (single_change(AddNode, *id), None),
                 None => return Ok(()),
             },
-            Change::Remove(target) => match voter(self, target) {
+            MembershipChange::Remove(target) => match voter(self, target) {
                 Some(id) => (single_change(RemoveNode, id), None),
                 None => return Ok(()),
             },
-            Change::Demote(target) => match voter(self, target) {
+            MembershipChange::Demote(target) => match voter(self, target) {
                 Some(id) => (single_change(AddLearnerNode, id), None),
                 None => return Ok(()),
             },
-            Change::Replace(target, leave) => match (voter(self, target), non_member) {
+            MembershipChange::Replace(target, leave) => match (voter(self, target), non_member) {
                 (Some(removed_node), Some(added_node)) => {
                     let transition = match leave {
-                        Leave::Auto => ConfChangeTransition::Auto,
-                        Leave::Implicit => ConfChangeTransition::Implicit,
-                        Leave::Explicit => ConfChangeTransition::Explicit,
+                        LeaveMode::Auto => ConfChangeTransition::Auto,
+                        LeaveMode::Implicit => ConfChangeTransition::Implicit,
+                        LeaveMode::Explicit => ConfChangeTransition::Explicit,
                     };
                     let changes = vec![single(AddNode, added_node), single(RemoveNode, removed_node)];
                     (ConfChangeV2 { transition, changes, ..ConfChangeV2::default() }, Some(added_node))
                 }
                 _ => return Ok(()),
             },
-            Change::Leave => (ConfChangeV2::default(), None),
+            MembershipChange::Leave => (ConfChangeV2::default(), None),
         };
         self.propose_change(leader, change);
         match joining_node {
@@ -387,8 +391,8 @@ impl World {
     }
 
     fn propose_change(&mut self, leader: NodeId, change: ConfChangeV2) {
-        if let Some(responder) = self.without_caller(leader) {
-            self.input(leader, Input::ChangeMembers { change, responder });
+        if let Some(responder) = self.detached_waiter(leader) {
+            self.send_input(leader, Input::ChangeMembers { change, responder });
         }
     }
 
@@ -401,9 +405,9 @@ impl World {
         if !conf.voters_outgoing.is_empty() && !conf.auto_leave {
             self.propose_change(leader, ConfChangeV2::default());
         }
-        if let Some(lost) = self.lost.filter(|lost| conf.voters.contains(lost) || conf.learners.contains(lost)) {
+        if let Some(lost) = self.lost_node.filter(|lost| conf.voters.contains(lost) || conf.learners.contains(lost)) {
             // First compact away the entries that the lost node lacks, so that the leader waits for it with a snapshot.
-            self.job(Target::Leader, MachineJob::Snapshot { compact_behind: 0 });
+            self.queue_machine_job(Target::Leader, MachineJob::Snapshot { compact_behind: 0 });
             if self.now > self.settings.faults_for + REMOVED_AFTER {
                 let removal = ConfChangeSingle { kind: ConfChangeKind::RemoveNode, node: lost };
                 self.propose_change(leader, ConfChangeV2 { changes: vec![removal], ..ConfChangeV2::default() });
@@ -412,7 +416,7 @@ impl World {
         let is_removed_leader = !self.settings.step_down_on_removal && !conf.voters.contains(&leader);
         if is_removed_leader && conf.voters_outgoing.is_empty() {
             let position = self.random().usize(..conf.voters.len());
-            self.input(leader, Input::TransferLeader(conf.voters[position]));
+            self.send_input(leader, Input::TransferLeader(conf.voters[position]));
         }
     }
 }

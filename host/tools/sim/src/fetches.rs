@@ -10,23 +10,23 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{SnapshotFolder, files_of, has_arrived_intact, in_files};
+use telegraft_machine::{SnapshotFolder, decode_snapshot_info, encode_snapshot_info, has_arrived_intact};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::{Index, Message, NodeId, Snapshot, SnapshotMeta};
 
 use crate::{
-    counts::Counted,
-    judge::{Violation, own_fault},
+    counts::RareEvent,
+    judge::{Violation, unexpected_fault},
     machine::parcel::{content_of, file_fault},
-    process::{Fetch, MachineJob, Process, Running},
+    process::{MachineJob, Process, RunningProcess, SnapshotFetch},
     settings::Micros,
     world::{Event, World},
 };
 
 /// Number of snapshots that a node keeps.
-const KEPT: usize = 2;
+const SNAPSHOTS_KEPT: usize = 2;
 /// The possible sizes of a chunk, in bytes.
 const CHUNK_BYTES: RangeInclusive<usize> = 8 << 10..=96 << 10;
 /// While there are faults, one in so many chunks is lost, even on a good network. That breaks the stream.
@@ -37,17 +37,20 @@ const DAMAGED_ONE_IN: u8 = 48;
 const ATTEMPTS_MAX: u32 = 10;
 const ATTEMPT_PAUSE: Micros = 50_000;
 /// How long a finished fetch waits until the node has accepted its snapshot, and the interval at which it checks that.
-const PASS_TIMEOUT: Micros = 500_000;
-const PASS_INTERVAL: Micros = 10_000;
+const HANDOVER_TIMEOUT: Micros = 500_000;
+const HANDOVER_POLL_INTERVAL: Micros = 10_000;
 
 /// The snapshots of a node; `None` if its machine has no files.
 pub(crate) fn snapshots_of(process: &Process) -> Option<SnapshotFolder> {
-    process.machine_disk.folder().map(SnapshotFolder::of)
+    process.machine_disk.folder().map(SnapshotFolder::new)
 }
 
 /// Writes a snapshot's files, and removes the older ones. Returns the data that describes it to followers; `None` if it
 /// cannot be taken at this moment.
-pub(crate) fn take(folder: &SnapshotFolder, running: &mut Running) -> Result<Option<Bytes>, MachineFault> {
+pub(crate) fn take_snapshot(
+    folder: &SnapshotFolder,
+    running: &mut RunningProcess,
+) -> Result<Option<Bytes>, MachineFault> {
     running.machine.make_visible()?;
     let meta = running.node.snapshot_meta(running.machine.applied_index());
     let (Some(reader), Some(meta)) = (running.machine.reader(), meta) else { return Ok(None) };
@@ -55,10 +58,10 @@ pub(crate) fn take(folder: &SnapshotFolder, running: &mut Running) -> Result<Opt
     let info = SnapshotInfo { term: meta.term, conf_state: Some(conf_state::to_proto(meta.conf_state)), ..info };
     folder.complete(&info)?;
     // A machine that is being rebuilt is behind its newest snapshots.
-    let mut kept: Vec<Index> = folder.list()?.iter().rev().take(KEPT).map(|info| info.index).collect();
+    let mut kept: Vec<Index> = folder.list()?.iter().rev().take(SNAPSHOTS_KEPT).map(|info| info.index).collect();
     kept.push(info.index);
     folder.keep_only(&kept)?;
-    Ok(Some(in_files(&info)))
+    Ok(Some(encode_snapshot_info(&info)))
 }
 
 impl World {
@@ -83,21 +86,21 @@ impl World {
         };
         let partials: Vec<PathBuf> = info.files.iter().filter_map(partial).collect();
         let wanted: Vec<&Path> = partials.iter().map(PathBuf::as_path).collect();
-        folder.clear_incoming(&wanted).map_err(|fault| own_fault(node, &fault))?;
+        folder.clear_incoming(&wanted).map_err(|fault| unexpected_fault(node, &fault))?;
         let index = info.index;
-        running.fetch = Some(Fetch {
+        running.fetch = Some(SnapshotFetch {
             from,
             info,
             message,
             partials,
-            checked: 0,
+            checked_files: 0,
             attempts: 0,
             is_connected: false,
-            passed_at: None,
+            handed_over_at: None,
         });
         let incarnation = process.incarnation;
         self.trace.line(self.now, || format!("n{node} fetches the snapshot at {index} from n{from}"));
-        self.after(1, Event::Fetch(node, incarnation));
+        self.schedule_after(1, Event::Fetch(node, incarnation));
         Ok(())
     }
 
@@ -113,43 +116,43 @@ impl World {
             Some(_) => running.node.raft().commit_index() >= fetch.info.index,
             None => running.machine.applied_index() >= fetch.info.index,
         };
-        let next_delay = match fetch.passed_at {
+        let next_delay = match fetch.handed_over_at {
             // The fetch stays until its snapshot is in use, so that no other fetch begins. The node may drop a leader's
             // message, so the wait for that has a time limit.
             Some(passed_at) => {
-                let has_timed_out = fetch.message.is_some() && self.now >= passed_at + PASS_TIMEOUT;
-                Ok(if has_state || has_timed_out { None } else { Some(PASS_INTERVAL) })
+                let has_timed_out = fetch.message.is_some() && self.now >= passed_at + HANDOVER_TIMEOUT;
+                Ok(if has_state || has_timed_out { None } else { Some(HANDOVER_POLL_INTERVAL) })
             }
-            None if has_state || fetch.checked == fetch.partials.len() => {
-                self.pass_fetched(node, &mut fetch, has_state)
+            None if has_state || fetch.checked_files == fetch.partials.len() => {
+                self.hand_over_snapshot(node, &mut fetch, has_state)
             }
             None => self.fetch_file(node, &mut fetch),
         };
-        if let Some(delay) = next_delay.map_err(|fault| own_fault(node, &fault))?
+        if let Some(delay) = next_delay.map_err(|fault| unexpected_fault(node, &fault))?
             && let Some(process) = self.processes.get_mut(&node)
             && let Some(running) = &mut process.running
         {
             running.fetch = Some(fetch);
             let incarnation = process.incarnation;
-            self.after(delay, Event::Fetch(node, incarnation));
+            self.schedule_after(delay, Event::Fetch(node, incarnation));
         }
         Ok(())
     }
 
     /// Appends a chunk to the next file, or checks that file. Returns the time until the next step; `None` if the fetch
     /// fails.
-    fn fetch_file(&mut self, node: NodeId, fetch: &mut Fetch) -> Result<Option<Micros>, MachineFault> {
-        let file = &fetch.info.files[fetch.checked];
-        let partial = &fetch.partials[fetch.checked];
+    fn fetch_file(&mut self, node: NodeId, fetch: &mut SnapshotFetch) -> Result<Option<Micros>, MachineFault> {
+        let file = &fetch.info.files[fetch.checked_files];
+        let partial = &fetch.partials[fetch.checked_files];
         let offset = fs::metadata(partial).map_or(0, |file| file.len());
         if offset >= file.bytes {
             if has_arrived_intact(file, partial)? {
-                fetch.checked += 1;
+                fetch.checked_files += 1;
                 fetch.is_connected = false;
                 return Ok(Some(1));
             }
             fs::remove_file(partial).map_err(file_fault)?;
-            self.note(node, Counted::FileRefused);
+            self.record_rare_event(node, RareEvent::FileRefused);
             self.withdraw_if_damaged(fetch.from);
             return Ok(None);
         }
@@ -160,7 +163,7 @@ impl World {
         };
         let was_connected = std::mem::replace(&mut fetch.is_connected, true);
         if !was_connected && offset > 0 {
-            self.note(node, Counted::FetchResumed);
+            self.record_rare_event(node, RareEvent::FetchResumed);
         }
         let append = || {
             partial.parent().map_or(Ok(()), fs::create_dir_all)?;
@@ -182,12 +185,12 @@ impl World {
         offset: u64,
     ) -> Option<(Vec<u8>, Micros)> {
         let sender = self.processes.get(&from)?;
-        if !self.answers(from, to) {
+        if !self.is_reachable_from(from, to) {
             return None;
         }
         let Ok(content) = content_of(&snapshots_of(sender)?, index, file) else {
-            if sender.disk.withdraw(index) {
-                self.note(from, Counted::SnapshotWithdrawn);
+            if sender.disk.withdraw_snapshot(index) {
+                self.record_rare_event(from, RareEvent::SnapshotWithdrawn);
             }
             return None;
         };
@@ -197,7 +200,7 @@ impl World {
         let delay = match self.network.send(from, to).first().copied() {
             Some(delay) if self.healed || self.rng.u8(..LOST_ONE_IN) > 0 => delay,
             _ => {
-                self.note(to, Counted::ChunkLost);
+                self.record_rare_event(to, RareEvent::ChunkLost);
                 return None;
             }
         };
@@ -213,27 +216,27 @@ impl World {
         let Some(process) = self.processes.get(&node) else { return };
         if let (Some(folder), Some(info)) = (snapshots_of(process), offered_files(process))
             && !folder.is_undamaged(&info)
-            && process.disk.withdraw(info.index)
+            && process.disk.withdraw_snapshot(info.index)
         {
-            self.note(node, Counted::SnapshotWithdrawn);
+            self.record_rare_event(node, RareEvent::SnapshotWithdrawn);
         }
     }
 
     /// Moves the complete files to the machine, and tells the node or the machine's stage. With `has_state`, the node
     /// is already at the snapshot's index, and no files are moved. Returns the time until the fetch's next step.
-    fn pass_fetched(
+    fn hand_over_snapshot(
         &mut self,
         node: NodeId,
-        fetch: &mut Fetch,
+        fetch: &mut SnapshotFetch,
         has_state: bool,
     ) -> Result<Option<Micros>, MachineFault> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(None) };
         let (Some(folder), Some(running)) = (snapshots_of(process), &mut process.running) else { return Ok(None) };
         if !has_state && let Some(reader) = running.machine.reader() {
             folder.accept(reader, &fetch.info, &fetch.partials)?;
-            self.counts.raise(Counted::SnapshotStreamed);
+            self.counts.increment(RareEvent::SnapshotStreamed);
         }
-        fetch.passed_at = Some(self.now);
+        fetch.handed_over_at = Some(self.now);
         if let Some(mut message) = fetch.message.clone() {
             // The leader may have changed during the fetch. A snapshot is committed, so it is valid whoever leads now.
             let leader = running.node.raft().leader();
@@ -242,19 +245,19 @@ impl World {
                 message.from = leader;
                 message.term = term;
             }
-            self.input(node, Input::Peer(message));
+            self.send_input(node, Input::Peer(message));
         } else if !has_state {
             let conf_state = conf_state::from_proto(fetch.info.conf_state.clone().unwrap_or_default());
             let meta = SnapshotMeta { conf_state, index: fetch.info.index, term: fetch.info.term };
-            running.backlog.replace_by(Snapshot { meta, data: in_files(&fetch.info) });
+            running.backlog.replace_by(Snapshot { meta, data: encode_snapshot_info(&fetch.info) });
             running.jobs.push_front(MachineJob::Apply(Vec::new()));
             self.start_machine(node);
         }
-        Ok(Some(PASS_INTERVAL))
+        Ok(Some(HANDOVER_POLL_INTERVAL))
     }
 
     /// Whether a node would answer a call of another one now.
-    pub(crate) fn answers(&self, node: NodeId, caller: NodeId) -> bool {
+    pub(crate) fn is_reachable_from(&self, node: NodeId, caller: NodeId) -> bool {
         let runs = |process: &Process| process.running.is_some() && process.paused_until <= self.now;
         self.processes.get(&node).is_some_and(runs)
             && self.network.carries(node, caller)
@@ -264,5 +267,5 @@ impl World {
 
 /// The snapshot that a node offers, if it is in files.
 pub(crate) fn offered_files(process: &Process) -> Option<SnapshotInfo> {
-    files_of(&process.disk.offered()?.data)
+    decode_snapshot_info(&process.disk.offered_snapshot()?.data)
 }

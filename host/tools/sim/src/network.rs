@@ -19,7 +19,7 @@ pub struct Conditions {
 }
 
 /// Good conditions: no losses, and delays of up to three milliseconds.
-pub const GOOD: Conditions = Conditions { loss_percent: 0, repeat_percent: 0, delay_max: 3_000 };
+pub const GOOD_CONDITIONS: Conditions = Conditions { loss_percent: 0, repeat_percent: 0, delay_max: 3_000 };
 
 /// Minimum delay of a message.
 const DELAY_MIN: Micros = 300;
@@ -80,19 +80,19 @@ impl Network {
         if !self.carries(from, to) {
             return Vec::new();
         }
-        let copies = self.copies();
-        (0..copies).map(|_| self.delay()).collect()
+        let copies = self.draw_copies();
+        (0..copies).map(|_| self.draw_delay()).collect()
     }
 
     /// The delay of a message between a client and a node; `None` if it is lost. They use a separate network with the
     /// same conditions, which no cut affects.
     pub fn send_client(&mut self) -> Option<Micros> {
-        (self.copies() > 0).then(|| self.delay())
+        (self.draw_copies() > 0).then(|| self.draw_delay())
     }
 
     /// Draws how often a message is delivered: not at all, once, or twice.
-    fn copies(&mut self) -> usize {
-        let Conditions { loss_percent, repeat_percent, .. } = self.now();
+    fn draw_copies(&mut self) -> usize {
+        let Conditions { loss_percent, repeat_percent, .. } = self.current_conditions();
         if self.rng.u8(..100) < loss_percent {
             0
         } else if self.rng.u8(..100) < repeat_percent {
@@ -102,15 +102,15 @@ impl Network {
         }
     }
 
-    fn delay(&mut self) -> Micros {
-        let max = self.now().delay_max;
+    fn draw_delay(&mut self) -> Micros {
+        let max = self.current_conditions().delay_max;
         // Most delays are short, and some up to the maximum, so that messages overtake each other.
         let span = if self.rng.u8(..8) == 0 { max } else { max / 4 };
         self.latency + self.rng.u64(DELAY_MIN..=DELAY_MIN + span)
     }
 
     /// The conditions in effect: those with the highest key, or good ones if none are set.
-    fn now(&self) -> Conditions {
-        self.conditions.values().next_back().copied().unwrap_or(GOOD)
+    fn current_conditions(&self) -> Conditions {
+        self.conditions.values().next_back().copied().unwrap_or(GOOD_CONDITIONS)
     }
 }

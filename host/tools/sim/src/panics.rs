@@ -27,7 +27,7 @@ pub fn keep_panics_quiet() {
 ///
 /// # Errors
 /// Returns the message and the location of a panic. They are only known after [`keep_panics_quiet`].
-pub fn caught<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     IN_A_WORLD.set(true);
     let result = catch_unwind(AssertUnwindSafe(run));
     IN_A_WORLD.set(false);

@@ -7,11 +7,11 @@ use telegraft_ports::chain;
 use telegraft_raft::NodeId;
 
 use crate::{
-    counts::Counted,
+    counts::RareEvent,
     judge::{Violation, violation},
     process::StartError,
     settings::{Micros, TICK},
-    world::{Event, OPERATIONS_AFTER, World},
+    world::{Event, OPERATIONS_AFTER_HEAL, World},
 };
 
 /// Time limit for the group's recovery after the faults have ended.
@@ -23,13 +23,13 @@ impl World {
     /// Starts a node's process, if it is down and may run.
     pub(crate) fn restart(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
-        let lost = self.lost == Some(node);
+        let lost = self.lost_node == Some(node);
         if process.running.is_some() || process.damaged || lost || process.down_until > self.now {
             return Ok(());
         }
         match process.start(&self.settings) {
             Ok(()) => {}
-            Err(StartError::Log(error)) if process.flipped => {
+            Err(StartError::Log(error)) if process.has_flipped_bit => {
                 process.damaged = true;
                 self.trace.line(self.now, || format!("n{node} refuses to start: {}", chain(&error)));
                 self.trace.event(&[13, self.now, node]);
@@ -37,19 +37,19 @@ impl World {
             }
             Err(error) => return violation('P', format!("node {node} does not start: {}", chain(&error))),
         }
-        self.judge.started(process)?;
+        self.judge.check_start(process)?;
         let incarnation = process.incarnation;
         if process.running.as_ref().is_some_and(|running| running.is_rebuilt && !running.is_halted()) {
-            self.note(node, Counted::RebuiltHere);
+            self.record_rare_event(node, RareEvent::RebuiltHere);
         }
         self.trace.event(&[14, self.now, node, incarnation]);
         self.trace.line(self.now, || format!("n{node} STARTS"));
         let phase = self.rng.u64(..TICK);
-        self.after(phase, Event::Tick(node, incarnation));
+        self.schedule_after(phase, Event::Tick(node, incarnation));
         if let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) {
             running.turn_due = true;
         }
-        self.after(1, Event::Turn(node, incarnation));
+        self.schedule_after(1, Event::Turn(node, incarnation));
         Ok(())
     }
 
@@ -58,34 +58,34 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.trace.line(self.now, || "HEAL: all faults end".to_owned());
         self.healed = true;
-        self.armed.clear();
+        self.armed_crashes.clear();
         self.network.restore_all();
-        self.transfers_lost = 0;
+        self.transfers_to_lose = 0;
         self.leave_permanent_cut();
         self.lose_node();
-        let ids: Vec<NodeId> = self.processes.keys().copied().filter(|id| Some(*id) != self.lost).collect();
+        let ids: Vec<NodeId> = self.processes.keys().copied().filter(|id| Some(*id) != self.lost_node).collect();
         for id in ids {
             let delay = self.rng.u64(1..200_000);
             let Some(process) = self.processes.get_mut(&id) else { continue };
             process.recover(self.now);
             // A node that has never been a member stays down.
             if process.incarnation > 0 {
-                self.after(delay, Event::Restart(id));
+                self.schedule_after(delay, Event::Restart(id));
             }
         }
         for number in 1..self.clients.len() {
             if !self.clients[number].is_busy() {
                 let attempt = self.clients[number].attempt;
-                self.after(CHECK_EVERY, Event::ClientWakes(number, attempt));
+                self.schedule_after(CHECK_EVERY, Event::ClientWakes(number, attempt));
             }
         }
-        self.after(CHECK_EVERY, Event::CheckConvergence);
+        self.schedule_after(CHECK_EVERY, Event::CheckConvergence);
     }
 
     /// Checks whether the group has recovered, every client has completed its operations, and all replicas are equal.
     pub(crate) fn check_convergence(&mut self) -> Result<(), Violation> {
         self.finish_operations();
-        let mut missing = self.missing();
+        let mut missing = self.unmet_convergence_condition();
         // The group has served its clients despite the permanent cut. The replicas can become equal only without it.
         if missing.is_none() && self.permanently_cut {
             self.trace.line(self.now, || "the permanent cut is restored".to_owned());
@@ -102,26 +102,28 @@ impl World {
                 violation('V', format!("{} s after the faults ended {missing}", CONVERGE_WITHIN / 1_000_000))
             }
             Some(_) => {
-                self.after(CHECK_EVERY, Event::CheckConvergence);
+                self.schedule_after(CHECK_EVERY, Event::CheckConvergence);
                 Ok(())
             }
         }
     }
 
     /// Describes what the group has not reached yet; `None` once it has converged.
-    fn missing(&self) -> Option<String> {
+    fn unmet_convergence_condition(&self) -> Option<String> {
         let Some(leader) = self.leader() else { return Some("there is no leader".to_owned()) };
         if let Some(number) = (0..self.clients.len()).find(|number| self.clients[*number].is_busy()) {
             return Some(format!("client {number} waits for a reply"));
         }
-        if let Some(number) = (1..self.clients.len()).find(|number| self.done_since_heal[*number] < OPERATIONS_AFTER) {
+        if let Some(number) =
+            (1..self.clients.len()).find(|number| self.done_since_heal[*number] < OPERATIONS_AFTER_HEAL)
+        {
             return Some(format!("client {number} completes no operations"));
         }
         if self.permanently_cut {
             return None;
         }
         let members = self.judge.newest_members();
-        if let Some(lost) = self.lost.filter(|lost| members.all().contains(lost)) {
+        if let Some(lost) = self.lost_node.filter(|lost| members.all().contains(lost)) {
             return Some(format!("node {lost}, which is lost, is still a member"));
         }
         if members.is_joint() {
@@ -150,6 +152,6 @@ impl World {
                 return Some(format!("node {id} has the voters {voters:?} instead of {:?}", members.voters));
             }
         }
-        self.missing_of_hosts().or_else(|| self.missing_of_live())
+        self.unmet_host_condition().or_else(|| self.unmet_live_condition())
     }
 }

@@ -38,7 +38,7 @@ pub enum Cut {
 
 /// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum MembershipChange {
     /// Add a spare or removed node as a learner.
     AddLearner,
     /// Make a learner a voter.
@@ -50,25 +50,25 @@ pub enum Change {
     /// Make a voter a learner.
     Demote(Target),
     /// Replace a voter with another node, through a joint configuration.
-    Replace(Target, Leave),
+    Replace(Target, LeaveMode),
     /// Leave a joint configuration.
     Leave,
 }
 
 /// How a joint configuration is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leave {
+pub enum LeaveMode {
     /// The core decides.
     Auto,
     /// The leader leaves it immediately.
     Implicit,
-    /// The operator leaves it with a [`Change::Leave`].
+    /// The operator leaves it with a [`MembershipChange::LeaveMode`].
     Explicit,
 }
 
 /// A point between two steps of a process that belong together, at which it may crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Point {
+pub enum CrashPoint {
     /// The node has just become the leader, and its first messages have been sent.
     Leads,
     /// The turn's messages have been sent, but nothing of the turn has been written.
@@ -85,7 +85,7 @@ pub enum Point {
 
 /// What happens to a machine's database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Harm {
+pub enum DamageKind {
     /// The file is missing.
     Missing,
     /// The file has lost its end.
@@ -101,7 +101,7 @@ pub enum Fault {
     Kill { target: Target, down_for: Micros },
     LosePower { target: Target, down_for: Micros },
     LoseAllPower { down_for: Micros },
-    CrashAt { point: Point, power: bool, down_for: Micros },
+    CrashAt { point: CrashPoint, power: bool, down_for: Micros },
     Pause { target: Target, lasting: Micros },
     Cut { cut: Cut, lasting: Micros },
     BadNetwork { loss_percent: u8, repeat_percent: u8, delay_max: Micros, lasting: Micros },
@@ -110,13 +110,13 @@ pub enum Fault {
     FailDisk { target: Target, down_for: Micros },
     FillDisk { target: Target, lasting: Micros },
     FlipBit { target: Target },
-    ChangeMembers(Change),
+    ChangeMembers(MembershipChange),
     Transfer { to: Target, lost: bool },
     Snapshot { target: Target, compact_behind: u64 },
     MakeDurable { target: Target },
     SwapModule,
     IsolateLeaders { elections: u32, lasting: Micros },
-    DamageData { target: Target, harm: Harm, while_running: bool, snapshots_too: bool },
+    DamageData { target: Target, harm: DamageKind, while_running: bool, snapshots_too: bool },
     DamageSnapshots { target: Target },
     BackUp { target: Target },
     Upgrade { is_hasty: bool },
@@ -127,7 +127,7 @@ pub enum Fault {
 
 /// A fault and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     /// When the fault is injected.
     pub at: Micros,
     /// Whether the fault belongs to the second period. Then its time counts from the beginning of that period.
@@ -136,7 +136,7 @@ pub struct Planned {
     pub fault: Fault,
 }
 
-impl fmt::Display for Planned {
+impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let period = if self.is_second { " into the second period" } else { "" };
         write!(f, "{:>10.6} s{period}  {:?}", self.at as f64 / 1e6, self.fault)
@@ -144,14 +144,14 @@ impl fmt::Display for Planned {
 }
 
 /// Adds faults that are most effective in combination, a few milliseconds apart.
-fn combine(settings: &Settings, plan: &mut Vec<Planned>) {
+fn add_combined_faults(settings: &Settings, plan: &mut Vec<PlannedFault>) {
     let mut rng = Rng::with_seed(settings.seed ^ 0xc0_3b1e);
     let rate = u64::from(settings.rates.combined) * settings.faults_for / 10_000_000;
     let count = if settings.rates.combined == 0 { 0 } else { rng.u64(..=2 * rate.max(1)) };
     for _ in 0..count {
         let at = rng.u64(300_000..settings.faults_for);
         let lasting = rng.u64(400_000..3_000_000);
-        let mut add = |after: Micros, fault| plan.push(Planned { at: at + after, is_second: false, fault });
+        let mut add = |after: Micros, fault| plan.push(PlannedFault { at: at + after, is_second: false, fault });
         let isolated = Fault::Cut { cut: Cut::Isolate(Target::Leader), lasting };
         match rng.u8(..3) {
             0 => {
@@ -163,8 +163,8 @@ fn combine(settings: &Settings, plan: &mut Vec<Planned>) {
                 add(rng.u64(1..50_000), Fault::Pause { target: Target::Leader, lasting: rng.u64(300_000..1_500_000) });
             }
             _ if settings.rates.membership > 0 => {
-                add(0, Fault::ChangeMembers(Change::AddVoter));
-                add(rng.u64(1..20_000), Fault::ChangeMembers(Change::AddVoter));
+                add(0, Fault::ChangeMembers(MembershipChange::AddVoter));
+                add(rng.u64(1..20_000), Fault::ChangeMembers(MembershipChange::AddVoter));
                 add(rng.u64(4_000..60_000), Fault::Cut { cut: Cut::NewMembers, lasting });
             }
             _ => {}
@@ -173,26 +173,26 @@ fn combine(settings: &Settings, plan: &mut Vec<Planned>) {
 }
 
 /// Draws the faults of a world's first period, in the order of their times.
-pub fn draw(settings: &Settings) -> Vec<Planned> {
-    let mut drawing = Drawing { settings, plan: Vec::new() };
+pub fn draw(settings: &Settings) -> Vec<PlannedFault> {
+    let mut drawing = PlanBuilder { settings, plan: Vec::new() };
     drawing.process_faults();
     drawing.network_faults();
     drawing.disk_faults();
     drawing.operations();
     drawing.leader_crashes();
     let mut plan = drawing.plan;
-    combine(settings, &mut plan);
+    add_combined_faults(settings, &mut plan);
     plan.sort_by_key(|planned| planned.at);
     plan
 }
 
 /// The plan while it is drawn.
-struct Drawing<'a> {
+struct PlanBuilder<'a> {
     settings: &'a Settings,
-    plan: Vec<Planned>,
+    plan: Vec<PlannedFault>,
 }
 
-impl Drawing<'_> {
+impl PlanBuilder<'_> {
     /// Adds faults of one kind, `rate` of them per ten seconds on average. Each kind has its own random stream, which
     /// `salt` chooses, so that a change to one kind does not affect the others.
     fn add(&mut self, salt: u64, rate: u32, make: impl Fn(&mut Rng) -> Fault) {
@@ -201,12 +201,12 @@ impl Drawing<'_> {
         let count = if rate == 0 { 0 } else { rng.u64(..=2 * mean.max(1)) };
         for _ in 0..count {
             let at = rng.u64(200_000..self.settings.faults_for);
-            self.plan.push(Planned { at, is_second: false, fault: make(&mut rng) });
+            self.plan.push(PlannedFault { at, is_second: false, fault: make(&mut rng) });
         }
     }
 
     /// Returns a function that draws the node that a fault affects.
-    fn targets(&self) -> impl Fn(&mut Rng) -> Target + Copy + use<> {
+    fn target_drawer(&self) -> impl Fn(&mut Rng) -> Target + Copy + use<> {
         let ids = self.settings.voters + self.settings.spares;
         move |rng| match rng.u8(..5) {
             0 | 1 => Target::Leader,
@@ -217,26 +217,26 @@ impl Drawing<'_> {
 
     fn process_faults(&mut self) {
         let rates = &self.settings.rates;
-        let target = self.targets();
+        let target = self.target_drawer();
         self.add(1, rates.crashes, |rng| match rng.u8(..10) {
-            0..3 => Fault::Kill { target: target(rng), down_for: down(rng) },
-            3..6 => Fault::LosePower { target: target(rng), down_for: down(rng) },
+            0..3 => Fault::Kill { target: target(rng), down_for: downtime(rng) },
+            3..6 => Fault::LosePower { target: target(rng), down_for: downtime(rng) },
             6..9 => {
-                use Point::{Applied, Restored, Sent, Synced, Written};
+                use CrashPoint::{Applied, Restored, Sent, Synced, Written};
                 let point = [Sent, Written, Synced, Applied, Restored, Restored][rng.usize(..6)];
-                Fault::CrashAt { point, power: rng.u8(..4) > 0, down_for: down(rng) }
+                Fault::CrashAt { point, power: rng.u8(..4) > 0, down_for: downtime(rng) }
             }
-            _ => Fault::LoseAllPower { down_for: short(rng) },
+            _ => Fault::LoseAllPower { down_for: short_duration(rng) },
         });
         self.add(2, rates.pauses, |rng| Fault::Pause {
             target: target(rng),
-            lasting: if rng.bool() { short(rng) } else { long(rng) },
+            lasting: if rng.bool() { short_duration(rng) } else { long_duration(rng) },
         });
     }
 
     fn network_faults(&mut self) {
         let rates = &self.settings.rates;
-        let target = self.targets();
+        let target = self.target_drawer();
         let ids = self.settings.voters + self.settings.spares;
         self.add(3, rates.partitions, |rng| {
             let cut = match rng.u8(..8) {
@@ -246,23 +246,23 @@ impl Drawing<'_> {
                 5 => Cut::Bridge(target(rng)),
                 _ => Cut::Link(target(rng), rng.u64(1..=ids)),
             };
-            Fault::Cut { cut, lasting: long(rng) }
+            Fault::Cut { cut, lasting: long_duration(rng) }
         });
         self.add(4, rates.bad_network, |rng| Fault::BadNetwork {
             loss_percent: [0, 2, 10, 30, 50][rng.usize(..5)],
             repeat_percent: [0, 5, 30][rng.usize(..3)],
             delay_max: [2_000, 20_000, 200_000, 900_000][rng.usize(..4)],
-            lasting: long(rng),
+            lasting: long_duration(rng),
         });
     }
 
     fn disk_faults(&mut self) {
         let rates = &self.settings.rates;
-        let target = self.targets();
+        let target = self.target_drawer();
         self.add(5, rates.slowness, |rng| {
             let target = target(rng);
             let delay_max = [10_000, 100_000, 1_000_000][rng.usize(..3)];
-            let lasting = long(rng);
+            let lasting = long_duration(rng);
             if rng.bool() {
                 Fault::SlowDisk { target, delay_max, lasting }
             } else {
@@ -271,9 +271,9 @@ impl Drawing<'_> {
         });
         self.add(6, rates.disk_errors, |rng| {
             if rng.bool() {
-                Fault::FailDisk { target: target(rng), down_for: down(rng) }
+                Fault::FailDisk { target: target(rng), down_for: downtime(rng) }
             } else {
-                Fault::FillDisk { target: target(rng), lasting: long(rng) }
+                Fault::FillDisk { target: target(rng), lasting: long_duration(rng) }
             }
         });
         self.add(7, rates.flips, |rng| Fault::FlipBit { target: target(rng) });
@@ -281,17 +281,17 @@ impl Drawing<'_> {
 
     fn operations(&mut self) {
         let rates = &self.settings.rates;
-        let target = self.targets();
+        let target = self.target_drawer();
         self.add(8, rates.membership, |rng| {
-            let leave = [Leave::Auto, Leave::Auto, Leave::Implicit, Leave::Explicit][rng.usize(..4)];
+            let leave = [LeaveMode::Auto, LeaveMode::Auto, LeaveMode::Implicit, LeaveMode::Explicit][rng.usize(..4)];
             Fault::ChangeMembers(match rng.u8(..12) {
-                0..=2 => Change::AddLearner,
-                3 | 4 => Change::Promote,
-                5 | 6 => Change::AddVoter,
-                7 => Change::Remove(target(rng)),
-                8 => Change::Demote(target(rng)),
-                9 | 10 => Change::Replace(target(rng), leave),
-                _ => Change::Leave,
+                0..=2 => MembershipChange::AddLearner,
+                3 | 4 => MembershipChange::Promote,
+                5 | 6 => MembershipChange::AddVoter,
+                7 => MembershipChange::Remove(target(rng)),
+                8 => MembershipChange::Demote(target(rng)),
+                9 | 10 => MembershipChange::Replace(target(rng), leave),
+                _ => MembershipChange::Leave,
             })
         });
         self.add(9, rates.transfers, |rng| Fault::Transfer { to: target(rng), lost: rng.u8(..3) == 0 });
@@ -304,7 +304,7 @@ impl Drawing<'_> {
 
     fn leader_crashes(&mut self) {
         self.add(12, self.settings.rates.churn, |rng| Fault::CrashAt {
-            point: Point::Leads,
+            point: CrashPoint::Leads,
             power: rng.bool(),
             down_for: rng.u64(1_000..900_000),
         });
@@ -312,16 +312,16 @@ impl Drawing<'_> {
 }
 
 /// Draws the duration of a short fault.
-fn short(rng: &mut Rng) -> Micros {
+fn short_duration(rng: &mut Rng) -> Micros {
     rng.u64(50_000..1_500_000)
 }
 
 /// Draws the duration of a long fault.
-fn long(rng: &mut Rng) -> Micros {
+fn long_duration(rng: &mut Rng) -> Micros {
     rng.u64(300_000..4_000_000)
 }
 
 /// Draws how long a process stays down.
-fn down(rng: &mut Rng) -> Micros {
-    if rng.bool() { rng.u64(1_000..200_000) } else { long(rng) }
+fn downtime(rng: &mut Rng) -> Micros {
+    if rng.bool() { rng.u64(1_000..200_000) } else { long_duration(rng) }
 }

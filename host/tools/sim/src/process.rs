@@ -12,10 +12,10 @@ use std::{
 use bytes::Bytes;
 use telegraft_machine::engine_name;
 use telegraft_node::{
-    AppliedEntry, Backlog, Beginning, Input, Node, NodeConfig, ReadOutcome, Responder, UnusableLog, WriteOutcome,
+    AppliedEntry, Backlog, Input, Node, NodeConfig, ReadOutcome, Responder, StartContext, UnusableLog, WriteOutcome,
     prepare_log,
 };
-use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
+use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitReason, chain};
 use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::{Config, Entry, Index, Message, NodeId, Raft, ReadOnly, Snapshot, Storage, invariants};
 
@@ -46,14 +46,14 @@ pub enum Response {
 }
 
 /// The responses of one node that the world has not fetched yet.
-pub type Answers = Rc<RefCell<Vec<(Ticket, Response)>>>;
+pub type ResponseQueue = Rc<RefCell<Vec<(Ticket, Response)>>>;
 
 /// Receives a response, and stores it where the world fetches it.
 pub struct Waiter {
     /// The request. `None` for an operator's request, whose response is ignored.
     pub ticket: Option<Ticket>,
     /// The list to which the response is added.
-    pub answers: Answers,
+    pub answers: ResponseQueue,
 }
 
 impl Waiter {
@@ -90,7 +90,7 @@ pub enum MachineJob {
 
 /// The work that a turn requested.
 #[derive(Default)]
-pub struct Asked {
+pub struct TurnOutput {
     /// Messages to peers.
     pub messages: Vec<Message>,
     /// Writes for the log stage.
@@ -99,7 +99,7 @@ pub struct Asked {
     pub jobs: Vec<MachineJob>,
 }
 
-impl Ports for Asked {
+impl Ports for TurnOutput {
     fn send(&mut self, message: Message) {
         self.messages.push(message);
     }
@@ -115,7 +115,7 @@ impl Ports for Asked {
 }
 
 /// A snapshot that a process fetches. It fetches one at a time.
-pub(crate) struct Fetch {
+pub(crate) struct SnapshotFetch {
     /// The node that sends the files.
     pub from: NodeId,
     pub info: SnapshotInfo,
@@ -124,17 +124,17 @@ pub(crate) struct Fetch {
     /// Where its files are collected.
     pub partials: Vec<PathBuf>,
     /// Number of files that are complete and checked.
-    pub checked: usize,
+    pub checked_files: usize,
     /// Number of streams that have broken so far.
     pub attempts: u32,
     /// Whether the current stream has brought a chunk.
     pub is_connected: bool,
     /// When the complete snapshot was passed on.
-    pub passed_at: Option<Micros>,
+    pub handed_over_at: Option<Micros>,
 }
 
 /// The running process of a node.
-pub struct Running {
+pub struct RunningProcess {
     /// The node loop.
     pub node: Node<LogDisk, Waiter>,
     /// The machine.
@@ -146,7 +146,7 @@ pub struct Running {
     /// Writes waiting for the log stage.
     pub writes: VecDeque<LogWrite>,
     /// Number of writes that the log stage is working on.
-    pub writing: usize,
+    pub writes_in_progress: usize,
     /// Jobs waiting for the machine stage.
     pub jobs: VecDeque<MachineJob>,
     /// Whether the machine stage is working.
@@ -154,13 +154,13 @@ pub struct Running {
     /// Number of ticks since the machine has last applied entries.
     pub idle_ticks: u32,
     /// The state of the core when the checkers last saw it.
-    pub seen: invariants::Observation,
+    pub last_observation: invariants::Observation,
     /// The index of the configuration that was in effect then.
-    pub conf_seen: Index,
+    pub last_observed_conf_index: Index,
     /// Entries that the machine cannot apply yet, and the state that takes their place.
     pub backlog: Backlog,
     /// The snapshot that is being fetched.
-    pub(crate) fetch: Option<Fetch>,
+    pub(crate) fetch: Option<SnapshotFetch>,
     /// Whether the machine's data was found to be damaged. It is not used again; the node keeps voting and storing the
     /// log.
     pub is_quarantined: bool,
@@ -179,9 +179,9 @@ pub struct Process {
     /// The machine's disk.
     pub machine_disk: Box<dyn MachineDisk>,
     /// The process, if one is running.
-    pub running: Option<Running>,
+    pub running: Option<RunningProcess>,
     /// Responses of the process that the world has not fetched yet.
-    pub answers: Answers,
+    pub answers: ResponseQueue,
     /// The time until which the process is paused: no event of it is processed before.
     pub paused_until: Micros,
     /// Maximum duration of a sync.
@@ -195,19 +195,19 @@ pub struct Process {
     /// The time until which the disk is full.
     pub full_until: Micros,
     /// Whether a bit on the disk was flipped.
-    pub flipped: bool,
+    pub has_flipped_bit: bool,
     /// Whether the disk was found to be damaged. If so, the node does not start again.
     pub damaged: bool,
     /// The time until which the node is kept down.
     pub down_until: Micros,
     /// The newest index that the machine reported as durable.
-    pub machine_durable: Index,
+    pub machine_durable_index: Index,
     /// Whether the world has damaged the machine's data, so that a start may rebuild it. On other nodes, lost data is a
     /// violation.
     pub may_rebuild: bool,
     /// The engine of the node's version.
     pub engine: String,
-    /// Ticks since the host of each other node was last heard from; see [`Process::hear`].
+    /// Ticks since the host of each other node was last heard from; see [`Process::record_peer_liveness`].
     silences: BTreeMap<NodeId, u32>,
 }
 
@@ -240,17 +240,17 @@ impl Process {
             disk,
             machine_disk,
             running: None,
-            answers: Answers::default(),
+            answers: ResponseQueue::default(),
             paused_until: 0,
             disk_delay_max: DISK_DELAY,
             sync_delay: 0,
             machine_delay_max: MACHINE_DELAY,
             slow_until: 0,
             full_until: 0,
-            flipped: false,
+            has_flipped_bit: false,
             damaged: false,
             down_until: 0,
-            machine_durable: 0,
+            machine_durable_index: 0,
             may_rebuild: false,
             engine: engine_name().to_owned(),
             silences: BTreeMap::new(),
@@ -259,7 +259,7 @@ impl Process {
 
     /// Counts a tick in which the host of `peer` was `heard` or not. Hosts exchange signs of life, whatever their nodes
     /// do. The node is informed once if there was none for an election timeout.
-    pub fn hear(&mut self, peer: NodeId, heard: bool) {
+    pub fn record_peer_liveness(&mut self, peer: NodeId, heard: bool) {
         let silence = self.silences.entry(peer).or_default();
         *silence = if heard { 0 } else { silence.saturating_add(1) };
         if *silence == ELECTION_TICKS {
@@ -281,12 +281,12 @@ impl Process {
         let applied = machine.applied_index();
         let restored_from = machine.restored_from();
         // The disk was created with the first voters.
-        let context = Beginning { first_voters: &[], applied, restored_from, promised: None };
+        let context = StartContext { first_voters: &[], applied, restored_from, promises: None };
         for write in prepare_log(&self.disk, context)? {
             self.disk.write(&[write]).and_then(|()| self.disk.sync())?;
         }
         // A machine without data does not get the entries that the log no longer has.
-        let awaits_data = machine.waits_for() == Some(WaitsFor::Data);
+        let awaits_data = machine.waits_for() == Some(WaitReason::Data);
         let applied = if awaits_data { self.disk.first_index() - 1 } else { applied };
         self.incarnation += 1;
         let node_settings = settings.node(self.id);
@@ -319,20 +319,20 @@ impl Process {
         let seen = invariants::observe(&raft);
         let mut node = Node::new(raft, self.disk.conf_index(), config);
         if settings.has_lone_writes() {
-            node.take_writes_as_lone_after(Duration::from_micros(TICK));
+            node.set_lone_write_pause(Duration::from_micros(TICK));
         }
-        self.running = Some(Running {
+        self.running = Some(RunningProcess {
             node,
             machine,
             inbox: Vec::new(),
             turn_due: false,
             writes: VecDeque::new(),
-            writing: 0,
+            writes_in_progress: 0,
             jobs: VecDeque::new(),
             machine_busy: false,
             idle_ticks: 0,
-            seen,
-            conf_seen: self.disk.conf_index(),
+            last_observation: seen,
+            last_observed_conf_index: self.disk.conf_index(),
             backlog: Backlog::default(),
             fetch: None,
             is_quarantined: false,
@@ -351,7 +351,7 @@ impl Process {
     /// Drops the callers that wait, as a host does when its machine halts. They never learn their outcomes, because
     /// their responses go to the old list, which the world no longer reads.
     pub fn abandon_callers(&mut self) {
-        self.answers = Answers::default();
+        self.answers = ResponseQueue::default();
     }
 
     /// Ends all faults of this node.
@@ -389,14 +389,14 @@ const COMMIT_INTERVAL: u64 = 4;
 /// Number of ticks without entries after which a machine commits its transaction.
 const COMMIT_TICKS: u32 = 25;
 
-impl Running {
+impl RunningProcess {
     /// Whether the machine must not be read, and proposes nothing.
     pub fn is_halted(&self) -> bool {
         self.is_quarantined || self.backlog.is_replacing() || self.machine.waits_for().is_some()
     }
 
     /// Lets the machine make a snapshot for another node, unless it is about to.
-    pub fn want_snapshot(&mut self) {
+    pub fn request_snapshot(&mut self) {
         if !self.jobs.iter().any(|job| matches!(job, MachineJob::Snapshot { .. })) {
             self.jobs.push_back(MachineJob::Snapshot { compact_behind: u64::MAX });
         }
@@ -406,9 +406,9 @@ impl Running {
     ///
     /// # Errors
     /// Returns the reason if the node cannot continue, or if a peer contradicts it.
-    pub fn turn(&mut self, now: Duration) -> Result<Asked, String> {
+    pub fn turn(&mut self, now: Duration) -> Result<TurnOutput, String> {
         self.turn_due = false;
-        let mut output = Asked::default();
+        let mut output = TurnOutput::default();
         let inbox = std::mem::take(&mut self.inbox);
         self.node.turn(now, inbox, &mut output).map_err(|fault| chain(&fault))?;
         // No host in these worlds loses its data and keeps its id, so no peer may ever contradict another.

@@ -8,11 +8,11 @@ use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_raft::NodeId;
 
 use crate::{
-    counts::Counted,
+    counts::RareEvent,
     fetches::snapshots_of,
-    judge::{Violation, own_fault, violation},
+    judge::{Violation, unexpected_fault, violation},
     machine::parcel::file_fault,
-    plan::Harm,
+    plan::DamageKind,
     world::{Event, World},
 };
 
@@ -22,7 +22,7 @@ const ROOT_PAGES: usize = 8;
 
 /// Damages a database that is not open, where it is read at once: a flipped bit is in one of the first `pages` root
 /// pages. The write-ahead log is lost too, because its pages could hide the damage.
-fn damage(folder: &Path, harm: Harm, pages: usize, rng: &mut Rng) -> io::Result<()> {
+fn damage_database(folder: &Path, harm: DamageKind, pages: usize, rng: &mut Rng) -> io::Result<()> {
     let path = folder.join("machine.db");
     // It may be missing or short from earlier damage.
     let mut bytes = fs::read(&path).unwrap_or_default();
@@ -34,8 +34,8 @@ fn damage(folder: &Path, harm: Harm, pages: usize, rng: &mut Rng) -> io::Result<
             .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
     }
     match harm {
-        Harm::Truncated if has_all_root_pages => bytes.truncate(rng.usize(page_bytes..bytes.len() - page_bytes)),
-        Harm::Flipped if has_all_root_pages => {
+        DamageKind::Truncated if has_all_root_pages => bytes.truncate(rng.usize(page_bytes..bytes.len() - page_bytes)),
+        DamageKind::Flipped if has_all_root_pages => {
             bytes[rng.usize(page_bytes..page_bytes * (pages + 1))] ^= 1 << rng.u8(..8)
         }
         _ => return Ok(()),
@@ -50,7 +50,7 @@ impl World {
     pub(crate) fn damage_data(
         &mut self,
         node: NodeId,
-        harm: Harm,
+        harm: DamageKind,
         while_running: bool,
         snapshots_too: bool,
     ) -> Result<(), Violation> {
@@ -68,24 +68,24 @@ impl World {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(folder) = process.machine_disk.folder() else { return Ok(()) };
         process.may_rebuild = true;
-        process.machine_durable = 0;
+        process.machine_durable_index = 0;
         // A host closes the files of an idle machine, and opens them for the next entry.
         let closed = process.running.as_mut().map_or(Ok(()), |running| running.machine.close());
         let pages = if process.running.is_some() { 1 } else { ROOT_PAGES };
-        let damaged = closed.and_then(|()| damage(folder, harm, pages, &mut self.rng).map_err(file_fault));
-        damaged.map_err(|fault| own_fault(node, &fault))?;
+        let damaged = closed.and_then(|()| damage_database(folder, harm, pages, &mut self.rng).map_err(file_fault));
+        damaged.map_err(|fault| unexpected_fault(node, &fault))?;
         let Some(running) = &mut process.running else { return Ok(()) };
         // An empty batch makes the machine open its files again.
         match running.machine.apply(&[]) {
             Err(fault) if fault.kind == FaultKind::Damaged => running.is_quarantined = true,
-            Err(fault) => return Err(own_fault(node, &fault)),
+            Err(fault) => return Err(unexpected_fault(node, &fault)),
             Ok(_) => return violation('S', format!("node {node} continues with a damaged database ({harm:?})")),
         }
         process.abandon_callers();
         let incarnation = process.incarnation;
         let delay = self.rng.u64(10_000..1_500_000);
-        self.note(node, Counted::Quarantine);
-        self.after(delay, Event::Repair(node, incarnation));
+        self.record_rare_event(node, RareEvent::Quarantine);
+        self.schedule_after(delay, Event::Repair(node, incarnation));
         Ok(())
     }
 
@@ -103,13 +103,13 @@ impl World {
             }
             Ok(())
         };
-        flip().map_err(|fault| own_fault(node, &fault))
+        flip().map_err(|fault| unexpected_fault(node, &fault))
     }
 
     /// Stops a quarantined replica, and sets its database aside. It is rebuilt when it starts again.
     pub(crate) fn repair(&mut self, node: NodeId) -> Result<(), Violation> {
         self.take_down(node, 1_000, false);
         let folder = self.processes.get(&node).and_then(snapshots_of);
-        folder.map_or(Ok(()), |folder| folder.set_database_aside()).map_err(|fault| own_fault(node, &fault))
+        folder.map_or(Ok(()), |folder| folder.set_database_aside()).map_err(|fault| unexpected_fault(node, &fault))
     }
 }

@@ -11,17 +11,17 @@ use telegraft_proto::internal::Caller;
 use telegraft_raft::NodeId;
 
 use crate::{
-    clients::{Consistency, Reading, Reply, Request, Step, get_call},
+    clients::{ClientAction, Consistency, ModuleRead, Reply, Request, get_call},
     external::{ExternalClients, NODE_ITSELF},
     judge::{Violation, violation},
-    process::{Response, Running, Ticket, data_hash},
+    process::{Response, RunningProcess, Ticket, data_hash},
     settings::MachineKind,
-    world::{Event, OPERATIONS_AFTER, World},
+    world::{Event, OPERATIONS_AFTER_HEAL, World},
 };
 
 impl World {
     /// Delivers the responses of a node's process.
-    pub(crate) fn answer(&mut self, node: NodeId) -> Result<(), Violation> {
+    pub(crate) fn send_responses(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(process) = self.processes.get(&node) else { return Ok(()) };
         let responses: Vec<(Ticket, Response)> = process.answers.borrow_mut().drain(..).collect();
         for (ticket, response) in responses {
@@ -37,7 +37,7 @@ impl World {
                     | WriteOutcome::TransferFirst,
                 ) => Reply::NotApplied,
                 Response::Write(WriteOutcome::Unknown) => Reply::Unknown,
-                Response::Read(ReadOutcome::At { index }) => match self.read_now(node, ticket, index)? {
+                Response::Read(ReadOutcome::At { index }) => match self.run_confirmed_read(node, ticket, index)? {
                     Some(reply) => reply,
                     None => continue,
                 },
@@ -48,16 +48,22 @@ impl World {
         Ok(())
     }
 
-    /// Runs a linearizable read that the node has confirmed for the index `at_least`. Returns `None` if the client has
+    /// Runs a linearizable read that the node has confirmed for the index `with_term_at_least`. Returns `None` if the client has
     /// given up this attempt, or if the machine cannot be read.
-    pub(crate) fn read_now(&mut self, node: NodeId, ticket: Ticket, at_least: u64) -> Result<Option<Reply>, Violation> {
+    pub(crate) fn run_confirmed_read(
+        &mut self,
+        node: NodeId,
+        ticket: Ticket,
+        at_least: u64,
+    ) -> Result<Option<Reply>, Violation> {
         let reply = match &self.external {
-            Some(external) => match external.asked(ticket) {
-                Some(Reading { method, payload, caller }) => self.query(node, &method, &payload, caller.as_ref())?,
+            Some(external) => match external.read_for(ticket) {
+                Some(ModuleRead { method, payload, caller }) => self.query(node, &method, &payload, caller.as_ref())?,
                 None => return Ok(None),
             },
             None => {
-                let Some(Some(key)) = self.clients.get(ticket.client).map(|client| client.reads(ticket.attempt)) else {
+                let Some(Some(key)) = self.clients.get(ticket.client).map(|client| client.key_read_by(ticket.attempt))
+                else {
                     return Ok(None);
                 };
                 let (method, payload) = get_call(key);
@@ -92,15 +98,15 @@ impl World {
         if client == NODE_ITSELF {
             return self.notify_reply(client, attempt, reply);
         }
-        for _ in 0..self.external.as_mut().map_or(1, ExternalClients::copies_of_a_reply) {
+        for _ in 0..self.external.as_mut().map_or(1, ExternalClients::draw_reply_copies) {
             if let Some(delay) = self.network.send_client() {
-                self.after(delay, Event::ToClient(client, attempt, Box::new(reply.clone())));
+                self.schedule_after(delay, Event::ToClient(client, attempt, Box::new(reply.clone())));
             }
         }
     }
 
     /// Handles a client's request that arrives at a node.
-    pub(crate) fn request(
+    pub(crate) fn handle_request(
         &mut self,
         node: NodeId,
         client: usize,
@@ -108,7 +114,7 @@ impl World {
         request: Request,
     ) -> Result<(), Violation> {
         let Some(process) = self.processes.get(&node) else { return Ok(()) };
-        if process.running.as_ref().is_none_or(Running::is_halted) {
+        if process.running.as_ref().is_none_or(RunningProcess::is_halted) {
             // The connection is refused if the node is down, and the call if its machine is halted.
             self.send_reply(client, attempt, Reply::Elsewhere(0));
             return Ok(());
@@ -120,22 +126,22 @@ impl World {
                 let data = Bytes::from(command.encode_to_vec());
                 let ticket = Ticket { data: data_hash(&data), ..ticket };
                 let responder = self.processes[&node].waiter(Some(ticket));
-                self.input(node, Input::Write(Write { data, responder }));
+                self.send_input(node, Input::Write(Write { data, responder }));
             }
             Request::Read(Consistency::Linearizable, _) => {
                 let responder = process.waiter(Some(ticket));
-                self.input(node, Input::Read(responder));
+                self.send_input(node, Input::Read(responder));
             }
             Request::Read(consistency, key) if process.paused_until <= self.now => {
                 let (method, payload) = get_call(key);
-                self.read_here(node, ticket, consistency, method, &payload, None)?;
+                self.read_locally(node, ticket, consistency, method, &payload, None)?;
             }
             Request::Query(Consistency::Linearizable, _) => {
                 let responder = process.waiter(Some(ticket));
-                self.input(node, Input::Read(responder));
+                self.send_input(node, Input::Read(responder));
             }
             Request::Query(consistency, call) if process.paused_until <= self.now => {
-                self.read_here(node, ticket, consistency, &call.method, &call.payload, call.caller.as_ref())?;
+                self.read_locally(node, ticket, consistency, &call.method, &call.payload, call.caller.as_ref())?;
             }
             // A paused process does not answer.
             Request::Read(..) | Request::Query(..) => {}
@@ -145,7 +151,7 @@ impl World {
 
     /// Answers a read that is not linearizable from this node's current state. If that is older than `consistency`
     /// demands, the client is told to ask elsewhere.
-    fn read_here(
+    fn read_locally(
         &mut self,
         node: NodeId,
         ticket: Ticket,
@@ -162,24 +168,26 @@ impl World {
     }
 
     /// Handles the timer that a client has set during `attempt`. It is ignored if the client has moved on since.
-    pub(crate) fn client_wakes(&mut self, number: usize, attempt: u64) {
+    pub(crate) fn wake_client(&mut self, number: usize, attempt: u64) {
         self.start_subscribers();
-        let nodes = self.client_sees();
-        let is_module_ready =
-            self.settings.machine == MachineKind::Plain || (self.seen.operated > 0 && !self.bootstrapping());
-        let should_rest = !is_module_ready || (self.healed && self.done_since_heal[number] >= OPERATIONS_AFTER);
+        let nodes = self.nodes_known_to_clients();
+        let is_module_ready = self.settings.machine == MachineKind::Plain
+            || (self.observations.operator_steps_done > 0 && !self.is_bootstrapping());
+        let should_rest = !is_module_ready || (self.healed && self.done_since_heal[number] >= OPERATIONS_AFTER_HEAL);
         let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
-        let step = client.wake(self.now, &nodes, should_rest, &mut self.seen);
+        let step = client.wake(self.now, &nodes, should_rest, &mut self.observations);
         match step {
             // Until a module is active, there is nothing to request.
-            Step::Done if number > 0 && !is_module_ready => self.client_steps(number, Step::Pause(50_000)),
-            step => self.client_steps(number, step),
+            ClientAction::Done if number > 0 && !is_module_ready => {
+                self.perform_client_action(number, ClientAction::Pause(50_000))
+            }
+            step => self.perform_client_action(number, step),
         }
     }
 
     /// Whether the operator is still installing the first module.
-    pub(crate) fn bootstrapping(&self) -> bool {
-        self.seen.operated < self.bootstrap_steps()
+    pub(crate) fn is_bootstrapping(&self) -> bool {
+        self.observations.operator_steps_done < self.bootstrap_steps()
     }
 
     /// Number of the operator's steps that install the first module: one for each chunk, and the activation.
@@ -188,42 +196,42 @@ impl World {
     }
 
     /// Handles a reply that arrives at a client. A reply to an earlier attempt is ignored.
-    pub(crate) fn reply(&mut self, number: usize, attempt: u64, reply: Reply) {
+    pub(crate) fn deliver_reply(&mut self, number: usize, attempt: u64, reply: Reply) {
         if self.external.is_some() {
             return self.notify_reply(number, attempt, reply);
         }
-        let nodes = self.client_sees();
-        let served_before = self.seen.served;
+        let nodes = self.nodes_known_to_clients();
+        let served_before = self.observations.served;
         let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
-        self.trace.event(&[11, self.now, number as u64, attempt, reply.number()]);
+        self.trace.event(&[11, self.now, number as u64, attempt, reply.digest_number()]);
         self.trace.line(self.now, || format!("client {number} receives {reply:?}"));
-        if let Some(step) = client.reply(self.now, &nodes, reply, &mut self.seen) {
+        if let Some(step) = client.handle_reply(self.now, &nodes, reply, &mut self.observations) {
             if self.healed {
-                self.done_since_heal[number] += self.seen.served - served_before;
+                self.done_since_heal[number] += self.observations.served - served_before;
             }
-            self.client_steps(number, step);
+            self.perform_client_action(number, step);
         }
     }
 
     /// Carries out a client's next action: sends its request, and sets its timer.
-    pub(crate) fn client_steps(&mut self, number: usize, step: Step) {
+    pub(crate) fn perform_client_action(&mut self, number: usize, step: ClientAction) {
         let attempt = self.clients[number].attempt;
         match step {
-            Step::Send(node, request, timeout) => {
+            ClientAction::Send(node, request, timeout) => {
                 self.trace.event(&[12, self.now, number as u64, attempt, node]);
                 self.trace.line(self.now, || format!("client {number} asks n{node}: {}", describe_request(&request)));
                 if let Some(delay) = self.network.send_client() {
-                    self.after(delay, Event::ToNode(node, number, attempt, Box::new(request)));
+                    self.schedule_after(delay, Event::ToNode(node, number, attempt, Box::new(request)));
                 }
-                self.after(timeout, Event::ClientWakes(number, attempt));
+                self.schedule_after(timeout, Event::ClientWakes(number, attempt));
             }
-            Step::Pause(pause) => self.after(pause, Event::ClientWakes(number, attempt)),
-            Step::Done => {}
+            ClientAction::Pause(pause) => self.schedule_after(pause, Event::ClientWakes(number, attempt)),
+            ClientAction::Done => {}
         }
     }
 
     /// The nodes that clients know: the current members, and the first voters even if they have been removed.
-    pub(crate) fn client_sees(&self) -> Vec<NodeId> {
+    pub(crate) fn nodes_known_to_clients(&self) -> Vec<NodeId> {
         let mut nodes: BTreeSet<NodeId> = self.judge.newest_members().all();
         nodes.extend(1..=self.settings.voters);
         nodes.into_iter().collect()

@@ -3,8 +3,8 @@
 use crate::{
     guests::{disk, modules},
     judge::Violation,
-    panics::caught,
-    plan::{self, Planned},
+    panics::catch_panic,
+    plan::{self, PlannedFault},
     second,
     settings::{MachineKind, Settings},
     trace::Digest,
@@ -28,7 +28,7 @@ pub struct Run {
 
 impl Run {
     /// The run of a seed with all of its faults and without a trace.
-    pub fn of(seed: u64, machine: MachineKind) -> Self {
+    pub fn new(seed: u64, machine: MachineKind) -> Self {
         Run { seed, machine, voters: 0, keep: None, trace: false }
     }
 
@@ -38,7 +38,7 @@ impl Run {
     }
 
     /// The faults of the plan. Those that are left out are `None`.
-    pub fn plan(&self) -> Vec<Option<Planned>> {
+    pub fn plan(&self) -> Vec<Option<PlannedFault>> {
         let kept = |number: &usize| self.keep.as_ref().is_none_or(|keep| keep.contains(number));
         let settings = self.settings();
         let all = plan::draw(&settings).into_iter().chain(second::draw(&settings)).enumerate();
@@ -96,7 +96,7 @@ impl Run {
     /// Those of [`Run::world`].
     pub fn report(&self) -> anyhow::Result<Report> {
         let mut world = self.world()?;
-        let result = caught(|| world.run());
+        let result = catch_panic(|| world.run());
         let tally = world.tally();
         let mut trace = world.trace;
         let violation = match result {

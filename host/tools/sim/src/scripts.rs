@@ -30,7 +30,7 @@ pub(crate) const FAILING_ATTEMPTS: u32 = 2;
 
 /// Draws a write. One in ten fails after its other steps, which must leave nothing then.
 pub(crate) fn draw(rng: &mut Rng) -> Call {
-    let mut actions: Vec<Action> = (0..rng.u8(1..=4)).map(|_| action(rng)).collect();
+    let mut actions: Vec<Action> = (0..rng.u8(1..=4)).map(|_| draw_action(rng)).collect();
     if rng.u8(..10) == 0 {
         actions.push(Action::Fail("as asked".to_owned()));
     }
@@ -41,7 +41,7 @@ fn script(actions: Vec<Action>) -> Script {
     Script { steps: actions.into_iter().map(|action| Step { action: Some(action), repeats: 0 }).collect() }
 }
 
-fn action(rng: &mut Rng) -> Action {
+fn draw_action(rng: &mut Rng) -> Action {
     let link =
         Link { key: USERS[rng.usize(..USERS.len())].to_owned(), other: ROOMS[rng.usize(..ROOMS.len())].to_owned() };
     let name = format!("alarm-{}", rng.u8(..ALARM_NAMES));
@@ -54,7 +54,7 @@ fn action(rng: &mut Rng) -> Action {
         7 => Action::Unfollow(link),
         8 => Action::CancelAlarm(name),
         _ => {
-            let mut then: Vec<Action> = (0..rng.u8(..2)).map(|_| action(rng)).collect();
+            let mut then: Vec<Action> = (0..rng.u8(..2)).map(|_| draw_action(rng)).collect();
             if rng.u8(..6) == 0 {
                 // The module has recorded this attempt when it runs the step.
                 let newest = "SELECT 1 FROM fired WHERE entry = (SELECT max(entry) FROM fired)";

@@ -9,21 +9,25 @@ use telegraft_raft::NodeId;
 
 use crate::{
     clients::{activate, upload},
-    counts::Counted,
+    counts::RareEvent,
     judge::Violation,
-    plan::{self, Change, Cut, Fault, Harm, Leave, Planned, Target},
+    plan::{self, Cut, DamageKind, Fault, LeaveMode, MembershipChange, PlannedFault, Target},
     scripts,
     settings::{Focus, Micros, Rates, Second, Settings},
     world::{Event, World},
 };
 
 /// Draws the faults of the second period, in the order of their times, which count from its beginning.
-pub fn draw(settings: &Settings) -> Vec<Planned> {
+pub fn draw(settings: &Settings) -> Vec<PlannedFault> {
     let Some(Second { focus, lasting }) = settings.second else { return Vec::new() };
     let seed = settings.seed ^ 0x05ec_04d0_0000;
     // The period has ordinary faults, at rates of its own, and on top of them the sequences of its subject.
-    let mut drawing =
-        Drawing { rng: Rng::with_seed(seed), ids: settings.ids().count() as u64, lasting, plan: Vec::new() };
+    let mut drawing = SecondPlanBuilder {
+        rng: Rng::with_seed(seed),
+        node_count: settings.ids().count() as u64,
+        lasting,
+        plan: Vec::new(),
+    };
     let mut rate = |rate_max: u32| if drawing.rng.bool() { 0 } else { drawing.rng.u32(1..=rate_max) };
     let crashes = rate(6);
     let pauses = rate(3);
@@ -52,7 +56,7 @@ pub fn draw(settings: &Settings) -> Vec<Planned> {
         drawing.add(at, Fault::Upgrade { is_hasty });
     }
     if matches!(focus, Focus::Repair | Focus::Upgrade) && drawing.rng.bool() {
-        let at = drawing.time();
+        let at = drawing.draw_time();
         let to_kept_state = drawing.rng.bool();
         let after = drawing.rng.u64(1..1_500_000);
         drawing.add(at, Fault::RollBack { to_kept_state, after });
@@ -64,36 +68,37 @@ pub fn draw(settings: &Settings) -> Vec<Planned> {
     if focus == Focus::Elections && drawing.rng.bool() {
         drawing.deposed_leader();
     }
-    let mut plan: Vec<_> = drawing.plan.into_iter().map(|planned| Planned { is_second: true, ..planned }).collect();
+    let mut plan: Vec<_> =
+        drawing.plan.into_iter().map(|planned| PlannedFault { is_second: true, ..planned }).collect();
     plan.sort_by_key(|planned| planned.at);
     plan
 }
 
 /// The plan while it is drawn.
-struct Drawing {
+struct SecondPlanBuilder {
     rng: Rng,
-    ids: u64,
+    node_count: u64,
     lasting: Micros,
-    plan: Vec<Planned>,
+    plan: Vec<PlannedFault>,
 }
 
-impl Drawing {
+impl SecondPlanBuilder {
     fn add(&mut self, at: Micros, fault: Fault) {
-        self.plan.push(Planned { at: at.min(self.lasting - 1), is_second: false, fault });
+        self.plan.push(PlannedFault { at: at.min(self.lasting - 1), is_second: false, fault });
     }
 
     /// Draws a time that leaves at least half a second until the period ends.
-    fn time(&mut self) -> Micros {
+    fn draw_time(&mut self) -> Micros {
         self.rng.u64(..self.lasting - 500_000)
     }
 
-    fn target(&mut self) -> Target {
+    fn draw_target(&mut self) -> Target {
         if self.rng.u8(..3) == 0 { Target::Leader } else { Target::Follower(self.rng.u64(..)) }
     }
 
     /// An election, after which leaders are isolated before others have their entries. So the logs come to differ.
     fn elections(&mut self) {
-        let at = self.time();
+        let at = self.draw_time();
         let elections = self.rng.u32(1..=4);
         let lasting = self.rng.u64(800_000..3_000_000);
         self.add(at, Fault::IsolateLeaders { elections, lasting });
@@ -116,14 +121,18 @@ impl Drawing {
 
     /// Changes of members in quick succession, while one node may apply slowly and then campaign.
     fn changes(&mut self) {
-        let begin = self.time();
-        let node = Target::Node(self.rng.u64(1..=self.ids));
+        let begin = self.draw_time();
+        let node = Target::Node(self.rng.u64(1..=self.node_count));
         let mut at = begin;
         let pause_max = [3_000, 150_000][self.rng.usize(..2)];
         for _ in 0..self.rng.u8(2..=3) {
             at += self.rng.u64(1..pause_max);
-            let target = self.target();
-            let changes = [Change::AddVoter, Change::Remove(target), Change::Replace(target, Leave::Auto)];
+            let target = self.draw_target();
+            let changes = [
+                MembershipChange::AddVoter,
+                MembershipChange::Remove(target),
+                MembershipChange::Replace(target, LeaveMode::Auto),
+            ];
             let change = changes[self.rng.usize(..changes.len())];
             self.add(at, Fault::ChangeMembers(change));
         }
@@ -145,7 +154,7 @@ impl Drawing {
     /// A follower misses entries that the leader compacts away. It may apply slowly while the leader takes further
     /// snapshots.
     fn falling_behind(&mut self) {
-        let at = self.time();
+        let at = self.draw_time();
         let lasting = self.rng.u64(300_000..1_000_000);
         let target = Target::Follower(self.rng.u64(..));
         let snapshot = Fault::Snapshot { target: Target::Leader, compact_behind: 0 };
@@ -164,13 +173,13 @@ impl Drawing {
     /// A follower falls behind, a backup is taken, and a machine's data is damaged some time after a snapshot.
     fn repair(&mut self) {
         self.falling_behind();
-        let at = self.time();
-        let target = self.target();
+        let at = self.draw_time();
+        let target = self.draw_target();
         self.add(at, Fault::BackUp { target });
-        let at = self.time();
-        let target = self.target();
+        let at = self.draw_time();
+        let target = self.draw_target();
         let later = self.rng.u64(50_000..500_000);
-        let harm = [Harm::Missing, Harm::Truncated, Harm::Flipped][self.rng.usize(..3)];
+        let harm = [DamageKind::Missing, DamageKind::Truncated, DamageKind::Flipped][self.rng.usize(..3)];
         let while_running = self.rng.bool();
         let snapshots_too = self.rng.bool();
         self.add(at, Fault::Snapshot { target, compact_behind: 1 });
@@ -180,7 +189,7 @@ impl Drawing {
 
 impl World {
     /// Begins the second period in a world that has recovered.
-    pub(crate) fn begin_second(&mut self, Second { focus, lasting }: Second) -> Result<(), Violation> {
+    pub(crate) fn begin_second_period(&mut self, Second { focus, lasting }: Second) -> Result<(), Violation> {
         self.trace.line(self.now, || format!("SECOND PERIOD: {focus:?}"));
         self.finished = false;
         self.healed = false;
@@ -190,20 +199,20 @@ impl World {
         self.done_since_heal.fill(0);
         for number in 1..self.clients.len() {
             let attempt = self.clients[number].attempt;
-            self.after(1, Event::ClientWakes(number, attempt));
+            self.schedule_after(1, Event::ClientWakes(number, attempt));
         }
         for number in 0..self.plan.len() {
             if let Some(planned) = self.plan[number].as_ref().filter(|planned| planned.is_second) {
-                self.after(planned.at, Event::Inject(number));
+                self.schedule_after(planned.at, Event::Inject(number));
             }
         }
-        self.after(lasting, Event::Heal);
+        self.schedule_after(lasting, Event::Heal);
         if self.keeps_files() {
             // The first activation names no engine, so a host must not apply it again with another one.
             for node in self.judge.newest_members().all() {
-                self.machine_durable(node)?;
+                self.make_machine_durable(node)?;
             }
-            self.after(1, Event::Upkeep);
+            self.schedule_after(1, Event::Upkeep);
         }
         Ok(())
     }
@@ -220,16 +229,19 @@ impl World {
         let module = if to_kept_state { self.modules.foreign } else { self.modules.other };
         let way = if to_kept_state { Way::KeptState } else { Way::Unspecified };
         let digest = Digest::of(self.modules.store).0.to_vec().into();
-        self.swapped = true;
-        self.operate(0, upload(module, 64 << 10).into_iter().chain([activate(module)]).collect());
-        self.operate(after, vec![Body::Rollback(Rollback { digest, way: way.into(), ..Rollback::default() })]);
-        self.counts.raise(if to_kept_state { Counted::KeptStatePutBack } else { Counted::RolledBack });
+        self.has_swapped_modules = true;
+        self.add_operator_steps(0, upload(module, 64 << 10).into_iter().chain([activate(module)]).collect());
+        self.add_operator_steps(
+            after,
+            vec![Body::Rollback(Rollback { digest, way: way.into(), ..Rollback::default() })],
+        );
+        self.counts.increment(if to_kept_state { RareEvent::KeptStatePutBack } else { RareEvent::RolledBack });
     }
 
     /// Lets the operator publish the changes of the tables of the module `beacon`.
     pub(crate) fn watch_tables(&mut self) {
         let add_tables = scripts::TABLES.map(str::to_owned).into();
-        self.operate(0, vec![Body::SetEvents(SetEvents { add_tables, ..SetEvents::default() })]);
+        self.add_operator_steps(0, vec![Body::SetEvents(SetEvents { add_tables, ..SetEvents::default() })]);
     }
 
     /// Isolates a node that has just been elected, if a fault waits for that. The leader that this fault has isolated
@@ -243,9 +255,9 @@ impl World {
         isolation.until = self.now + isolation.lasting;
         let number = isolation.number;
         let until = isolation.until;
-        let links = self.links(&Cut::Isolate(Target::Node(node)));
+        let links = self.links_cut_by(&Cut::Isolate(Target::Node(node)));
         self.network.cut(number, links);
-        self.at(until, Event::EndFault(number));
-        self.note(node, Counted::LeaderIsolated);
+        self.schedule_at(until, Event::EndFault(number));
+        self.record_rare_event(node, RareEvent::LeaderIsolated);
     }
 }

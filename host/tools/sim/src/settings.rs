@@ -216,7 +216,7 @@ impl Settings {
             rates,
             second: None,
         }
-        .completed()
+        .finalize()
     }
 
     /// Whether a write may wake a quiescent group for only one round.
@@ -225,7 +225,7 @@ impl Settings {
     }
 
     /// Draws the second period from a stream of its own. A world that may lose a node has none.
-    fn with_second(mut self) -> Self {
+    fn with_second_period(mut self) -> Self {
         let mut rng = Rng::with_seed(self.seed ^ 0x5ec0_4d00_0000_0000);
         // The first period's snapshots are bytes, which lack the state that a swap keeps for a rollback.
         let has_files = self.machine == MachineKind::Wasm && self.rates.swaps == 0;
@@ -242,11 +242,11 @@ impl Settings {
     }
 
     /// Makes limits that depend on each other consistent, and adds the second period.
-    fn completed(mut self) -> Self {
+    fn finalize(mut self) -> Self {
         if self.inflight_bytes_max != 0 {
             self.message_bytes_max = self.message_bytes_max.min(self.inflight_bytes_max);
         }
-        self.with_second()
+        self.with_second_period()
     }
 
     /// The settings of node `id`.

@@ -5,14 +5,14 @@ use fastrand::Rng;
 use telegraft_raft::{NodeId, Term};
 
 use crate::{
-    counts::Counted,
+    counts::RareEvent,
     judge::{Violation, violation},
     settings::{ELECTION_TICKS, Micros, TICK},
     world::World,
 };
 
 /// One in so many worlds has this period.
-const ONE_IN: u8 = 3;
+const SLOW_ELECTION_ONE_IN: u8 = 3;
 /// The shortest election timeout.
 const ELECTION_TIMEOUT: Micros = TICK * ELECTION_TICKS as Micros;
 /// Time limit for the election, as a multiple of the delay plus an election timeout. Without pre-vote, the timeouts
@@ -36,7 +36,7 @@ impl World {
         let mut rng = Rng::with_seed(self.settings.seed ^ 0x510e_e1ec_0000_0000);
         // These worlds have operators and subscribers that would have to wait for the slow group.
         let has_other_work = self.settings.live || self.keeps_files();
-        if rng.u8(..ONE_IN) != 0 || has_other_work {
+        if rng.u8(..SLOW_ELECTION_ONE_IN) != 0 || has_other_work {
             return Ok(false);
         }
         let Some(old_leader) = self.leader() else { return Ok(false) };
@@ -63,7 +63,7 @@ impl World {
             let seconds = time_limit / 1_000_000;
             return violation('V', format!("no lasting leader in {seconds} s, with {part:?} slower by {delay} µs"));
         }
-        self.counts.raise(Counted::SlowElection);
+        self.counts.increment(RareEvent::SlowElection);
         self.finished = false;
         self.settings.faults_for = self.now;
         self.settings.permanent_cut = false;

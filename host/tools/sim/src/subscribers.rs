@@ -9,23 +9,23 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message as _;
-use telegraft_machine::{EventRange, OutsideWindow, Position, Rewound, Subscription};
+use telegraft_machine::{EventRange, OutsideWindow, Position, RewoundSubscription, Subscription};
 use telegraft_ports::{MachineFault, Rejection};
 use telegraft_proto::v1::TopicSelection;
 use telegraft_raft::NodeId;
 
-use crate::{clients::Reading, machine::RunningMachine, process::Process, settings::Micros};
+use crate::{clients::ModuleRead, machine::RunningMachine, process::Process, settings::Micros};
 
 /// A subscriber loses its stream at one in so many of its turns, even without a fault.
 const LOST_ONE_IN: u8 = 8;
 
 /// What a subscriber wants to get.
 #[derive(Clone, Debug)]
-pub enum Wanted {
+pub enum EventSelector {
     /// The events whose topics begin with this prefix.
     Prefix(String),
     /// The stream of a module's method.
-    Method(Box<Reading>),
+    Method(Box<ModuleRead>),
 }
 
 /// An event that a subscriber has received.
@@ -41,7 +41,7 @@ pub struct Received {
 
 /// Why a subscriber cannot resume.
 #[derive(Clone, Debug)]
-pub enum Refused {
+pub enum ResumeRefusal {
     /// The module has rejected the request.
     Rejected(Rejection),
     /// The module's reply is not a selection of topics.
@@ -50,11 +50,11 @@ pub enum Refused {
 
 /// What a subscriber has experienced, for the checkers.
 #[derive(Clone, Debug)]
-pub struct Subscribed {
+pub struct SubscriberRecord {
     /// What it wants.
-    pub wanted: Wanted,
+    pub selector: EventSelector,
     /// The position after which it has begun.
-    pub begun: Position,
+    pub start_position: Position,
     /// The newest position that it has received, with an event or as progress.
     pub position: Position,
     /// Its events, in the order of their arrival.
@@ -65,12 +65,12 @@ pub struct Subscribed {
     /// Number of streams that it has had.
     pub streams: u64,
     /// Why it has ended, if it has.
-    pub refused: Option<Refused>,
+    pub refused: Option<ResumeRefusal>,
 }
 
 /// A subscriber, with its current stream.
 pub(crate) struct Subscriber {
-    pub seen: Subscribed,
+    pub record: SubscriberRecord,
     rng: Rng,
     stream: Option<Stream>,
 }
@@ -110,34 +110,42 @@ impl Stream {
             return;
         }
         for entry in &range.entries {
-            self.subscription.take(entry, |position, event| {
+            self.subscription.advance(entry, |position, event| {
                 let topic = event.topic.clone();
                 let payload = event.payload.clone();
                 self.in_flight.push_back(StreamMessage::Event(Received { position, topic, payload }));
             });
         }
-        self.subscription.pass(range.through);
+        self.subscription.skip_to(range.through);
         self.in_flight.push_back(StreamMessage::Progress(self.subscription.position()));
     }
 }
 
 impl Subscriber {
-    pub(crate) fn new(wanted: Wanted, after: Position, seed: u64) -> Self {
+    pub(crate) fn new(wanted: EventSelector, after: Position, seed: u64) -> Self {
         let received = Vec::new();
         let skipped = Vec::new();
-        let seen = Subscribed { wanted, begun: after, position: after, received, skipped, streams: 0, refused: None };
-        Self { seen, rng: Rng::with_seed(seed), stream: None }
+        let seen = SubscriberRecord {
+            selector: wanted,
+            start_position: after,
+            position: after,
+            received,
+            skipped,
+            streams: 0,
+            refused: None,
+        };
+        Self { record: seen, rng: Rng::with_seed(seed), stream: None }
     }
 
     /// Sends the events that the machine of a process has just published, if this subscriber's stream is from there.
-    pub(crate) fn hear(&mut self, source: StreamSource, range: &EventRange) {
+    pub(crate) fn on_published_events(&mut self, source: StreamSource, range: &EventRange) {
         if let Some(stream) = self.stream.as_mut().filter(|stream| stream.source == source) {
             stream.send(range);
         }
     }
 
     /// The time until the subscriber's next turn.
-    pub(crate) fn pause(&mut self) -> Micros {
+    pub(crate) fn draw_pause(&mut self) -> Micros {
         self.rng.u64(5_000..100_000)
     }
 
@@ -147,7 +155,7 @@ impl Subscriber {
         self.receive();
         // When the selection must be checked, a host has the module select again. Here the stream ends and is resumed,
         // which does the same.
-        self.stream.take_if(|stream| stream.subscription.needs_check() && stream.in_flight.is_empty());
+        self.stream.take_if(|stream| stream.subscription.needs_recheck() && stream.in_flight.is_empty());
         // The stream is also lost at random, and when its process cannot serve it any more.
         let current_source = match &self.stream {
             Some(stream) if self.rng.u8(..LOST_ONE_IN) > 0 => Some(stream.source),
@@ -157,7 +165,7 @@ impl Subscriber {
         if current.is_none() {
             self.stream = None;
         }
-        if processes.is_empty() || self.seen.refused.is_some() {
+        if processes.is_empty() || self.record.refused.is_some() {
             return Ok(());
         }
         let process = processes.swap_remove(current.unwrap_or_else(|| self.rng.usize(..processes.len())));
@@ -165,10 +173,10 @@ impl Subscriber {
         let Some(running) = &mut process.running else { return Ok(()) };
         if current.is_none() {
             let subscription = self.resume(&mut *running.machine)?;
-            self.seen.streams += u64::from(subscription.is_some());
+            self.record.streams += u64::from(subscription.is_some());
             self.stream = subscription.map(|subscription| Stream { source, subscription, in_flight: VecDeque::new() });
         }
-        self.read_older(&*running.machine)
+        self.send_stored_events(&*running.machine)
     }
 
     /// Receives all messages in flight, or a random number of them, which may end between two events of one entry.
@@ -178,43 +186,46 @@ impl Subscriber {
         for message in in_flight.drain(..count) {
             match message {
                 StreamMessage::Event(event) => {
-                    self.seen.position = event.position;
-                    self.seen.received.push(event);
+                    self.record.position = event.position;
+                    self.record.received.push(event);
                 }
-                StreamMessage::Progress(position) => self.seen.position = position,
+                StreamMessage::Progress(position) => self.record.position = position,
             }
         }
     }
 
     /// The subscription after the subscriber's position; `None` if this machine cannot serve it now.
     fn resume(&mut self, machine: &mut dyn RunningMachine) -> Result<Option<Subscription>, MachineFault> {
-        let after = self.seen.position;
-        let call = match &self.seen.wanted {
-            Wanted::Prefix(prefix) => {
+        let after = self.record.position;
+        let call = match &self.record.selector {
+            EventSelector::Prefix(prefix) => {
                 return Ok(Some(Subscription::of_topics(Vec::new(), vec![prefix.clone()], after)));
             }
             // The module must select the topics in a state that has the position.
-            Wanted::Method(_) if machine.applied_index() < after.index => return Ok(None),
-            Wanted::Method(call) => call,
+            EventSelector::Method(_) if machine.applied_index() < after.index => return Ok(None),
+            EventSelector::Method(call) => call,
         };
         let (index, outcome) = machine.query(&call.method, &call.payload, call.caller.as_ref())?;
-        let selection = outcome.map_err(Refused::Rejected);
-        let selected = match selection.and_then(|reply| TopicSelection::decode(reply).or(Err(Refused::NoSelection))) {
-            Ok(selection) => Subscription::of_method(&call.method, selection, index),
-            Err(refused) => {
-                self.seen.refused = Some(refused);
-                return Ok(None);
-            }
-        };
+        let selection = outcome.map_err(ResumeRefusal::Rejected);
+        let selected =
+            match selection.and_then(|reply| TopicSelection::decode(reply).or(Err(ResumeRefusal::NoSelection))) {
+                Ok(selection) => Subscription::of_method(&call.method, selection, index),
+                Err(refused) => {
+                    self.record.refused = Some(refused);
+                    return Ok(None);
+                }
+            };
         let Some(reader) = machine.reader() else { return Ok(None) };
         let rewound = reader.rewind(selected, after, &Default::default())?;
         // A host refuses to resume across a recheck. Streams are lost at random here, so any scenario with one would
         // fail.
-        Ok(rewound.and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok()).map(Rewound::assumed))
+        Ok(rewound
+            .and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok())
+            .map(RewoundSubscription::into_unverified))
     }
 
     /// Sends a part of the events that the stream lacks, and that readers of the machine can see.
-    fn read_older(&mut self, machine: &dyn RunningMachine) -> Result<(), MachineFault> {
+    fn send_stored_events(&mut self, machine: &dyn RunningMachine) -> Result<(), MachineFault> {
         let (Some(stream), Some(reader)) = (&mut self.stream, machine.reader()) else { return Ok(()) };
         let after = stream.subscription.position().complete_through();
         if after < reader.applied_index() {
@@ -228,8 +239,8 @@ impl Subscriber {
 
     /// Gives up the events that have left the window, and ends the stream. The next one resumes after them.
     fn skip(&mut self, OutsideWindow { oldest }: OutsideWindow) {
-        self.seen.skipped.push((self.seen.position, oldest));
-        self.seen.position = oldest;
+        self.record.skipped.push((self.record.position, oldest));
+        self.record.position = oldest;
         self.stream = None;
     }
 }

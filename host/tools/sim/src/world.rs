@@ -4,28 +4,28 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use fastrand::Rng;
-use telegraft_machine::Window;
+use telegraft_machine::EventWindow;
 use telegraft_node::Input;
 use telegraft_proto::internal::{SetEvents, command::Body};
 use telegraft_raft::{Index, Message, NodeId, Role};
 
 use crate::{
-    clients::{Client, Reply, Request, Seen, activate, upload},
-    counts::{Counted, Counts},
+    clients::{Client, ClientObservations, Reply, Request, activate, upload},
+    counts::{Counts, RareEvent},
     disk::LogDisk,
     external::ExternalClients,
     judge::Judge,
     machine::MachineDisk,
     network::Network,
-    plan::{Planned, Point},
-    process::{MachineJob, Process, Running},
+    plan::{CrashPoint, PlannedFault},
+    process::{MachineJob, Process, RunningProcess},
     settings::{Focus, MachineKind, Micros, Settings},
     subscribers::Subscriber,
     trace::Trace,
 };
 
 /// Number of operations that each client must complete after the faults have ended.
-pub(crate) const OPERATIONS_AFTER: u64 = 2;
+pub(crate) const OPERATIONS_AFTER_HEAL: u64 = 2;
 
 /// Something that happens at a simulated time.
 ///
@@ -74,7 +74,7 @@ pub(crate) enum Event {
 
 /// A crash that happens to the next process that reaches a certain point.
 pub(crate) struct ArmedCrash {
-    pub point: Point,
+    pub point: CrashPoint,
     /// Whether the disks also lose data that was not synced.
     pub loses_power: bool,
     pub down_for: Micros,
@@ -127,7 +127,7 @@ pub struct Modules {
 }
 
 /// A fault that isolates leaders as soon as they are elected.
-pub(crate) struct Isolation {
+pub(crate) struct LeaderIsolation {
     /// The fault's number.
     pub number: usize,
     /// Number of elections that it still waits for.
@@ -139,9 +139,9 @@ pub(crate) struct Isolation {
 }
 
 /// The operator's upgrade.
-pub(crate) struct Upgrade {
+pub(crate) struct RollingUpgrade {
     /// The hosts with the new version, in the order in which they got it.
-    pub done: Vec<NodeId>,
+    pub upgraded_hosts: Vec<NodeId>,
     /// When the operator has last restarted a host.
     pub stepped_at: Micros,
     /// The time before which no host is upgraded.
@@ -150,9 +150,9 @@ pub(crate) struct Upgrade {
     pub is_hasty: bool,
 }
 
-impl Upgrade {
+impl RollingUpgrade {
     pub(crate) fn new(is_hasty: bool) -> Self {
-        Upgrade { done: Vec::new(), stepped_at: 0, pause_until: 0, is_hasty }
+        RollingUpgrade { upgraded_hosts: Vec::new(), stepped_at: 0, pause_until: 0, is_hasty }
     }
 }
 
@@ -169,28 +169,28 @@ pub struct World {
     pub(crate) disks: BTreeMap<NodeId, LogDisk>,
     pub(crate) network: Network,
     /// The faults by their numbers; `None` for one that is left out.
-    pub(crate) plan: Vec<Option<Planned>>,
+    pub(crate) plan: Vec<Option<PlannedFault>>,
     pub(crate) clients: Vec<Client>,
     pub(crate) subscribers: Vec<Subscriber>,
     /// The time by which a driver has set all clocks forward.
-    pub(crate) advanced: Micros,
+    pub(crate) clock_offset: Micros,
     /// For each client, the number of writes and linearizable reads that it has completed since the faults ended.
     pub(crate) done_since_heal: Vec<u64>,
-    pub(crate) seen: Seen,
+    pub(crate) observations: ClientObservations,
     pub(crate) judge: Judge,
     pub(crate) trace: Trace,
     /// Whether the faults of the current period have ended.
     pub(crate) healed: bool,
     /// Whether the operator has activated another module for some time.
-    pub(crate) swapped: bool,
+    pub(crate) has_swapped_modules: bool,
     /// Crashes that happen when a process reaches a point.
-    pub(crate) armed: Vec<ArmedCrash>,
+    pub(crate) armed_crashes: Vec<ArmedCrash>,
     /// Number of messages about leadership transfers that the network will lose next.
-    pub(crate) transfers_lost: u32,
+    pub(crate) transfers_to_lose: u32,
     /// Whether links stay cut after the faults.
     pub(crate) permanently_cut: bool,
     /// The node that is lost permanently, if there is one.
-    pub(crate) lost: Option<NodeId>,
+    pub(crate) lost_node: Option<NodeId>,
     /// Number of faults that were injected.
     pub(crate) faults: u64,
     /// Whether the group has recovered from the current period.
@@ -200,10 +200,10 @@ pub struct World {
     pub(crate) external: Option<ExternalClients>,
     /// The subject of the second period, once that has begun.
     pub(crate) focus: Option<Focus>,
-    pub(crate) isolation: Option<Isolation>,
+    pub(crate) isolation: Option<LeaderIsolation>,
     /// Whether a machine that was restored takes a snapshot at once, before its log has heard of the restoration.
     pub(crate) snapshots_when_restored: bool,
-    pub(crate) upgrade: Option<Upgrade>,
+    pub(crate) upgrade: Option<RollingUpgrade>,
     /// The backups so far, with their indexes.
     pub(crate) backups: Vec<(Index, Vec<u8>)>,
     pub(crate) counts: Counts,
@@ -218,14 +218,14 @@ impl World {
     /// Returns the errors of `machine`.
     pub fn new(
         settings: Settings,
-        plan: Vec<Option<Planned>>,
+        plan: Vec<Option<PlannedFault>>,
         modules: Modules,
         machine: &dyn Fn() -> anyhow::Result<Box<dyn MachineDisk>>,
         keep_lines: bool,
     ) -> anyhow::Result<Self> {
         let clients = World::clients_of(&settings, modules);
-        let mut world = World::idle(settings, plan, modules, clients, machine, keep_lines)?;
-        world.begin();
+        let mut world = World::without_events(settings, plan, modules, clients, machine, keep_lines)?;
+        world.schedule_first_period();
         Ok(world)
     }
 
@@ -237,17 +237,20 @@ impl World {
             script.push(activate(modules.store));
             // In some worlds, events leave the window before all subscribers have them.
             if settings.live && settings.seed.is_multiple_of(3) {
-                script.push(Body::SetEvents(SetEvents { events_age_us: Window::MIN.age_us, ..SetEvents::default() }));
+                script.push(Body::SetEvents(SetEvents {
+                    events_age_us: EventWindow::MIN.age_us,
+                    ..SetEvents::default()
+                }));
             }
-            clients[0].operate(0, script);
+            clients[0].add_operator_steps(0, script);
         }
         clients
     }
 
     /// Creates a world without any scheduled events.
-    pub(crate) fn idle(
+    pub(crate) fn without_events(
         settings: Settings,
-        plan: Vec<Option<Planned>>,
+        plan: Vec<Option<PlannedFault>>,
         modules: Modules,
         clients: Vec<Client>,
         machine: &dyn Fn() -> anyhow::Result<Box<dyn MachineDisk>>,
@@ -271,16 +274,16 @@ impl World {
             done_since_heal: vec![0; clients.len()],
             clients,
             subscribers: Vec::new(),
-            advanced: 0,
-            seen: Seen::default(),
+            clock_offset: 0,
+            observations: ClientObservations::default(),
             judge: Judge::new(1..=settings.voters),
             trace: Trace::new(keep_lines),
             healed: false,
-            swapped: false,
-            armed: Vec::new(),
-            transfers_lost: 0,
+            has_swapped_modules: false,
+            armed_crashes: Vec::new(),
+            transfers_to_lose: 0,
             permanently_cut: false,
-            lost: None,
+            lost_node: None,
             faults: 0,
             finished: false,
             modules,
@@ -296,20 +299,20 @@ impl World {
     }
 
     /// Schedules the first period: the start of the voters and the clients, the faults, and their end.
-    fn begin(&mut self) {
+    fn schedule_first_period(&mut self) {
         for id in 1..=self.settings.voters {
             let at = self.rng.u64(..50_000);
-            self.at(at, Event::Restart(id));
+            self.schedule_at(at, Event::Restart(id));
         }
         for number in 0..self.clients.len() {
-            self.at(100_000, Event::ClientWakes(number, 0));
+            self.schedule_at(100_000, Event::ClientWakes(number, 0));
         }
         for number in 0..self.plan.len() {
             if let Some(planned) = self.plan[number].as_ref().filter(|planned| !planned.is_second) {
-                self.at(planned.at, Event::Inject(number));
+                self.schedule_at(planned.at, Event::Inject(number));
             }
         }
-        self.at(self.settings.faults_for, Event::Heal);
+        self.schedule_at(self.settings.faults_for, Event::Heal);
     }
 
     /// The counters of the run so far.
@@ -317,8 +320,8 @@ impl World {
         Tally {
             simulated: self.now,
             events: self.trace.events(),
-            operations: self.seen.answered,
-            unknown: self.seen.unknown,
+            operations: self.observations.answered,
+            unknown: self.observations.unknown,
             committed: self.judge.commit_index(),
             checks: self.judge.checks,
             faults: self.faults,
@@ -326,22 +329,22 @@ impl World {
         }
     }
 
-    pub(crate) fn at(&mut self, at: Micros, event: Event) {
+    pub(crate) fn schedule_at(&mut self, at: Micros, event: Event) {
         self.sequence += 1;
         self.queue.insert((at, self.sequence), event);
     }
 
-    pub(crate) fn after(&mut self, delay: Micros, event: Event) {
-        self.at(self.now + delay, event);
+    pub(crate) fn schedule_after(&mut self, delay: Micros, event: Event) {
+        self.schedule_at(self.now + delay, event);
     }
 
     /// The process of a node, if one is running.
-    pub(crate) fn running(&mut self, node: NodeId) -> Option<&mut Running> {
+    pub(crate) fn running(&mut self, node: NodeId) -> Option<&mut RunningProcess> {
         self.processes.get_mut(&node)?.running.as_mut()
     }
 
     /// Passes an input to a node's process, and schedules a turn.
-    pub(crate) fn input(&mut self, node: NodeId, input: Input<crate::process::Waiter>) {
+    pub(crate) fn send_input(&mut self, node: NodeId, input: Input<crate::process::Waiter>) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         if !process.receive(input) {
             return;
@@ -352,7 +355,7 @@ impl World {
             running.turn_due = true;
             // Let inputs that arrive close together share a turn.
             let delay = self.rng.u64(20..400);
-            self.after(delay, Event::Turn(node, incarnation));
+            self.schedule_after(delay, Event::Turn(node, incarnation));
         }
     }
 
@@ -366,17 +369,17 @@ impl World {
     }
 
     /// Gives the operator further steps, the first of them `after` this time since the previous one.
-    pub(crate) fn operate(&mut self, after: Micros, bodies: Vec<Body>) {
+    pub(crate) fn add_operator_steps(&mut self, after: Micros, bodies: Vec<Body>) {
         if !self.clients[0].is_busy() {
             let attempt = self.clients[0].attempt;
-            self.after(1, Event::ClientWakes(0, attempt));
+            self.schedule_after(1, Event::ClientWakes(0, attempt));
         }
-        self.clients[0].operate(after, bodies);
+        self.clients[0].add_operator_steps(after, bodies);
     }
 
     /// Counts something that has happened on a node, and traces it.
-    pub(crate) fn note(&mut self, node: NodeId, what: Counted) {
-        self.counts.raise(what);
+    pub(crate) fn record_rare_event(&mut self, node: NodeId, what: RareEvent) {
+        self.counts.increment(what);
         self.trace.event(&[18, self.now, node, what as u64]);
         self.trace.line(self.now, || format!("n{node} {what:?}"));
     }
@@ -386,7 +389,7 @@ impl World {
     }
 
     /// Creates a responder for requests whose callers do not wait.
-    pub(crate) fn without_caller(&self, node: NodeId) -> Option<crate::process::Waiter> {
+    pub(crate) fn detached_waiter(&self, node: NodeId) -> Option<crate::process::Waiter> {
         self.processes
             .get(&node)
             .map(|process| crate::process::Waiter { ticket: None, answers: Rc::clone(&process.answers) })

@@ -4,8 +4,8 @@
 use std::io::Write as _;
 
 use telegraft_sim::{
-    counts::{Counted, Counts},
-    judge::live::{self, Observed},
+    counts::{Counts, RareEvent},
+    judge::live::{self, LiveObservations},
     run::{Report, Run, keep_panics_quiet},
     settings::{Focus, MachineKind},
     shrink::shrink,
@@ -28,8 +28,8 @@ fn regressions() -> Vec<Regression> {
         };
         let seed = seed.parse().expect("a seed is a number");
         let run = match machine {
-            "plain" => Run::of(seed, MachineKind::Plain),
-            "wasm" => Run::of(seed, MachineKind::Wasm),
+            "plain" => Run::new(seed, MachineKind::Plain),
+            "wasm" => Run::new(seed, MachineKind::Wasm),
             other => panic!("there is no machine {other:?}"),
         };
         Regression { run: Run { voters: voters.parse().expect("a number of voters"), ..run }, bug: bug.to_owned() }
@@ -60,11 +60,11 @@ fn assert_passes(seed_run: &Run) -> Report {
 fn the_same_seed_gives_the_same_events() {
     for machine in [MachineKind::Plain, MachineKind::Wasm] {
         for seed in [1, 7, 23, 24] {
-            let first = run(&Run::of(seed, machine));
-            let second = std::thread::spawn(move || run(&Run::of(seed, machine))).join().unwrap();
+            let first = run(&Run::new(seed, machine));
+            let second = std::thread::spawn(move || run(&Run::new(seed, machine))).join().unwrap();
             assert_eq!(first.digest, second.digest, "seed {seed} with {machine:?}");
             assert_eq!(first.tally.events, second.tally.events);
-            let other = run(&Run::of(seed + 1, machine));
+            let other = run(&Run::new(seed + 1, machine));
             assert_ne!(first.digest, other.digest);
         }
     }
@@ -72,7 +72,7 @@ fn the_same_seed_gives_the_same_events() {
 
 #[test]
 fn a_trace_changes_nothing() {
-    let plain = Run::of(5, MachineKind::Plain);
+    let plain = Run::new(5, MachineKind::Plain);
     let traced = run(&Run { trace: true, ..plain.clone() });
     assert_eq!(run(&plain).digest, traced.digest);
     assert!(traced.lines.len() > 100 && traced.lines.iter().any(|line| line.contains("Leader")));
@@ -80,7 +80,7 @@ fn a_trace_changes_nothing() {
 
 #[test]
 fn faults_left_out_of_the_plan_do_not_happen() {
-    let all = Run::of(3, MachineKind::Plain);
+    let all = Run::new(3, MachineKind::Plain);
     assert!(all.plan().len() > 3);
     let none = Run { keep: Some(Vec::new()), ..all.clone() };
     assert_eq!(run(&none).tally.faults, 0);
@@ -90,7 +90,7 @@ fn faults_left_out_of_the_plan_do_not_happen() {
 
 #[test]
 fn shrinking_does_not_change_a_passing_run() {
-    let report = run(&Run::of(1, MachineKind::Plain));
+    let report = run(&Run::new(1, MachineKind::Plain));
     let shrunk = shrink(report, |_, _| panic!("there is nothing to shrink")).unwrap();
     assert!(shrunk.violation.is_none() && shrunk.run.keep.is_none());
 }
@@ -98,16 +98,16 @@ fn shrinking_does_not_change_a_passing_run() {
 #[test]
 fn a_small_set_of_seeds_passes() {
     for seed in 1_000_000..1_000_060 {
-        assert_passes(&Run::of(seed, MachineKind::Plain));
+        assert_passes(&Run::new(seed, MachineKind::Plain));
     }
     for seed in 1_000_000..1_000_008 {
-        assert_passes(&Run::of(seed, MachineKind::Wasm));
+        assert_passes(&Run::new(seed, MachineKind::Wasm));
     }
 }
 
 /// The Wasm worlds whose second period has this subject.
 fn worlds_about(focus: Focus) -> impl Iterator<Item = Run> {
-    let all = (1..).map(|seed| Run::of(seed, MachineKind::Wasm));
+    let all = (1..).map(|seed| Run::new(seed, MachineKind::Wasm));
     all.filter(move |run| run.settings().second.is_some_and(|second| second.focus == focus))
 }
 
@@ -117,7 +117,7 @@ fn snapshots_are_streamed_and_machines_are_repaired_restored_and_upgraded() {
     let both = worlds_about(Focus::Repair).zip(worlds_about(Focus::Upgrade)).flat_map(<[Run; 2]>::from);
     let mut worlds = first.into_iter().chain(both).take(200);
     let mut counts = Counts::default();
-    while let Some((_, missing)) = Counted::ALL.iter().find(|(what, _)| counts.of(*what) == 0) {
+    while let Some((_, missing)) = RareEvent::ALL.iter().find(|(what, _)| counts.get(*what) == 0) {
         let Some(world) = worlds.next() else { fail(&format!("there are no {missing} in these worlds:\n{counts}")) };
         counts.add(&assert_passes(&world).tally.counts);
     }
@@ -133,16 +133,16 @@ fn worlds_with_files_and_two_engines_give_the_same_events_twice() {
 /// A world with events and alarms passes, and fails with each of the mistakes that its checkers are to find.
 #[test]
 fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
-    let mut world = Run::of(4, MachineKind::Wasm).world().unwrap();
+    let mut world = Run::new(4, MachineKind::Wasm).world().unwrap();
     assert_eq!(world.run(), Ok(()));
-    let observed = world.observed().unwrap();
+    let observed = world.live_observations().unwrap();
     let committed = &world.judge().committed;
     assert!(observed.firings.len() > 5 && observed.firings.iter().any(|firing| firing.failures > 0), "{observed:?}");
     assert!(
         observed.subscribers.iter().all(|subscriber| subscriber.received.len() > 5 && subscriber.streams > 5),
         "{observed:?}"
     );
-    type Mistake = fn(&mut Observed);
+    type Mistake = fn(&mut LiveObservations);
     let mistakes: [(char, Mistake); 9] = [
         ('N', |observations| drop(observations.subscribers[0].received.remove(2))),
         ('N', |observations| drop(observations.subscribers[1].received.pop())),
@@ -151,7 +151,7 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
         ('N', |observations| observations.subscribers[0].received = observations.subscribers[1].received.clone()),
         ('N', |observations| {
             let subscriber = &mut observations.subscribers[2];
-            subscriber.skipped.push((subscriber.begun, subscriber.received.remove(0).position));
+            subscriber.skipped.push((subscriber.start_position, subscriber.received.remove(0).position));
         }),
         ('A', |observations| observations.firings[2].time_us = observations.firings[2].at_us - 1),
         ('A', |observations| observations.firings.extend_from_within(..1)),
@@ -160,12 +160,20 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
     for (number, (checker, mistake)) in mistakes.into_iter().enumerate() {
         let mut wrong = observed.clone();
         mistake(&mut wrong);
-        assert_eq!(live::judge(committed, &wrong).map_err(|found| found.checker), Err(checker), "mistake {number}");
+        assert_eq!(
+            live::check_events_and_alarms(committed, &wrong).map_err(|found| found.checker),
+            Err(checker),
+            "mistake {number}"
+        );
     }
     // A log that ends before the last alarm, as if no leader had proposed its entry.
-    let Observed { mut firings, foreign, .. } = observed;
+    let LiveObservations { mut firings, foreign, .. } = observed;
     let before = usize::try_from(firings.pop().unwrap().index).unwrap() - 1;
-    let found = live::judge(&committed[..before], &Observed { subscribers: Vec::new(), firings, foreign }).unwrap_err();
+    let found = live::check_events_and_alarms(
+        &committed[..before],
+        &LiveObservations { subscribers: Vec::new(), firings, foreign },
+    )
+    .unwrap_err();
     assert!(found.what.contains("has never fired"), "{found}");
 }
 
@@ -185,7 +193,8 @@ fn seeds_that_once_failed_pass() {
 fn found_seeds_still_show_their_bug() {
     use telegraft_raft::defects;
     for Regression { run: seed_run, bug } in regressions() {
-        let class = telegraft_sim::defects::named(&bug).unwrap_or_else(|| panic!("there is no bug {bug}"));
+        let class =
+            telegraft_sim::defects::class_by_defect_name(&bug).unwrap_or_else(|| panic!("there is no bug {bug}"));
         defects::choose(Some(class.defect));
         let report = run(&seed_run);
         defects::choose(None);

@@ -39,11 +39,11 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Vec<Value>> {
         ensure!(values.len() < VALUES_MAX, "a request has at most {VALUES_MAX} values");
         values.push(match tag {
             0 => Value::Null,
-            1 => Value::Integer(i64::from_be_bytes(part(&mut bytes, 8)?.try_into()?)),
-            2 => Value::Real(f64::from_be_bytes(part(&mut bytes, 8)?.try_into()?)),
+            1 => Value::Integer(i64::from_be_bytes(take_bytes(&mut bytes, 8)?.try_into()?)),
+            2 => Value::Real(f64::from_be_bytes(take_bytes(&mut bytes, 8)?.try_into()?)),
             3 | 4 => {
-                let length = u32::from_be_bytes(part(&mut bytes, 4)?.try_into()?);
-                let content = part(&mut bytes, length as usize)?.to_vec();
+                let length = u32::from_be_bytes(take_bytes(&mut bytes, 4)?.try_into()?);
+                let content = take_bytes(&mut bytes, length as usize)?.to_vec();
                 if tag == 3 { Value::Text(String::from_utf8(content)?) } else { Value::Blob(content) }
             }
             _ => bail!("{tag} is not the type of a value"),
@@ -52,7 +52,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Vec<Value>> {
     Ok(values)
 }
 
-fn part<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8]> {
+fn take_bytes<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8]> {
     bytes.split_off(..length).context("the request ends within a value")
 }
 

@@ -58,7 +58,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::unistd::{Pid, setpgid};
 
 /// How often the process checks that its parent still runs.
-const PARENT_INTERVAL: Duration = Duration::from_millis(200);
+const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Answers requests until the input or the parent process ends.
 ///
@@ -76,7 +76,7 @@ pub fn serve_parent() -> Result<()> {
     // The end of the input is not enough: a statement may be running, or another process may have inherited the pipe.
     thread::spawn(move || {
         while parent_id() == parent {
-            thread::sleep(PARENT_INTERVAL);
+            thread::sleep(PARENT_CHECK_INTERVAL);
         }
         let _ = fs::remove_dir_all(path);
         process::exit(0);

@@ -63,21 +63,21 @@ impl Step {
     /// Runs the step on a connection that is lent to a guest. In a read it changes nothing, even on the writing one.
     pub(crate) fn run(&self, database: &mut Database, is_read: bool) -> Answer {
         let add = |database: &Database, output: Output| {
-            if is_read { Err(BadOutput::OutsideWrite) } else { database.add(output) }
+            if is_read { Err(BadOutput::OutsideWrite) } else { database.add_output(output) }
         };
         let to_answer =
             |to_answer: Result<(), Cause>| to_answer.map(|()| Vec::new()).map_err(|cause| SqlEnd::Ended(cause.into()));
         match self {
             Step::Execute(sql, params) if is_read => database.select(sql, params).map(|_| vec![Value::Integer(0)]),
             Step::Execute(sql, params) => Ok(vec![Value::Integer(database.execute(sql, params)? as i64)]),
-            Step::Query(sql, params) if !is_read => database.query(sql, params).map(flattened),
-            Step::Query(sql, params) | Step::Select(sql, params) => database.select(sql, params).map(flattened),
+            Step::Query(sql, params) if !is_read => database.query(sql, params).map(row_values),
+            Step::Query(sql, params) | Step::Select(sql, params) => database.select(sql, params).map(row_values),
             Step::Prepare(sql) => {
-                database.describe(sql).map(|(parameters, columns)| counted(parameters, columns).collect())
+                database.describe(sql).map(|(parameters, columns)| count_and_names(parameters, columns).collect())
             }
             Step::Output(output) => to_answer(add(database, output.clone()).map_err(Cause::BadOutput)),
             Step::File(id, how) => {
-                Ok(database.use_file(id, *how, is_read).map_err(SqlEnd::Ended)?.map(described).unwrap_or_default())
+                Ok(database.use_file(id, *how, is_read).map_err(SqlEnd::Ended)?.map(file_values).unwrap_or_default())
             }
             Step::Link(id, is_download) => {
                 let stored_file = database.use_file(id, FileUse::Link, is_read).map_err(SqlEnd::Ended)?;
@@ -91,7 +91,7 @@ impl Step {
     }
 }
 
-fn described(StoredFile { id, name, content_type, size, sha256, uploader, .. }: StoredFile) -> Vec<Value> {
+fn file_values(StoredFile { id, name, content_type, size, sha256, uploader, .. }: StoredFile) -> Vec<Value> {
     use Value::{Integer, Text};
     vec![Text(id), Text(name), Text(content_type), Integer(size.cast_signed()), Text(sha256), Text(uploader)]
 }
@@ -111,10 +111,10 @@ fn http_request(mut arguments: Arguments) -> Result<HttpRequest> {
 }
 
 /// The rows of a query as a reply has them: the number of columns, their names, and all values.
-pub(crate) fn flattened(Rows { columns, values }: Rows) -> Vec<Value> {
-    counted(columns.len(), columns).chain(values).collect()
+pub(crate) fn row_values(Rows { columns, values }: Rows) -> Vec<Value> {
+    count_and_names(columns.len(), columns).chain(values).collect()
 }
 
-fn counted(count: usize, names: Vec<String>) -> impl Iterator<Item = Value> {
+fn count_and_names(count: usize, names: Vec<String>) -> impl Iterator<Item = Value> {
     std::iter::once(Value::Integer(count as i64)).chain(names.into_iter().map(Value::Text))
 }

@@ -2,16 +2,16 @@
 
 use std::path::PathBuf;
 
-use telegraft_ports::{Cause, Ended, Limits, MachineFault, Rejection};
+use telegraft_ports::{CallAbort, Cause, Limits, MachineFault, Rejection};
 use telegraft_sqlite::{
     Database, SqlEnd, SqlLimits, Stamp, Value, fault,
     stored_files::{self, FileState, StoredFile},
 };
 
-use crate::step::{Answer, Step, flattened};
+use crate::step::{Answer, Step, row_values};
 
 /// The steps of a test's own statement: enough to fill a large table, while an endless one still ends.
-const OWN_STEPS: u64 = 100_000_000;
+const TEST_STATEMENT_STEPS: u64 = 100_000_000;
 
 /// One test's database, with the call that is open on it.
 pub(crate) struct Store {
@@ -19,18 +19,18 @@ pub(crate) struct Store {
     pub limits: Limits,
     stamp: Stamp,
     /// The number of the test's own statements with this stamp, each of which draws other random numbers.
-    own_statements: u64,
+    test_statements: u64,
     /// The size of the module's data, which counts against the limit `database_bytes`.
     data_bytes: u64,
     /// The number of files so far.
     uploads: u64,
     /// The writing connection and the reading one, if they are open.
     connections: [Option<Database>; 2],
-    call: Option<Call>,
+    call: Option<OpenCall>,
 }
 
 /// A write, a migration or a read, between the requests `begin` and `end`.
-struct Call {
+struct OpenCall {
     is_read: bool,
     /// Whether the test has opened a transaction around it.
     is_in_transaction: bool,
@@ -39,15 +39,15 @@ struct Call {
     /// The steps so far, and whether each was in a read. Where a host would call the module again, they are repeated.
     steps: Vec<(Step, bool)>,
     /// The open calls that a test has begun within this one. They share its limits and its stamp.
-    inner: Vec<Inner>,
+    nested: Vec<NestedCall>,
     /// Set once a host would have ended the call. All later steps fail with it.
     rejection: Option<Rejection>,
 }
 
-struct Inner {
+struct NestedCall {
     is_read: bool,
     /// The number of steps before it.
-    steps: usize,
+    steps_before: usize,
 }
 
 impl Store {
@@ -58,7 +58,7 @@ impl Store {
             path,
             limits,
             stamp,
-            own_statements: 0,
+            test_statements: 0,
             data_bytes: 0,
             uploads: 0,
             connections: [None, None],
@@ -69,7 +69,7 @@ impl Store {
     /// Sets the time and the entropy of the next calls.
     pub(crate) fn set_stamp(&mut self, stamp: Stamp) {
         self.stamp = stamp;
-        self.own_statements = 0;
+        self.test_statements = 0;
     }
 
     /// Closes the connections until they are needed again, unless they are in use.
@@ -89,41 +89,48 @@ impl Store {
             None => {
                 let open = if is_read { Database::open_reader } else { Database::open_writer };
                 let database = open(&self.path)?;
-                as_host(&database, "PRAGMA synchronous = OFF")?;
+                execute_as_host(&database, "PRAGMA synchronous = OFF")?;
                 Ok(slot.insert(database))
             }
         }
     }
 
     /// Begins a call. Within an open call it begins a nested one, which can only read if the outer one can only read.
-    pub(crate) fn begin(&mut self, is_read: bool, is_migration: bool) -> Result<(), Ended> {
+    pub(crate) fn begin(&mut self, is_read: bool, is_migration: bool) -> Result<(), CallAbort> {
         if let Some(call) = &mut self.call {
-            let inner = Inner { is_read: is_read || call.only_reads(), steps: call.steps.len() };
-            call.inner.push(inner);
+            let inner = NestedCall { is_read: is_read || call.only_reads(), steps_before: call.steps.len() };
+            call.nested.push(inner);
             return Ok(());
         }
-        let limits = self.limits.effective().of_migration(if is_migration { self.data_bytes } else { 0 });
-        self.enter(is_read, limits.into(), self.stamp)
+        let limits = self.limits.effective().for_migration(if is_migration { self.data_bytes } else { 0 });
+        self.open_call(is_read, limits.into(), self.stamp)
     }
 
     /// Begins an outermost call as a host does: opens a transaction, and a savepoint for a write, and lends the
     /// connection to the guest.
-    fn enter(&mut self, is_read: bool, limits: SqlLimits, stamp: Stamp) -> Result<(), Ended> {
+    fn open_call(&mut self, is_read: bool, limits: SqlLimits, stamp: Stamp) -> Result<(), CallAbort> {
         let room = limits.database_bytes.saturating_sub(self.data_bytes);
         let is_in_transaction = !self.database(false)?.host().is_autocommit();
-        let call =
-            Call { is_read, is_in_transaction, limits, stamp, steps: Vec::new(), inner: Vec::new(), rejection: None };
+        let call = OpenCall {
+            is_read,
+            is_in_transaction,
+            limits,
+            stamp,
+            steps: Vec::new(),
+            nested: Vec::new(),
+            rejection: None,
+        };
         let database = self.database(call.uses_reader())?;
         if call.uses_reader() {
             database.begin_read()?;
-            database.see_schema()?;
+            database.refresh_schema()?;
         } else {
             if !is_in_transaction {
                 database.begin()?;
             }
             database.ignore_pages(true);
             database.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
-            as_host(database, "SAVEPOINT _telegraft_entry")?;
+            execute_as_host(database, "SAVEPOINT _telegraft_entry")?;
         }
         database.enter_guest(&call.limits, &call.stamp, None);
         self.call = Some(call);
@@ -133,47 +140,47 @@ impl Store {
     /// Runs a step in the open call, or else as a write of its own.
     pub(crate) fn run(&mut self, step: Step) -> Answer {
         if let Some(mut call) = self.call.take() {
-            let database = self.database(call.uses_reader()).map_err(failed);
+            let database = self.database(call.uses_reader()).map_err(fault_to_sql_end);
             let answer = database.and_then(|database| call.run(database, step));
             self.call = Some(call);
             return answer;
         }
         // Each such statement gets other entropy, so that two of them do not draw the same random numbers.
-        self.own_statements += 1;
+        self.test_statements += 1;
         let (high, low) = self.stamp.entropy;
-        let stamp = Stamp { entropy: (high.wrapping_add(self.own_statements), low), ..self.stamp };
-        self.enter(false, self.own_limits(), stamp).map_err(SqlEnd::Ended)?;
+        let stamp = Stamp { entropy: (high.wrapping_add(self.test_statements), low), ..self.stamp };
+        self.open_call(false, self.test_statement_limits(), stamp).map_err(SqlEnd::Ended)?;
         let answer = self.run(step);
         self.end(answer.is_ok()).map_err(SqlEnd::Ended).and(answer)
     }
 
     /// The limits for a statement outside of a call: the highest ones, except for the steps and the size of a value.
-    fn own_limits(&self) -> SqlLimits {
+    fn test_statement_limits(&self) -> SqlLimits {
         let Limits { sql_steps, value_bytes, .. } = self.limits.effective();
-        Limits { sql_steps: sql_steps.max(OWN_STEPS), value_bytes, ..Limits::MAX }.into()
+        Limits { sql_steps: sql_steps.max(TEST_STATEMENT_STEPS), value_bytes, ..Limits::MAX }.into()
     }
 
     /// Runs a test's query without the rules for modules.
     pub(crate) fn inspect(&mut self, sql: &str, params: &[Value]) -> Answer {
-        let limits = self.own_limits();
-        self.database(false).map_err(failed)?.inspect(sql, params, limits).map(flattened)
+        let limits = self.test_statement_limits();
+        self.database(false).map_err(fault_to_sql_end)?.inspect(sql, params, limits).map(row_values)
     }
 
     pub(crate) fn last_rowid(&mut self) -> Answer {
-        let database = self.database(false).map_err(failed)?;
+        let database = self.database(false).map_err(fault_to_sql_end)?;
         Ok(vec![Value::Integer(database.host().last_insert_rowid())])
     }
 
     /// Adds a file that a write can attach, and returns the id that it gets.
     pub(crate) fn upload(&mut self, file: StoredFile) -> Answer {
         if self.call.is_some() {
-            return Err(failed(MachineFault::new("a file cannot be uploaded during a call")));
+            return Err(fault_to_sql_end(MachineFault::new("a file cannot be uploaded during a call")));
         }
         self.uploads += 1;
         let file =
             StoredFile { id: format!("file-{}", self.uploads), state: FileState::Uploaded, time_us: u64::MAX, ..file };
-        let database = self.database(false).map_err(failed)?;
-        let unstored = |error| failed(fault("cannot store a file", error));
+        let database = self.database(false).map_err(fault_to_sql_end)?;
+        let unstored = |error| fault_to_sql_end(fault("cannot store a file", error));
         if !stored_files::has_tables(database.host()).map_err(unstored)? {
             database.host().execute_batch(stored_files::TABLES).map_err(unstored)?;
             database.host_schema_changed();
@@ -184,20 +191,20 @@ impl Store {
 
     /// Ends the innermost open call. Its changes stay if the module has succeeded, and a host would not reject the
     /// call.
-    pub(crate) fn end(&mut self, has_succeeded: bool) -> Result<(), Ended> {
+    pub(crate) fn end(&mut self, has_succeeded: bool) -> Result<(), CallAbort> {
         let mut call = self.call.take().ok_or_else(|| MachineFault::new("no call has begun"))?;
-        if let Some(inner) = call.inner.pop() {
+        if let Some(inner) = call.nested.pop() {
             let result = match call.rejection.clone() {
-                Some(rejection) => Err(Ended::Rejected(rejection)),
+                Some(rejection) => Err(CallAbort::Rejected(rejection)),
                 None if has_succeeded || inner.is_read => Ok(()),
-                None => call.undo(self.database(false)?, inner.steps),
+                None => call.undo(self.database(false)?, inner.steps_before),
             };
             self.call = Some(call);
             return result;
         }
         let verdict = match &call.rejection {
-            Some(rejection) => Err(Ended::Rejected(rejection.clone())),
-            None if has_succeeded && !call.is_read => check_keys(self.database(false)?),
+            Some(rejection) => Err(CallAbort::Rejected(rejection.clone())),
+            None if has_succeeded && !call.is_read => check_foreign_keys(self.database(false)?),
             None => Ok(()),
         };
         self.finish(&call, has_succeeded && verdict.is_ok())?;
@@ -206,7 +213,7 @@ impl Store {
 
     /// Takes the connection back from the guest, and keeps or undoes the changes of the outermost call. Commits, unless
     /// the test has opened a transaction around the call.
-    fn finish(&mut self, call: &Call, keeps_changes: bool) -> Result<(), MachineFault> {
+    fn finish(&mut self, call: &OpenCall, keeps_changes: bool) -> Result<(), MachineFault> {
         let database = self.database(call.uses_reader())?;
         database.leave_guest();
         if call.uses_reader() {
@@ -217,11 +224,12 @@ impl Store {
             database.effects().forget();
             return database.roll_back();
         }
-        let grown_bytes = if keeps_changes { database.effects().grown() } else { rewind(database).map(|()| 0)? };
-        let outputs = database.effects().take_outputs().unwrap_or_default().of_guest;
+        let grown_bytes =
+            if keeps_changes { database.effects().growth_bytes() } else { rewind(database).map(|()| 0)? };
+        let outputs = database.effects().take_outputs().unwrap_or_default().guest_outputs;
         let stored = stored_files::store(database.host(), &outputs, 1, call.stamp.time_us, &[]);
         stored.map_err(|error| fault("cannot store a file", error))?;
-        as_host(database, "RELEASE _telegraft_entry")?;
+        execute_as_host(database, "RELEASE _telegraft_entry")?;
         if !call.is_in_transaction {
             database.commit()?;
         }
@@ -230,7 +238,7 @@ impl Store {
     }
 }
 
-impl Call {
+impl OpenCall {
     /// Whether the call runs on the reading connection. A read within a test's open transaction does not, because that
     /// connection would not see the transaction's changes.
     fn uses_reader(&self) -> bool {
@@ -239,7 +247,7 @@ impl Call {
 
     /// Whether the innermost open call is a read.
     fn only_reads(&self) -> bool {
-        self.inner.last().map_or(self.is_read, |inner| inner.is_read)
+        self.nested.last().map_or(self.is_read, |inner| inner.is_read)
     }
 
     /// Runs and records one step. If the store asks for the call to start again, replays all steps.
@@ -250,29 +258,29 @@ impl Call {
         let is_read = self.only_reads();
         let mut answer = step.run(database, is_read);
         self.steps.push((step, is_read));
-        if matches!(answer, Err(SqlEnd::Ended(Ended::Again))) {
-            answer = self.repeat(database);
+        if matches!(answer, Err(SqlEnd::Ended(CallAbort::Again))) {
+            answer = self.replay(database);
         }
-        if let Err(SqlEnd::Ended(Ended::Rejected(rejection))) = &answer {
+        if let Err(SqlEnd::Ended(CallAbort::Rejected(rejection))) = &answer {
             self.rejection = Some(rejection.clone());
         }
         answer
     }
 
     /// Undoes all steps but the first `kept`, by replaying those from the state before the call.
-    fn undo(&mut self, database: &mut Database, kept: usize) -> Result<(), Ended> {
+    fn undo(&mut self, database: &mut Database, kept: usize) -> Result<(), CallAbort> {
         self.steps.truncate(kept);
-        match self.repeat(database) {
+        match self.replay(database) {
             Err(SqlEnd::Ended(ended)) => Err(ended),
             Ok(_) | Err(SqlEnd::Guest(_)) => Ok(()),
         }
     }
 
     /// Runs all steps again from the state before the call, and returns the answer of the last one.
-    fn repeat(&self, database: &mut Database) -> Answer {
+    fn replay(&self, database: &mut Database) -> Answer {
         loop {
             let reach = database.leave_guest().restart_reach;
-            rewind(database).map_err(failed)?;
+            rewind(database).map_err(fault_to_sql_end)?;
             database.enter_guest(&self.limits, &self.stamp, reach);
             let mut answer = Ok(Vec::new());
             for (step, is_read) in &self.steps {
@@ -281,7 +289,7 @@ impl Call {
                     break;
                 }
             }
-            if !matches!(answer, Err(SqlEnd::Ended(Ended::Again))) {
+            if !matches!(answer, Err(SqlEnd::Ended(CallAbort::Again))) {
                 return answer;
             }
         }
@@ -289,7 +297,7 @@ impl Call {
 }
 
 /// Checks the deferred foreign keys at the end of a write.
-fn check_keys(database: &mut Database) -> Result<(), Ended> {
+fn check_foreign_keys(database: &mut Database) -> Result<(), CallAbort> {
     database.check_references()?;
     if database.violates_foreign_keys() { Err(Cause::DeferredForeignKey.into()) } else { Ok(()) }
 }
@@ -297,14 +305,14 @@ fn check_keys(database: &mut Database) -> Result<(), Ended> {
 /// Undoes all that the open write has done.
 fn rewind(database: &mut Database) -> Result<(), MachineFault> {
     database.effects().forget();
-    as_host(database, "ROLLBACK TO _telegraft_entry")?;
+    execute_as_host(database, "ROLLBACK TO _telegraft_entry")?;
     database.after_undo()
 }
 
-fn as_host(database: &Database, sql: &str) -> Result<(), MachineFault> {
+fn execute_as_host(database: &Database, sql: &str) -> Result<(), MachineFault> {
     database.host().execute_batch(sql).map_err(|error| fault(&format!("{sql} failed"), error))
 }
 
-fn failed(fault: MachineFault) -> SqlEnd {
+fn fault_to_sql_end(fault: MachineFault) -> SqlEnd {
     SqlEnd::Ended(fault.into())
 }

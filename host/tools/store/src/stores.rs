@@ -23,7 +23,7 @@ const RECENT_MAX: usize = 24;
 struct Stores<'f> {
     folder: &'f Path,
     /// The bytes of an empty database's file. Creating a database waits for the disk, and copying these bytes does not.
-    empty: Vec<u8>,
+    empty_database: Vec<u8>,
     stores: BTreeMap<u64, Store>,
     /// The stores that may have open files, in the order of their opening.
     recent: VecDeque<u64>,
@@ -33,10 +33,11 @@ struct Stores<'f> {
 pub(crate) fn serve(folder: &Path, mut input: impl BufRead, mut output: impl Write) -> Result<()> {
     let empty = folder.join("empty.db");
     Database::open_writer(&empty)?.close()?;
-    let mut stores = Stores { folder, empty: fs::read(empty)?, stores: BTreeMap::new(), recent: VecDeque::new() };
+    let mut stores =
+        Stores { folder, empty_database: fs::read(empty)?, stores: BTreeMap::new(), recent: VecDeque::new() };
     on_large_stack(|| {
         while let Some(request) = frame::read(&mut input)? {
-            output.write_all(&frame::encode(&reply(stores.answer(&request))))?;
+            output.write_all(&frame::encode(&encode_reply(stores.answer(&request))))?;
             output.flush()?;
         }
         Ok(())
@@ -58,7 +59,7 @@ impl Stores<'_> {
                     fs::remove_file(&store.path)?;
                 }
             }
-            _ => return ask(self.store(number)?, &name, arguments),
+            _ => return run_request(self.store(number)?, &name, arguments),
         }
         Ok(Ok(Vec::new()))
     }
@@ -67,9 +68,10 @@ impl Stores<'_> {
     fn open(&mut self, number: u64) -> Result<Vec<Value>> {
         ensure!(!self.stores.contains_key(&number), "store {number} is already open");
         let mut store = Store::new(self.folder.join(format!("{number}.db")));
-        fs::write(&store.path, &self.empty).with_context(|| format!("cannot write {}", store.path.display()))?;
-        let limits =
-            by_name(&mut store.limits).map(|(name, value)| [Value::Text(name.into()), Value::Integer(*value as i64)]);
+        fs::write(&store.path, &self.empty_database)
+            .with_context(|| format!("cannot write {}", store.path.display()))?;
+        let limits = limits_by_name(&mut store.limits)
+            .map(|(name, value)| [Value::Text(name.into()), Value::Integer(*value as i64)]);
         self.stores.insert(number, store);
         Ok(limits.concat())
     }
@@ -90,11 +92,11 @@ impl Stores<'_> {
 }
 
 /// Carries out a request to an open store. The result is that of [`Stores::answer`].
-fn ask(store: &mut Store, name: &str, mut arguments: Arguments) -> Result<Answer> {
+fn run_request(store: &mut Store, name: &str, mut arguments: Arguments) -> Result<Answer> {
     let result = match name {
         "limit" => {
             let name = arguments.text()?;
-            let limits = by_name(&mut store.limits);
+            let limits = limits_by_name(&mut store.limits);
             let names = limits.each_ref().map(|limit| limit.0).join(", ");
             let found = limits.into_iter().find(|limit| limit.0 == name);
             let (_, limit) = found.with_context(|| format!("a store has no limit {name:?}; it has {names}"))?;
@@ -135,7 +137,7 @@ fn ask(store: &mut Store, name: &str, mut arguments: Arguments) -> Result<Answer
 }
 
 /// The limits that apply without Wasm. The parent checks the size of replies.
-fn by_name(limits: &mut Limits) -> [(&'static str, &mut u64); 6] {
+fn limits_by_name(limits: &mut Limits) -> [(&'static str, &mut u64); 6] {
     [
         ("sql_steps", &mut limits.sql_steps),
         ("rows", &mut limits.rows),
@@ -147,7 +149,7 @@ fn by_name(limits: &mut Limits) -> [(&'static str, &mut u64); 6] {
 }
 
 /// The values of a reply: its status, followed by the result or the message.
-fn reply(answer: Result<Answer>) -> Vec<Value> {
+fn encode_reply(answer: Result<Answer>) -> Vec<Value> {
     let (status, mut values) = match answer {
         Ok(Ok(values)) => ("ok", values),
         Ok(Err(SqlEnd::Guest(error))) => {
@@ -159,7 +161,7 @@ fn reply(answer: Result<Answer>) -> Vec<Value> {
             };
             (kind, vec![Value::Text(error.into_message())])
         }
-        Ok(Err(SqlEnd::Ended(ended))) => match ended.rejected() {
+        Ok(Err(SqlEnd::Ended(ended))) => match ended.into_rejection() {
             Ok(rejection) => ("ended", vec![Value::Text(rejection.message()), Value::Integer(rejection.code() as i64)]),
             Err(fault) => ("failed", vec![Value::Text(chain(&fault))]),
         },

@@ -20,12 +20,12 @@ use wasmtime::{Engine, component::Component};
 use super::{extend, shared};
 
 const MAGIC: &[u8; 8] = b"TGCWASM1";
-const HEAD: usize = MAGIC.len() + 32;
+const HEADER_BYTES: usize = MAGIC.len() + 32;
 
 /// The cache folder, for one engine configuration.
 pub(crate) struct Cache {
     dir: PathBuf,
-    engine: u64,
+    engine_fingerprint: u64,
 }
 
 /// A number that depends on all settings and versions that decide an engine's compiled code.
@@ -40,16 +40,16 @@ impl Cache {
     /// Opens the cache folder, and creates it if it does not exist.
     pub(crate) fn open(dir: &Path, engine: &Engine) -> io::Result<Cache> {
         fs::create_dir_all(dir)?;
-        Ok(Cache { dir: dir.to_owned(), engine: fingerprint(engine) })
+        Ok(Cache { dir: dir.to_owned(), engine_fingerprint: fingerprint(engine) })
     }
 
     /// The engine's [`fingerprint`].
-    pub(crate) fn engine(&self) -> u64 {
-        self.engine
+    pub(crate) fn engine_fingerprint(&self) -> u64 {
+        self.engine_fingerprint
     }
 
     fn path(&self, digest: &Digest) -> PathBuf {
-        self.dir.join(format!("{digest}-{:016x}.cwasm", self.engine))
+        self.dir.join(format!("{digest}-{:016x}.cwasm", self.engine_fingerprint))
     }
 
     /// The compiled module; `None` if it is not in the cache or damaged.
@@ -66,18 +66,18 @@ impl Cache {
     }
 
     /// The folder for compiled functions; `None` if it cannot be created.
-    pub(crate) fn functions(&self) -> Option<PathBuf> {
-        let folder = shared::folder_of_tests().as_ref().unwrap_or(&self.dir).join("functions");
+    pub(crate) fn functions_folder(&self) -> Option<PathBuf> {
+        let folder = shared::shared_modules_folder().as_ref().unwrap_or(&self.dir).join("functions");
         fs::create_dir_all(&folder).ok().map(|()| folder)
     }
 
     /// Creates an empty file without a name, in the cache folder.
-    pub(crate) fn scratch(&self) -> io::Result<File> {
+    pub(crate) fn scratch_file(&self) -> io::Result<File> {
         tempfile::tempfile_in(&self.dir)
     }
 
     /// Creates an empty file for a compiled module. It is removed on drop.
-    pub(crate) fn draft(&self) -> io::Result<NamedTempFile> {
+    pub(crate) fn create_draft(&self) -> io::Result<NamedTempFile> {
         tempfile::Builder::new().prefix("compiling-").suffix(".tmp").tempfile_in(&self.dir)
     }
 
@@ -88,25 +88,25 @@ impl Cache {
     /// If the engine does not accept the module, for example because its tables are too large.
     pub(crate) fn adopt(&self, engine: &Engine, digest: &Digest, draft: NamedTempFile) -> io::Result<Component> {
         let component = read(engine, draft.path())?;
-        self.keep(digest, draft);
+        self.persist(digest, draft);
         Ok(component)
     }
 
     /// Stores a compiled module.
     pub(crate) fn store(&self, digest: &Digest, component: &Component) {
         let written = component.serialize().map_err(io::Error::other).and_then(|artifact| {
-            let mut draft = self.draft()?;
+            let mut draft = self.create_draft()?;
             write(draft.as_file_mut(), &artifact)?;
             Ok(draft)
         });
         match written {
-            Ok(draft) => self.keep(digest, draft),
+            Ok(draft) => self.persist(digest, draft),
             Err(error) => tracing::warn!(%digest, error = %chain(&error), "a compiled module cannot be kept"),
         }
     }
 
     /// Renames a draft to its final name. A failure is only logged, because the module works without the cache.
-    fn keep(&self, digest: &Digest, draft: NamedTempFile) {
+    fn persist(&self, digest: &Digest, draft: NamedTempFile) {
         if let Err(error) = draft.persist(self.path(digest)) {
             tracing::warn!(%digest, error = %error.error, "a compiled module cannot be kept");
         }
@@ -123,7 +123,7 @@ pub(crate) fn write(to: &mut impl Write, artifact: &[u8]) -> io::Result<()> {
 /// Loads the compiled module from a file.
 fn read(engine: &Engine, path: &Path) -> io::Result<Component> {
     let file = fs::read(path)?;
-    let artifact = checked(&file).ok_or_else(|| io::Error::other("it is damaged"))?;
+    let artifact = verified_artifact(&file).ok_or_else(|| io::Error::other("it is damaged"))?;
     // SAFETY: `deserialize` trusts the bytes as machine code, so they must come from this engine's compiler.
     // - `write` above has written them, in this process or in its compiler process. The checksum covers all of them,
     //   and shows that no accident has changed them since.
@@ -179,9 +179,9 @@ fn discard(path: &Path) {
 }
 
 /// The artifact in a file; `None` if its magic number or checksum is wrong.
-fn checked(file: &[u8]) -> Option<&[u8]> {
-    let header = file.get(..HEAD)?;
-    let artifact = file.get(HEAD..)?;
+fn verified_artifact(file: &[u8]) -> Option<&[u8]> {
+    let header = file.get(..HEADER_BYTES)?;
+    let artifact = file.get(HEADER_BYTES..)?;
     let (magic, checksum) = header.split_at(MAGIC.len());
     (magic == MAGIC && Sha256::digest(artifact).as_slice() == checksum).then_some(artifact)
 }

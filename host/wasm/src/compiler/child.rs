@@ -1,9 +1,9 @@
 //! The process that compiles one module for a host, and then ends. It has limits of its own, so a module that exhausts
 //! the compiler ends only this process, not the host.
 //!
-//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`Task`]), then the module. The variable
+//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`CompileTask`]), then the module. The variable
 //! [`FUNCTIONS_VARIABLE`] may name the folder of compiled functions. The exit code
-//! is the result. With code 0, standard output has a file for the cache; with the code of an [`End`], its text.
+//! is the result. With code 0, standard output has a file for the cache; with the code of an [`CompileFailure`], its text.
 
 use std::{
     io::{self, Read, Write},
@@ -17,7 +17,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use telegraft_ports::chain;
 use wasmtime::OutOfMemory;
 
-use super::{cache, compile::compile, functions::Functions, shared};
+use super::{cache, compile::compile, functions::FunctionCache, shared};
 use crate::{engine, inspect::BadModule};
 
 /// Maximum number of threads that compile. Each compiles another function, so more threads need more memory.
@@ -28,48 +28,48 @@ const THREADS_MAX: usize = 8;
 const ARTIFACT_BYTES_PER_BYTE: u64 = 16;
 const ARTIFACT_BYTES_MIN: u64 = 64 << 20;
 
-/// The variable with the folder of [`Functions`].
+/// The variable with the folder of [`FunctionCache`].
 pub(super) const FUNCTIONS_VARIABLE: &str = "COMPILED_FUNCTIONS";
 
 /// The task of the process, with its limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Task {
+pub(super) struct CompileTask {
     /// Process id of the parent. This process ends with it.
-    pub parent: u64,
+    pub parent_pid: u64,
     /// The [`cache::fingerprint`] of the engine that will run the module.
-    pub engine: u64,
+    pub engine_fingerprint: u64,
     pub memory_bytes: u64,
     /// Maximum CPU time of all threads together, in seconds.
-    pub seconds: u64,
+    pub cpu_seconds: u64,
     /// Whether to compile at idle priority.
     pub idle: bool,
     /// Whether to make the module restorable, if it can be.
     pub restorable: bool,
 }
 
-impl Task {
+impl CompileTask {
     pub(super) fn write(&self, to: &mut impl Write) -> io::Result<()> {
         let numbers = [
-            self.parent,
-            self.engine,
+            self.parent_pid,
+            self.engine_fingerprint,
             self.memory_bytes,
-            self.seconds,
+            self.cpu_seconds,
             u64::from(self.idle),
             u64::from(self.restorable),
         ];
         to.write_all(&numbers.map(u64::to_le_bytes).concat())
     }
 
-    fn read(from: &mut impl Read) -> io::Result<Task> {
+    fn read(from: &mut impl Read) -> io::Result<CompileTask> {
         let mut number = || {
             let mut bytes = [0; 8];
             from.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
         };
-        Ok(Task {
-            parent: number()?,
-            engine: number()?,
+        Ok(CompileTask {
+            parent_pid: number()?,
+            engine_fingerprint: number()?,
             memory_bytes: number()?,
-            seconds: number()?,
+            cpu_seconds: number()?,
             idle: number()? != 0,
             restorable: number()? != 0,
         })
@@ -78,7 +78,7 @@ impl Task {
 
 /// Why there is no compiled module, as the exit code. The command line's other exit codes are smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum CompileFailure {
     /// The module is refused as [`BadModule::TooComplex`], with this text.
     TooComplex = 64,
     /// The module is refused as [`BadModule::Invalid`], with this text.
@@ -95,23 +95,23 @@ pub(super) enum End {
     Failed,
 }
 
-impl End {
-    const ALL: [End; 7] = [
-        End::TooComplex,
-        End::Invalid,
-        End::OutOfMemory,
-        End::TooLarge,
-        End::OtherEngine,
-        End::NotWritten,
-        End::Failed,
+impl CompileFailure {
+    const ALL: [CompileFailure; 7] = [
+        CompileFailure::TooComplex,
+        CompileFailure::Invalid,
+        CompileFailure::OutOfMemory,
+        CompileFailure::TooLarge,
+        CompileFailure::OtherEngine,
+        CompileFailure::NotWritten,
+        CompileFailure::Failed,
     ];
 
-    /// The variant with this exit code; `None` if it is not the code of an `End`.
-    pub(super) fn of(code: i32) -> Option<End> {
-        End::ALL.into_iter().find(|end| *end as i32 == code)
+    /// The variant with this exit code; `None` if it is not the code of an `CompileFailure`.
+    pub(super) fn from_exit_code(code: i32) -> Option<CompileFailure> {
+        CompileFailure::ALL.into_iter().find(|end| *end as i32 == code)
     }
 
-    fn code(self) -> ExitCode {
+    fn exit_code(self) -> ExitCode {
         ExitCode::from(self as u8)
     }
 }
@@ -119,8 +119,8 @@ impl End {
 /// Compiles the module on standard input for the parent process, a [`CompilerProcess`](super::CompilerProcess), within
 /// the limits given there. Must be called before the process has a second thread.
 pub fn compile_for_parent() -> ExitCode {
-    let answer = answer(&mut io::stdin().lock());
-    hand_over(answer, io::stdout().lock()).map_or_else(End::code, |()| ExitCode::SUCCESS)
+    let answer = compile_task(&mut io::stdin().lock());
+    write_answer(answer, io::stdout().lock()).map_or_else(CompileFailure::exit_code, |()| ExitCode::SUCCESS)
 }
 
 /// Writes the compiled module to `output`, or else the text of the failure. Returns the failure that the exit code must
@@ -128,34 +128,38 @@ pub fn compile_for_parent() -> ExitCode {
 ///
 /// Incomplete output is a failure of this host, whatever the answer was: a truncated text must not count as a refusal
 /// that all hosts share.
-fn hand_over(answer: Result<Vec<u8>, (End, String)>, mut output: impl Write) -> Result<(), End> {
+fn write_answer(
+    answer: Result<Vec<u8>, (CompileFailure, String)>,
+    mut output: impl Write,
+) -> Result<(), CompileFailure> {
     let (written, end) = match answer {
         Ok(artifact) => (cache::write(&mut output, &artifact), Ok(())),
         Err((end, text)) => (output.write_all(text.as_bytes()), Err(end)),
     };
-    written.and_then(|()| output.flush()).map_err(|_| End::NotWritten)?;
+    written.and_then(|()| output.flush()).map_err(|_| CompileFailure::NotWritten)?;
     end
 }
 
 /// Reads the task and the module from `input`, and compiles the module. Returns the artifact, or a failure with its
 /// text.
-fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
-    let task = Task::read(input).map_err(unable)?;
-    confine(&task).map_err(unable)?;
-    let functions = std::env::var_os(FUNCTIONS_VARIABLE).map(|folder| Arc::new(Functions(folder.into())));
+fn compile_task(input: &mut impl Read) -> Result<Vec<u8>, (CompileFailure, String)> {
+    let task = CompileTask::read(input).map_err(io_failure)?;
+    apply_limits(&task).map_err(io_failure)?;
+    let functions = std::env::var_os(FUNCTIONS_VARIABLE).map(|folder| Arc::new(FunctionCache(folder.into())));
     let engine = engine::compiling_engine(functions.clone().map(|functions| functions as _)).map_err(|error| {
-        let end = if error.is::<OutOfMemory>() { End::OutOfMemory } else { End::Failed };
+        let end = if error.is::<OutOfMemory>() { CompileFailure::OutOfMemory } else { CompileFailure::Failed };
         (end, format!("the engine does not start: {error:#}"))
     })?;
-    if cache::fingerprint(&engine) != task.engine {
-        return Err((End::OtherEngine, String::new()));
+    if cache::fingerprint(&engine) != task.engine_fingerprint {
+        return Err((CompileFailure::OtherEngine, String::new()));
     }
     let mut module = Vec::new();
-    input.read_to_end(&mut module).map_err(unable)?;
+    input.read_to_end(&mut module).map_err(io_failure)?;
     let mut is_out_of_memory = false;
     // Processes may share a result only if everything that can change it is equal.
-    let conditions = format!("{:x}-{}-{}-{}", task.engine, task.memory_bytes, task.seconds, task.restorable);
-    let compiled = shared::once(shared::folder_of_tests().as_deref(), &module, &conditions, || {
+    let conditions =
+        format!("{:x}-{}-{}-{}", task.engine_fingerprint, task.memory_bytes, task.cpu_seconds, task.restorable);
+    let compiled = shared::compile_once(shared::shared_modules_folder().as_deref(), &module, &conditions, || {
         compile(&module, task.restorable, |bytes| {
             let compiled =
                 engine.precompile_component(bytes).inspect_err(|error| is_out_of_memory = error.is::<OutOfMemory>());
@@ -164,14 +168,14 @@ fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
         })
     });
     let artifact = compiled.map_err(|bad| match bad {
-        _ if is_out_of_memory => (End::OutOfMemory, String::new()),
-        BadModule::TooComplex(why) => (End::TooComplex, why),
-        BadModule::Invalid(why) => (End::Invalid, chain(&why)),
-        BadModule::NotChecked(what, Some(why)) => (End::Failed, format!("{what}: {}", chain(&why))),
-        other => (End::Failed, chain(&other)),
+        _ if is_out_of_memory => (CompileFailure::OutOfMemory, String::new()),
+        BadModule::TooComplex(why) => (CompileFailure::TooComplex, why),
+        BadModule::Invalid(why) => (CompileFailure::Invalid, chain(&why)),
+        BadModule::NotChecked(what, Some(why)) => (CompileFailure::Failed, format!("{what}: {}", chain(&why))),
+        other => (CompileFailure::Failed, chain(&other)),
     })?;
     if artifact.len() as u64 > artifact_bytes_max(module.len()) {
-        return Err((End::TooLarge, String::new()));
+        return Err((CompileFailure::TooLarge, String::new()));
     }
     Ok(artifact)
 }
@@ -181,14 +185,15 @@ pub(super) fn artifact_bytes_max(module_bytes: usize) -> u64 {
     (module_bytes as u64).saturating_mul(ARTIFACT_BYTES_PER_BYTE).max(ARTIFACT_BYTES_MIN)
 }
 
-fn unable(error: io::Error) -> (End, String) {
-    let end = if error.kind() == io::ErrorKind::OutOfMemory { End::OutOfMemory } else { End::Failed };
+fn io_failure(error: io::Error) -> (CompileFailure, String) {
+    let end =
+        if error.kind() == io::ErrorKind::OutOfMemory { CompileFailure::OutOfMemory } else { CompileFailure::Failed };
     (end, error.to_string())
 }
 
 /// Applies the task's limits to this process.
-fn confine(task: &Task) -> io::Result<()> {
-    telegraft_ports::parent::end_with(task.parent.try_into().map_err(io::Error::other)?)?;
+fn apply_limits(task: &CompileTask) -> io::Result<()> {
+    telegraft_ports::parent::exit_with_parent(task.parent_pid.try_into().map_err(io::Error::other)?)?;
     if task.idle {
         become_idle();
     }
@@ -196,7 +201,7 @@ fn confine(task: &Task) -> io::Result<()> {
     let threads = thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
     rayon::ThreadPoolBuilder::new().num_threads(threads).build_global().map_err(io::Error::other)?;
     limit_memory(task.memory_bytes)?;
-    limit(Resource::RLIMIT_CPU, task.seconds)
+    set_soft_limit(Resource::RLIMIT_CPU, task.cpu_seconds)
 }
 
 /// Writes a line to standard error, which goes to the host's log. Ignores errors, where `eprintln!` would panic.
@@ -206,7 +211,7 @@ fn warn(text: std::fmt::Arguments<'_>) {
 }
 
 /// Lowers a resource's soft limit to `most`, or to the hard limit if that is lower.
-fn limit(resource: Resource, most: u64) -> io::Result<()> {
+fn set_soft_limit(resource: Resource, most: u64) -> io::Result<()> {
     let (_, hard) = getrlimit(resource)?;
     Ok(setrlimit(resource, most.min(hard), hard)?)
 }
@@ -220,13 +225,13 @@ fn limit_memory(bytes: u64) -> io::Result<()> {
         warn(format_args!("cannot set oom_score_adj of the compiler process: {error}"));
     }
     nix::sys::prctl::set_dumpable(false)?;
-    limit(Resource::RLIMIT_DATA, bytes)
+    set_soft_limit(Resource::RLIMIT_DATA, bytes)
 }
 
 /// macOS refuses a limit below the address space that a process already has, which is huge there.
 #[cfg(not(target_os = "linux"))]
 fn limit_memory(_bytes: u64) -> io::Result<()> {
-    limit(Resource::RLIMIT_CORE, 0)
+    set_soft_limit(Resource::RLIMIT_CORE, 0)
 }
 
 /// Sets the idle scheduling policy for the calling thread and the threads that it starts. They run only while no other
@@ -253,33 +258,40 @@ mod tests {
 
     #[test]
     fn a_task_is_read_as_it_was_written() {
-        let task = Task { parent: 1, engine: u64::MAX, memory_bytes: 3, seconds: 4, idle: true, restorable: false };
+        let task = CompileTask {
+            parent_pid: 1,
+            engine_fingerprint: u64::MAX,
+            memory_bytes: 3,
+            cpu_seconds: 4,
+            idle: true,
+            restorable: false,
+        };
         let mut bytes = Vec::new();
         task.write(&mut bytes).unwrap();
         let mut input = &*bytes;
-        assert_eq!(Task::read(&mut input).unwrap(), task);
+        assert_eq!(CompileTask::read(&mut input).unwrap(), task);
         assert!(input.is_empty(), "the module follows");
-        assert!(Task::read(&mut &bytes[1..]).is_err());
+        assert!(CompileTask::read(&mut &bytes[1..]).is_err());
     }
 
     #[test]
     fn each_end_has_an_exit_code_of_its_own() {
-        for end in End::ALL {
-            assert_eq!(End::of(end as i32), Some(end));
+        for end in CompileFailure::ALL {
+            assert_eq!(CompileFailure::from_exit_code(end as i32), Some(end));
         }
         // These are success, the command line's own exit codes, and that of a panic.
-        assert!([0, 1, 2, 3, 101].into_iter().all(|code| End::of(code).is_none()));
+        assert!([0, 1, 2, 3, 101].into_iter().all(|code| CompileFailure::from_exit_code(code).is_none()));
     }
 
     #[test]
     fn an_answer_that_cannot_be_written_whole_is_this_host_s_failure() {
-        let refused = || Err((End::TooComplex, "why".to_owned()));
+        let refused = || Err((CompileFailure::TooComplex, "why".to_owned()));
         let mut output = Vec::new();
-        assert_eq!(hand_over(refused(), &mut output), Err(End::TooComplex));
+        assert_eq!(write_answer(refused(), &mut output), Err(CompileFailure::TooComplex));
         assert_eq!(output, b"why");
         let mut full = [0_u8; 2];
-        assert_eq!(hand_over(refused(), &mut full[..]), Err(End::NotWritten));
-        assert_eq!(hand_over(Ok(vec![0; 9]), &mut full[..]), Err(End::NotWritten));
+        assert_eq!(write_answer(refused(), &mut full[..]), Err(CompileFailure::NotWritten));
+        assert_eq!(write_answer(Ok(vec![0; 9]), &mut full[..]), Err(CompileFailure::NotWritten));
     }
 
     #[cfg(target_os = "linux")]

@@ -11,29 +11,29 @@ use parking_lot::{Condvar, Mutex};
 use telegraft_ports::Digest;
 
 /// Maximum number of modules that are kept in memory.
-const KEPT_MAX: usize = 8;
+const MODULES_IN_MEMORY_MAX: usize = 8;
 
 /// How long a thread that needs a module waits for the first thread that is compiling it, before it compiles the module
 /// too.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of threads that compile one module at a time: two, since the first may have idle priority. A host that joins
 /// may need it for hundreds of machines at once.
 const THREADS_MAX: u32 = 2;
 
 /// The most recently needed modules. `T` is the result for a module: that it can be instantiated, or why not.
-pub(crate) struct Modules<T> {
+pub(crate) struct ModuleSlots<T> {
     /// The newest last.
     slots: Mutex<VecDeque<(Digest, Arc<Slot<T>>)>>,
 }
 
-impl<T> Default for Modules<T> {
+impl<T> Default for ModuleSlots<T> {
     fn default() -> Self {
-        Modules { slots: Mutex::default() }
+        ModuleSlots { slots: Mutex::default() }
     }
 }
 
-impl<T: Clone> Modules<T> {
+impl<T: Clone> ModuleSlots<T> {
     /// The slot of a module, which becomes the most recently used one. Creates the slot if there is none, and then
     /// evicts the least recently used module that no thread is compiling, if there are too many.
     pub(crate) fn slot(&self, digest: &Digest) -> Arc<Slot<T>> {
@@ -43,8 +43,8 @@ impl<T: Clone> Modules<T> {
             None => Arc::new(Slot { state: Mutex::new(State::Claimed(0)), changed: Condvar::new() }),
         };
         slots.push_back((*digest, Arc::clone(&slot)));
-        if slots.len() > KEPT_MAX
-            && let Some(oldest) = slots.iter().take(KEPT_MAX).position(|(_, slot)| !slot.is_claimed())
+        if slots.len() > MODULES_IN_MEMORY_MAX
+            && let Some(oldest) = slots.iter().take(MODULES_IN_MEMORY_MAX).position(|(_, slot)| !slot.is_claimed())
         {
             slots.remove(oldest);
         }
@@ -57,7 +57,7 @@ impl<T: Clone> Modules<T> {
     }
 
     /// The number of modules that are being compiled.
-    pub(crate) fn compiling(&self) -> usize {
+    pub(crate) fn compiling_count(&self) -> usize {
         self.slots.lock().iter().filter(|(_, slot)| slot.is_claimed()).count()
     }
 
@@ -87,9 +87,9 @@ enum State<T> {
 }
 
 /// The result for a module, or the task of compiling it.
-pub(crate) enum Turn<T: Clone> {
+pub(crate) enum ClaimOutcome<T: Clone> {
     Done(T),
-    Yours(Claim<T>),
+    Claimed(Claim<T>),
 }
 
 impl<T: Clone> Slot<T> {
@@ -110,12 +110,12 @@ impl<T: Clone> Slot<T> {
     ///
     /// If one thread is compiling the module, this waits up to `timeout` for its result, and then lets the caller
     /// compile too. If [`THREADS_MAX`] threads are compiling, it waits without a limit until one of them ends.
-    pub(crate) fn claim(self: &Arc<Self>, timeout: Duration) -> Turn<T> {
+    pub(crate) fn claim(self: &Arc<Self>, timeout: Duration) -> ClaimOutcome<T> {
         let started_at = Instant::now();
         let mut state = self.state.lock();
         loop {
             match &mut *state {
-                State::Done(outcome) => return Turn::Done(outcome.clone()),
+                State::Done(outcome) => return ClaimOutcome::Done(outcome.clone()),
                 State::Claimed(THREADS_MAX..) => self.changed.wait(&mut state),
                 State::Claimed(1..) if started_at.elapsed() < timeout => {
                     let remaining = timeout.saturating_sub(started_at.elapsed());
@@ -123,7 +123,7 @@ impl<T: Clone> Slot<T> {
                 }
                 State::Claimed(threads) => {
                     *threads += 1;
-                    return Turn::Yours(Claim(Arc::clone(self)));
+                    return ClaimOutcome::Claimed(Claim(Arc::clone(self)));
                 }
             }
         }
@@ -145,7 +145,7 @@ impl<T: Clone> Claim<T> {
     }
 
     /// The result that another thread has stored meanwhile.
-    pub(crate) fn made_by_another(&self) -> Option<T> {
+    pub(crate) fn result_of_another_thread(&self) -> Option<T> {
         match &*self.0.state.lock() {
             State::Done(outcome) => Some(outcome.clone()),
             State::Claimed(_) => None,
@@ -170,28 +170,28 @@ mod tests {
 
     use super::*;
 
-    fn taken(turn: Turn<u32>) -> Claim<u32> {
+    fn expect_claim(turn: ClaimOutcome<u32>) -> Claim<u32> {
         match turn {
-            Turn::Yours(claim) => claim,
-            Turn::Done(_) => panic!("the module is not compiled"),
+            ClaimOutcome::Claimed(claim) => claim,
+            ClaimOutcome::Done(_) => panic!("the module is not compiled"),
         }
     }
 
-    fn done(turn: Turn<u32>) -> u32 {
+    fn expect_result(turn: ClaimOutcome<u32>) -> u32 {
         match turn {
-            Turn::Done(outcome) => outcome,
-            Turn::Yours(_) => panic!("the module is compiled"),
+            ClaimOutcome::Done(outcome) => outcome,
+            ClaimOutcome::Claimed(_) => panic!("the module is compiled"),
         }
     }
 
     #[test]
     fn a_module_is_compiled_once_and_other_threads_wait_for_it() {
-        let modules = Arc::new(Modules::default());
+        let modules = Arc::new(ModuleSlots::default());
         let digest = Digest([7; 32]);
-        let claim = taken(modules.slot(&digest).claim(PATIENCE));
+        let claim = expect_claim(modules.slot(&digest).claim(CLAIM_TIMEOUT));
         assert!(modules.is_compiling(&digest));
         let other = Arc::clone(&modules);
-        let waiting = thread::spawn(move || done(other.slot(&digest).claim(Duration::from_secs(60))));
+        let waiting = thread::spawn(move || expect_result(other.slot(&digest).claim(Duration::from_secs(60))));
         let _ = claim.fill(1);
         assert_eq!(waiting.join().unwrap(), 1);
         assert!(!modules.is_compiling(&digest));
@@ -199,11 +199,11 @@ mod tests {
 
     #[test]
     fn a_dropped_task_is_available_to_the_next_thread() {
-        let modules = Modules::<u32>::default();
+        let modules = ModuleSlots::<u32>::default();
         let digest = Digest([7; 32]);
-        drop(taken(modules.slot(&digest).claim(PATIENCE)));
+        drop(expect_claim(modules.slot(&digest).claim(CLAIM_TIMEOUT)));
         assert!(!modules.is_compiling(&digest), "no thread is compiling it");
-        let first = taken(modules.slot(&digest).claim(PATIENCE));
+        let first = expect_claim(modules.slot(&digest).claim(CLAIM_TIMEOUT));
         let second = modules.slot(&digest).claim(Duration::ZERO);
         drop(first);
         assert!(modules.is_compiling(&digest), "the other thread is still compiling it");
@@ -215,22 +215,22 @@ mod tests {
 
     #[test]
     fn a_thread_that_has_waited_long_enough_compiles_it_too_and_the_first_result_counts() {
-        let modules = Modules::default();
+        let modules = ModuleSlots::default();
         let digest = Digest([7; 32]);
-        let slow = taken(modules.slot(&digest).claim(PATIENCE));
-        let urgent = taken(modules.slot(&digest).claim(Duration::ZERO));
+        let slow = expect_claim(modules.slot(&digest).claim(CLAIM_TIMEOUT));
+        let urgent = expect_claim(modules.slot(&digest).claim(Duration::ZERO));
         assert_eq!(urgent.fill(1), 1);
         assert!(!modules.is_compiling(&digest));
         assert_eq!(slow.fill(2), 1);
-        assert_eq!(done(modules.slot(&digest).claim(PATIENCE)), 1);
+        assert_eq!(expect_result(modules.slot(&digest).claim(CLAIM_TIMEOUT)), 1);
     }
 
     #[test]
     fn further_threads_wait_for_the_two_that_compile_however_long_it_takes() {
-        let slot = Modules::default().slot(&Digest([7; 32]));
-        let _slow = taken(slot.claim(PATIENCE));
-        let urgent = taken(slot.claim(Duration::ZERO));
-        let waiting = thread::spawn(move || done(slot.claim(Duration::ZERO)));
+        let slot = ModuleSlots::default().slot(&Digest([7; 32]));
+        let _slow = expect_claim(slot.claim(CLAIM_TIMEOUT));
+        let urgent = expect_claim(slot.claim(Duration::ZERO));
+        let waiting = thread::spawn(move || expect_result(slot.claim(Duration::ZERO)));
         thread::sleep(Duration::from_millis(50));
         let _ = urgent.fill(1);
         assert_eq!(waiting.join().unwrap(), 1);
@@ -238,13 +238,13 @@ mod tests {
 
     #[test]
     fn a_module_that_is_being_compiled_is_not_evicted() {
-        let modules = Modules::<u32>::default();
+        let modules = ModuleSlots::<u32>::default();
         let first = modules.slot(&Digest([0; 32])).claim_if_free();
-        for other in 1..=2 * u8::try_from(KEPT_MAX).unwrap() {
-            let _ = taken(modules.slot(&Digest([other; 32])).claim(PATIENCE)).fill(0);
+        for other in 1..=2 * u8::try_from(MODULES_IN_MEMORY_MAX).unwrap() {
+            let _ = expect_claim(modules.slot(&Digest([other; 32])).claim(CLAIM_TIMEOUT)).fill(0);
         }
         assert!(modules.is_compiling(&Digest([0; 32])));
         drop(first);
-        assert_eq!(modules.slots.lock().len(), KEPT_MAX);
+        assert_eq!(modules.slots.lock().len(), MODULES_IN_MEMORY_MAX);
     }
 }

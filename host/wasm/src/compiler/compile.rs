@@ -3,7 +3,7 @@
 
 use wasmparser::Validator;
 
-use super::{complexity::too_complex, extend::extend, names::bounded};
+use super::{complexity::complexity_refusal, extend::extend, names::without_long_names};
 use crate::{
     engine,
     inspect::{BadModule, source},
@@ -15,7 +15,7 @@ use crate::{
 ///
 /// [`BadModule::Invalid`] or [`BadModule::TooComplex`], the same on every host.
 pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
-    match too_complex(bytes) {
+    match complexity_refusal(bytes) {
         Ok(None) => Ok(()),
         Ok(Some(why)) => Err(BadModule::TooComplex(why)),
         Err(error) => Err(BadModule::Invalid(source(error))),
@@ -33,11 +33,11 @@ pub(crate) fn compile<T>(
     check_complexity(bytes)?;
     if restorable
         && let Some(extended) = extend(bytes)
-        && let Ok(compiled) = run_compiler(&bounded(&extended))
+        && let Ok(compiled) = run_compiler(&without_long_names(&extended))
     {
         return Ok(compiled);
     }
-    run_compiler(&bounded(bytes)).map_err(|error| {
+    run_compiler(&without_long_names(bytes)).map_err(|error| {
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
         match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {
             Ok(_) => BadModule::NotChecked("the engine failed to compile it".to_owned(), Some(source(error))),

@@ -61,8 +61,8 @@ pub(crate) struct Complexity {
 /// # Errors
 ///
 /// If the module is invalid. Its later parts are then not counted, so it must not be compiled.
-pub(crate) fn too_complex(bytes: &[u8]) -> Result<Option<String>> {
-    complexity(bytes).map(|complexity| complexity.excess())
+pub(crate) fn complexity_refusal(bytes: &[u8]) -> Result<Option<String>> {
+    complexity(bytes).map(|complexity| complexity.exceeded_bound())
 }
 
 /// Counts until the end, or until a count exceeds its bound.
@@ -80,10 +80,10 @@ pub(crate) fn complexity(bytes: &[u8]) -> Result<Complexity> {
         }
         if let ValidPayload::Func(function, body) = validator.payload(&payload)? {
             let mut function = function.into_validator(allocations);
-            sum.add(&mut function, &body)?;
+            sum.add_function(&mut function, &body)?;
             allocations = function.into_allocations();
         }
-        if sum.excess().is_some() {
+        if sum.exceeded_bound().is_some() {
             break;
         }
     }
@@ -92,7 +92,7 @@ pub(crate) fn complexity(bytes: &[u8]) -> Result<Complexity> {
 
 impl Complexity {
     /// Describes the first count that exceeds its bound; `None` if all are within their bounds.
-    fn excess(&self) -> Option<String> {
+    fn exceeded_bound(&self) -> Option<String> {
         let bounds = [
             ("functions", self.functions, FUNCTIONS_MAX),
             ("bytes of one function", self.function_bytes, FUNCTION_BYTES_MAX),
@@ -108,7 +108,11 @@ impl Complexity {
 
     /// Validates one function and adds its counts. Stops early when a count exceeds its bound, because the module is
     /// then refused.
-    fn add(&mut self, function: &mut FuncValidator<ValidatorResources>, body: &FunctionBody<'_>) -> Result<()> {
+    fn add_function(
+        &mut self,
+        function: &mut FuncValidator<ValidatorResources>,
+        body: &FunctionBody<'_>,
+    ) -> Result<()> {
         self.functions += 1;
         self.function_bytes = self.function_bytes.max(body.as_bytes().len() as u64);
         if self.function_bytes > FUNCTION_BYTES_MAX {
@@ -180,7 +184,7 @@ mod tests {
     }
 
     fn excess(module: &[u8]) -> String {
-        too_complex(module).expect("a valid module").expect("it is too complex")
+        complexity_refusal(module).expect("a valid module").expect("it is too complex")
     }
 
     #[test]
@@ -189,7 +193,7 @@ mod tests {
         let wide = |locals: usize, branches: usize| {
             format!("(func (local {}) {})", "i64 ".repeat(locals), "(block)".repeat(branches))
         };
-        assert_eq!(too_complex(&module([nested(500), wide(1_000, 1_000)])).unwrap(), None);
+        assert_eq!(complexity_refusal(&module([nested(500), wide(1_000, 1_000)])).unwrap(), None);
         assert!(excess(&module([nested(4_000)])).contains("nested blocks"));
         assert!(excess(&module([wide(5_000, 6_000)])).contains("values times branches of one function"));
         // Many functions, each within the bound.
@@ -206,7 +210,10 @@ mod tests {
         let with = |code: &str| format!("(func {values} {code} {})", "drop ".repeat(1_000));
         let itself =
             format!("(func $f (type $many) {})", (0..1_000).map(|i| format!("(local.get {i}) ")).collect::<String>());
-        assert_eq!(too_complex(&module([itself.clone(), with(&"(block (type $many)) ".repeat(10))])).unwrap(), None);
+        assert_eq!(
+            complexity_refusal(&module([itself.clone(), with(&"(block (type $many)) ".repeat(10))])).unwrap(),
+            None
+        );
         for code in ["(block (type $many)) ", "(loop (type $many)) ", "(call $f) "] {
             let module = module([itself.clone(), with(&code.repeat(500))]);
             assert!(excess(&module).contains("calls of one function carry"), "{code}");
@@ -224,8 +231,8 @@ mod tests {
     /// An invalid function would hide later ones, which the compiler would already be compiling.
     #[test]
     fn nothing_is_judged_behind_what_is_not_valid() {
-        assert!(too_complex(b"no Wasm").is_err());
-        assert!(too_complex(&module(["(func i64.add)".to_owned(), "(func)".to_owned()])).is_err());
+        assert!(complexity_refusal(b"no Wasm").is_err());
+        assert!(complexity_refusal(&module(["(func i64.add)".to_owned(), "(func)".to_owned()])).is_err());
     }
 
     #[test]

@@ -37,7 +37,7 @@ const GLOBALS_MAX: usize = 4_096;
 const TYPES_MAX: usize = 1_000;
 
 /// The sections of a core module, in the order in which they must appear.
-const ORDER: [SectionId; 13] = [
+const SECTION_ORDER: [SectionId; 13] = [
     SectionId::Type,
     SectionId::Import,
     SectionId::Function,
@@ -62,7 +62,7 @@ const CANONICAL: u8 = ComponentSectionId::CanonicalFunction as u8;
 type Sections<'a> = Vec<(u8, Cow<'a, [u8]>)>;
 
 /// What a core module defines, and a call can change.
-struct State<'a> {
+struct CoreModuleState<'a> {
     /// The index and the type of each mutable global.
     globals: Vec<(u32, ValType)>,
     /// The name under which each memory is exported.
@@ -73,9 +73,9 @@ struct State<'a> {
 /// component could keep state that no part restores. The component must be valid, so that it cannot refer to anything
 /// that is added.
 pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
-    let types = types(bytes)?;
+    let types = validated_types(bytes)?;
     let mut component = Component::new();
-    let sections = sections(bytes)?;
+    let sections = split_sections(bytes)?;
     // The state of each core module, and the module of each core instance that has one.
     let mut states = Vec::new();
     let mut instances = Vec::new();
@@ -85,8 +85,8 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut extended = None;
         match *id {
             CORE_MODULE => {
-                let types = self::types(content)?;
-                let state = state(content, &types)?;
+                let types = self::validated_types(content)?;
+                let state = core_module_state(content, &types)?;
                 mutable_globals += state.globals.len();
                 let module_types = types.as_ref();
                 core_types.extend(
@@ -124,7 +124,8 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
     // too.
     let mut parts = Vec::new();
     for (instance, module) in (0..).zip(instances) {
-        let Some(State { globals: mutable_globals, memories }) = module.and_then(|module| states.get(module)) else {
+        let Some(CoreModuleState { globals: mutable_globals, memories }) = module.and_then(|module| states.get(module))
+        else {
             continue;
         };
         parts.extend(memories.iter().map(|memory| (instance, Some(*memory))));
@@ -137,7 +138,7 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The index spaces of a component or a core module.
-fn types(bytes: &[u8]) -> Option<Types> {
+fn validated_types(bytes: &[u8]) -> Option<Types> {
     let mut validator = Validator::new_with_features(PROPOSALS);
     let mut last = None;
     for payload in Parser::new(0).parse_all(bytes) {
@@ -149,7 +150,7 @@ fn types(bytes: &[u8]) -> Option<Types> {
 }
 
 /// Splits a component or a core module, after its preamble of 8 bytes.
-fn sections(bytes: &[u8]) -> Option<Sections<'_>> {
+fn split_sections(bytes: &[u8]) -> Option<Sections<'_>> {
     let mut reader = BinaryReader::new(bytes.get(8..)?, 0);
     let mut sections = Vec::new();
     while !reader.eof() {
@@ -163,7 +164,11 @@ fn sections(bytes: &[u8]) -> Option<Sections<'_>> {
 /// Whether an inner component has no state, and only passes on types and functions, like those that build tools make
 /// for an exported interface. Returns `None` if it cannot be parsed.
 fn only_forwards(component: &[u8]) -> Option<bool> {
-    Some(!sections(component)?.iter().any(|(id, _)| [CORE_MODULE, CORE_INSTANCE, COMPONENT, CANONICAL].contains(id)))
+    Some(
+        !split_sections(component)?
+            .iter()
+            .any(|(id, _)| [CORE_MODULE, CORE_INSTANCE, COMPONENT, CANONICAL].contains(id)),
+    )
 }
 
 /// Whether none of these canonical functions creates a handle of a resource, which would be state that no part
@@ -176,7 +181,7 @@ fn makes_no_handles(section: &[u8]) -> Option<bool> {
 }
 
 /// The state of a core module; `None` if it has more than numbers in globals, and exported memories.
-fn state<'a>(module: &'a [u8], types: &Types) -> Option<State<'a>> {
+fn core_module_state<'a>(module: &'a [u8], types: &Types) -> Option<CoreModuleState<'a>> {
     let types = types.as_ref();
     // Imports have the first indexes.
     let mut globals = 0..0;
@@ -201,7 +206,7 @@ fn state<'a>(module: &'a [u8], types: &Types) -> Option<State<'a>> {
     };
     let name =
         |index| exported.iter().find(|it| it.kind == ExternalKind::Memory && it.index == index).map(|it| it.name);
-    Some(State {
+    Some(CoreModuleState {
         globals: globals.filter(|index| types.global_at(*index).mutable).map(global).collect::<Option<_>>()?,
         memories: memories.map(name).collect::<Option<_>>()?,
     })
@@ -229,7 +234,7 @@ fn changes_tables_or_uses_segments(body: &FunctionBody<'_>) -> Option<bool> {
 
 /// Adds a copy of each mutable global to a core module, and exports a function `(param $save i32)`. The function saves
 /// the globals to their copies if its parameter is not zero, and otherwise restores them.
-fn extend_module(module: &[u8], types: &Types, state: &State<'_>) -> Option<Vec<u8>> {
+fn extend_module(module: &[u8], types: &Types, state: &CoreModuleState<'_>) -> Option<Vec<u8>> {
     let types = types.as_ref();
     let pairs = || state.globals.iter().map(|(global, _)| *global).zip(types.global_count()..);
     let mut function = Function::new([]);
@@ -257,12 +262,12 @@ fn extend_module(module: &[u8], types: &Types, state: &State<'_>) -> Option<Vec<
         };
         copies.global(GlobalType { val_type, mutable: true, shared: false }, &zero);
     }
-    let mut sections = sections(module)?;
-    append(&mut sections, &signature)?;
-    append(&mut sections, FunctionSection::new().function(types.core_type_count_in_module()))?;
-    append(&mut sections, &copies)?;
-    append(&mut sections, ExportSection::new().export(EXPORT, ExportKind::Func, types.function_count()))?;
-    append(&mut sections, CodeSection::new().function(&function))?;
+    let mut sections = split_sections(module)?;
+    append_to_section(&mut sections, &signature)?;
+    append_to_section(&mut sections, FunctionSection::new().function(types.core_type_count_in_module()))?;
+    append_to_section(&mut sections, &copies)?;
+    append_to_section(&mut sections, ExportSection::new().export(EXPORT, ExportKind::Func, types.function_count()))?;
+    append_to_section(&mut sections, CodeSection::new().function(&function))?;
     let mut extended = Module::new();
     for (id, data) in &sections {
         extended.section(&RawSection { id: *id, data });
@@ -271,13 +276,13 @@ fn extend_module(module: &[u8], types: &Types, state: &State<'_>) -> Option<Vec<
 }
 
 /// Appends the items of `more` to the core module's section of that kind, which is created if there is none.
-fn append(sections: &mut Sections<'_>, more: &impl Section) -> Option<()> {
+fn append_to_section(sections: &mut Sections<'_>, more: &impl Section) -> Option<()> {
     /// The number at the beginning, and the rest.
     fn split(bytes: &[u8]) -> Option<(u32, &[u8])> {
         let mut reader = BinaryReader::new(bytes, 0);
         Some((reader.read_var_u32().ok()?, bytes.get(reader.current_position()..)?))
     }
-    let rank = |id: u8| ORDER.iter().position(|known| *known as u8 == id);
+    let rank = |id: u8| SECTION_ORDER.iter().position(|known| *known as u8 == id);
     let at = sections.iter().position(|(id, _)| rank(*id) >= rank(more.id())).unwrap_or(sections.len());
     if sections.get(at).is_none_or(|(id, _)| *id != more.id()) {
         sections.insert(at, (more.id(), Cow::Borrowed(&[0])));

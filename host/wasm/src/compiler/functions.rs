@@ -29,9 +29,9 @@ const BLOCK_BYTES: u64 = 4 << 10;
 
 /// The folder with the files.
 #[derive(Debug)]
-pub(super) struct Functions(pub PathBuf);
+pub(super) struct FunctionCache(pub PathBuf);
 
-impl Functions {
+impl FunctionCache {
     fn path(&self, key: &[u8]) -> PathBuf {
         self.0.join(Digest::of(key).to_string())
     }
@@ -64,7 +64,7 @@ pub(super) fn checksum(key: &[u8], content: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(key).chain_update(content).finalize().into()
 }
 
-impl CacheStore for Functions {
+impl CacheStore for FunctionCache {
     fn get(&self, key: &[u8]) -> Option<Cow<'_, [u8]>> {
         let mut file = File::open(self.path(key)).ok()?;
         let mut sum = [0; 32];
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn the_code_is_that_of_a_fresh_compilation_also_after_damage() {
         let folder = tempfile::tempdir().unwrap();
-        let functions = Arc::new(Functions(folder.path().to_owned()));
+        let functions = Arc::new(FunctionCache(folder.path().to_owned()));
         let files = || fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().path()).collect::<Vec<_>>();
         let check = |constant| {
             let [fresh, cached] = [None, Some(functions.clone() as _)].map(|cache| {

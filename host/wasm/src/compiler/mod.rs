@@ -20,7 +20,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{Advised, Cancellation, Digest, Ended, MachineFault, Opaque, chain};
+use telegraft_ports::{CallAbort, Cancellation, Digest, ErrorWithAdvice, MachineFault, Opaque, chain};
 use wasmtime::{
     Engine,
     component::{Component, Linker},
@@ -30,12 +30,12 @@ pub use self::{
     child::compile_for_parent,
     compile::check_complexity,
     process::CompilerProcess,
-    shared::{SHARED_VARIABLE, folder_of_tests},
+    shared::{SHARED_VARIABLE, shared_modules_folder},
 };
 
 use self::{
     cache::Cache,
-    claims::{Claim, Modules, PATIENCE, Turn},
+    claims::{CLAIM_TIMEOUT, Claim, ClaimOutcome, ModuleSlots},
     compile::compile,
     process::Priority,
 };
@@ -45,15 +45,15 @@ use crate::{
     inspect::{BadModule, Inspection, check_preamble, check_world, source},
     instance::{Guest, describe},
     limits::InstanceLimits,
-    prepared::Prepared,
-    slots::{Room, SlotGuard, Slots},
-    spares::Spares,
+    prepared::PreparedModule,
+    slots::{Capacity, SlotGuard, Slots},
+    spares::InstancePool,
     state::GuestState,
 };
 
 /// Number of modules that may be compiled ahead of their activation at a time. A log that is applied again may bring
 /// hundreds of uploads within seconds, and each compilation takes a process with its memory.
-const AHEAD_MAX: usize = 3;
+const BACKGROUND_COMPILATIONS_MAX: usize = 3;
 
 /// Options of a compiler. They may differ between hosts, so none of them may decide a result.
 #[derive(Clone, Debug)]
@@ -89,11 +89,11 @@ struct Inner {
     cache: Cache,
     module_bytes_max: u64,
     process: Option<CompilerProcess>,
-    modules: Modules<Result<Prepared, BadModule>>,
+    modules: ModuleSlots<Result<PreparedModule, BadModule>>,
     query_slots: Slots,
-    kept_slots: Room,
-    spares: Spares,
-    inspecting: Mutex<()>,
+    kept_slots: Capacity,
+    spares: InstancePool,
+    inspection_lock: Mutex<()>,
 }
 
 impl fmt::Debug for Compiler {
@@ -112,7 +112,7 @@ impl Compiler {
         let engine = engine::engine()?;
         let linker = imports::linker(&engine)?;
         let cache = Cache::open(&options.cache_dir, &engine)
-            .map_err(|error| Advised::new(error, "Make it writable or name another"))
+            .map_err(|error| ErrorWithAdvice::new(error, "Make it writable or name another"))
             .map_err(|error| CompilerError::Cache(options.cache_dir.display().to_string(), error))?;
         Ok(Compiler {
             inner: Opaque::new(Inner {
@@ -121,11 +121,11 @@ impl Compiler {
                 cache,
                 module_bytes_max: options.module_bytes_max,
                 process: options.process,
-                modules: Modules::default(),
+                modules: ModuleSlots::default(),
                 query_slots: Slots::new(engine::QUERY_INSTANCES_MAX as usize),
-                kept_slots: Room::new(engine::KEPT_INSTANCES_MAX as usize),
-                spares: Spares::new(),
-                inspecting: Mutex::default(),
+                kept_slots: Capacity::new(engine::KEPT_INSTANCES_MAX as usize),
+                spares: InstancePool::new(),
+                inspection_lock: Mutex::default(),
             }),
             restores: true,
         })
@@ -152,23 +152,24 @@ impl Compiler {
         }
         check_preamble(bytes)?;
         // One at a time, because inspections share the few instance slots that neither apply nor reads take.
-        let _inspection_guard = self.inner.inspecting.lock();
+        let _inspection_guard = self.inner.inspection_lock.lock();
         let digest = Digest::of(bytes);
-        self.inspect_sized(digest, bytes).inspect_err(|bad| {
+        self.compile_and_describe(digest, bytes).inspect_err(|bad| {
             // The compiled module is not needed again, and many of them would fill the disk.
-            if !bad.is_of_this_host() {
+            if !bad.is_host_failure() {
                 self.inner.cache.remove(&digest);
             }
         })
     }
 
     /// Inspects bytes whose size and preamble were checked.
-    fn inspect_sized(&self, digest: Digest, bytes: &[u8]) -> Result<Inspection, BadModule> {
+    fn compile_and_describe(&self, digest: Digest, bytes: &[u8]) -> Result<Inspection, BadModule> {
         let prepared = match self.inner.modules.slot(&digest).claim(Duration::MAX) {
-            Turn::Done(outcome) => outcome?,
-            Turn::Yours(claim) => {
-                let outcome = self.cached(&digest).unwrap_or_else(|| self.make(&digest, bytes, Priority::Idle));
-                kept(claim, outcome)?
+            ClaimOutcome::Done(outcome) => outcome?,
+            ClaimOutcome::Claimed(claim) => {
+                let outcome =
+                    self.load_cached(&digest).unwrap_or_else(|| self.compile_and_cache(&digest, bytes, Priority::Idle));
+                settle_claim(claim, outcome)?
             }
         };
         let (description, service) = match describe(&prepared, InstanceLimits::DEFAULT) {
@@ -213,22 +214,22 @@ impl Compiler {
         &self,
         digest: &Digest,
         load: impl FnOnce() -> Result<Vec<u8>, MachineFault>,
-    ) -> Result<Result<Prepared, BadModule>, MachineFault> {
-        let claim = match self.inner.modules.slot(digest).claim(PATIENCE) {
-            Turn::Done(outcome) => return Ok(outcome),
-            Turn::Yours(claim) => claim,
+    ) -> Result<Result<PreparedModule, BadModule>, MachineFault> {
+        let claim = match self.inner.modules.slot(digest).claim(CLAIM_TIMEOUT) {
+            ClaimOutcome::Done(outcome) => return Ok(outcome),
+            ClaimOutcome::Claimed(claim) => claim,
         };
-        let outcome = match self.cached(digest) {
+        let outcome = match self.load_cached(digest) {
             Some(outcome) => outcome,
-            None => self.make(digest, &load()?, Priority::Normal),
+            None => self.compile_and_cache(digest, &load()?, Priority::Normal),
         };
-        Ok(kept(claim, outcome))
+        Ok(settle_claim(claim, outcome))
     }
 
     /// Compiles a module at idle priority on a thread of its own, so that a later [`Compiler::prepare`] finds it done.
     /// Does nothing while several modules are being compiled.
     pub fn prepare_in_background(&self, digest: Digest, bytes: Vec<u8>) {
-        if self.inner.modules.compiling() >= AHEAD_MAX {
+        if self.inner.modules.compiling_count() >= BACKGROUND_COMPILATIONS_MAX {
             return;
         }
         // Claim it here, so that it counts as being compiled before the thread starts.
@@ -237,9 +238,9 @@ impl Compiler {
         };
         let compiler = self.clone();
         let spawned = std::thread::Builder::new().name("tg-module".to_owned()).spawn(move || {
-            let outcome = compiler.cached(&digest).unwrap_or_else(|| compiler.make(&digest, &bytes, Priority::Idle));
-            if let Err(bad) = kept(claim, outcome)
-                && bad.is_of_this_host()
+            let outcome = compiler.load_cached(&digest).unwrap_or_else(|| compiler.compile_and_cache(&digest, &bytes, Priority::Idle));
+            if let Err(bad) = settle_claim(claim, outcome)
+                && bad.is_host_failure()
             {
                 tracing::warn!(%digest, bad = %chain(&bad), "this host cannot compile a module, and would halt at its activation");
             }
@@ -272,7 +273,12 @@ impl Compiler {
     /// # Errors
     ///
     /// Those of [`Guest::instantiate`].
-    pub fn fresh(&self, prepared: &Prepared, limits: InstanceLimits, label: Arc<str>) -> Result<Guest, Ended> {
+    pub fn fresh(
+        &self,
+        prepared: &PreparedModule,
+        limits: InstanceLimits,
+        label: Arc<str>,
+    ) -> Result<Guest, CallAbort> {
         if self.restores {
             self.inner.spares.take(prepared, limits, label)
         } else {
@@ -316,13 +322,18 @@ impl Compiler {
     }
 
     /// The module from the cache folder; `None` if it is not there.
-    fn cached(&self, digest: &Digest) -> Option<Result<Prepared, BadModule>> {
+    fn load_cached(&self, digest: &Digest) -> Option<Result<PreparedModule, BadModule>> {
         let component = self.inner.cache.load(&self.inner.engine, digest)?;
         Some(self.link(digest, &component))
     }
 
     /// Compiles a module, and stores it in the cache folder.
-    fn make(&self, digest: &Digest, bytes: &[u8], priority: Priority) -> Result<Prepared, BadModule> {
+    fn compile_and_cache(
+        &self,
+        digest: &Digest,
+        bytes: &[u8],
+        priority: Priority,
+    ) -> Result<PreparedModule, BadModule> {
         check_preamble(bytes)?;
         let started_at = Instant::now();
         let Inner { engine, cache, process, .. } = &*self.inner;
@@ -355,17 +366,19 @@ impl Compiler {
     }
 
     /// Checks a compiled component's imports and exports against the contract, and connects it to the host's functions.
-    fn link(&self, digest: &Digest, component: &Component) -> Result<Prepared, BadModule> {
+    fn link(&self, digest: &Digest, component: &Component) -> Result<PreparedModule, BadModule> {
         let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;
-        self.inner.linker.instantiate_pre(component).and_then(|pre| Prepared::new(*digest, pre, interfaces)).map_err(
-            |error| {
+        self.inner
+            .linker
+            .instantiate_pre(component)
+            .and_then(|pre| PreparedModule::new(*digest, pre, interfaces))
+            .map_err(|error| {
                 BadModule::WrongTypes(
                     contract,
-                    source(Advised::new(error, "Build it against this host's wit/machine.wit")),
+                    source(ErrorWithAdvice::new(error, "Build it against this host's wit/machine.wit")),
                 )
-            },
-        )
+            })
     }
 }
 
@@ -373,12 +386,12 @@ impl Compiler {
 ///
 /// An outcome that the module's bytes decided is stored for all threads. A failure of this host is not stored, so that
 /// the next caller tries again; if another thread has stored a result meanwhile, that result replaces the failure.
-fn kept(
-    claim: Claim<Result<Prepared, BadModule>>,
-    outcome: Result<Prepared, BadModule>,
-) -> Result<Prepared, BadModule> {
+fn settle_claim(
+    claim: Claim<Result<PreparedModule, BadModule>>,
+    outcome: Result<PreparedModule, BadModule>,
+) -> Result<PreparedModule, BadModule> {
     match outcome {
-        Err(bad) if bad.is_of_this_host() => claim.made_by_another().unwrap_or(Err(bad)),
+        Err(bad) if bad.is_host_failure() => claim.result_of_another_thread().unwrap_or(Err(bad)),
         outcome => claim.fill(outcome),
     }
 }
@@ -414,6 +427,6 @@ mod tests {
                 digest
             })
             .collect();
-        assert_eq!(digests.iter().filter(|digest| compiler.is_compiling(digest)).count(), AHEAD_MAX);
+        assert_eq!(digests.iter().filter(|digest| compiler.is_compiling(digest)).count(), BACKGROUND_COMPILATIONS_MAX);
     }
 }

@@ -8,7 +8,7 @@ use crate::stack::NAME_BYTES_MAX;
 
 /// Returns the component with each name section that has too long a name renamed from `name` to `nam-`, so that the
 /// engine ignores the section. The length stays the same, so all other bytes keep their offsets.
-pub(super) fn bounded(component: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn without_long_names(component: &[u8]) -> Cow<'_, [u8]> {
     let mut bytes = Cow::Borrowed(component);
     for payload in Parser::new(0).parse_all(component).map_while(Result::ok) {
         if let Payload::CustomSection(section) = payload

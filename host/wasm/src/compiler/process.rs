@@ -20,23 +20,23 @@ use tempfile::NamedTempFile;
 
 use super::{
     cache::Cache,
-    child::{End, FUNCTIONS_VARIABLE, Task, artifact_bytes_max},
+    child::{CompileFailure, CompileTask, FUNCTIONS_VARIABLE, artifact_bytes_max},
     functions::MODULE_BYTES_MIN,
 };
-use crate::inspect::{BadModule, short, source};
+use crate::inspect::{BadModule, source, truncate_detail};
 
 /// How long a module is compiled at idle priority before it is compiled again at normal priority: a fixed time, plus a
 /// time per byte. At idle priority it would never end on a host whose cores are never idle. One MiB takes half a second
 /// of a core.
-const IDLE_MAX: Duration = Duration::from_millis(300);
-const IDLE_MAX_PER_BYTE: Duration = Duration::from_micros(3);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(300);
+const IDLE_TIMEOUT_PER_BYTE: Duration = Duration::from_micros(3);
 
 /// Wall-clock time after which a process is killed, as a multiple of its CPU time. It is long enough for a busy
 /// host, so that only a stuck process reaches it.
-const CLOCK_TIMES: u32 = 4;
+const WALL_CLOCK_FACTOR: u32 = 4;
 
 /// Interval at which the process is checked for its end.
-const INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The priority at which a module is compiled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,18 +85,20 @@ impl CompilerProcess {
         cache: &Cache,
         priority: Priority,
     ) -> Result<NamedTempFile, BadModule> {
-        let timeout = self.time_max.saturating_mul(CLOCK_TIMES);
+        let timeout = self.time_max.saturating_mul(WALL_CLOCK_FACTOR);
         if priority == Priority::Idle {
-            let per_byte = IDLE_MAX_PER_BYTE.saturating_mul(u32::try_from(wasm.len()).unwrap_or(u32::MAX));
-            let idle_timeout = timeout.min(IDLE_MAX + per_byte);
-            if let Some((status, output)) = self.run(wasm, restorable, cache, true, idle_timeout).map_err(not_run)? {
+            let per_byte = IDLE_TIMEOUT_PER_BYTE.saturating_mul(u32::try_from(wasm.len()).unwrap_or(u32::MAX));
+            let idle_timeout = timeout.min(IDLE_TIMEOUT + per_byte);
+            if let Some((status, output)) =
+                self.run(wasm, restorable, cache, true, idle_timeout).map_err(spawn_error)?
+            {
                 return self.explain(wasm, status, output);
             }
             tracing::info!("this host's cores are not idle: the module is compiled again, at normal priority");
         }
-        match self.run(wasm, restorable, cache, false, timeout).map_err(not_run)? {
+        match self.run(wasm, restorable, cache, false, timeout).map_err(spawn_error)? {
             Some((status, output)) => self.explain(wasm, status, output),
-            None => Err(self.too_long()),
+            None => Err(self.time_limit_error()),
         }
     }
 
@@ -110,21 +112,21 @@ impl CompilerProcess {
         idle: bool,
         timeout: Duration,
     ) -> io::Result<Option<(ExitStatus, NamedTempFile)>> {
-        let task = Task {
-            parent: u64::from(std::process::id()),
-            engine: cache.engine(),
+        let task = CompileTask {
+            parent_pid: u64::from(std::process::id()),
+            engine_fingerprint: cache.engine_fingerprint(),
             memory_bytes: self.memory_bytes_max,
-            seconds: self.time_max.as_secs().max(1),
+            cpu_seconds: self.time_max.as_secs().max(1),
             idle,
             restorable,
         };
         // Use files instead of pipes, so that this thread never blocks while it writes or reads.
-        let mut input = cache.scratch()?;
-        let output = cache.draft()?;
+        let mut input = cache.scratch_file()?;
+        let output = cache.create_draft()?;
         task.write(&mut input)?;
         input.write_all(wasm)?;
         input.rewind()?;
-        let functions_folder = if wasm.len() >= MODULE_BYTES_MIN { cache.functions() } else { None };
+        let functions_folder = if wasm.len() >= MODULE_BYTES_MIN { cache.functions_folder() } else { None };
         let mut child = Command::new(&self.program)
             .args(&self.arguments)
             .env_remove(FUNCTIONS_VARIABLE)
@@ -134,7 +136,7 @@ impl CompilerProcess {
             // Ctrl-C must only reach this process, which ends its children itself.
             .process_group(0)
             .spawn()?;
-        Ok(end_of(&mut child, timeout)?.map(|status| (status, output)))
+        Ok(wait_or_kill(&mut child, timeout)?.map(|status| (status, output)))
     }
 
     /// Returns the process' output if it has compiled the module, and otherwise the error that its exit status stands
@@ -142,26 +144,28 @@ impl CompilerProcess {
     fn explain(&self, wasm: &[u8], status: ExitStatus, output: NamedTempFile) -> Result<NamedTempFile, BadModule> {
         let of_this_host = |why: &str| BadModule::NotChecked(why.to_owned(), None);
         let with_text = |bad: fn(String) -> BadModule| match std::fs::read(output.path()) {
-            Ok(text) => bad(short(&String::from_utf8_lossy(&text))),
+            Ok(text) => bad(truncate_detail(&String::from_utf8_lossy(&text))),
             Err(error) => BadModule::NotChecked("the compiler's answer cannot be read".to_owned(), Some(source(error))),
         };
-        Err(match status.code().and_then(End::of) {
+        Err(match status.code().and_then(CompileFailure::from_exit_code) {
             None if status.success() => return Ok(output),
-            Some(End::TooComplex) => with_text(BadModule::TooComplex),
-            Some(End::Invalid) => with_text(|why| BadModule::Invalid(source(why))),
-            Some(End::OutOfMemory) => self.too_much(),
-            Some(End::TooLarge) => {
+            Some(CompileFailure::TooComplex) => with_text(BadModule::TooComplex),
+            Some(CompileFailure::Invalid) => with_text(|why| BadModule::Invalid(source(why))),
+            Some(CompileFailure::OutOfMemory) => self.memory_limit_error(),
+            Some(CompileFailure::TooLarge) => {
                 BadModule::TooExpensive(format!("{} MiB of machine code", artifact_bytes_max(wasm.len()) >> 20))
             }
-            Some(End::OtherEngine) => {
+            Some(CompileFailure::OtherEngine) => {
                 of_this_host("telegraft was replaced by a version with another engine; start the host again")
             }
-            Some(End::NotWritten) => of_this_host("the compiler's answer cannot be written; is the disk full?"),
-            Some(End::Failed) => with_text(|why| BadModule::NotChecked(why, None)),
+            Some(CompileFailure::NotWritten) => {
+                of_this_host("the compiler's answer cannot be written; is the disk full?")
+            }
+            Some(CompileFailure::Failed) => with_text(|why| BadModule::NotChecked(why, None)),
             None => match status.signal().map(Signal::try_from) {
                 // Rust aborts when an allocation fails or the stack overflows.
-                Some(Ok(Signal::SIGABRT)) => self.too_much(),
-                Some(Ok(Signal::SIGXCPU)) => self.too_long(),
+                Some(Ok(Signal::SIGABRT)) => self.memory_limit_error(),
+                Some(Ok(Signal::SIGXCPU)) => self.time_limit_error(),
                 Some(Ok(Signal::SIGKILL)) => {
                     of_this_host("the system has killed the process that compiles it; is this host out of memory?")
                 }
@@ -170,14 +174,14 @@ impl CompilerProcess {
         })
     }
 
-    fn too_much(&self) -> BadModule {
+    fn memory_limit_error(&self) -> BadModule {
         let most = self.memory_bytes_max >> 20;
         BadModule::TooExpensive(format!(
             "{most} MiB of memory (to allow more, raise machine.compile_memory_max on every host)"
         ))
     }
 
-    fn too_long(&self) -> BadModule {
+    fn time_limit_error(&self) -> BadModule {
         let most = self.time_max.as_secs();
         BadModule::TooExpensive(format!(
             "{most} s of CPU time (to allow more, raise machine.compile_time_max on every host)"
@@ -197,12 +201,12 @@ fn is_dumpable() -> bool {
     owner_of("/proc/self/fd") == owner_of("/proc/self")
 }
 
-fn not_run(error: io::Error) -> BadModule {
+fn spawn_error(error: io::Error) -> BadModule {
     BadModule::NotChecked("a process that compiles it cannot be run".to_owned(), Some(source(error)))
 }
 
 /// Waits for the end of a process. If it is still running after this time, kills it and returns `None`.
-fn end_of(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+fn wait_or_kill(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>> {
     let started_at = Instant::now();
     loop {
         if let Some(status) = child.try_wait()? {
@@ -213,7 +217,7 @@ fn end_of(child: &mut Child, timeout: Duration) -> io::Result<Option<ExitStatus>
             child.wait()?;
             return Ok(None);
         }
-        thread::sleep(INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -240,11 +244,11 @@ mod tests {
     #[test]
     fn each_end_of_the_process_is_a_refusal_that_says_whose_fault_it_is() {
         let ends = |script: &str| compiled("sh", &["-c", script], Duration::from_secs(60)).unwrap_err();
-        let with = |end: End| format!("printf why; exit {}", end as i32);
-        assert!(matches!(ends(&with(End::TooComplex)), BadModule::TooComplex(why) if why == "why"));
-        assert!(matches!(ends(&with(End::Invalid)), BadModule::Invalid(why) if why.to_string() == "why"));
-        assert!(matches!(ends(&with(End::Failed)), BadModule::NotChecked(why, None) if why == "why"));
-        for script in [with(End::OutOfMemory).as_str(), "ulimit -c 0; kill -ABRT $$"] {
+        let with = |end: CompileFailure| format!("printf why; exit {}", end as i32);
+        assert!(matches!(ends(&with(CompileFailure::TooComplex)), BadModule::TooComplex(why) if why == "why"));
+        assert!(matches!(ends(&with(CompileFailure::Invalid)), BadModule::Invalid(why) if why.to_string() == "why"));
+        assert!(matches!(ends(&with(CompileFailure::Failed)), BadModule::NotChecked(why, None) if why == "why"));
+        for script in [with(CompileFailure::OutOfMemory).as_str(), "ulimit -c 0; kill -ABRT $$"] {
             assert!(ends(script).to_string().contains("more than 7 MiB of memory"), "{script}");
         }
         assert!(ends("ulimit -c 0; kill -XCPU $$").to_string().contains("more than 60 s of CPU time"));

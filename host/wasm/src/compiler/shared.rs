@@ -19,13 +19,13 @@ use super::functions::checksum;
 pub const SHARED_VARIABLE: &str = "SHARED_TEST_MODULES";
 
 /// The folder in which compiled modules are shared; `None` if they are not.
-pub fn folder_of_tests() -> Option<PathBuf> {
+pub fn shared_modules_folder() -> Option<PathBuf> {
     env::var_os(SHARED_VARIABLE).filter(|folder| !folder.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the artifact that another process has left in `folder` for this module and these `conditions`. If there is
 /// none, calls `compile`, and leaves its artifact there.
-pub(super) fn once<E>(
+pub(super) fn compile_once<E>(
     folder: Option<&Path>,
     module: &[u8],
     conditions: &str,
@@ -63,7 +63,7 @@ mod tests {
     fn only_a_success_with_the_same_module_and_conditions_is_shared() {
         let folder = tempfile::tempdir().unwrap();
         let ask = |module: &[u8], conditions, own: Result<u8, ()>| {
-            once(Some(folder.path()), module, conditions, || own.map(|byte| vec![byte]))
+            compile_once(Some(folder.path()), module, conditions, || own.map(|byte| vec![byte]))
         };
         assert_eq!(ask(b"a", "small", Err(())), Err(()));
         assert_eq!(ask(b"a", "small", Ok(1)), Ok(vec![1]));
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn damaged_code_is_compiled_again() {
         let folder = tempfile::tempdir().unwrap();
-        let ask = |own| once(Some(folder.path()), b"a", "small", || Ok::<_, ()>(vec![own])).unwrap();
+        let ask = |own| compile_once(Some(folder.path()), b"a", "small", || Ok::<_, ()>(vec![own])).unwrap();
         ask(1);
         let path = folder.path().join(format!("{}-small", Digest::of(b"a")));
         let mut bytes = fs::read(&path).unwrap();

@@ -7,7 +7,7 @@ use telegraft_ports::{
 use telegraft_wasm::InstanceLimits;
 
 use crate::{
-    database::{Data, cause},
+    database::{TestDatabase, cause},
     module::{IDLE, Module},
 };
 
@@ -18,7 +18,7 @@ const COUNT: &str = "(i32.store (i32.const 0x300) (global.get $calls))";
 
 #[test]
 fn a_call_ends_when_its_fuel_is_used_up() {
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let limits = InstanceLimits { fuel: 1_000_000, ..InstanceLimits::DEFAULT };
     let mut guest = Module::calling("(loop $forever (br $forever))").instantiate(limits).unwrap();
     let ended = data.apply(&mut guest, "", "");
@@ -29,7 +29,7 @@ fn a_call_ends_when_its_fuel_is_used_up() {
 
 #[test]
 fn each_call_has_all_of_its_fuel_and_instantiation_takes_none_of_it() {
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let mut costs = |module: Module, fuel| {
         let mut guest = module.instantiate(InstanceLimits { fuel, ..InstanceLimits::DEFAULT }).unwrap();
         [0, 1].map(|_| data.apply(&mut guest, "", "").map(|_| guest.fuel_used()))
@@ -51,10 +51,10 @@ fn memory_that_grows_beyond_the_limit_ends_the_call() {
     let grow = "(i32.store (i32.const 0x300) (memory.grow (local.get $len)))";
     let limits = InstanceLimits { memory_bytes: 4 * PAGE, ..InstanceLimits::DEFAULT };
     let reached = Cause::LimitReached { limit: Limit::MemoryBytes, max: 4 * PAGE, actual: None };
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let mut guest = Module::calling(grow).instantiate(limits).unwrap();
     assert_eq!(data.apply(&mut guest, "", "12").unwrap()[..], 2_u32.to_le_bytes());
-    assert!(!guest.is_dead() && !guest.is_worn());
+    assert!(!guest.is_dead() && !guest.was_near_limits());
     assert_eq!(data.apply(&mut guest, "", "1"), Err(reached.clone()));
     assert!(guest.is_dead());
 
@@ -66,12 +66,12 @@ fn memory_that_grows_beyond_the_limit_ends_the_call() {
 #[test]
 fn a_guest_is_told_that_its_memory_has_its_own_maximum() {
     let grow = "(i32.store (i32.const 0x300) (memory.grow (local.get $len)))";
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let mut guest = Module { memory: "2 3", ..Module::calling(grow) }.start();
     assert_eq!(data.apply(&mut guest, "", "12").unwrap()[..], (-1_i32).to_le_bytes());
-    assert!(guest.is_worn() && !guest.is_dead());
+    assert!(guest.was_near_limits() && !guest.is_dead());
     assert_eq!(data.apply(&mut guest, "", "1").unwrap()[..], 2_u32.to_le_bytes());
-    assert!(!guest.is_worn(), "that was the call before");
+    assert!(!guest.was_near_limits(), "that was the call before");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn each_trap_has_its_cause() {
     const FIELDS: &str = "(type $number (func (result i32)))
         (func $nothing) (table 2 funcref) (elem (i32.const 0) func $nothing)
         (func $deep (param i32) (result i32) (i32.add (call $deep (local.get 0)) (i32.const 1)))";
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     for (call, trap) in [
         ("(unreachable)", Trap::Unreachable),
         ("(drop (call $deep (i32.const 1)))", Trap::StackOverflow),
@@ -106,7 +106,7 @@ fn each_trap_has_its_cause() {
 
 #[test]
 fn an_instance_that_is_used_again_remembers_and_a_fresh_one_does_not() {
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let count = Module::calling(COUNT);
     let mut reused = count.start();
     for number in 1..=3_u32 {
@@ -117,7 +117,7 @@ fn an_instance_that_is_used_again_remembers_and_a_fresh_one_does_not() {
 
 #[test]
 fn an_instance_survives_its_own_failures_and_long_replies() {
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let fail_first = "(if (i32.eq (global.get $calls) (i32.const 1)) (then (return (call $failure))))";
     let mut guest =
         Module::calling(fail_first).instantiate(InstanceLimits { reply_bytes: 3, ..InstanceLimits::DEFAULT }).unwrap();

@@ -1,9 +1,9 @@
 //! A small database for the guests of these tests.
 
 use bytes::Bytes;
-use telegraft_ports::{Cancellation, Cause, Ended};
+use telegraft_ports::{CallAbort, Cancellation, Cause};
 use telegraft_sqlite::{Database, SqlLimits};
-use telegraft_wasm::{Ask, Context, Guest};
+use telegraft_wasm::{Context, Guest, GuestRequest};
 
 /// The limits of one call's SQL.
 pub const LIMITS: SqlLimits =
@@ -12,19 +12,19 @@ pub const LIMITS: SqlLimits =
 /// The context of every call.
 const CONTEXT: Context = Context { index: 1, time_us: 2, entropy: (3, 4) };
 
-pub struct Data {
+pub struct TestDatabase {
     folder: tempfile::TempDir,
     /// `None` during a call, which has the database.
     database: Option<Box<Database>>,
 }
 
-impl Data {
+impl TestDatabase {
     /// Creates a database with this SQL.
-    pub fn with(sql: &str) -> Data {
+    pub fn with(sql: &str) -> TestDatabase {
         let folder = tempfile::tempdir().expect("folder");
         let database = Database::open_writer(&folder.path().join("machine.db")).expect("database");
         database.host().execute_batch(&format!("CREATE TABLE _telegraft_meta(id INTEGER); {sql}")).expect("SQL");
-        Data { folder, database: Some(Box::new(database)) }
+        TestDatabase { folder, database: Some(Box::new(database)) }
     }
 
     /// Makes a guest apply a write, in a transaction of its own.
@@ -34,7 +34,7 @@ impl Data {
         database.effects().begin(i64::MAX);
         database.enter_guest(&LIMITS, &CONTEXT.stamp(), None);
         let (database, answer) =
-            guest.ask(database, CONTEXT, &Ask::Apply { method, payload: payload.as_bytes(), caller: None });
+            guest.ask(database, CONTEXT, &GuestRequest::Apply { method, payload: payload.as_bytes(), caller: None });
         let mut database = database.expect("it comes back however the call ended");
         database.leave_guest();
         if answer.is_ok() { database.commit() } else { database.roll_back() }.expect("the end of the transaction");
@@ -46,7 +46,7 @@ impl Data {
     pub fn query(&self, guest: &mut Guest, payload: &str, cancellation: &Cancellation) -> Result<Bytes, Cause> {
         let mut database = Database::open_reader(&self.folder.path().join("machine.db")).expect("database");
         database.enter_query(&LIMITS, &CONTEXT.stamp(), cancellation);
-        let ask = Ask::Query { method: "", payload: payload.as_bytes(), caller: None };
+        let ask = GuestRequest::Query { method: "", payload: payload.as_bytes(), caller: None };
         guest.ask(Box::new(database), CONTEXT, &ask).1.map_err(cause)
     }
 
@@ -58,6 +58,6 @@ impl Data {
 }
 
 /// The cause of a rejected call.
-pub fn cause(ended: Ended) -> Cause {
-    ended.rejected().expect("a result, and no fault of this host").cause
+pub fn cause(ended: CallAbort) -> Cause {
+    ended.into_rejection().expect("a result, and no fault of this host").cause
 }

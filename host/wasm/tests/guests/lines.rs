@@ -6,7 +6,7 @@ use telegraft_ports::{Cause, cause::Limit};
 use telegraft_wasm::{InstanceLimits, watch};
 
 use crate::{
-    database::{Data, LIMITS},
+    database::{LIMITS, TestDatabase},
     module::{IDLE, Module},
 };
 
@@ -21,7 +21,7 @@ const MANY_ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1
 /// Makes one write, and returns its cause if it fails, its fuel and its log lines.
 fn write(module: Module, payload: &str) -> (Option<Cause>, u64, Vec<String>) {
     let mut guest = module.instantiate(InstanceLimits { fuel: 1_000_000, ..InstanceLimits::DEFAULT }).unwrap();
-    let (answer, seen) = watch(Duration::MAX, || Data::with("").apply(&mut guest, "", payload));
+    let (answer, seen) = watch(Duration::MAX, || TestDatabase::with("").apply(&mut guest, "", payload));
     (answer.err(), guest.fuel_used(), seen.lines.into_iter().map(|line| line.text).collect())
 }
 

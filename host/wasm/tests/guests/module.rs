@@ -2,8 +2,8 @@
 
 use std::{path::Path, sync::OnceLock};
 
-use telegraft_ports::{Digest, Ended};
-use telegraft_wasm::{Compiler, CompilerOptions, Guest, InstanceLimits, Prepared, label};
+use telegraft_ports::{CallAbort, Digest};
+use telegraft_wasm::{Compiler, CompilerOptions, Guest, InstanceLimits, PreparedModule, label};
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
@@ -48,13 +48,13 @@ impl Module {
         ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
     }
 
-    pub fn prepare(&self) -> Prepared {
+    pub fn prepare(&self) -> PreparedModule {
         let bytes = self.build();
         compiler().prepare(&Digest::of(&bytes), || Ok(bytes)).expect("this host").expect("the module")
     }
 
     /// Creates an instance.
-    pub fn instantiate(&self, limits: InstanceLimits) -> Result<Guest, Ended> {
+    pub fn instantiate(&self, limits: InstanceLimits) -> Result<Guest, CallAbort> {
         Guest::instantiate(&self.prepare(), limits, label(self.name, "1.0.0"), None)
     }
 

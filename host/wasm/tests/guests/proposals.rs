@@ -3,7 +3,7 @@
 use telegraft_wasm::{BadModule, PROPOSALS};
 
 use crate::{
-    database::Data,
+    database::TestDatabase,
     module::{IDLE, Module, compiler},
 };
 
@@ -78,7 +78,7 @@ fn each_allowed_proposal_computes() {
     let names: Vec<&str> = PROPOSALS.iter_names().map(|(name, _)| name).collect();
     let untested: Vec<_> = names.iter().filter(|name| ALLOWED.iter().all(|(tested, ..)| tested != *name)).collect();
     assert!(untested.is_empty(), "{untested:?}");
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     for (name, fields, seven) in ALLOWED {
         let call = format!("(i32.store (i32.const 0x300) {seven})").leak();
         let reply = data.apply(&mut Module { fields, call, ..IDLE }.start(), "", "");

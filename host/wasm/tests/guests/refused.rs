@@ -49,6 +49,6 @@ fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
     for (number, (bytes, is_right)) in cases.into_iter().enumerate() {
         let refused = compiler().inspect(&bytes).unwrap_err();
         assert!(is_right(&refused), "case {number}: {refused:?}");
-        assert!(!refused.is_of_this_host(), "case {number}: every host refuses it");
+        assert!(!refused.is_host_failure(), "case {number}: every host refuses it");
     }
 }

@@ -3,10 +3,10 @@
 
 use bytes::Bytes;
 use telegraft_ports::{Cause, Digest};
-use telegraft_wasm::{Compiler, CompilerOptions, Guest, InstanceLimits, Prepared, label};
+use telegraft_wasm::{Compiler, CompilerOptions, Guest, InstanceLimits, PreparedModule, label};
 
 use crate::{
-    database::{Data, cause},
+    database::{TestDatabase, cause},
     module::{IDLE, Module},
 };
 
@@ -19,32 +19,32 @@ const LARGE: &str = "64";
 /// A host with a compiler of its own, so that other tests take none of its instances.
 struct Host {
     compiler: Compiler,
-    data: Data,
+    data: TestDatabase,
     limits: InstanceLimits,
     _folder: tempfile::TempDir,
 }
 
 /// A call's answer and its fuel.
-type Seen = (Result<Bytes, Cause>, u64);
+type CallOutcome = (Result<Bytes, Cause>, u64);
 
 impl Host {
     fn new() -> Host {
         let folder = tempfile::tempdir().unwrap();
         let compiler = Compiler::new(CompilerOptions::new(folder.path())).unwrap();
-        Host { compiler, data: Data::with(""), limits: InstanceLimits::DEFAULT, _folder: folder }
+        Host { compiler, data: TestDatabase::with(""), limits: InstanceLimits::DEFAULT, _folder: folder }
     }
 
-    fn prepare(&self, bytes: &[u8]) -> Prepared {
+    fn prepare(&self, bytes: &[u8]) -> PreparedModule {
         self.compiler.prepare(&Digest::of(bytes), || Ok(bytes.to_vec())).unwrap().unwrap()
     }
 
-    fn fresh(&self, module: &Prepared) -> Result<Guest, Cause> {
+    fn fresh(&self, module: &PreparedModule) -> Result<Guest, Cause> {
         self.compiler.fresh(module, self.limits, label("a", "1")).map_err(cause)
     }
 
     /// Makes a call in a fresh instance, and checks it against one in a new instance. Returns whether the first was
     /// restored.
-    fn call(&mut self, module: &Prepared, method: &str, payload: &str) -> (Seen, bool) {
+    fn call(&mut self, module: &PreparedModule, method: &str, payload: &str) -> (CallOutcome, bool) {
         let mut new = self.compiler.without_restoring().fresh(module, self.limits, label("a", "1")).unwrap();
         let mut guest = self.fresh(module).unwrap();
         let [expected, seen] = [&mut new, &mut guest].map(|it| (self.data.apply(it, method, payload), it.fuel_used()));

@@ -3,7 +3,7 @@
 use telegraft_ports::{Cancellation, Cause, cause::Limit};
 
 use crate::{
-    database::{Data, LIMITS},
+    database::{LIMITS, TestDatabase},
     module::{IDLE, Module, compiler},
 };
 
@@ -28,7 +28,7 @@ fn values_of_every_type_reach_the_guest_and_come_back() {
           (i32.load (i32.const 0x10c)) (i32.load (i32.const 0x110)) (i32.const 0x120))
         (if (i32.load8_u (i32.const 0x120)) (then (unreachable)))
         (return (call $ok (i32.const 0x128) (i32.const 8)))";
-    let mut data = Data::with(
+    let mut data = TestDatabase::with(
         "CREATE TABLE original(a, b, c, d, e); INSERT INTO original VALUES (NULL, -7, 0.5, 'n\u{e9}', x'00ff');
          CREATE TABLE copy(a, b, c, d, e);",
     );
@@ -41,7 +41,7 @@ fn values_of_every_type_reach_the_guest_and_come_back() {
 
 #[test]
 fn a_failed_statement_is_reported_and_the_call_continues() {
-    let mut data = Data::with("CREATE TABLE t(k INTEGER PRIMARY KEY);");
+    let mut data = TestDatabase::with("CREATE TABLE t(k INTEGER PRIMARY KEY);");
     let mut guest = Module::calling(EXECUTE).start();
     let one_row = 1_u64.to_le_bytes();
     for (sql, answer) in [
@@ -62,7 +62,7 @@ fn select_reads_and_does_not_write() {
     // Replies with the number of columns, or with the kind of the error.
     let select = "(call $select (local.get $payload) (local.get $len) (i32.const 0) (i32.const 0) (i32.const 0x100))
         (return (call $ok (select (i32.const 0x104) (i32.const 0x108) (i32.load8_u (i32.const 0x100))) (i32.const 1)))";
-    let mut data = Data::with("CREATE TABLE t(k); INSERT INTO t VALUES (7);");
+    let mut data = TestDatabase::with("CREATE TABLE t(k); INSERT INTO t VALUES (7);");
     let mut guest = Module::calling(select).start();
     assert_eq!(data.apply(&mut guest, "", "SELECT k, 1, 2 FROM t").unwrap()[..], [3]);
     assert_eq!(data.apply(&mut guest, "", "DELETE FROM t RETURNING k").unwrap()[..], *DENIED);
@@ -72,7 +72,7 @@ fn select_reads_and_does_not_write() {
 #[test]
 fn a_limit_of_sql_ends_the_call_and_the_instance() {
     let query = "(call $query (local.get $payload) (local.get $len) (i32.const 0) (i32.const 0) (i32.const 0x100))";
-    let mut data = Data::with("");
+    let mut data = TestDatabase::with("");
     let numbers = |to: u64, what: &str| {
         format!("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {to}) SELECT {what} FROM n")
     };
@@ -90,7 +90,7 @@ fn a_limit_of_sql_ends_the_call_and_the_instance() {
 
 #[test]
 fn a_query_cannot_write_and_ends_where_it_is_canceled() {
-    let data = Data::with("CREATE TABLE t(k);");
+    let data = TestDatabase::with("CREATE TABLE t(k);");
     let cancellation = Cancellation::default();
     let mut guest = Module::calling(EXECUTE).start();
     assert_eq!(data.query(&mut guest, "INSERT INTO t VALUES (7)", &cancellation).unwrap()[..], *DENIED);

@@ -56,7 +56,7 @@ pub async fn send(host: u8, domain: &str, what: &str, headers: &[(&str, &str)], 
 pub async fn send_signed(host: u8, domain: &str, secret: &str, body: &str) -> Result<String> {
     let (sender, id) = body.split_once('/').unwrap_or_default();
     let time = SystemTime::UNIX_EPOCH.elapsed()?.as_secs().to_string();
-    let tag = telegraft_site::signature::standard(secret.as_bytes(), id, &time, body.as_bytes());
+    let tag = telegraft_site::signature::standard_signature(secret.as_bytes(), id, &time, body.as_bytes());
     let signature = format!("v1,{}", STANDARD.encode(tag));
     let headers = [("webhook-id", id), ("webhook-timestamp", &time), ("webhook-signature", &signature)];
     send(host, domain, &format!("POST /hook/{sender}"), &headers, body).await

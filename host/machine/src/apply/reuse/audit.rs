@@ -25,10 +25,10 @@
 //! | is part of a replay with another outcome | fresh ones', of all that the replay covers | by the replay |
 
 use bytes::Bytes;
-use telegraft_ports::{Cause, Ended, MachineFault, Outcome, Rejection};
+use telegraft_ports::{CallAbort, Cause, MachineFault, Outcome, Rejection};
 use telegraft_raft::Index;
 use telegraft_sqlite::fault;
-use telegraft_wasm::Ask;
+use telegraft_wasm::GuestRequest;
 
 use crate::{
     agree::chain::{self, hash_schema},
@@ -38,90 +38,95 @@ use crate::{
 };
 
 /// The result of applying one entry.
-pub(crate) enum Applied {
+pub(crate) enum EntryResult {
     /// The entry was applied, and has this outcome.
     Done(Outcome),
     /// The entry failed with this rejection and aborted the transaction. Nothing was recorded.
-    Lost(Rejection),
+    Aborted(Rejection),
     /// A reused instance aborted the transaction at this entry. A fresh instance, whose result counts, has not run it
     /// yet.
-    LostByReuse,
+    AbortedByReuse,
 }
 
-impl Applied {
+impl EntryResult {
     /// The entry is rejected for this cause.
-    pub(crate) fn refused(cause: Cause) -> Applied {
-        Applied::Done(Err(cause.into()))
+    pub(crate) fn refused(cause: Cause) -> EntryResult {
+        EntryResult::Done(Err(cause.into()))
     }
 }
 
 /// The result of an entry's first run, on the instance whose effects are undone.
 pub(crate) enum Audit {
     /// The entry is not audited.
-    None,
+    NotAudited,
     /// The reused instance ran; a fresh one is to run next. Holds the digest of the undone effects, or `None` if there
     /// was no instance to compare.
-    Ran(Option<EffectDigest>),
+    ReusedRanFirst(Option<EffectDigest>),
     /// A fresh instance ran; the reused one is to run next. Holds the digest of the undone effects.
-    Watched(Option<EffectDigest>),
-    /// The run aborted the transaction with this rejection. `worn` is that of [`Called`](crate::call::Called).
-    Lost { rejection: Rejection, worn: bool },
+    FreshRanFirst(Option<EffectDigest>),
+    /// The run aborted the transaction with this rejection. `worn` is that of [`CallOutcome`](crate::call_module::CallOutcome).
+    Aborted { rejection: Rejection, worn: bool },
 }
 
 /// Number of entries after an activation that are all audited. Later the share decreases: 1 in 2 at 128 entries, 1 in
 /// 64 from 4,096 on.
-const DENSE: u64 = 64;
+const FULLY_AUDITED_ENTRIES: u64 = 64;
 
 /// Whether the entry at `index` is audited, for a module activated at index `activated`. The choice is spread so that
 /// no pattern of requests evades it.
 fn is_audited(index: Index, activated: Index) -> bool {
     // A hash of the index, spread evenly below 2^32. The entry is audited with the probability `DENSE / entries_since`.
     let hash = index.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-    let entries_since = index.saturating_sub(activated).min(DENSE * 64);
-    hash * entries_since < DENSE << 32
+    let entries_since = index.saturating_sub(activated).min(FULLY_AUDITED_ENTRIES * 64);
+    hash * entries_since < FULLY_AUDITED_ENTRIES << 32
 }
 
 impl SqliteMachine {
     /// Whether the entry's call may use the kept instance.
-    pub(crate) fn reuses(&self, batch: &Batch, index: Index) -> bool {
+    pub(crate) fn may_reuse(&self, batch: &Batch, index: Index) -> bool {
         self.reuse.allows(index) && batch.active().is_some_and(|active| active.reuse)
     }
 
     /// If the entry is to run twice, runs it on the instance whose effects do not count, and undoes it.
-    pub(crate) fn audit(&mut self, batch: &mut Batch, index: Index, ask: &Ask<'_>) -> Result<Audit, MachineFault> {
-        if !self.reuses(batch, index) {
-            return Ok(Audit::None);
+    pub(crate) fn audit(
+        &mut self,
+        batch: &mut Batch,
+        index: Index,
+        ask: &GuestRequest<'_>,
+    ) -> Result<Audit, MachineFault> {
+        if !self.may_reuse(batch, index) {
+            return Ok(Audit::NotAudited);
         }
         // A reused instance has run this entry already, and aborted the transaction. That was the first run.
         if let Some(digest) = self.reuse.aborted_at(index) {
-            return Ok(Audit::Ran(digest));
+            return Ok(Audit::ReusedRanFirst(digest));
         }
         let audited = is_audited(index, batch.meta().activated);
         if !batch.has_instance() {
             // There is no instance to compare, but an audited entry must still run in a fresh one.
-            return Ok(if audited { Audit::Ran(None) } else { Audit::None });
+            return Ok(if audited { Audit::ReusedRanFirst(None) } else { Audit::NotAudited });
         }
-        if !audited && !self.reuse.watch() {
-            return Ok(Audit::None);
+        if !audited && !self.reuse.take_startup_comparison() {
+            return Ok(Audit::NotAudited);
         }
         // The run whose effects do not count comes first. For an audited entry that is the reused instance's, and for a
         // comparison after this host's start it is a fresh one's.
-        let call = self.core.call(batch, ask, audited);
+        let call = self.core.call_module(batch, ask, audited);
         let outcome = match call.answer {
-            Err(Ended::Fault(fault)) => return Err(fault),
-            Err(Ended::Again) => None,
-            Err(Ended::Rejected(rejection)) => Some(Err(rejection)),
+            Err(CallAbort::Fault(fault)) => return Err(fault),
+            Err(CallAbort::Again) => None,
+            Err(CallAbort::Rejected(rejection)) => Some(Err(rejection)),
             Ok(reply) => Some(Ok(reply)),
         };
         let digest = outcome.as_ref().map(|outcome| self.effects_so_far(outcome)).transpose()?;
-        if self.core.undo()? {
+        if self.core.undo_savepoint()? {
             self.core.execute("SAVEPOINT _telegraft_entry")?;
             // A worn or dead instance proves nothing against the module, so its effects are not compared.
             let digest = if call.worn || call.died { None } else { digest };
-            return Ok(if audited { Audit::Ran(digest) } else { Audit::Watched(digest) });
+            return Ok(if audited { Audit::ReusedRanFirst(digest) } else { Audit::FreshRanFirst(digest) });
         }
         let rejection = outcome.and_then(Result::err);
-        rejection.map(|rejection| Audit::Lost { rejection, worn: call.worn }).ok_or_else(|| {
+        rejection.map(|rejection| Audit::Aborted { rejection, worn: call.worn }).ok_or_else(|| {
             MachineFault::new(
                 "a call succeeded, but its transaction was rolled back: this is a bug in Telegraft; please report it",
             )
@@ -129,40 +134,40 @@ impl SqliteMachine {
     }
 
     /// Handles a reused instance's run that aborted the transaction: a fresh instance must run the entry.
-    pub(crate) fn lost_by_reuse(
+    pub(crate) fn record_abort_by_reuse(
         &mut self,
         index: Index,
         rejection: Rejection,
         worn: bool,
-    ) -> Result<Applied, MachineFault> {
+    ) -> Result<EntryResult, MachineFault> {
         let digest = self.effects_so_far(&Err(rejection))?;
         // The outcome of a worn instance depends on its history, so it is not compared with the fresh instance's.
-        self.reuse.abort_at(index, (!worn).then_some(digest));
-        Ok(Applied::LostByReuse)
+        self.reuse.record_abort(index, (!worn).then_some(digest));
+        Ok(EntryResult::AbortedByReuse)
     }
 
     /// Compares the open entry's effects and `result` with `other`, the digest of its undone first run. One of the two
     /// runs is by a reused instance. If they differ, the instance is discarded, and the end of reuse is requested. Does
     /// nothing if `other` is `None`.
-    pub(crate) fn compare(
+    pub(crate) fn compare_runs(
         &mut self,
         batch: &mut Batch,
         index: Index,
         other: Option<EffectDigest>,
-        result: &Result<Bytes, Ended>,
+        result: &Result<Bytes, CallAbort>,
     ) -> Result<(), MachineFault> {
         let Some(other) = other else {
             return Ok(());
         };
         let current = match result {
             Ok(reply) => self.effects_so_far(&Ok(reply.clone()))?,
-            Err(Ended::Rejected(rejection)) => self.effects_so_far(&Err(rejection.clone()))?,
-            Err(Ended::Fault(_) | Ended::Again) => return Ok(()),
+            Err(CallAbort::Rejected(rejection)) => self.effects_so_far(&Err(rejection.clone()))?,
+            Err(CallAbort::Fault(_) | CallAbort::Again) => return Ok(()),
         };
         if other != current
             && let Some(active) = batch.active().cloned()
         {
-            self.report_reuse(&active, index);
+            self.report_reuse_difference(&active, index);
             batch.discard_instance();
         }
         Ok(())
@@ -170,9 +175,9 @@ impl SqliteMachine {
 
     /// Queues a request to end the module's reuse: at this entry a reused instance had other effects than a fresh one.
     /// The request is kept over a replay, which may not show the difference again: an honest module never differs.
-    pub(crate) fn report_reuse(&mut self, active: &ActiveModule, index: Index) {
+    pub(crate) fn report_reuse_difference(&mut self, active: &ActiveModule, index: Index) {
         tracing::warn!(index, module = &*active.label, "a reused instance behaved differently from a fresh one");
-        self.reuse.differ_at(active, index);
+        self.reuse.record_difference(active, index);
     }
 
     /// The digest of the open entry's effects and outcome; of the outcome alone if the entry aborted the transaction.
@@ -182,7 +187,7 @@ impl SqliteMachine {
             database.effects().forget();
         }
         let schema = |hasher: &mut blake3::Hasher| hash_schema(database.host(), hasher);
-        let digest = chain::digest(database.effects(), &[0; 32], 0, outcome, schema);
+        let digest = chain::extend_digest(database.effects(), &[0; 32], 0, outcome, schema);
         digest.map_err(|e| fault("cannot read the schema", e))
     }
 }

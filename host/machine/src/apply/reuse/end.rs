@@ -1,7 +1,7 @@
 //! Applies the entry that ends the reuse of instances: every later entry gets a fresh instance of the active module.
 
 use bytes::Bytes;
-use telegraft_ports::{Ended, MachineFault};
+use telegraft_ports::{CallAbort, MachineFault};
 use telegraft_proto::internal::EndReuse;
 
 use crate::{
@@ -9,15 +9,15 @@ use crate::{
     modules::catalog,
     state::{
         active::ActiveModule,
-        history::{self, Happened},
-        schema::sql,
+        history::{self, HistoryEvent},
+        schema::host_sql,
     },
 };
 
 impl Core {
     /// Applies the entry by which a replica reports that a reused instance has differed from a fresh one. Has no effect
     /// unless the report concerns the present activation, and that still allows reuse.
-    pub(crate) fn end_reuse(&mut self, batch: &mut Batch, end: &EndReuse) -> Result<Bytes, Ended> {
+    pub(crate) fn end_reuse(&mut self, batch: &mut Batch, end: &EndReuse) -> Result<Bytes, CallAbort> {
         let Some(active) = batch.active().cloned() else {
             return Ok(Bytes::new());
         };
@@ -33,13 +33,13 @@ impl Core {
              here on",
             active.label, end.index
         );
-        history::add(self.conn()?, batch.meta(), Happened::ReuseEnded, Some(&active.record), detail.as_str())?;
-        self.without_reuse(batch, &active, &detail)?;
+        history::add(self.conn()?, batch.meta(), HistoryEvent::ReuseEnded, Some(&active.record), detail.as_str())?;
+        self.disable_reuse(batch, &active, &detail)?;
         Ok(Bytes::new())
     }
 
     /// Gives every entry from here on a fresh instance of the active module.
-    pub(crate) fn without_reuse(
+    pub(crate) fn disable_reuse(
         &mut self,
         batch: &mut Batch,
         active: &ActiveModule,
@@ -47,7 +47,7 @@ impl Core {
     ) -> Result<(), MachineFault> {
         let conn = self.conn()?;
         catalog::end_reuse(conn, &active.record.digest)?;
-        sql("an activation", || {
+        host_sql("an activation", || {
             conn.prepare_cached("UPDATE _telegraft_activations SET reuse = 0 WHERE digest = ?1")?.execute([active
                 .record
                 .digest
@@ -55,7 +55,7 @@ impl Core {
                 .as_slice()])
         })?;
         tracing::warn!(index = batch.meta().applied, "{why}");
-        batch.raise_alarm();
+        batch.mark_new_warning();
         batch.end_reuse(active);
         Ok(())
     }

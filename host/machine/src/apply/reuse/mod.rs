@@ -18,22 +18,26 @@ use crate::state::{active::ActiveModule, schema::EffectDigest};
 
 /// Number of calls after a start of this host for which reused instances are compared with fresh ones, whatever their
 /// index.
-const WATCHED: u32 = 64;
+const STARTUP_COMPARISONS: u32 = 64;
 
 /// What this process knows about reused instances. Kept when a transaction is rolled back, because the replay depends
 /// on it.
-pub(super) struct Reuse {
+pub(super) struct ReuseTracker {
     /// Newest index up to which no entry may use a reused instance.
     fresh_through: Index,
     /// How many of the [comparisons after a start](WATCHED) are still to be made.
-    watched: u32,
+    startup_comparisons_left: u32,
     since_commit: Findings,
 }
 
-impl Default for Reuse {
+impl Default for ReuseTracker {
     /// The state of a host that has just started.
-    fn default() -> Reuse {
-        Reuse { fresh_through: 0, watched: WATCHED, since_commit: Findings::default() }
+    fn default() -> ReuseTracker {
+        ReuseTracker {
+            fresh_through: 0,
+            startup_comparisons_left: STARTUP_COMPARISONS,
+            since_commit: Findings::default(),
+        }
     }
 }
 
@@ -44,10 +48,10 @@ struct Findings {
     /// instance must run them.
     aborted: BTreeMap<Index, Option<EffectDigest>>,
     /// The newest entry at which a reused instance had other effects than a fresh one.
-    differs: Option<EndReuse>,
+    end_request: Option<EndReuse>,
 }
 
-impl Reuse {
+impl ReuseTracker {
     /// Whether a reused instance may run the entry at `index`.
     pub(super) fn allows(&self, index: Index) -> bool {
         index > self.fresh_through
@@ -59,42 +63,42 @@ impl Reuse {
     }
 
     /// Uses up one of the [comparisons after a start](WATCHED). Returns false if none was left.
-    pub(super) fn watch(&mut self) -> bool {
-        let watched = self.watched > 0;
-        self.watched = self.watched.saturating_sub(1);
+    pub(super) fn take_startup_comparison(&mut self) -> bool {
+        let watched = self.startup_comparisons_left > 0;
+        self.startup_comparisons_left = self.startup_comparisons_left.saturating_sub(1);
         watched
     }
 
     /// Records that a reused instance aborted the transaction at this entry. `effects` is the digest to compare with a
     /// fresh instance's; `None` if they are not compared.
-    pub(super) fn abort_at(&mut self, index: Index, effects: Option<EffectDigest>) {
+    pub(super) fn record_abort(&mut self, index: Index, effects: Option<EffectDigest>) {
         self.since_commit.aborted.insert(index, effects);
     }
 
-    /// What [`Reuse::abort_at`] recorded for this entry; `None` if nothing.
+    /// What [`ReuseTracker::record_abort`] recorded for this entry; `None` if nothing.
     pub(super) fn aborted_at(&self, index: Index) -> Option<Option<EffectDigest>> {
         self.since_commit.aborted.get(&index).copied()
     }
 
     /// Records that a reused instance had other effects than a fresh one at this entry.
-    pub(super) fn differ_at(&mut self, active: &ActiveModule, index: Index) {
+    pub(super) fn record_difference(&mut self, active: &ActiveModule, index: Index) {
         let digest = Bytes::copy_from_slice(&active.record.digest.0);
-        self.since_commit.differs = Some(EndReuse { digest, index });
+        self.since_commit.end_request = Some(EndReuse { digest, index });
     }
 
     /// Whether the entry at `index` was decided by a fresh instance because reused ones were not trusted. Then the
     /// transaction is to be committed after it.
-    pub(super) fn is_settled_by(&self, index: Index) -> bool {
+    pub(super) fn needs_commit_after(&self, index: Index) -> bool {
         index == self.fresh_through || self.since_commit.aborted.contains_key(&index)
     }
 
     /// Whether a reused instance has differed from a fresh one since the last commit.
     pub(super) fn must_end(&self) -> bool {
-        self.since_commit.differs.is_some()
+        self.since_commit.end_request.is_some()
     }
 
     /// Forgets the findings when a transaction is committed. Returns the entry to propose if reuse must end.
     pub(super) fn commit(&mut self) -> Option<EndReuse> {
-        std::mem::take(&mut self.since_commit).differs
+        std::mem::take(&mut self.since_commit).end_request
     }
 }

@@ -19,9 +19,9 @@
 use telegraft_ports::{MachineFault, Outcome};
 use telegraft_raft::{Entry, Index};
 
-use super::audit::Applied;
+use super::audit::EntryResult;
 use crate::{
-    apply::{entry::Decoded, machine::SqliteMachine},
+    apply::{entry::DecodedEntry, machine::SqliteMachine},
     core::batch::Batch,
 };
 
@@ -39,16 +39,16 @@ impl SqliteMachine {
         through: Index,
     ) -> Result<bool, MachineFault> {
         tracing::info!(index = through, again = entries.len(), "the transaction was aborted; replaying the batch");
-        *batch = self.core.begin_again()?;
+        *batch = self.core.restart_transaction()?;
         for (entry, first_outcome) in entries.iter().zip(first_outcomes) {
             // The active module before the entry `through`, which may be an activation.
-            let reused_module = if self.reuses(batch, entry.index) { batch.active().cloned() } else { None };
-            match (self.apply_entry(batch, entry, &Decoded::of(entry), None)?, reused_module) {
-                (Applied::Done(second), _) if second == *first_outcome => (),
+            let reused_module = if self.may_reuse(batch, entry.index) { batch.active().cloned() } else { None };
+            match (self.apply_entry(batch, entry, &DecodedEntry::decode(entry), None)?, reused_module) {
+                (EntryResult::Done(second), _) if second == *first_outcome => (),
                 (_, Some(active)) => {
-                    self.report_reuse(&active, entry.index);
+                    self.report_reuse_difference(&active, entry.index);
                     self.reuse.forbid_through(through);
-                    *batch = self.core.begin_again()?;
+                    *batch = self.core.restart_transaction()?;
                     return Ok(false);
                 }
                 (_, None) => {

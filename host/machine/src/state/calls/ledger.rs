@@ -10,8 +10,8 @@ use telegraft_proto::v1::OutgoingCall;
 use telegraft_raft::Index;
 use telegraft_sqlite::Database;
 
-use super::{Calls, number, pending::stream_of};
-use crate::state::schema::{DATABASE_FILE, has_call_tables, read_meta, sql};
+use super::{Calls, pending::stream_of, u64_at};
+use crate::state::schema::{DATABASE_FILE, has_call_tables, host_sql, read_meta};
 
 /// Names one number in a machine's [`Ledger`]. The first field of a variant is a stream. Calls are given by their
 /// numbers.
@@ -53,9 +53,9 @@ impl From<Ledger> for Vec<(Fact, u64)> {
 }
 
 /// A query, and the fact that the first two numbers of each of its rows name. The third one is its value.
-type Source = (&'static str, fn(u64, u64) -> Fact);
+type FactQuery = (&'static str, fn(u64, u64) -> Fact);
 
-const OF_CALL_TABLES: [Source; 3] = [
+const CALL_TABLE_QUERIES: [FactQuery; 3] = [
     ("SELECT stream, 0, receiver + 1 FROM _telegraft_routes", |stream, _| Fact::Route(stream)),
     ("SELECT stream, 0, min(id) FROM _telegraft_calls WHERE stream <> 0 GROUP BY stream", |stream, _| {
         Fact::Pending(stream)
@@ -63,7 +63,7 @@ const OF_CALL_TABLES: [Source; 3] = [
     ("SELECT stream, 0, last_id FROM _telegraft_streams", |stream, _| Fact::Received(stream)),
 ];
 
-const OF_PEER_TABLES: [Source; 4] = [
+const PEER_TABLE_QUERIES: [FactQuery; 4] = [
     ("SELECT 0, 0, 1", |_, _| Fact::NotesPeers),
     ("SELECT stream, origin, last_id FROM _telegraft_answers", Fact::Answered),
     ("SELECT stream, 0, origin FROM _telegraft_senders", |stream, _| Fact::Sender(stream)),
@@ -77,7 +77,7 @@ const OF_PEER_TABLES: [Source; 4] = [
 /// Whether a machine has ever sent a call to another one, or got one.
 pub(crate) fn exchanges_calls(conn: &Connection) -> Result<bool, MachineFault> {
     const SQL: &str = "SELECT EXISTS (SELECT 1 FROM _telegraft_routes) OR EXISTS (SELECT 1 FROM _telegraft_streams)";
-    sql("streams", || Ok(has_call_tables(conn)? && conn.query_row(SQL, [], |row| row.get(0))?))
+    host_sql("streams", || Ok(has_call_tables(conn)? && conn.query_row(SQL, [], |row| row.get(0))?))
 }
 
 impl Ledger {
@@ -85,14 +85,14 @@ impl Ledger {
         let calls = Calls::read(conn)?;
         let mut ledger = Self::default();
         ledger.set(Fact::Made, calls.last_id);
-        let call_queries: &[Source] = if calls.has_tables { &OF_CALL_TABLES } else { &[] };
-        let peer_queries: &[Source] = if calls.has_peer_tables { &OF_PEER_TABLES } else { &[] };
+        let call_queries: &[FactQuery] = if calls.has_tables { &CALL_TABLE_QUERIES } else { &[] };
+        let peer_queries: &[FactQuery] = if calls.has_peer_tables { &PEER_TABLE_QUERIES } else { &[] };
         for (query, fact) in call_queries.iter().chain(peer_queries) {
-            sql("streams", || {
+            host_sql("streams", || {
                 let mut select = conn.prepare(query)?;
                 let mut rows = select.query([])?;
                 while let Some(row) = rows.next()? {
-                    ledger.set(fact(number(row, 0)?, number(row, 1)?), number(row, 2)?);
+                    ledger.set(fact(u64_at(row, 0)?, u64_at(row, 1)?), u64_at(row, 2)?);
                 }
                 Ok(())
             })?;
@@ -169,7 +169,7 @@ impl LedgerSnapshot {
         let meta = read_meta(conn)?;
         let ledger = Ledger::read(conn)?;
         let mut pending_calls = Vec::new();
-        Calls::read(conn)?.each_head(conn, |call| {
+        Calls::read(conn)?.for_each_pending(conn, |call| {
             if stream_of(call).is_some() {
                 pending_calls.push(call.clone());
             }

@@ -5,8 +5,8 @@ use rusqlite::{Connection, params};
 use telegraft_ports::MachineFault;
 use telegraft_proto::v1::{CallResult, CallState, ListedCall, OutgoingCall, call_result::Outcome};
 
-use super::{Calls, message, number};
-use crate::state::{attempts::PARKED, schema::sql};
+use super::{Calls, message_at, u64_at};
+use crate::state::{attempts::PARKED, schema::host_sql};
 
 /// Maximum size of a body or a reply in a list, in bytes.
 const SHOWN_BYTES_MAX: usize = 4 << 10;
@@ -44,19 +44,19 @@ impl Calls {
         let bounds =
             if filter.id == 0 { [after, u64::MAX, limit as u64] } else { [after.max(filter.id - 1), filter.id, 1] };
         let [after, last, limit] = bounds.map(|bound| i64::try_from(bound).unwrap_or(i64::MAX));
-        sql("calls", || {
+        host_sql("calls", || {
             let mut select = conn.prepare_cached(&select)?;
             let values = params![after, last, filter.destination, filter.state as i32, limit];
             select
                 .query_map(values, |row| {
-                    Ok((number(row, 0)?, CallState::try_from(row.get::<_, i32>(1)?).unwrap_or_default()))
+                    Ok((u64_at(row, 0)?, CallState::try_from(row.get::<_, i32>(1)?).unwrap_or_default()))
                 })?
                 .collect()
         })
     }
 
     /// A selected call as lists have it, without the attempts of a leader.
-    pub(crate) fn listed(conn: &Connection, id: u64, state: CallState) -> Result<ListedCall, MachineFault> {
+    pub(crate) fn read_listed_call(conn: &Connection, id: u64, state: CallState) -> Result<ListedCall, MachineFault> {
         let listed = |call: OutgoingCall| ListedCall {
             destination: call.destination(),
             call: Some(call),
@@ -64,27 +64,27 @@ impl Calls {
             ..ListedCall::default()
         };
         if state == CallState::Pending {
-            let call = Self::whole(conn, id)?.unwrap_or_default();
-            return Ok(listed(OutgoingCall { body: beginning(&call.body), ..call }));
+            let call = Self::read_with_body(conn, id)?.unwrap_or_default();
+            return Ok(listed(OutgoingCall { body: truncated_copy(&call.body), ..call }));
         }
-        sql("results", || {
+        host_sql("results", || {
             let mut select = conn.prepare_cached(
                 "SELECT head, result, failures, failure, due_us FROM _telegraft_results WHERE id = ?1",
             )?;
             select.query_row([id.cast_signed()], |row| {
-                let mut result = CallResult { id, ..message(row, 1)? };
+                let mut result = CallResult { id, ..message_at(row, 1)? };
                 match &mut result.outcome {
-                    Some(Outcome::Response(response)) => response.body = beginning(&response.body),
-                    Some(Outcome::Reply(reply)) => *reply = beginning(reply),
+                    Some(Outcome::Response(response)) => response.body = truncated_copy(&response.body),
+                    Some(Outcome::Reply(reply)) => *reply = truncated_copy(reply),
                     _ => {}
                 }
-                let due_us = if state == CallState::Parked { 0 } else { number(row, 4)? };
+                let due_us = if state == CallState::Parked { 0 } else { u64_at(row, 4)? };
                 Ok(ListedCall {
                     failures: row.get(2)?,
                     failure: row.get(3)?,
                     due_us,
                     result: Some(result),
-                    ..listed(message(row, 0)?)
+                    ..listed(message_at(row, 0)?)
                 })
             })
         })
@@ -92,6 +92,6 @@ impl Calls {
 }
 
 /// The first [`SHOWN_BYTES_MAX`] bytes. They are copied, so that a list does not keep the whole buffer in memory.
-fn beginning(bytes: &[u8]) -> Bytes {
+fn truncated_copy(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes.get(..SHOWN_BYTES_MAX).unwrap_or(bytes))
 }

@@ -31,7 +31,7 @@ use telegraft_ports::MachineFault;
 
 use super::{
     attempts::PARKED,
-    schema::{CALL_TABLES, Meta, has_call_tables, has_peer_tables, sql},
+    schema::{CALL_TABLES, Meta, has_call_tables, has_peer_tables, host_sql},
 };
 
 /// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes
@@ -82,13 +82,13 @@ pub(crate) struct Calls {
 impl Calls {
     /// Creates the tables.
     pub(crate) fn create(&mut self, conn: &Connection) -> Result<(), MachineFault> {
-        sql("the tables for calls", || conn.execute_batch(CALL_TABLES))?;
+        host_sql("the tables for calls", || conn.execute_batch(CALL_TABLES))?;
         self.has_tables = true;
         self.write(conn)
     }
 
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
-        sql("the totals of calls", || {
+        host_sql("the totals of calls", || {
             if !has_call_tables(conn)? {
                 return Ok(Self::default());
             }
@@ -96,7 +96,7 @@ impl Calls {
             let next_us = next_us(conn)?;
             let has_peer_tables = has_peer_tables(conn)?;
             conn.prepare_cached("SELECT * FROM _telegraft_outbox")?.query_row([], |row| {
-                let at = |column| number(row, column);
+                let at = |column| u64_at(row, column);
                 let first_origin = at(3)?;
                 let released_origin = at(4)?;
                 let pending = at(7)?;
@@ -133,7 +133,7 @@ impl Calls {
         ];
         const SQL: &str =
             "INSERT OR REPLACE INTO _telegraft_outbox VALUES (1, ?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10)";
-        sql("the totals of calls", || conn.prepare_cached(SQL)?.execute(values.map(u64::cast_signed))).map(drop)
+        host_sql("the totals of calls", || conn.prepare_cached(SQL)?.execute(values.map(u64::cast_signed))).map(drop)
     }
 
     /// Takes note of the origin of the open entry, which makes, cancels or releases calls. An `origin` of 0 means that
@@ -141,11 +141,11 @@ impl Calls {
     ///
     /// At the first call, and whenever the origin changes because the machine was restored, new calls get new streams,
     /// and all earlier calls count as possibly sent.
-    pub(crate) fn enter(&mut self, origin: u64, meta: &Meta) {
+    pub(crate) fn adopt_origin(&mut self, origin: u64, meta: &Meta) {
         if self.seed != 0 && [0, self.origin].contains(&origin) {
             return;
         }
-        self.seed = derived("telegraft seed of streams", meta, origin)[0].max(1);
+        self.seed = derive_bits("telegraft seed of streams", meta, origin)[0].max(1);
         self.origin = origin;
         self.inherited_through = self.last_id;
         if self.totals.first_origin == 0 {
@@ -155,7 +155,7 @@ impl Calls {
 
     /// Lets the machine send while it has the origin of the open entry.
     pub(crate) fn release(&mut self, origin: u64, meta: &Meta) {
-        self.enter(origin, meta);
+        self.adopt_origin(origin, meta);
         self.totals.released_origin = origin;
     }
 
@@ -172,7 +172,7 @@ impl Calls {
         self.totals = CallTotals { first_origin, released_origin, ..before.totals };
         self.inherited_through = self.last_id;
         for (table, columns) in [("_telegraft_calls", 6), ("_telegraft_results", 7)] {
-            sql("calls", || {
+            host_sql("calls", || {
                 conn.execute_batch(&format!("DELETE FROM {table}"))?;
                 if before.has_tables { copy_rows(kept, conn, table, columns) } else { Ok(()) }
             })?;
@@ -193,12 +193,12 @@ fn copy_rows(from: &Connection, to: &Connection, table: &str, columns: usize) ->
 }
 
 /// 128 bits that follow from the open entry and `number`, and do not reveal its entropy.
-fn derived(purpose: &str, meta: &Meta, number: u64) -> [u64; 2] {
-    hashed(purpose, &[meta.entropy.0, meta.entropy.1, meta.applied, number].map(u64::to_le_bytes).concat())
+fn derive_bits(purpose: &str, meta: &Meta, number: u64) -> [u64; 2] {
+    hash_128(purpose, &[meta.entropy.0, meta.entropy.1, meta.applied, number].map(u64::to_le_bytes).concat())
 }
 
 /// The first 128 bits of the BLAKE3 hash of `purpose` and `material`.
-fn hashed(purpose: &str, material: &[u8]) -> [u64; 2] {
+fn hash_128(purpose: &str, material: &[u8]) -> [u64; 2] {
     let mut halves = [[0; 8]; 2];
     blake3::Hasher::new().update(purpose.as_bytes()).update(material).finalize_xof().fill(halves.as_flattened_mut());
     halves.map(u64::from_le_bytes)
@@ -207,7 +207,7 @@ fn hashed(purpose: &str, material: &[u8]) -> [u64; 2] {
 /// When the oldest pending call was made; `None` if none is pending.
 fn oldest_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
     let mut select = conn.prepare_cached("SELECT time_us FROM _telegraft_calls ORDER BY id LIMIT 1")?;
-    select.query_row([], |row| number(row, 0)).optional()
+    select.query_row([], |row| u64_at(row, 0)).optional()
 }
 
 /// When the earliest stored result is due; `None` if there is none that is not parked.
@@ -217,11 +217,11 @@ fn next_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
     Ok(next.filter(|due_us| *due_us != PARKED).map(i64::cast_unsigned))
 }
 
-fn number(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
+fn u64_at(row: &Row<'_>, column: usize) -> rusqlite::Result<u64> {
     row.get(column).map(i64::cast_unsigned)
 }
 
-fn message<M: Message + Default>(row: &Row<'_>, column: usize) -> rusqlite::Result<M> {
+fn message_at<M: Message + Default>(row: &Row<'_>, column: usize) -> rusqlite::Result<M> {
     M::decode(row.get_ref(column)?.as_blob()?)
         .map_err(|e| rusqlite::Error::FromSqlConversionFailure(column, Type::Blob, e.into()))
 }

@@ -4,11 +4,11 @@ use std::mem;
 
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
-use telegraft_ports::{Cause, Ended, MachineFault, cause::BadOutgoing};
+use telegraft_ports::{CallAbort, Cause, MachineFault, cause::BadOutgoing};
 use telegraft_proto::v1::{OutgoingCall, outgoing_call::Target};
 
-use super::{CALLS_MAX, Calls, ROW_BYTES, derived, hashed, message, oldest_us};
-use crate::state::schema::{Meta, sql};
+use super::{CALLS_MAX, Calls, ROW_BYTES, derive_bits, hash_128, message_at, oldest_us};
+use crate::state::schema::{Meta, host_sql};
 
 /// The header by which a server finds repetitions.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -32,13 +32,13 @@ pub fn stream_of(call: &OutgoingCall) -> Option<u64> {
 }
 
 /// The logical bytes of a pending call. The result is the same whether or not `call` has its body loaded.
-pub(crate) fn bytes_of(call: &OutgoingCall) -> i64 {
+pub(crate) fn logical_bytes(call: &OutgoingCall) -> i64 {
     let loaded_body_bytes = if call.body.is_empty() { 0 } else { prost::encoding::bytes::encoded_len(1, &call.body) };
     (ROW_BYTES + (call.encoded_len() - loaded_body_bytes) as i64).saturating_add_unsigned(call.body_bytes)
 }
 
 /// A key in the form of a random UUID, which every server accepts.
-fn key([high, low]: [u64; 2]) -> String {
+fn format_as_uuid([high, low]: [u64; 2]) -> String {
     let high = high & !0xf000 | 0x4000;
     let low = low >> 2 | 1 << 63;
     format!(
@@ -55,13 +55,13 @@ impl Calls {
     /// Decodes a call that the module has made in the open entry, counts it as pending, and gives it its number and
     /// either an idempotency key (HTTP) or a stream (another machine). Rejects the entry if there are too many calls.
     /// The call must be [inserted](Self::insert) if the entry succeeds.
-    pub(crate) fn admit(&mut self, encoded: Vec<u8>, origin: u64, meta: &Meta) -> Result<OutgoingCall, Ended> {
+    pub(crate) fn admit(&mut self, encoded: Vec<u8>, origin: u64, meta: &Meta) -> Result<OutgoingCall, CallAbort> {
         if self.totals.pending + self.totals.results >= CALLS_MAX {
             return Err(Cause::BadOutgoing(BadOutgoing::TooManyPending { max: CALLS_MAX }).into());
         }
         let mut call = OutgoingCall::decode(bytes::Bytes::from(encoded))
             .map_err(|e| MachineFault::new("a module's call cannot be decoded").caused_by(e))?;
-        self.enter(origin, meta);
+        self.adopt_origin(origin, meta);
         self.last_id += 1;
         self.totals.pending += 1;
         self.totals.oldest_us.get_or_insert(meta.time_us);
@@ -70,11 +70,11 @@ impl Calls {
         call.time_us = meta.time_us;
         match &mut call.target {
             Some(Target::Request(request)) if request.headers.iter().all(|header| header.name != IDEMPOTENCY_KEY) => {
-                request.idempotency_key = key(derived("telegraft key of a call", meta, call.id));
+                request.idempotency_key = format_as_uuid(derive_bits("telegraft key of a call", meta, call.id));
             }
             Some(Target::Write(write)) => {
                 write.stream =
-                    hashed("telegraft stream", &[&self.seed.to_le_bytes(), write.machine.as_bytes()].concat())[0];
+                    hash_128("telegraft stream", &[&self.seed.to_le_bytes(), write.machine.as_bytes()].concat())[0];
             }
             _ => {}
         }
@@ -85,7 +85,7 @@ impl Calls {
     pub(crate) fn insert(conn: &Connection, call: &mut OutgoingCall) -> Result<(), MachineFault> {
         let body = mem::take(&mut call.body);
         let [id, time_us, stream] = [call.id, call.time_us, stream_of(call).unwrap_or(0)].map(u64::cast_signed);
-        sql("calls", || {
+        host_sql("calls", || {
             let mut insert = conn.prepare_cached("INSERT INTO _telegraft_calls VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?;
             insert.execute(params![id, time_us, stream, call.destination(), call.encode_to_vec(), &*body])
         })?;
@@ -94,47 +94,51 @@ impl Calls {
     }
 
     /// The pending call with this number, without its body; `None` if it is not pending.
-    pub(crate) fn head(&self, conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
+    pub(crate) fn read_without_body(&self, conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
         if self.totals.pending == 0 {
             return Ok(None);
         }
-        sql("calls", || {
+        host_sql("calls", || {
             let mut select = conn.prepare_cached("SELECT head FROM _telegraft_calls WHERE id = ?1")?;
-            select.query_row([id.cast_signed()], |row| message(row, 0)).optional()
+            select.query_row([id.cast_signed()], |row| message_at(row, 0)).optional()
         })
     }
 
     /// A pending call. The database must have the tables.
-    pub(crate) fn whole(conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
-        sql("calls", || {
+    pub(crate) fn read_with_body(conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
+        host_sql("calls", || {
             let mut select = conn.prepare_cached("SELECT head, body FROM _telegraft_calls WHERE id = ?1")?;
             let whole = |row: &rusqlite::Row<'_>| {
-                Ok(OutgoingCall { body: row.get::<_, Vec<u8>>(1)?.into(), ..message(row, 0)? })
+                Ok(OutgoingCall { body: row.get::<_, Vec<u8>>(1)?.into(), ..message_at(row, 0)? })
             };
             select.query_row([id.cast_signed()], whole).optional()
         })
     }
 
     /// Calls `on` with all pending calls in their order, without their bodies.
-    pub(crate) fn each_head(&self, conn: &Connection, mut on: impl FnMut(&OutgoingCall)) -> Result<(), MachineFault> {
+    pub(crate) fn for_each_pending(
+        &self,
+        conn: &Connection,
+        mut on: impl FnMut(&OutgoingCall),
+    ) -> Result<(), MachineFault> {
         if self.totals.pending == 0 {
             return Ok(());
         }
-        sql("calls", || {
+        host_sql("calls", || {
             let mut select = conn.prepare("SELECT head FROM _telegraft_calls ORDER BY id")?;
-            select.query_map([], |row| message(row, 0))?.try_for_each(|call| call.map(|call| on(&call)))
+            select.query_map([], |row| message_at(row, 0))?.try_for_each(|call| call.map(|call| on(&call)))
         })
     }
 
     /// Removes a pending call.
     pub(crate) fn remove(&mut self, conn: &Connection, call: &OutgoingCall) -> Result<i64, MachineFault> {
         self.totals.pending = self.totals.pending.saturating_sub(1);
-        sql("calls", || {
+        host_sql("calls", || {
             conn.prepare_cached("DELETE FROM _telegraft_calls WHERE id = ?1")?.execute([call.id.cast_signed()])?;
             if self.totals.oldest_us == Some(call.time_us) {
                 self.totals.oldest_us = oldest_us(conn)?;
             }
-            Ok(-bytes_of(call))
+            Ok(-logical_bytes(call))
         })
     }
 }

@@ -4,30 +4,30 @@
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::{Cause, MachineFault, Outcome};
 
-use super::{Calls, ROW_BYTES, number};
-use crate::state::schema::sql;
+use super::{Calls, ROW_BYTES, u64_at};
+use crate::state::schema::host_sql;
 
 /// Maximum size of a reply that another machine gets, in bytes. It becomes an entry of that machine's log.
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// How far a stream of another machine was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct StreamMark {
     pub stream: u64,
     /// The newest call that was applied, or 0.
     pub last_id: u64,
     /// The newest generation of the sender's route that is closed, or 0.
-    pub closed: u64,
+    pub closed_generation: u64,
     /// Logical bytes of the outcomes that are kept.
     pub reply_bytes: u64,
 }
 
-impl Mark {
+impl StreamMark {
     /// Stores the mark. The database must have the tables.
     pub(crate) fn write(self, conn: &Connection) -> Result<(), MachineFault> {
-        let values = [self.stream, self.last_id, self.closed, self.reply_bytes].map(u64::cast_signed);
+        let values = [self.stream, self.last_id, self.closed_generation, self.reply_bytes].map(u64::cast_signed);
         const SQL: &str = "INSERT OR REPLACE INTO _telegraft_streams VALUES (?1, ?2, ?3, ?4)";
-        sql("streams", || conn.prepare_cached(SQL)?.execute(values)).map(drop)
+        host_sql("streams", || conn.prepare_cached(SQL)?.execute(values)).map(drop)
     }
 
     /// The outcome of one of its calls, if it is kept.
@@ -35,7 +35,7 @@ impl Mark {
         if self.reply_bytes == 0 {
             return Ok(None);
         }
-        let found: Option<(bool, Vec<u8>)> = sql("replies", || {
+        let found: Option<(bool, Vec<u8>)> = host_sql("replies", || {
             let mut select =
                 conn.prepare_cached("SELECT is_rejection, body FROM _telegraft_replies WHERE stream = ?1 AND id = ?2")?;
             select.query_row([self.stream, id].map(u64::cast_signed), |row| Ok((row.get(0)?, row.get(1)?))).optional()
@@ -48,16 +48,21 @@ impl Mark {
 
 impl Calls {
     /// How far a stream of another machine was applied. A stream that is unknown has a mark of zeros.
-    pub(crate) fn mark(&self, conn: &Connection, stream: u64) -> Result<Mark, MachineFault> {
-        let new = Mark { stream, ..Mark::default() };
+    pub(crate) fn stream_mark(&self, conn: &Connection, stream: u64) -> Result<StreamMark, MachineFault> {
+        let new = StreamMark { stream, ..StreamMark::default() };
         if !self.has_tables {
             return Ok(new);
         }
-        sql("streams", || {
+        host_sql("streams", || {
             let mut select =
                 conn.prepare_cached("SELECT last_id, closed, reply_bytes FROM _telegraft_streams WHERE stream = ?1")?;
             let mark = select.query_row([stream.cast_signed()], |row| {
-                Ok(Mark { stream, last_id: number(row, 0)?, closed: number(row, 1)?, reply_bytes: number(row, 2)? })
+                Ok(StreamMark {
+                    stream,
+                    last_id: u64_at(row, 0)?,
+                    closed_generation: u64_at(row, 1)?,
+                    reply_bytes: u64_at(row, 2)?,
+                })
             });
             Ok(mark.optional()?.unwrap_or(new))
         })
@@ -67,7 +72,7 @@ impl Calls {
     pub(crate) fn keep_outcome(
         &mut self,
         conn: &Connection,
-        mark: &mut Mark,
+        mark: &mut StreamMark,
         outcome: &Outcome,
     ) -> Result<i64, MachineFault> {
         let body = match outcome {
@@ -76,7 +81,7 @@ impl Calls {
             // Only the part of a rejection that is a result is stored. Its other texts may differ between replicas.
             Err(rejection) => rejection.cause.for_digest().into(),
         };
-        sql("replies", || {
+        host_sql("replies", || {
             let mut insert =
                 conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_replies VALUES (?1, ?2, ?3, ?4)")?;
             insert.execute(params![mark.stream.cast_signed(), mark.last_id.cast_signed(), outcome.is_err(), &*body])
@@ -86,11 +91,16 @@ impl Calls {
 
     /// Removes the stored outcomes of the calls with numbers less than `below`, whose results the sender has. The
     /// caller must write the mark.
-    pub(crate) fn settle(&mut self, conn: &Connection, mark: &mut Mark, below: u64) -> Result<i64, MachineFault> {
+    pub(crate) fn remove_settled_outcomes(
+        &mut self,
+        conn: &Connection,
+        mark: &mut StreamMark,
+        below: u64,
+    ) -> Result<i64, MachineFault> {
         if mark.reply_bytes == 0 || below == 0 {
             return Ok(0);
         }
-        let freed: i64 = sql("replies", || {
+        let freed: i64 = host_sql("replies", || {
             let mut delete = conn.prepare_cached(
                 "DELETE FROM _telegraft_replies WHERE stream = ?1 AND id < ?2 RETURNING length(body)",
             )?;
@@ -101,7 +111,7 @@ impl Calls {
         Ok(self.count_replies(mark, -freed))
     }
 
-    fn count_replies(&mut self, mark: &mut Mark, grown: i64) -> i64 {
+    fn count_replies(&mut self, mark: &mut StreamMark, grown: i64) -> i64 {
         mark.reply_bytes = mark.reply_bytes.saturating_add_signed(grown);
         self.reply_bytes = self.reply_bytes.saturating_add_signed(grown);
         grown

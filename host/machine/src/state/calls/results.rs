@@ -5,14 +5,14 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::MachineFault;
 use telegraft_proto::v1::{CallResult, OutgoingCall, call_result::Outcome};
 
-use super::{Calls, ROW_BYTES, message, next_us};
+use super::{Calls, ROW_BYTES, message_at, next_us};
 use crate::state::{
-    attempts::{Attempts, PARKED, due},
-    schema::sql,
+    attempts::{Attempts, PARKED, to_due_column},
+    schema::host_sql,
 };
 
 /// A call that has ended, for its handler.
-pub(crate) struct Unhandled {
+pub(crate) struct UnhandledResult {
     /// The call, without its body.
     pub call: OutgoingCall,
     pub outcome: Outcome,
@@ -20,7 +20,7 @@ pub(crate) struct Unhandled {
     pub failures: u32,
 }
 
-impl Unhandled {
+impl UnhandledResult {
     /// What the handler gets.
     pub(crate) fn result(&self) -> CallResult {
         let OutgoingCall { id, handler, value, .. } = &self.call;
@@ -39,16 +39,16 @@ impl Calls {
     pub(crate) fn keep_result(
         &mut self,
         conn: &Connection,
-        ended: Unhandled,
+        ended: UnhandledResult,
         attempts: &Attempts,
     ) -> Result<i64, MachineFault> {
-        let Unhandled { call, outcome, .. } = ended;
+        let UnhandledResult { call, outcome, .. } = ended;
         let head = call.encode_to_vec();
         let result = CallResult { outcome: Some(outcome), ..CallResult::default() }.encode_to_vec();
         let Attempts { failures, failure, due_us } = attempts;
         self.totals.results += 1;
         self.totals.parked += u64::from(attempts.is_parked());
-        self.totals.next_us = sql("results", || {
+        self.totals.next_us = host_sql("results", || {
             let mut insert =
                 conn.prepare_cached("INSERT INTO _telegraft_results VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)")?;
             insert.execute(params![
@@ -66,22 +66,22 @@ impl Calls {
     }
 
     /// The earliest result that is due at this time.
-    pub(crate) fn due_result(&self, conn: &Connection, now_us: u64) -> Result<Option<Unhandled>, MachineFault> {
+    pub(crate) fn due_result(&self, conn: &Connection, now_us: u64) -> Result<Option<UnhandledResult>, MachineFault> {
         if self.totals.next_us.is_none_or(|next_us| next_us > now_us) {
             return Ok(None);
         }
-        sql("results", || {
+        host_sql("results", || {
             let mut select = conn
                 .prepare_cached("SELECT head, result, failures FROM _telegraft_results ORDER BY due_us, id LIMIT 1")?;
             let (call, result, failures): (_, CallResult, _) =
-                select.query_row([], |row| Ok((message(row, 0)?, message(row, 1)?, row.get(2)?)))?;
-            Ok(result.outcome.map(|outcome| Unhandled { call, outcome, failures }))
+                select.query_row([], |row| Ok((message_at(row, 0)?, message_at(row, 1)?, row.get(2)?)))?;
+            Ok(result.outcome.map(|outcome| UnhandledResult { call, outcome, failures }))
         })
     }
 
     /// Removes a stored result, if there is one with this number.
     pub(crate) fn remove_result(&mut self, conn: &Connection, id: u64) -> Result<i64, MachineFault> {
-        sql("results", || {
+        host_sql("results", || {
             let mut delete = conn.prepare_cached(
                 "DELETE FROM _telegraft_results WHERE id = ?1 RETURNING due_us, length(head) + length(result)",
             )?;
@@ -96,12 +96,12 @@ impl Calls {
 
     /// Makes a stored result due at `now_us`, also a parked one, and resets its count of failures.
     pub(crate) fn resume_result(&mut self, conn: &Connection, id: u64, now_us: u64) -> Result<(), MachineFault> {
-        sql("results", || {
+        host_sql("results", || {
             let mut select = conn.prepare_cached("SELECT due_us FROM _telegraft_results WHERE id = ?1")?;
             let was_parked = select.query_row([id.cast_signed()], |row| row.get(0)).optional()? == Some(PARKED);
             let mut update =
                 conn.prepare_cached("UPDATE _telegraft_results SET due_us = ?2, failures = 0 WHERE id = ?1")?;
-            update.execute([id.cast_signed(), due(now_us)])?;
+            update.execute([id.cast_signed(), to_due_column(now_us)])?;
             self.totals.parked = self.totals.parked.saturating_sub(u64::from(was_parked));
             self.totals.next_us = next_us(conn)?;
             Ok(())

@@ -8,8 +8,8 @@ use rusqlite::{Connection, OptionalExtension as _, Row};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::SetRoute;
 
-use super::{Calls, number};
-use crate::state::schema::sql;
+use super::{Calls, u64_at};
+use crate::state::schema::host_sql;
 
 /// Where the calls of a stream are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,14 +25,14 @@ pub struct Route {
 const SELECT: &str = "SELECT generation, receiver, doubted_through, stream FROM _telegraft_routes";
 
 fn route(row: &Row<'_>) -> rusqlite::Result<Route> {
-    Ok(Route { generation: number(row, 0)?, receiver: number(row, 1)?, doubted_through: number(row, 2)? })
+    Ok(Route { generation: u64_at(row, 0)?, receiver: u64_at(row, 1)?, doubted_through: u64_at(row, 2)? })
 }
 
 impl Calls {
     /// The route of a stream. The database must have the tables.
     pub(crate) fn route(conn: &Connection, stream: u64) -> Result<Route, MachineFault> {
         let select = format!("{SELECT} WHERE stream = ?1");
-        sql("routes", || conn.prepare_cached(&select)?.query_row([stream.cast_signed()], route).optional())
+        host_sql("routes", || conn.prepare_cached(&select)?.query_row([stream.cast_signed()], route).optional())
             .map(Option::unwrap_or_default)
     }
 
@@ -41,7 +41,7 @@ impl Calls {
         if !self.has_tables {
             return Ok(BTreeMap::new());
         }
-        sql("routes", || conn.prepare(SELECT)?.query_map([], |row| Ok((number(row, 3)?, route(row)?)))?.collect())
+        host_sql("routes", || conn.prepare(SELECT)?.query_map([], |row| Ok((u64_at(row, 3)?, route(row)?)))?.collect())
     }
 
     /// Whether the pending call `id`, whose stream has this route, may have been applied by a receiver, or may still
@@ -60,7 +60,7 @@ impl Calls {
         }
         let before = Self::route(conn, set.stream)?;
         let stream = set.stream.cast_signed();
-        sql("routes", || {
+        host_sql("routes", || {
             let mut earlier = conn.prepare_cached("SELECT 1 FROM _telegraft_calls WHERE id < ?1 AND stream = ?2")?;
             if before.generation.checked_add(1) != Some(set.generation)
                 || (before.receiver != 0 && earlier.exists([set.first.cast_signed(), stream])?)

@@ -4,10 +4,10 @@ use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use telegraft_ports::MachineFault;
 use telegraft_proto::v1::Alarm;
 
-use super::{Live, next_us};
+use super::{EventsAndAlarms, next_us};
 use crate::state::{
-    attempts::{Attempts, PARKED, due},
-    schema::{has_live_tables, sql},
+    attempts::{Attempts, PARKED, to_due_column},
+    schema::{has_live_tables, host_sql},
 };
 
 /// Logical bytes of an alarm in addition to its name and its payload.
@@ -15,7 +15,7 @@ const ALARM_BYTES: i64 = 32;
 
 const COLUMNS: &str = "name, payload, at_us, failures, due_us, failure";
 
-fn alarm(row: &Row<'_>) -> rusqlite::Result<Alarm> {
+fn alarm_from_row(row: &Row<'_>) -> rusqlite::Result<Alarm> {
     let due_us: i64 = row.get(4)?;
     Ok(Alarm {
         name: row.get(0)?,
@@ -28,7 +28,7 @@ fn alarm(row: &Row<'_>) -> rusqlite::Result<Alarm> {
 }
 
 /// The methods that change alarms return by how many logical bytes the machine's data has grown.
-impl Live {
+impl EventsAndAlarms {
     /// The earliest alarm that is due at this time.
     pub(crate) fn due_alarm(&self, conn: &Connection, now_us: u64) -> Result<Option<Alarm>, MachineFault> {
         if self.alarms.next_us.is_none_or(|next_us| next_us > now_us) {
@@ -36,7 +36,9 @@ impl Live {
         }
         let select =
             format!("SELECT {COLUMNS} FROM _telegraft_alarms WHERE due_us <= ?1 ORDER BY due_us, name LIMIT 1");
-        sql("alarms", || conn.prepare_cached(&select)?.query_row([due(now_us)], alarm).optional())
+        host_sql("alarms", || {
+            conn.prepare_cached(&select)?.query_row([to_due_column(now_us)], alarm_from_row).optional()
+        })
     }
 
     /// Sets the alarm `name` for the time `at_us`, in place of an earlier one of that name.
@@ -52,8 +54,8 @@ impl Live {
         payload: &[u8],
     ) -> Result<i64, MachineFault> {
         let freed = self.remove_alarm(conn, name)?;
-        let due_us = due(at_us.max(now_us));
-        sql("alarms", || {
+        let due_us = to_due_column(at_us.max(now_us));
+        host_sql("alarms", || {
             let mut insert = conn.prepare_cached("INSERT INTO _telegraft_alarms VALUES (?1, ?2, ?3, 0, '', ?4)")?;
             insert.execute(params![name, due_us, at_us as i64, payload])
         })?;
@@ -68,7 +70,7 @@ impl Live {
         if self.alarms.count == 0 {
             return Ok(0);
         }
-        sql("alarms", || {
+        host_sql("alarms", || {
             let mut delete =
                 conn.prepare_cached("DELETE FROM _telegraft_alarms WHERE name = ?1 RETURNING due_us, length(payload)")?;
             let found =
@@ -86,7 +88,7 @@ impl Live {
     /// Records that an attempt has failed.
     pub(crate) fn postpone(&mut self, conn: &Connection, name: &str, attempts: &Attempts) -> Result<(), MachineFault> {
         self.alarms.parked += u64::from(attempts.is_parked());
-        self.alarms.next_us = sql("alarms", || {
+        self.alarms.next_us = host_sql("alarms", || {
             conn.prepare_cached(
                 "UPDATE _telegraft_alarms SET due_us = ?2, failures = ?3, failure = ?4 WHERE name = ?1",
             )?
@@ -102,12 +104,12 @@ impl Live {
         if self.alarms.parked == 0 {
             return Ok(false);
         }
-        sql("alarms", || {
+        host_sql("alarms", || {
             let changed = conn
                 .prepare_cached(
                     "UPDATE _telegraft_alarms SET due_us = ?2, failures = 0 WHERE name = ?1 AND due_us = ?3",
                 )?
-                .execute(params![name, due(now_us), PARKED])?;
+                .execute(params![name, to_due_column(now_us), PARKED])?;
             self.alarms.parked -= changed.min(1) as u64;
             self.alarms.next_us = next_us(conn)?;
             Ok(changed > 0)
@@ -119,8 +121,8 @@ impl Live {
         if !self.has_tables {
             return Ok(());
         }
-        self.alarms = Live::read(kept)?.alarms;
-        sql("alarms", || {
+        self.alarms = EventsAndAlarms::read(kept)?.alarms;
+        host_sql("alarms", || {
             conn.execute_batch("DELETE FROM _telegraft_alarms")?;
             if !has_live_tables(kept)? {
                 return Ok(());
@@ -149,9 +151,11 @@ impl Live {
         let select = format!(
             "SELECT {COLUMNS} FROM _telegraft_alarms WHERE (due_us, name) > (?1, ?2) ORDER BY due_us, name LIMIT ?3"
         );
-        let due_us = after.due_us.map_or(PARKED, due);
+        let due_us = after.due_us.map_or(PARKED, to_due_column);
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        sql("alarms", || conn.prepare_cached(&select)?.query_map(params![due_us, after.name, limit], alarm)?.collect())
+        host_sql("alarms", || {
+            conn.prepare_cached(&select)?.query_map(params![due_us, after.name, limit], alarm_from_row)?.collect()
+        })
     }
 }
 

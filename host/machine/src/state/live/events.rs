@@ -10,8 +10,8 @@ use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_proto::internal::{StoredEvent, StoredEvents};
 use telegraft_raft::Index;
 
-use super::{Live, Window};
-use crate::state::schema::sql;
+use super::{EventWindow, EventsAndAlarms};
+use crate::state::schema::host_sql;
 
 /// Bytes that a row counts in addition to its events.
 const ROW_BYTES: u64 = 16;
@@ -45,9 +45,9 @@ pub struct EventRange {
     pub entries: Vec<Arc<EntryEvents>>,
 }
 
-impl Live {
+impl EventsAndAlarms {
     /// Stores the events of an entry.
-    pub(crate) fn append(
+    pub(crate) fn append_events(
         &mut self,
         conn: &Connection,
         index: Index,
@@ -56,7 +56,7 @@ impl Live {
     ) -> Result<EntryEvents, MachineFault> {
         let stored = StoredEvents { events };
         let body = stored.encode_to_vec();
-        sql("events", || {
+        host_sql("events", || {
             let mut insert = conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_events VALUES (?1, ?2, ?3)")?;
             insert.execute(params![index as i64, time_us as i64, body])
         })?;
@@ -68,9 +68,9 @@ impl Live {
     /// Removes all events, and lets no subscription resume from before the end of the entry `index`.
     pub(crate) fn clear_events(&mut self, conn: &Connection, index: Index) -> Result<(), MachineFault> {
         if self.has_tables {
-            sql("events", || conn.execute_batch("DELETE FROM _telegraft_events"))?;
+            host_sql("events", || conn.execute_batch("DELETE FROM _telegraft_events"))?;
             self.bytes_used = 0;
-            self.removed = index;
+            self.removed_through = index;
             self.oldest_us = None;
         }
         Ok(())
@@ -80,21 +80,22 @@ impl Live {
     /// limit. The ages get a slack of 1/16, so that a removal finds a batch of events, and not one in each entry.
     pub(crate) fn exceeds_window(&self, now_us: u64, free_bytes: u64) -> bool {
         self.oldest_us.map(|time| now_us.saturating_sub(time)).is_some_and(|age_us| {
-            let bytes = self.window.bytes_at(age_us.saturating_sub(Window::UNCHARGED_US / SLACK_DIVISOR), free_bytes);
+            let bytes =
+                self.window.bytes_at(age_us.saturating_sub(EventWindow::UNCHARGED_US / SLACK_DIVISOR), free_bytes);
             self.bytes_used > bytes || age_us > self.window.age_us + self.window.age_us / SLACK_DIVISOR
         })
     }
 
     /// Removes the oldest events, until the others fit into the window with some slack. `bytes_before` is the size of
     /// all events before the open entry: once the size is back to that, the entry stops after [`REMOVED_MAX`] rows.
-    pub(crate) fn trim(
+    pub(crate) fn trim_events(
         &mut self,
         conn: &Connection,
         now_us: u64,
         free_bytes: u64,
         bytes_before: u64,
     ) -> Result<(), MachineFault> {
-        sql("events", || {
+        host_sql("events", || {
             let mut oldest =
                 conn.prepare_cached("SELECT at, time_us, length(body) FROM _telegraft_events ORDER BY at")?;
             let mut rows = oldest.query([])?;
@@ -108,12 +109,12 @@ impl Live {
                 if (fits && age_us <= self.window.age_us) || (count >= REMOVED_MAX && self.bytes_used <= bytes_before) {
                     break;
                 }
-                self.removed = row.get::<_, i64>(0)? as u64;
+                self.removed_through = row.get::<_, i64>(0)? as u64;
                 self.bytes_used = self.bytes_used.saturating_sub(ROW_BYTES + row.get::<_, i64>(2)?.unsigned_abs());
             }
             drop(rows);
             conn.prepare_cached("DELETE FROM _telegraft_events WHERE at <= ?1")?
-                .execute([self.removed as i64])
+                .execute([self.removed_through as i64])
                 .map(drop)
         })
     }
@@ -121,7 +122,7 @@ impl Live {
 
 /// The newest entry with events from before a time; 0 if there is none.
 pub(crate) fn last_before(conn: &Connection, time_us: u64) -> Result<Index, MachineFault> {
-    sql("events", || {
+    host_sql("events", || {
         let select = "SELECT at FROM _telegraft_events WHERE time_us < ?1 ORDER BY at DESC LIMIT 1";
         let found =
             conn.query_row(select, [i64::try_from(time_us).unwrap_or(i64::MAX)], |row| row.get(0)).optional()?;
@@ -138,7 +139,7 @@ pub(crate) fn read(
     bytes_max: usize,
 ) -> Result<EventRange, MachineFault> {
     let mut range = EventRange { after, through: applied.max(after), entries: Vec::new() };
-    let rows = sql("events", || {
+    let rows = host_sql("events", || {
         let mut select =
             conn.prepare_cached("SELECT at, time_us, body FROM _telegraft_events WHERE at > ?1 ORDER BY at")?;
         let mut rows = select.query([i64::try_from(after).unwrap_or(i64::MAX)])?;
@@ -160,7 +161,7 @@ pub(crate) fn read(
     for (index, time_us, body) in rows {
         let damaged = |error| {
             MachineFault::new(format!("the events of entry {index} are damaged"))
-                .of_kind(FaultKind::Damaged)
+                .with_kind(FaultKind::Damaged)
                 .caused_by(error)
         };
         let events = StoredEvents::decode(body).map_err(damaged)?.events;

@@ -1,4 +1,4 @@
-//! The tables for events and alarms, and [`Live`], the part of them that is kept in memory. They are created by the
+//! The tables for events and alarms, and [`EventsAndAlarms`], the part of them that is kept in memory. They are created by the
 //! first entry that needs them, so a machine without events and alarms has the file and the digests that it always had.
 
 pub(crate) mod alarms;
@@ -12,12 +12,12 @@ use telegraft_raft::Index;
 
 use super::{
     attempts::PARKED,
-    schema::{LIVE_TABLES, has_live_tables, sql},
+    schema::{LIVE_TABLES, has_live_tables, host_sql},
 };
 
 /// Which events a machine keeps: the newest ones, as long as both values allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Window {
+pub struct EventWindow {
     /// Size of the events, in bytes.
     pub bytes: u64,
     /// Age of an event in the machine's time, in microseconds.
@@ -26,7 +26,7 @@ pub struct Window {
 
 const DAY_US: u64 = 24 * 3_600 * 1_000_000;
 
-impl Window {
+impl EventWindow {
     /// The window of a new machine.
     pub const DEFAULT: Self = Self { bytes: 64 << 20, age_us: DAY_US };
     /// The smallest values.
@@ -38,7 +38,7 @@ impl Window {
     pub const UNCHARGED_US: u64 = 60_000_000;
 
     /// The nearest window that a machine may have.
-    pub(crate) fn effective(self) -> Self {
+    pub(crate) fn clamped(self) -> Self {
         let min = Self::MIN;
         let max = Self::MAX;
         Self { bytes: self.bytes.clamp(min.bytes, max.bytes), age_us: self.age_us.clamp(min.age_us, max.age_us) }
@@ -53,7 +53,7 @@ impl Window {
     }
 }
 
-impl Default for Window {
+impl Default for EventWindow {
     fn default() -> Self {
         Self::DEFAULT
     }
@@ -82,26 +82,26 @@ pub struct AlarmSummary {
 
 /// The settings and the summaries of a machine's events and alarms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Live {
+pub struct EventsAndAlarms {
     pub(crate) has_tables: bool,
     /// Which events are kept.
-    pub window: Window,
+    pub window: EventWindow,
     /// The tables whose changes become events, sorted; `None` instead of none.
     pub watched: Option<Arc<[String]>>,
     /// Size of the events that are kept, in bytes.
     pub bytes_used: u64,
     /// The newest entry whose events were removed, or 0.
-    pub removed: Index,
+    pub removed_through: Index,
     /// The time of the oldest event that is kept.
     pub(crate) oldest_us: Option<u64>,
     /// The alarms.
     pub alarms: AlarmSummary,
 }
 
-impl Live {
+impl EventsAndAlarms {
     /// Creates the tables.
     pub(crate) fn create(&mut self, conn: &Connection) -> Result<(), MachineFault> {
-        sql("the tables for events and alarms", || conn.execute_batch(LIVE_TABLES))?;
+        host_sql("the tables for events and alarms", || conn.execute_batch(LIVE_TABLES))?;
         self.has_tables = true;
         self.write(conn)
     }
@@ -109,7 +109,7 @@ impl Live {
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         const SQL: &str = "SELECT events_bytes, events_age_us, watched, bytes_used, removed, alarms, parked, \
                            (SELECT time_us FROM _telegraft_events ORDER BY at LIMIT 1) FROM _telegraft_live";
-        sql("the settings of events", || {
+        host_sql("the settings of events", || {
             if !has_live_tables(conn)? {
                 return Ok(Self::default());
             }
@@ -119,10 +119,10 @@ impl Live {
                 let watched: Arc<[String]> = row.get::<_, String>(2)?.lines().map(str::to_owned).collect();
                 Ok(Self {
                     has_tables: true,
-                    window: Window { bytes: number(0)?, age_us: number(1)? }.effective(),
+                    window: EventWindow { bytes: number(0)?, age_us: number(1)? }.clamped(),
                     watched: Some(watched).filter(|tables| !tables.is_empty()),
                     bytes_used: number(3)?,
-                    removed: number(4)?,
+                    removed_through: number(4)?,
                     oldest_us: row.get::<_, Option<i64>>(7)?.map(|time| time as u64),
                     alarms: AlarmSummary { count: number(5)?, parked: number(6)?, next_us },
                 })
@@ -138,11 +138,11 @@ impl Live {
             self.window.age_us as i64,
             watched,
             self.bytes_used as i64,
-            self.removed as i64,
+            self.removed_through as i64,
             count as i64,
             parked as i64,
         ];
         const SQL: &str = "INSERT OR REPLACE INTO _telegraft_live VALUES (1, ?1, ?2, ?3, ?4, ?5, ?6, ?7)";
-        sql("the settings of events", || conn.prepare_cached(SQL)?.execute(values)).map(drop)
+        host_sql("the settings of events", || conn.prepare_cached(SQL)?.execute(values)).map(drop)
     }
 }

@@ -12,7 +12,7 @@ use telegraft_sqlite::{fault, quote};
 
 use super::{
     report::{ImportError, ImportReport, Remedy},
-    source::{ByteOrder, Source},
+    source::{ByteOrder, SourceFile},
 };
 
 /// Number of columns that are read together with their key. A SELECT has at most 2,000.
@@ -24,26 +24,26 @@ const SHOWN_BYTES_MAX: usize = 60;
 
 /// The rows that differ in one way.
 #[derive(Default)]
-struct Found {
+struct RowDifferences {
     count: u64,
-    named: Vec<String>,
+    examples: Vec<String>,
 }
 
-impl Found {
+impl RowDifferences {
     fn add(&mut self, name: impl FnOnce() -> String) {
         self.count += 1;
-        self.named.extend((self.named.len() < NAMED_MAX).then(name));
+        self.examples.extend((self.examples.len() < NAMED_MAX).then(name));
     }
 
-    fn listed(&self) -> String {
-        let more = if self.count > self.named.len() as u64 { "; …" } else { "" };
-        format!("(rows: {}): {}{more}", self.count, self.named.join("; "))
+    fn describe(&self) -> String {
+        let more = if self.count > self.examples.len() as u64 { "; …" } else { "" };
+        format!("(rows: {}): {}{more}", self.count, self.examples.join("; "))
     }
 }
 
 /// Reports each column whose stored values differ in `copy`, and the rows that it lacks.
 pub(super) fn compare(
-    source: &Source,
+    source: &SourceFile,
     copy: &Connection,
     table: &str,
     report: &mut ImportReport,
@@ -55,7 +55,7 @@ pub(super) fn compare(
 /// Compares some `columns` of a table, row by row. Each row of the file is looked up in `copy` by its key, or by its
 /// position if the table has no usable key.
 fn compare_columns(
-    source: &Source,
+    source: &SourceFile,
     copy: &Connection,
     table: &str,
     columns: &[String],
@@ -82,14 +82,14 @@ fn compare_columns(
     let mut copies = in_order.raw_query();
 
     let mut number = 0_u64;
-    let mut lost = Found::default();
-    let mut changed = BTreeMap::<usize, Found>::new();
+    let mut lost = RowDifferences::default();
+    let mut changed = BTreeMap::<usize, RowDifferences>::new();
     while let Some(row) = rows.next()? {
         number += 1;
         let key = (columns.len()..listed.len()).map(|at| row.get_ref(at)).collect::<Result<Vec<_>, _>>()?;
         let describe_row = || match key[..] {
             [] => format!("row {number}"),
-            _ => format!("key {}", key.iter().copied().map(shown).collect::<Vec<_>>().join(", ")),
+            _ => format!("key {}", key.iter().copied().map(format_value).collect::<Vec<_>>().join(", ")),
         };
         let mut found =
             by_key.query(params_from_iter(key.iter().copied().map(ToSqlOutput::Borrowed))).map_err(unread)?;
@@ -102,7 +102,7 @@ fn compare_columns(
             let old = row.get_ref(at)?;
             let new = copied.get_ref(at).map_err(unread)?;
             let text = match (decode, old, new) {
-                (Some(decode), ValueRef::Blob(bytes), ValueRef::Text(_)) => decoded(bytes, decode),
+                (Some(decode), ValueRef::Blob(bytes), ValueRef::Text(_)) => decode_utf16(bytes, decode),
                 _ => None,
             };
             let old = text.as_deref().map_or(old, ValueRef::from);
@@ -110,26 +110,26 @@ fn compare_columns(
                 changed
                     .entry(at)
                     .or_default()
-                    .add(|| format!("{} becomes {} at {}", shown(old), shown(new), describe_row()));
+                    .add(|| format!("{} becomes {} at {}", format_value(old), format_value(new), describe_row()));
             }
         }
     }
     for (at, found) in changed {
-        report.notes.push(format!("the import changes values of {table}.{} {}", columns[at], found.listed()));
+        report.notes.push(format!("the import changes values of {table}.{} {}", columns[at], found.describe()));
     }
     if lost.count > 0 {
-        let why = format!("its ON CONFLICT clause would drop rows, because their values change {}", lost.listed());
+        let why = format!("its ON CONFLICT clause would drop rows, because their values change {}", lost.describe());
         report.refuse("table", table, why, Remedy::Change);
     }
     Ok(())
 }
 
 /// `None` unless the bytes are valid UTF-16.
-fn decoded(bytes: &[u8], decode: ByteOrder) -> Option<String> {
+fn decode_utf16(bytes: &[u8], decode: ByteOrder) -> Option<String> {
     char::decode_utf16(bytes.as_chunks().0.iter().copied().map(decode)).map(Result::ok).collect()
 }
 
-fn shown(value: ValueRef<'_>) -> String {
+fn format_value(value: ValueRef<'_>) -> String {
     let more = |bytes: &[u8]| if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
     match value {
         ValueRef::Null => "NULL".to_owned(),

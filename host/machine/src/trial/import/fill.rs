@@ -5,15 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Row, config::DbConfig, params, types::ValueRef};
-use telegraft_ports::{Ended, MachineFault};
+use telegraft_ports::{CallAbort, MachineFault};
 use telegraft_sqlite::{Database, KEY_BYTES_MAX, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
 
 use super::{
     compare::compare,
     report::{ImportError, ImportReport, Remedy},
-    source::{Object, Source},
+    source::{SourceFile, SourceObject},
 };
-use crate::state::{limits::Limits, schema::sql};
+use crate::state::{limits::Limits, schema::host_sql};
 
 /// SQL steps of each statement: more than any file needs.
 const STEPS: u64 = 1 << 50;
@@ -21,8 +21,8 @@ const STEPS: u64 = 1 << 50;
 const ROWS_PER_REPORT: u64 = 4_096;
 
 /// Copies one file.
-pub(super) struct Filler<'a> {
-    pub source: &'a Source,
+pub(super) struct Copier<'a> {
+    pub source: &'a SourceFile,
     /// The new database, in a transaction.
     pub to: &'a mut Database,
     pub limits: Limits,
@@ -33,13 +33,13 @@ pub(super) struct Filler<'a> {
 }
 
 /// The rows of a table that are refused for one reason.
-struct Refused {
+struct RefusedRows {
     count: u64,
     /// Says which one is the first, and why.
     first: String,
 }
 
-impl Filler<'_> {
+impl Copier<'_> {
     /// Copies everything. Returns the logical bytes of the rows.
     pub(super) fn fill(&mut self) -> Result<u64, ImportError> {
         let of_kind = |kind: &'static str| self.source.objects.iter().filter(move |one| one.kind == kind);
@@ -53,7 +53,7 @@ impl Filler<'_> {
         self.enforce_constraints(false)?;
         let mut made = BTreeSet::new();
         for table in &tables {
-            if self.table(table)? {
+            if self.copy_table(table)? {
                 made.insert(table.name.to_ascii_lowercase());
             }
         }
@@ -71,7 +71,7 @@ impl Filler<'_> {
         // The triggers of views come first: other triggers may write to a view, which needs its own triggers for that.
         triggers.sort_by_key(|trigger| !views.iter().any(|view| view.name.eq_ignore_ascii_case(&trigger.table)));
         for trigger in triggers.iter().filter(|trigger| is_made(&made, &trigger.table)) {
-            self.trigger(trigger)?;
+            self.copy_trigger(trigger)?;
         }
         for view in views.iter().filter(|view| is_made(&made, &view.name)) {
             if let Err(why) =
@@ -80,14 +80,14 @@ impl Filler<'_> {
                 self.report.notes.push(format!("the view {} cannot be used: {}", view.name, why.into_message()));
             }
         }
-        Ok(u64::try_from(self.to.effects().grown()).unwrap_or_default())
+        Ok(u64::try_from(self.to.effects().growth_bytes()).unwrap_or_default())
     }
 
     /// Turns foreign keys and CHECK constraints on or off. They are off while rows are copied, because rows come in any
     /// order, and a CHECK constraint may depend on the time at which its row was written.
     fn enforce_constraints(&mut self, on: bool) -> Result<(), MachineFault> {
         let conn = self.to.host();
-        sql("the settings of the new database", || {
+        host_sql("the settings of the new database", || {
             conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
             conn.pragma_update(None, "ignore_check_constraints", !on)
         })?;
@@ -118,8 +118,8 @@ impl Filler<'_> {
                 Ok(result) => return Ok(Ok(result)),
                 Err(SqlEnd::Guest(error)) => break error,
                 // SQLite has undone the statement, which was all of the call.
-                Err(SqlEnd::Ended(Ended::Again)) => self.to.after_undo()?,
-                Err(SqlEnd::Ended(ended)) => break StoreError::Denied(ended.rejected()?.message()),
+                Err(SqlEnd::Ended(CallAbort::Again)) => self.to.after_undo()?,
+                Err(SqlEnd::Ended(ended)) => break StoreError::Denied(ended.into_rejection()?.message()),
             }
         };
         if self.to.host().is_autocommit() {
@@ -129,7 +129,7 @@ impl Filler<'_> {
     }
 
     /// Returns whether the object was created.
-    fn create(&mut self, object: &Object) -> Result<bool, MachineFault> {
+    fn create(&mut self, object: &SourceObject) -> Result<bool, MachineFault> {
         // With the longest reach it never has to begin again, which would need a savepoint.
         let longest = i32::try_from(self.limits.value_bytes).ok();
         let Err(error) = self.with_reach(longest, |to| to.execute(&object.sql, &[]))? else { return Ok(true) };
@@ -138,7 +138,7 @@ impl Filler<'_> {
     }
 
     /// Creates a table with its rows, and then its indexes, which is faster. Returns whether the table was created.
-    fn table(&mut self, table: &Object) -> Result<bool, ImportError> {
+    fn copy_table(&mut self, table: &SourceObject) -> Result<bool, ImportError> {
         if table.is_virtual() {
             self.report.refuse_object(
                 table,
@@ -165,7 +165,7 @@ impl Filler<'_> {
 
     /// Copies a table's rows one by one, and reports those that are refused, once for each remedy. If all were
     /// accepted, compares the copy with the file.
-    fn copy_rows(&mut self, table: &Object) -> Result<(), ImportError> {
+    fn copy_rows(&mut self, table: &SourceObject) -> Result<(), ImportError> {
         let source = self.source;
         let name = quote(&table.name);
         let (columns, has_rowid) = source.columns(&table.name)?;
@@ -178,7 +178,7 @@ impl Filler<'_> {
         let mut rows = select.query([])?;
         let mut count = 0;
         let mut unreadable = 0;
-        let mut refused = BTreeMap::<Remedy, Refused>::new();
+        let mut refused = BTreeMap::<Remedy, RefusedRows>::new();
         while let Some(row) = rows.next()? {
             count += 1;
             let has_bad_text = read_row(row, &mut values, &mut places)?;
@@ -191,7 +191,7 @@ impl Filler<'_> {
                 };
                 let remedy = if matches!(error, StoreError::TooLarge(_)) { Remedy::Limit } else { Remedy::Change };
                 let first = format!("{which}: {}", error.into_message());
-                refused.entry(remedy).or_insert(Refused { count: 0, first }).count += 1;
+                refused.entry(remedy).or_insert(RefusedRows { count: 0, first }).count += 1;
             }
             if count % ROWS_PER_REPORT == 0 {
                 (self.progress)(&table.name, count);
@@ -200,7 +200,7 @@ impl Filler<'_> {
         if refused.is_empty() {
             compare(source, self.to.host(), &table.name, self.report)?;
         }
-        for (remedy, Refused { count, first }) in refused {
+        for (remedy, RefusedRows { count, first }) in refused {
             let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
             self.report.refuse_object(table, format!("{first}{more}"), remedy);
         }
@@ -215,14 +215,14 @@ impl Filler<'_> {
     }
 
     /// Copies a table's counter of AUTOINCREMENT.
-    fn copy_sequence(&mut self, table: &Object) -> Result<(), ImportError> {
+    fn copy_sequence(&mut self, table: &SourceObject) -> Result<(), ImportError> {
         let Some(last) = self.source.sequence(&table.name)? else { return Ok(()) };
         if last == i64::MAX {
             // SQLite would answer the next insertion as if the disk were full.
             self.report.refuse_object(table, "AUTOINCREMENT has used the largest id".to_owned(), Remedy::Change);
         }
         let conn = self.to.host();
-        Ok(sql("the counters of AUTOINCREMENT", || {
+        Ok(host_sql("the counters of AUTOINCREMENT", || {
             let has = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence')";
             let values = params![table.name, last];
             if conn.query_row(has, [], |row| row.get(0))?
@@ -236,8 +236,9 @@ impl Filler<'_> {
 
     /// Checks that a module can add rows to a table, and that its foreign keys hold. The `missing` tables have their
     /// own problems.
-    fn check_table(&mut self, table: &Object, missing: &[&str]) -> Result<(), MachineFault> {
-        let parents: Vec<String> = self.names("SELECT \"table\" FROM pragma_foreign_key_list(?1)", &table.name)?;
+    fn check_table(&mut self, table: &SourceObject, missing: &[&str]) -> Result<(), MachineFault> {
+        let parents: Vec<String> =
+            self.query_texts("SELECT \"table\" FROM pragma_foreign_key_list(?1)", &table.name)?;
         if parents.iter().any(|parent| missing.iter().any(|name| name.eq_ignore_ascii_case(parent))) {
             return Ok(());
         }
@@ -252,7 +253,7 @@ impl Filler<'_> {
             self.report.refuse_object(table, format!("no row can be added: {}", error.into_message()), Remedy::Change);
             return Ok(());
         }
-        let orphans: Vec<(String, i64)> = sql("the foreign keys", || {
+        let orphans: Vec<(String, i64)> = host_sql("the foreign keys", || {
             let mut select =
                 self.to.host().prepare("SELECT parent, count(*) FROM pragma_foreign_key_check(?1) GROUP BY parent")?;
             select.query_map([&table.name], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
@@ -269,12 +270,12 @@ impl Filler<'_> {
     }
 
     /// Creates a trigger, unless a kind of statement could not be compiled with it.
-    fn trigger(&mut self, trigger: &Object) -> Result<(), MachineFault> {
-        let before = self.mistakes_of_changes(&trigger.table)?;
+    fn copy_trigger(&mut self, trigger: &SourceObject) -> Result<(), MachineFault> {
+        let before = self.compile_errors_of_changes(&trigger.table)?;
         if !self.create(trigger)? {
             return Ok(());
         }
-        let after = self.mistakes_of_changes(&trigger.table)?;
+        let after = self.compile_errors_of_changes(&trigger.table)?;
         let Some(why) = after.into_iter().find(|why| !before.contains(why)) else { return Ok(()) };
         self.report.refuse_object(trigger, why, Remedy::Change);
         // The trigger is dropped again, or its error would be blamed on the next triggers.
@@ -282,9 +283,10 @@ impl Filler<'_> {
     }
 
     /// Why an INSERT, an UPDATE and a DELETE of a table or a view cannot be compiled.
-    fn mistakes_of_changes(&mut self, table: &str) -> Result<Vec<String>, MachineFault> {
+    fn compile_errors_of_changes(&mut self, table: &str) -> Result<Vec<String>, MachineFault> {
         // A view may have no columns, because it cannot be used.
-        let columns = self.names("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table).unwrap_or_default();
+        let columns =
+            self.query_texts("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table).unwrap_or_default();
         let set: Vec<String> = columns.iter().map(|column| format!("{} = NULL", quote(column))).collect();
         let table = quote(table);
         let mut mistakes = Vec::new();
@@ -295,8 +297,8 @@ impl Filler<'_> {
         Ok(mistakes)
     }
 
-    fn names(&self, select: &str, table: &str) -> Result<Vec<String>, MachineFault> {
-        sql("the new schema", || self.to.host().prepare(select)?.query_map([table], |row| row.get(0))?.collect())
+    fn query_texts(&self, select: &str, table: &str) -> Result<Vec<String>, MachineFault> {
+        host_sql("the new schema", || self.to.host().prepare(select)?.query_map([table], |row| row.get(0))?.collect())
     }
 }
 
@@ -338,7 +340,7 @@ mod tests {
         let conn = Connection::open(&path).unwrap();
         conn.execute_batch(&format!("PRAGMA synchronous = OFF; {script}; PRAGMA writable_schema = ON")).unwrap();
         conn.execute("UPDATE sqlite_schema SET sql = replace(sql, ?1, ?2)", [old, new]).unwrap();
-        let source = &Source::open(&path, &[]).unwrap();
+        let source = &SourceFile::open(&path, &[]).unwrap();
         let mut found = ImportReport::default();
         let to = &mut Database::open_writer(&folder.path().join("new.db")).unwrap();
         to.host().execute_batch("CREATE TABLE _telegraft_meta(x)").unwrap();
@@ -346,7 +348,7 @@ mod tests {
         let limits = Limits::DEFAULT;
         let stamp = Stamp::default();
         let report = &mut found;
-        Filler { source, to, limits, stamp, allows_orphans: false, progress: &|_, _| (), report }.fill().unwrap();
+        Copier { source, to, limits, stamp, allows_orphans: false, progress: &|_, _| (), report }.fill().unwrap();
         found.notes.into_iter().chain(found.problems.into_iter().map(|problem| problem.why)).collect()
     }
 

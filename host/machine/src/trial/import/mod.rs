@@ -26,7 +26,7 @@ use telegraft_sqlite::{Database, fault, files::file_fault, on_large_stack};
 use telegraft_wasm::{Compiler, Inspection};
 
 pub use self::report::{ImportError, ImportProblem, ImportReport, Remedy, TakenSchema};
-use self::{fill::Filler, shape::Shape, source::Source};
+use self::{fill::Copier, shape::SchemaShape, source::SourceFile};
 use super::{
     candidate::{self, Candidate},
     copy::open_unsynced,
@@ -36,9 +36,9 @@ use crate::{
     apply::machine::SqliteMachine,
     modules::catalog,
     options::MachineOptions,
-    snapshots::backup::{Label, back_up_marked},
+    snapshots::backup::{BackupLabel, back_up},
     state::{
-        history::{self, Happened},
+        history::{self, HistoryEvent},
         limits::{self, Limits},
         schema::{self, DATABASE_FILE, Meta, context},
     },
@@ -77,10 +77,10 @@ pub struct SqliteImport<'a> {
 }
 
 /// A module, and what its migrations make of an empty machine.
-struct Probed {
+struct ModuleProbe {
     candidate: Candidate,
     inspection: Inspection,
-    shape: Shape,
+    shape: SchemaShape,
     /// Whether they also add rows, set alarms or make calls.
     adds_data: bool,
 }
@@ -93,13 +93,13 @@ impl SqliteImport<'_> {
     /// If the file or the module cannot be used at all, or the copy cannot be written.
     pub fn run(&self, name: &str, backup: Option<impl Write>) -> Result<ImportReport, ImportError> {
         on_large_stack(|| {
-            let source = Source::open(self.file, self.skipped)?;
+            let source = SourceFile::open(self.file, self.skipped)?;
             let probed = self.module.clone().map(|bytes| self.probe(bytes)).transpose()?;
-            let state = self.part("state")?;
+            let state = self.create_subfolder("state")?;
             let mut report = ImportReport::default();
             let exported =
                 probed.as_ref().map(|probed| source.exported_version(&probed.inspection.name)).transpose()?.flatten();
-            report.notes = source.left_out(exported.is_some())?;
+            report.notes = source.notes_on_omissions(exported.is_some())?;
             self.fill(&source, &state.join(DATABASE_FILE), &mut report)?;
             drop(source);
             if !report.problems.is_empty() {
@@ -107,49 +107,50 @@ impl SqliteImport<'_> {
             }
             let (mut machine, reader) = open_unsynced(self.compiler, &state, MachineOptions::default())?;
             if let Some(probed) = probed {
-                self.take_schema(&mut machine, &probed, self.schema_version.or(exported), &mut report)?;
+                self.adopt_schema(&mut machine, &probed, self.schema_version.or(exported), &mut report)?;
             }
             if report.problems.is_empty()
                 && let Some(to) = backup
             {
-                back_up_marked(&reader, &self.part("copy")?, 0, Label::new("", name), to, &|| false)?;
+                back_up(&reader, &self.create_subfolder("copy")?, 0, BackupLabel::new("", name), to, &|| false)?;
             }
             Ok(report)
         })
     }
 
-    fn part(&self, name: &str) -> Result<PathBuf, MachineFault> {
+    fn create_subfolder(&self, name: &str) -> Result<PathBuf, MachineFault> {
         let path = self.folder.join(name);
         fs::create_dir(&path).map_err(|error| file_fault("make the folder", &path, error))?;
         Ok(path)
     }
 
     /// Activates the module in an empty machine.
-    fn probe(&self, bytes: Bytes) -> Result<Probed, ImportError> {
+    fn probe(&self, bytes: Bytes) -> Result<ModuleProbe, ImportError> {
         let inspection = self.compiler.inspect(&bytes).map_err(TrialError::from)?;
         let limits = Some(self.limits.into());
         let time_us = self.time_us;
         let entropy = self.entropy;
         let candidate = Candidate { bytes, limits, limits_grow: true, time_us, entropy, ..Candidate::default() };
-        let (mut machine, _) = open_unsynced(self.compiler, &self.part("probe")?, MachineOptions::default())?;
+        let (mut machine, _) =
+            open_unsynced(self.compiler, &self.create_subfolder("probe")?, MachineOptions::default())?;
         activate(&mut machine, &candidate, &inspection)?;
-        let shape = Shape::read(machine.core().conn()?)?;
+        let shape = SchemaShape::read(machine.core().conn()?)?;
         let adds_data = machine.core().committed().meta.data_bytes > 0;
-        Ok(Probed { candidate, inspection, shape, adds_data })
+        Ok(ModuleProbe { candidate, inspection, shape, adds_data })
     }
 
     /// Creates a machine's database at `path`, as if its first entry had made the file's objects and rows.
-    fn fill(&self, source: &Source, path: &Path, report: &mut ImportReport) -> Result<(), ImportError> {
+    fn fill(&self, source: &SourceFile, path: &Path, report: &mut ImportReport) -> Result<(), ImportError> {
         schema::open(path)?.close()?;
         // Its journal has only the pages of the empty database, so one transaction of any size needs little memory.
-        let mut to = Database::open_aside(path).map_err(|error| fault("cannot open the new database", error))?;
+        let mut to = Database::open_replacement(path).map_err(|error| fault("cannot open the new database", error))?;
         let limits = self.limits;
         let progress = self.progress;
         let allows_orphans = self.allows_orphans;
         let mut meta = Meta { applied: 1, time_us: self.time_us, entropy: self.entropy, ..Meta::default() };
         to.begin()?;
         let stamp = context(&meta).stamp();
-        meta.data_bytes = Filler { source, to: &mut to, limits, stamp, allows_orphans, progress, report }.fill()?;
+        meta.data_bytes = Copier { source, to: &mut to, limits, stamp, allows_orphans, progress, report }.fill()?;
         if meta.data_bytes > limits.database_bytes {
             let why = format!(
                 "the rows have {} bytes, over the limit of {} (database_bytes)",
@@ -160,25 +161,25 @@ impl SqliteImport<'_> {
         let file = self.file.file_name().unwrap_or_default().to_string_lossy();
         limits::write(to.host(), &limits)?;
         schema::write_meta(to.host(), &meta)?;
-        history::add(to.host(), &meta, Happened::Imported, None, format!("the SQLite file {file}"))?;
+        history::add(to.host(), &meta, HistoryEvent::Imported, None, format!("the SQLite file {file}"))?;
         to.commit()?;
         Ok(to.close()?)
     }
 
     /// Activates the module with only the migrations that the file lacks, and compares the result with what all of them
     /// create.
-    fn take_schema(
+    fn adopt_schema(
         &self,
         machine: &mut SqliteMachine,
-        probed: &Probed,
+        probed: &ModuleProbe,
         known_version: Option<u32>,
         report: &mut ImportReport,
     ) -> Result<(), ImportError> {
-        let Probed { candidate, inspection, shape, adds_data } = probed;
+        let ModuleProbe { candidate, inspection, shape, adds_data } = probed;
         let conn = machine.core().conn()?;
         let from_schema = match known_version {
             Some(given) => (given > 0).then_some(given),
-            None => shape.shares_a_table(&Shape::read(conn)?).then_some(inspection.schema),
+            None => shape.shares_a_table(&SchemaShape::read(conn)?).then_some(inspection.schema),
         };
         if known_version.is_none() && from_schema > Some(1) {
             report.notes.push(format!(
@@ -191,7 +192,7 @@ impl SqliteImport<'_> {
             catalog::set_schema_version(conn, &inspection.name, version)?;
         }
         activate(machine, candidate, inspection)?;
-        let actual = Shape::read(machine.core().conn()?)?;
+        let actual = SchemaShape::read(machine.core().conn()?)?;
         for (object, why) in shape.differences(&actual) {
             if self.allows_differences {
                 report.notes.push(format!("the {} {} differs: {why}", object.kind, object.name));
@@ -199,7 +200,7 @@ impl SqliteImport<'_> {
                 report.refuse_object(object, why, Remedy::Schema);
             }
         }
-        let extra_objects = actual.beyond(shape).map(|object| &*object.name);
+        let extra_objects = actual.objects_missing_from(shape).map(|object| &*object.name);
         let extra_objects: Vec<&str> = extra_objects.filter(|name| !BACKFILL_TABLES.contains(name)).collect();
         if !extra_objects.is_empty() {
             report

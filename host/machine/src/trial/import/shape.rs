@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use rusqlite::Connection;
 use telegraft_ports::MachineFault;
 
-use super::source::{Object, objects};
-use crate::state::schema::sql;
+use super::source::{SourceObject, objects};
+use crate::state::schema::host_sql;
 
 /// Each part of a table, as it is compared and as it is shown. A column's type counts by its affinity
 /// (<https://www.sqlite.org/datatype3.html>, 3.1), of which INTEGER and NUMERIC store the same values.
@@ -37,12 +37,12 @@ UNION ALL SELECT part, part FROM (
 type Part = (String, String);
 
 /// The objects of a schema, by their kinds and their names in lowercase.
-pub(super) struct Shape(BTreeMap<(String, String), (Object, Vec<Part>)>);
+pub(super) struct SchemaShape(BTreeMap<(String, String), (SourceObject, Vec<Part>)>);
 
-impl Shape {
+impl SchemaShape {
     /// Reads the schema of a machine's database.
     pub(super) fn read(conn: &Connection) -> Result<Self, MachineFault> {
-        sql("the schema", || {
+        host_sql("the schema", || {
             let mut shape = BTreeMap::new();
             let mut select = conn.prepare(PARTS)?;
             for object in objects(conn)?.into_iter().filter(|object| !object.table.starts_with("_telegraft_")) {
@@ -64,7 +64,7 @@ impl Shape {
     }
 
     /// The objects of a module that `file` lacks, or has in another form, each with the difference.
-    pub(super) fn differences<'a>(&'a self, file: &Self) -> Vec<(&'a Object, String)> {
+    pub(super) fn differences<'a>(&'a self, file: &Self) -> Vec<(&'a SourceObject, String)> {
         let differences = self.0.iter().filter_map(|(key, (object, parts))| {
             let Some((_, others)) = file.0.get(key) else {
                 return Some((object, "the module has it, and the file does not".to_owned()));
@@ -86,7 +86,7 @@ impl Shape {
     }
 
     /// The objects that `other` lacks, without the indexes and triggers of tables that it lacks too.
-    pub(super) fn beyond<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Object> {
+    pub(super) fn objects_missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a SourceObject> {
         let own = self.0.iter().filter(|(key, _)| !other.0.contains_key(*key)).map(|(_, (object, _))| object);
         own.filter(|object| {
             object.name == object.table
@@ -122,7 +122,7 @@ mod tests {
         let shape = |schema| {
             let conn = Connection::open_in_memory().unwrap();
             conn.execute_batch(schema).unwrap();
-            Shape::read(&conn).unwrap()
+            SchemaShape::read(&conn).unwrap()
         };
         shape(module)
             .differences(&shape(file))

@@ -3,19 +3,19 @@
 use std::{fs::File, io::Read as _, path::Path, time::Duration};
 
 use rusqlite::{Connection, OpenFlags, config::DbConfig, ffi::SQLITE_READONLY_ROLLBACK};
-use telegraft_sqlite::{files::with_suffix, is_guests, is_without_rowid, quote};
+use telegraft_sqlite::{files::with_suffix, is_guest_error, is_without_rowid, quote};
 
 use super::report::{ImportError, ImportReport, Remedy};
 use crate::read::export::application_id;
 
 /// How long to wait for a program that is writing to the file.
-const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Where a file's header has the version that is needed to write it (<https://www.sqlite.org/fileformat.html>).
 const WRITE_VERSION_OFFSET: usize = 18;
 /// That version in WAL mode.
 const WAL_WRITE_VERSION: u8 = 2;
 /// SQLite's modules of virtual tables, and the endings of the tables in which they keep their data.
-const SHADOWS: [(&[&str], &[&str]); 4] = [
+const SHADOW_TABLES: [(&[&str], &[&str]); 4] = [
     (&["fts3"], &["content", "segdir", "segments", "stat"]),
     (&["fts4"], &["content", "docsize", "segdir", "segments", "stat"]),
     (&["fts5"], &["config", "content", "data", "docsize", "idx"]),
@@ -24,11 +24,11 @@ const SHADOWS: [(&[&str], &[&str]); 4] = [
 
 /// Options of virtual tables, each with the ending of a shadow table that is not created with it. A table of that name
 /// then belongs to the application.
-const NOT_MADE: [(&str, &str); 3] =
+const SHADOW_OMITTING_OPTIONS: [(&str, &str); 3] =
     [("content=", "content"), ("columnsize=0", "docsize"), ("matchinfo=fts3", "docsize")];
 
 /// A table, index, view or trigger.
-pub(super) struct Object {
+pub(super) struct SourceObject {
     pub kind: String,
     pub name: String,
     /// The table or view that it belongs to, or its own name.
@@ -38,12 +38,12 @@ pub(super) struct Object {
 
 impl ImportReport {
     /// Adds a problem of a table, index, view or trigger.
-    pub(super) fn refuse_object(&mut self, object: &Object, why: String, remedy: Remedy) {
+    pub(super) fn refuse_object(&mut self, object: &SourceObject, why: String, remedy: Remedy) {
         self.refuse(&object.kind, &object.name, why, remedy);
     }
 }
 
-impl Object {
+impl SourceObject {
     pub(super) fn is_virtual(&self) -> bool {
         self.sql.get(..14).is_some_and(|words| words.eq_ignore_ascii_case("CREATE VIRTUAL"))
     }
@@ -54,15 +54,16 @@ impl Object {
         let words =
             || sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty());
         let mut modules = words().zip(words().skip(1)).filter_map(|(word, next)| (word == "using").then_some(next));
-        let known = modules.find_map(|module| SHADOWS.into_iter().find(|(modules, _)| modules.contains(&module)));
+        let known = modules.find_map(|module| SHADOW_TABLES.into_iter().find(|(modules, _)| modules.contains(&module)));
         let options: String =
             sql.chars().filter(|letter| !letter.is_whitespace() && !"'\"`".contains(*letter)).collect();
         let has = |option: &str| ["(", ","].iter().any(|before| options.contains(&format!("{before}{option}")));
-        let is_made = |ending: &&str| !NOT_MADE.iter().any(|(option, lacking)| lacking == ending && has(option));
+        let is_made =
+            |ending: &&str| !SHADOW_OMITTING_OPTIONS.iter().any(|(option, lacking)| lacking == ending && has(option));
         known.into_iter().flat_map(|(_, endings)| endings.iter().copied()).filter(is_made).collect()
     }
 
-    fn is_shadow_of(&self, other: &Object) -> bool {
+    fn is_shadow_of(&self, other: &SourceObject) -> bool {
         let is_named = |(owner, ending): (&str, &str)| {
             owner.eq_ignore_ascii_case(&other.name) && other.shadow_endings().contains(&ending)
         };
@@ -71,13 +72,13 @@ impl Object {
 }
 
 /// The objects of a database that are not SQLite's own, in the order in which they were made.
-pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
+pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<SourceObject>> {
     let mut select = conn.prepare(
         "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND lower(substr(name, 1, 7)) <> 'sqlite_' \
          ORDER BY rowid",
     )?;
     let object = |row: &rusqlite::Row<'_>| {
-        Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+        Ok(SourceObject { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
     };
     select.query_map([], object)?.collect()
 }
@@ -86,15 +87,15 @@ pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
 pub(super) type ByteOrder = fn([u8; 2]) -> u16;
 
 /// An open file.
-pub(super) struct Source {
+pub(super) struct SourceFile {
     pub conn: Connection,
     /// Its objects, without those that are left out, and without the tables behind virtual ones.
-    pub objects: Vec<Object>,
+    pub objects: Vec<SourceObject>,
     /// The names of these tables.
     shadows: Vec<String>,
 }
 
-impl Source {
+impl SourceFile {
     /// Opens a file. The objects that are `skipped` are left out, with their indexes and triggers.
     pub(super) fn open(path: &Path, skipped: &[String]) -> Result<Self, ImportError> {
         let conn = connect(path)?;
@@ -106,8 +107,8 @@ impl Source {
         if let Some(unknown) = skipped.iter().find(|name| !all.iter().any(|one| one.name.eq_ignore_ascii_case(name))) {
             return Err(ImportError::NoSuchObject(unknown.clone()));
         }
-        let virtuals: Vec<&Object> = all.iter().filter(|one| one.is_virtual()).collect();
-        let is_shadow = |one: &Object| !one.is_virtual() && virtuals.iter().any(|other| one.is_shadow_of(other));
+        let virtuals: Vec<&SourceObject> = all.iter().filter(|one| one.is_virtual()).collect();
+        let is_shadow = |one: &SourceObject| !one.is_virtual() && virtuals.iter().any(|other| one.is_shadow_of(other));
         let stays: Vec<bool> =
             all.iter().map(|one| !(is_skipped(&one.name) || is_skipped(&one.table) || is_shadow(one))).collect();
         let shadows =
@@ -125,7 +126,7 @@ impl Source {
                 Err(ImportError::Damaged(first.unwrap_or_default().to_owned()))
             }
             // An index needs a collation or a function of the file's own program.
-            Err(error) if error.sqlite_error_code().is_some_and(is_guests) => Ok(()),
+            Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -177,7 +178,7 @@ impl Source {
 
     /// The highest id that AUTOINCREMENT has given a row of the table.
     pub(super) fn sequence(&self, table: &str) -> rusqlite::Result<Option<i64>> {
-        if !self.has("sqlite_sequence")? {
+        if !self.has_object("sqlite_sequence")? {
             return Ok(None);
         }
         let select = "SELECT max(CAST(seq AS INTEGER)) FROM sqlite_sequence WHERE name = ?1";
@@ -194,17 +195,23 @@ impl Source {
 
     /// What the file has besides its objects, and a machine has not. With `uses_version`, its user_version is not among
     /// that.
-    pub(super) fn left_out(&self, uses_version: bool) -> rusqlite::Result<Vec<String>> {
+    pub(super) fn notes_on_omissions(&self, uses_version: bool) -> rusqlite::Result<Vec<String>> {
         let version: i64 = self.conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
         let statistics = "the statistics of ANALYZE are left out: a machine plans its queries without them";
         let version =
             (version != 0 && !uses_version).then(|| format!("the file's user_version, {version}, is left out"));
         let shadows = (!self.shadows.is_empty())
             .then(|| format!("the data of virtual tables is left out: {}", self.shadows.join(", ")));
-        Ok(self.has("sqlite_stat1")?.then(|| statistics.to_owned()).into_iter().chain(version).chain(shadows).collect())
+        Ok(self
+            .has_object("sqlite_stat1")?
+            .then(|| statistics.to_owned())
+            .into_iter()
+            .chain(version)
+            .chain(shadows)
+            .collect())
     }
 
-    fn has(&self, name: &str) -> rusqlite::Result<bool> {
+    fn has_object(&self, name: &str) -> rusqlite::Result<bool> {
         self.conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = ?1)", [name], |row| row.get(0))
     }
 }
@@ -224,7 +231,7 @@ fn connect(path: &Path) -> rusqlite::Result<Connection> {
     let uri = format!("file:{escaped}?immutable={}", u8::from(is_at_rest));
     // The default layer would take bytes that the file reserves in its pages for our checksums.
     let conn = Connection::open_with_flags_and_vfs(uri, flags, "unix")?;
-    conn.busy_timeout(LOCK_PATIENCE)?;
+    conn.busy_timeout(LOCK_TIMEOUT)?;
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     conn.execute_batch("PRAGMA cell_size_check = ON; BEGIN")?;
     Ok(conn)

@@ -22,7 +22,7 @@ struct Text {
 }
 
 /// Bytes in which the hidden texts are replaced by names.
-pub struct Masked {
+pub struct MaskedBytes {
     pub bytes: Vec<u8>,
     /// Whether a module written in Rust was named.
     pub in_rust: bool,
@@ -48,8 +48,8 @@ impl Masks {
         texts.sort_by_key(|text| std::cmp::Reverse(text.bytes.len()));
     }
 
-    pub fn hide(&self, bytes: &[u8]) -> Masked {
-        let mut masked = Masked { bytes: Vec::with_capacity(bytes.len()), in_rust: false };
+    pub fn hide(&self, bytes: &[u8]) -> MaskedBytes {
+        let mut masked = MaskedBytes { bytes: Vec::with_capacity(bytes.len()), in_rust: false };
         let mut rest = bytes;
         while let Some(first) = rest.first() {
             let found = self.texts.get(first).and_then(|texts| texts.iter().find(|text| rest.starts_with(&text.bytes)));

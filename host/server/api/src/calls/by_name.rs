@@ -8,17 +8,17 @@ use telegraft_proto::v1::{
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_cluster::machines::Machines;
-use telegraft_server_member::calling::identity::is_introduced;
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_member::calling::identity::has_host_identity;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
-    first::{self, Missed},
+    first_write::{self, UnresolvedWrite},
     stream::{self, Replies, StreamContext},
 };
 use crate::{
     checks::{
-        admission::{Held, arrived},
+        admission::{CallMemory, release_message_buffer},
         naming,
     },
     request::parts,
@@ -29,40 +29,43 @@ pub struct ClientService {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
     /// Ends the streams.
-    pub stopped: Stopped,
+    pub stopped: ShutdownReceiver,
 }
 
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
-        let weight = arrived(&mut request, |call| &mut call.payload)?;
-        let is_forwarded = is_introduced(request.metadata().as_ref());
+        let weight = release_message_buffer(&mut request, |call| &mut call.payload)?;
+        let is_forwarded = has_host_identity(request.metadata().as_ref());
         let (who, timeout, call) = parts(request);
-        let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
-        Ok(Response::new(match self.machines.named_for_calls(&call.machine).await {
+        let caller = who.authorize_call(&self.machines.shared().host, Permission::Write, &call.machine)?;
+        Ok(Response::new(match self.machines.resolve_for_calls(&call.machine).await {
             Ok(machine) => machine.write(call, caller, timeout, weight).await?,
             Err(refusal) => {
-                Box::pin(first::write(&self.machines, Missed { call, refusal, who, is_forwarded, timeout, weight }))
-                    .await?
+                Box::pin(first_write::write(
+                    &self.machines,
+                    UnresolvedWrite { call, refusal, who, is_forwarded, timeout, weight },
+                ))
+                .await?
             }
         }))
     }
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
-        let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let weight = release_message_buffer(&mut request, |call| &mut call.payload)?;
         let (who, timeout, call) = parts(request);
-        let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
+        let caller = who.authorize_call(&self.machines.shared().host, Permission::Read, &call.machine)?;
         Ok(Response::new(
-            self.machines.named_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,
+            self.machines.resolve_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,
         ))
     }
 
     async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
         let name = &request.get_ref().machine;
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         who.permit(&self.machines.shared().host, Permission::Describe, name)?;
         let principal = who.actor().unwrap_or_default().principal;
-        let machine = match self.machines.named_for_calls(name).await {
+        let machine = match self.machines.resolve_for_calls(name).await {
             Ok(machine) => machine,
             // Clients locate a machine before they write. If a first write would create it, the reply is an empty
             // location.
@@ -82,8 +85,8 @@ impl Telegraft for ClientService {
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
         let renewal = request.extensions().get().cloned();
-        let memory = Held::of(&request)?;
-        let metadata_machine = naming::in_metadata(request.metadata().as_ref())?.to_owned();
+        let memory = CallMemory::from_request(&request)?;
+        let metadata_machine = naming::machine_in_metadata(request.metadata().as_ref())?.to_owned();
         let context = StreamContext { machines: self.machines.clone(), metadata_machine, renewal, memory };
         Ok(Response::new(stream::serve(context, request.into_inner(), self.stopped.clone())))
     }

@@ -15,7 +15,7 @@ use telegraft_server_cluster::machines::{
 use telegraft_server_member::peers::peer::PeerState;
 use tonic::{Request, Status};
 
-use crate::relay::{outgoing, shared};
+use crate::relay::{outgoing, shared_stream};
 
 /// Forwards a call to the host `first`, and to other replicas of its machine if that fails.
 pub async fn forward(
@@ -45,7 +45,7 @@ async fn send_once(
 ) -> Result<CallReply, Status> {
     let Attempt { peer, timeout, .. } = attempt;
     if let Call::Write(write) = &call
-        && let Some(answer) = shared::write(machines, &peer, &who, weight, write, timeout).await
+        && let Some(answer) = shared_stream::write(machines, &peer, &who, weight, write, timeout).await
     {
         return Ok(answer?);
     }

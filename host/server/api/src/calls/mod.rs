@@ -3,7 +3,7 @@
 //! goes to `first_write`, and `forward` passes a single call on to another host.
 
 pub mod by_name;
-mod first;
+mod first_write;
 mod forward;
 
 pub mod native;

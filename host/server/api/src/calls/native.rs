@@ -12,19 +12,19 @@ use telegraft_proto::{
 use telegraft_server_access::who::Who;
 use telegraft_server_base::{admission::memory::Weight, refusal::Refusal};
 use telegraft_server_cluster::machines::Machines;
-use telegraft_server_events::subscriptions::{Subscriptions, watch::OfMethod};
-use telegraft_server_member::calling::identity::is_introduced;
+use telegraft_server_events::subscriptions::{Subscriptions, watch::StreamingCall};
+use telegraft_server_member::calling::identity::has_host_identity;
 use tonic::{Request, Response, Status};
 
-use super::first::{self, Missed, may_be_first};
+use super::first_write::{self, UnresolvedWrite, may_create_machine};
 use crate::{
-    checks::admission::{account_of, arrived},
+    checks::admission::{account_of, release_message_buffer},
     codec::{
         compression::{Compression, compress_replies},
         metadata::{ReadConsistency, consistency, response, text, write_call},
         unary,
     },
-    events::subscriptions::{Form, POSITION_METADATA, respond},
+    events::subscriptions::{MessageForm, POSITION_METADATA, respond},
     relay::outgoing::MUST_BE_READ,
     request::{message_bytes_max, timeout},
 };
@@ -42,7 +42,7 @@ impl NativeService {
     /// Answers a call.
     pub async fn serve(&self, request: axum::extract::Request) -> axum::response::Response {
         let method = request.uri().path().trim_start_matches('/').to_owned();
-        let compression = Compression::of_grpc(request.headers())
+        let compression = Compression::for_grpc_reply(request.headers())
             .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
         let request = match unary::read(request, message_bytes_max(&self.machines.shared().host.settings)).await {
             Ok(request) => request,
@@ -60,31 +60,33 @@ impl NativeService {
 
     /// Runs a method as a subscription, a read or a write, whichever the machine's active module declares it to be.
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
-        let weight = arrived(&mut request, |payload| payload)?;
+        let weight = release_message_buffer(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata().as_ref());
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let host = &self.machines.shared().host;
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
         let must_be_read = request.metadata().contains_key(MUST_BE_READ);
-        let calls = match self.machines.named_for_calls(machine).await {
+        let calls = match self.machines.resolve_for_calls(machine).await {
             Ok(calls) => calls,
             Err(refusal) if must_be_read => return Err(refusal.into()),
             Err(refusal) => {
                 let machine = machine.to_owned();
-                return Box::pin(self.answer_missed(machine, method, request, refusal, weight)).await.map(response);
+                return Box::pin(self.answer_unknown_machine(machine, method, request, refusal, weight))
+                    .await
+                    .map(response);
             }
         };
         let is_query = calls.is_query(&method, timeout).await?;
         if must_be_read && !is_query {
             return Err(Refusal::bad_call("the method is a write, which another replica may have applied").into());
         }
-        let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
+        let caller = who.authorize_call(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
             let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
-            let call = OfMethod { method, request: request.into_inner(), after: None, caller };
+            let call = StreamingCall { method, request: request.into_inner(), after: None, caller };
             let (subscriber, field) = Box::pin(call.subscribe(&self.subscriptions, &calls, timeout, weight)).await?;
             calls.check_name()?;
-            return Ok(respond(subscriber, Form::Payloads(field), deadline));
+            return Ok(respond(subscriber, MessageForm::Payloads(field), deadline));
         }
         let machine = machine.to_owned();
         let reply = if is_query {
@@ -102,7 +104,7 @@ impl NativeService {
     }
 
     /// Answers a call whose machine was not found, with the `refusal` unless it is a first write.
-    async fn answer_missed(
+    async fn answer_unknown_machine(
         &self,
         machine: String,
         method: String,
@@ -111,16 +113,17 @@ impl NativeService {
         weight: Weight,
     ) -> Result<CallReply, Status> {
         let machines = &*self.machines;
-        let template = if may_be_first(machines, &machine) { machines.of_template(&machine).await? } else { None };
+        let template =
+            if may_create_machine(machines, &machine) { machines.template_module(&machine).await? } else { None };
         let is_first_write = template.is_some_and(|template| template.service.is_query(&method) == Some(false));
         if !is_first_write {
             return Err(refusal.into());
         }
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let headers = request.metadata().as_ref();
-        let is_forwarded = is_introduced(headers);
+        let is_forwarded = has_host_identity(headers);
         let timeout = timeout(headers);
         let call = write_call(machine, method, request.metadata(), request.get_ref().clone())?;
-        first::write(machines, Missed { call, refusal, who, is_forwarded, timeout, weight }).await
+        first_write::write(machines, UnresolvedWrite { call, refusal, who, is_forwarded, timeout, weight }).await
     }
 }

@@ -22,14 +22,14 @@ use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
 };
-use telegraft_server_access::{guard::Renewal, who::Who};
+use telegraft_server_access::{guard::StreamCredentials, who::Who};
 use telegraft_server_base::{
     admission::memory::{CALL_BYTES, Charge},
     refusal::{Cause, Refusal},
     telemetry::context::Context,
 };
 use telegraft_server_cluster::machines::Machines;
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{
     sync::mpsc,
     task::{JoinSet, coop::unconstrained, yield_now},
@@ -38,11 +38,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{
-    first::{self, Missed},
+    first_write::{self, UnresolvedWrite},
     forward::forward,
 };
 use crate::{
-    checks::{admission::Held, naming},
+    checks::{admission::CallMemory, naming},
     request::{call_failure, oversize},
 };
 
@@ -56,7 +56,7 @@ const BYTES_MAX: usize = 16 << 20;
 const READ_BYTES: usize = BYTES_MAX / 128;
 /// How long the task may read calls before it yields to other tasks, such as Raft's. Reading can take long, because
 /// small compressed messages may inflate to large calls.
-const TURN_MAX: Duration = Duration::from_millis(1);
+const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Interval of the checks for a client that reads none of its waiting replies.
 const UNREAD_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -73,22 +73,22 @@ pub struct StreamContext {
     /// The machine that the stream's metadata names, or empty.
     pub metadata_machine: String,
     /// Authenticates the client again for each call. `None` if the client is anonymous.
-    pub renewal: Option<Renewal>,
+    pub renewal: Option<StreamCredentials>,
     /// The memory that the stream holds of its connection's account.
-    pub memory: Held,
+    pub memory: CallMemory,
 }
 
 /// Serves a stream until the client ends it or the host stops.
-pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: Stopped) -> Replies {
+pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: ShutdownReceiver) -> Replies {
     let (replies, batches) = mpsc::channel(1);
     let charge = context.memory.account().empty_charge();
     let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), charge);
     let filled = outbox.clone();
     let watched = outbox.clone();
     let mut tasks = JoinSet::new();
-    tasks.spawn(Context::current().around(async move {
+    tasks.spawn(Context::current().scope(async move {
         let answer = |call| answer(&context, call).map(|reply| filled.add(reply));
-        run(calls, answer, replies, stopped, TURN_MAX).await;
+        run(calls, answer, replies, stopped, TIME_SLICE).await;
     }));
     tasks.spawn(async move {
         loop {
@@ -102,9 +102,9 @@ pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: Stop
 /// The replies that the transport has not taken yet. The transport does not poll a stream whose client does not read,
 /// so a separate task has to notice that, and free the replies.
 #[derive(Clone)]
-struct Outbox(Arc<Mutex<Waiting>>);
+struct Outbox(Arc<Mutex<OutboxState>>);
 
-struct Waiting {
+struct OutboxState {
     replies: Replies,
     /// The memory of the replies.
     charge: Charge,
@@ -117,7 +117,7 @@ struct Waiting {
 
 impl Outbox {
     fn new(replies: Replies, charge: Charge) -> Self {
-        Self(Arc::new(Mutex::new(Waiting { replies, charge, answered: 0, taken: 0, is_stalled: false })))
+        Self(Arc::new(Mutex::new(OutboxState { replies, charge, answered: 0, taken: 0, is_stalled: false })))
     }
 
     /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
@@ -126,10 +126,10 @@ impl Outbox {
         let bytes = reply.encoded_len() as u64;
         state.answered += 1;
         if bytes <= CALL_BYTES {
-            state.charge.force(bytes);
+            state.charge.force_grow(bytes);
         } else if let Err(refusal) = state.charge.grow(bytes) {
-            reply.outcome = Some(failure(&Refusal::of_dropped_reply(refusal).into()));
-            state.charge.force(reply.encoded_len() as u64);
+            reply.outcome = Some(failure(&Refusal::reply_dropped(refusal).into()));
+            state.charge.force_grow(reply.encoded_len() as u64);
         }
         reply
     }
@@ -168,7 +168,7 @@ async fn run<F: Future<Output = StreamReply>>(
     mut calls: impl Stream<Item = Result<StreamCall, Status>> + Unpin,
     answer: impl Fn(StreamCall) -> F,
     replies: mpsc::Sender<Batch>,
-    mut stopped: Stopped,
+    mut stopped: ShutdownReceiver,
     time_slice: Duration,
 ) {
     let mut running = FuturesUnordered::new();
@@ -198,7 +198,7 @@ async fn run<F: Future<Output = StreamReply>>(
             }
             _ = &mut stopped, if end.is_none() => {
                 let message = "this host is stopping: send the calls that have no reply to another host";
-                end = Some(Err(Refusal::new(Cause::Stopping, message).into()));
+                end = Some(Err(Refusal::new(Cause::StartingOrStopping, message).into()));
             }
             call = calls.next(), if end.is_none() && has_room => match call {
                 Some(Ok(call)) => {
@@ -232,7 +232,7 @@ fn counted_bytes(call: &StreamCall) -> usize {
 
 async fn answer(context: &StreamContext, StreamCall { id, timeout_ms, call }: StreamCall) -> StreamReply {
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match carry_out(context, call, timeout).await {
+    let outcome = match execute_call(context, call, timeout).await {
         Ok(reply) => Outcome::Reply(reply),
         Err(status) => failure(&status),
     };
@@ -244,7 +244,7 @@ fn failure(status: &Status) -> Outcome {
 }
 
 /// Checks one call of a stream, and runs it here or forwards it to another host.
-async fn carry_out(
+async fn execute_call(
     context: &StreamContext,
     call: Option<Call>,
     timeout: Option<Duration>,
@@ -253,7 +253,7 @@ async fn carry_out(
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
     let _charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
     let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
-    if naming::agreed(metadata_machine, machine)? != machine {
+    if naming::agreed_name(metadata_machine, machine)? != machine {
         metadata_machine.clone_into(machine);
     }
     memory.detach(payload);
@@ -265,20 +265,22 @@ async fn carry_out(
         None => Who::ANONYMOUS,
     };
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
-    let caller = who.calling(&machines.shared().host, permission, machine)?;
+    let caller = who.authorize_call(&machines.shared().host, permission, machine)?;
     if machines.may_forward()
         && let Some(peer) = match permission {
-            Permission::Write => machines.toward_leader(machine, false),
-            _ => machines.elsewhere(machine, false),
+            Permission::Write => machines.forwarding_target_for_write(machine, false),
+            _ => machines.forwarding_target(machine, false),
         }
-        .or_else(|| machines.around_broken_replica(machine))
+        .or_else(|| machines.target_if_replica_broken(machine))
     {
         return forward(machines, peer, who, weight, call, timeout).boxed().await;
     }
-    Ok(match (machines.named_for_calls(machine).await, call) {
+    Ok(match (machines.resolve_for_calls(machine).await, call) {
         (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,
         (Err(refusal), Call::Write(call)) => {
-            first::write(machines, Missed { call, refusal, who, is_forwarded: false, timeout, weight }).boxed().await?
+            first_write::write(machines, UnresolvedWrite { call, refusal, who, is_forwarded: false, timeout, weight })
+                .boxed()
+                .await?
         }
         (calls, Call::Read(read)) => calls?.read(read, caller, timeout, weight).await?,
     })
@@ -341,7 +343,7 @@ mod tests {
 
     #[test]
     fn a_stream_ends_only_if_waiting_replies_stay_unread() {
-        let charge = Port::new("client", 1).account().empty_charge();
+        let charge = Port::new("client", 1).new_account().empty_charge();
         let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed(), charge);
         let mut replies = outbox.clone().into_replies(JoinSet::new());
         for (answered, checks, continues) in [(0, 3, true), (9, 1, true), (9, 1, true), (9, 2, false)] {

@@ -14,7 +14,7 @@ use telegraft_directory::Permission::{
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{
     credentials::Credentials,
-    guard::{Guard, Proven},
+    guard::{AuthenticatedCaller, Guard},
     who::{Scope, Who},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -23,7 +23,7 @@ use telegraft_server_transport::listen::Remote;
 
 /// What a method needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Need {
+enum Requirement {
     /// Nothing. Credentials are not examined.
     Public,
     /// Credentials that are valid, or none.
@@ -43,13 +43,13 @@ enum Need {
 }
 
 /// What a method of Telegraft's own API needs. `None` if there is no such method.
-fn need_of_own(method: &str) -> Option<Need> {
-    use Need::{OfCluster, OfMachine};
+fn requirement_of_own_method(method: &str) -> Option<Requirement> {
+    use Requirement::{OfCluster, OfMachine};
     Some(match method.split_once('/')? {
-        ("Telegraft", "ClientRequest") => Need::Call(Write),
-        ("Telegraft", "ClientQuery") => Need::Call(Read),
-        ("Telegraft", "Locate") => Need::Call(Describe),
-        ("Telegraft", "ClientStream") => Need::Stream,
+        ("Telegraft", "ClientRequest") => Requirement::Call(Write),
+        ("Telegraft", "ClientQuery") => Requirement::Call(Read),
+        ("Telegraft", "Locate") => Requirement::Call(Describe),
+        ("Telegraft", "ClientStream") => Requirement::Stream,
         ("Modules", "Describe") => OfMachine(Describe),
         ("Modules", "List") | ("Machines", "List" | "Limits" | "History") | ("Cluster", "Status" | "Hosts") => {
             OfMachine(Inspect)
@@ -72,7 +72,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
         ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
         ("Cluster", "Init" | "ChangeHost" | "Balance" | "SetHealing") => OfCluster(Hosts),
-        ("Events", "Watch" | "Live") => Need::Watch,
+        ("Events", "Watch" | "Live") => Requirement::Watch,
         ("Events", "Settings") => OfMachine(Inspect),
         ("Events", "Configure") => OfMachine(Machines),
         ("Monitor", "Logs" | "Replicas") => OfMachine(Inspect),
@@ -80,7 +80,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         // Its lines need `inspect` or `sql`, and its failures `sql`.
         ("Monitor", "Journal") => OfMachine(Describe),
         ("Monitor", "Activity" | "Diagnose" | "Samples") => OfCluster(Inspect),
-        ("Access", "WhoAmI") => Need::Valid,
+        ("Access", "WhoAmI") => Requirement::Valid,
         ("Access", "CreateToken" | "RotateToken" | "EndLogins" | "Set" | "Remove" | "List") => OfCluster(Access),
         // A webhook has hosts call any address, and sends a machine's events there.
         ("Webhooks", "Create" | "Update" | "Remove") => OfCluster(Access),
@@ -103,14 +103,14 @@ fn need_of_own(method: &str) -> Option<Need> {
     })
 }
 
-fn need(path: &str) -> Need {
+fn requirement_of_path(path: &str) -> Requirement {
     match path.strip_prefix("/telegraft.v1.") {
         // A method that was forgotten above is only for admins.
-        Some(method) => need_of_own(method).unwrap_or(Need::OfCluster(Access)),
+        Some(method) => requirement_of_own_method(method).unwrap_or(Requirement::OfCluster(Access)),
         // Load balancers and orchestrators send no credentials.
-        None if descriptors::is_health(path) => Need::Public,
-        None if descriptors::is_reflection(path) => Need::Call(Describe),
-        None => Need::OfModule,
+        None if descriptors::is_health(path) => Requirement::Public,
+        None if descriptors::is_reflection(path) => Requirement::Call(Describe),
+        None => Requirement::OfModule,
     }
 }
 
@@ -119,9 +119,9 @@ fn need(path: &str) -> Need {
 /// For a call that may become a subscription, this returns the credentials that this host has verified, so that the
 /// stream can end when they do. Returns `None` for other calls, and if this host has not
 /// examined any credentials.
-pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven>, Refusal> {
-    let requirement = need(request.uri().path());
-    if requirement == Need::Public {
+pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<AuthenticatedCaller>, Refusal> {
+    let requirement = requirement_of_path(request.uri().path());
+    if requirement == Requirement::Public {
         return Ok(None);
     }
     let mut proven = None;
@@ -132,29 +132,32 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven
         forwarded.clone()
     } else {
         let remote = request.extensions().get::<Remote>();
-        let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));
-        let is_application_call = matches!(requirement, Need::Call(_) | Need::OfModule | Need::Stream | Need::Watch);
+        let credentials = Credentials::from_request(request.headers(), remote.and_then(Remote::certificate_name));
+        let is_application_call = matches!(
+            requirement,
+            Requirement::Call(_) | Requirement::OfModule | Requirement::Stream | Requirement::Watch
+        );
         if !guard.settings().required && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
-        if requirement == Need::Stream {
-            request.extensions_mut().insert(guard.renewal(credentials));
-        } else if matches!(requirement, Need::OfModule | Need::Watch) {
-            proven = Some(guard.proven(credentials, who.clone()));
+        if requirement == Requirement::Stream {
+            request.extensions_mut().insert(guard.stream_credentials(credentials));
+        } else if matches!(requirement, Requirement::OfModule | Requirement::Watch) {
+            proven = Some(guard.remember_caller(credentials, who.clone()));
         }
         request.extensions_mut().insert(who.clone());
         who
     };
     let (permission, scope) = match requirement {
-        Need::Public | Need::Valid => return Ok(None),
-        Need::OfModule => {
+        Requirement::Public | Requirement::Valid => return Ok(None),
+        Requirement::OfModule => {
             let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
             (Describe, Scope::Machine(machine.unwrap_or_default()))
         }
-        Need::Stream | Need::Watch => (Describe, Scope::Any),
-        Need::Call(permission) | Need::OfMachine(permission) => (permission, Scope::Any),
-        Need::OfCluster(permission) => (permission, Scope::Cluster),
+        Requirement::Stream | Requirement::Watch => (Describe, Scope::Any),
+        Requirement::Call(permission) | Requirement::OfMachine(permission) => (permission, Scope::Any),
+        Requirement::OfCluster(permission) => (permission, Scope::Cluster),
     };
     guard.check(&who, permission, scope).map(|()| proven)
 }
@@ -165,7 +168,7 @@ pub async fn without_cluster(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let has_token = Credentials::of(request.headers(), None).has_created_token();
+    let has_token = Credentials::from_request(request.headers(), None).has_cluster_token();
     match admit(&guard, &mut request).await {
         // Created tokens are in the directory, so this host cannot check one. Its holder must not conclude that it is
         // wrong.
@@ -189,9 +192,9 @@ mod tests {
         let pool = DescriptorPool::decode(telegraft_proto::v1::FILE_DESCRIPTOR_SET).unwrap();
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let name = format!("{}/{}", method.parent_service().name(), method.name());
-            assert!(need_of_own(&name).is_some(), "{name}");
+            assert!(requirement_of_own_method(&name).is_some(), "{name}");
         }
-        assert_eq!(need("/telegraft.v1.Cluster/Later"), Need::OfCluster(Access));
-        assert_eq!(need("/grpc.health.v1.Health/Other"), Need::OfModule);
+        assert_eq!(requirement_of_path("/telegraft.v1.Cluster/Later"), Requirement::OfCluster(Access));
+        assert_eq!(requirement_of_path("/grpc.health.v1.Health/Other"), Requirement::OfModule);
     }
 }

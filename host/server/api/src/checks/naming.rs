@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
 use telegraft_config::settings::Settings;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::modules::{descriptors, fields::text_field};
@@ -28,31 +28,31 @@ use crate::{
 
 /// The prefixes of the paths of the host's own services. All other calls concern a module. That includes reflection,
 /// which describes a module's services too.
-const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
+const HOST_SERVICES: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// The services that are not those of `main`, although their calls may name no machine.
 const WITHOUT_MACHINE: [&str; 2] = ["/grpc.reflection.", "/telegraft.internal."];
 /// The service whose messages have payloads, and therefore the size limit for those.
-const WITH_PAYLOADS: &str = "/telegraft.v1.Telegraft/";
+const PAYLOAD_SERVICE: &str = "/telegraft.v1.Telegraft/";
 /// The methods that have the name of an existing machine in the field `name`. All others have it in `machine`.
-const BY_NAME: [(&str, Use); 5] = [
-    ("/telegraft.v1.Machines/Survivor", Use::Here),
-    ("/telegraft.v1.Machines/Salvage", Use::Here),
-    ("/telegraft.v1.Machines/Rebuild", Use::Here),
-    ("/telegraft.v1.Machines/Drop", Use::Explicit),
-    ("/telegraft.v1.Machines/Rename", Use::Explicit),
+const METHODS_WITH_NAME_FIELD: [(&str, MachineUse); 5] = [
+    ("/telegraft.v1.Machines/Survivor", MachineUse::LocalReplica),
+    ("/telegraft.v1.Machines/Salvage", MachineUse::LocalReplica),
+    ("/telegraft.v1.Machines/Rebuild", MachineUse::LocalReplica),
+    ("/telegraft.v1.Machines/Drop", MachineUse::Explicit),
+    ("/telegraft.v1.Machines/Rename", MachineUse::Explicit),
 ];
-/// The method whose field is [`Use::Optional`].
-const OF_ONE_HOST: &str = "/telegraft.v1.Monitor/Replicas";
+/// The method whose field is [`MachineUse::Optional`].
+const METHOD_WITH_OPTIONAL_MACHINE: &str = "/telegraft.v1.Monitor/Replicas";
 /// Maximum length of a name that a refusal repeats, in bytes. No machine has a longer one.
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
 /// What a method does with the machine that it names.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum MachineUse {
     /// It calls any replica.
-    Replica,
+    AnyReplica,
     /// It is about the replica on the host that is called.
-    Here,
+    LocalReplica,
     /// It drops or renames the machine, so metadata that a client has set for all its calls must not choose the
     /// machine.
     Explicit,
@@ -62,11 +62,11 @@ enum Use {
 }
 
 /// For the path of each of the host's own methods that name a machine: the number of that field, and its use.
-static FIELDS: LazyLock<HashMap<String, (u32, Use)>> = LazyLock::new(|| {
+static FIELDS: LazyLock<HashMap<String, (u32, MachineUse)>> = LazyLock::new(|| {
     let with_field = descriptors::methods().into_iter().filter_map(|(name, method)| {
         let path = format!("/{name}");
-        let by_name = BY_NAME.iter().find(|(listed, _)| *listed == path);
-        let usual = if path == OF_ONE_HOST { Use::Optional } else { Use::Replica };
+        let by_name = METHODS_WITH_NAME_FIELD.iter().find(|(listed, _)| *listed == path);
+        let usual = if path == METHOD_WITH_OPTIONAL_MACHINE { MachineUse::Optional } else { MachineUse::AnyReplica };
         let (field, used) = by_name.map_or(("machine", usual), |(_, used)| ("name", *used));
         Some((path, (method.input().get_field_by_name(field)?.number(), used)))
     });
@@ -78,7 +78,7 @@ static FIELDS: LazyLock<HashMap<String, (u32, Use)>> = LazyLock::new(|| {
 /// # Errors
 ///
 /// Fails if it is not text, or if there are several different ones.
-pub fn in_metadata(headers: &HeaderMap) -> Result<&str, Refusal> {
+pub fn machine_in_metadata(headers: &HeaderMap) -> Result<&str, Refusal> {
     let mut all = headers.get_all(MACHINE_METADATA).into_iter();
     let Some(first) = all.next() else { return Ok("") };
     if all.any(|other| other != first) {
@@ -94,14 +94,14 @@ pub fn in_metadata(headers: &HeaderMap) -> Result<&str, Refusal> {
 /// # Errors
 ///
 /// Fails if they are those of different machines.
-pub fn agreed<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal> {
+pub fn agreed_name<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal> {
     match (one, other) {
         ("", name) | (name, "") => Ok(name),
         _ if one == other => Ok(one),
         _ => Err(Refusal::bad_call(format!(
             "the call names two machines, {:?} and {:?}: its messages and its metadata `{MACHINE_METADATA}` must agree",
-            cut(one, NAME_BYTES_SHOWN_MAX),
-            cut(other, NAME_BYTES_SHOWN_MAX)
+            truncate_text(one, NAME_BYTES_SHOWN_MAX),
+            truncate_text(other, NAME_BYTES_SHOWN_MAX)
         ))),
     }
 }
@@ -114,45 +114,53 @@ pub fn agreed<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal> {
 /// # Errors
 ///
 /// Returns the response to a call that names two machines, or whose message cannot be read.
-pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, Option<String>), Response> {
-    let metadata_name = in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
+pub async fn resolve_machine(request: Request, settings: &Settings) -> Result<(Request, Option<String>), Response> {
+    let metadata_name =
+        machine_in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
     let path = request.uri().path();
     let Some(&(field, machine_use)) = FIELDS.get(path) else {
-        let is_of_module = !OF_HOSTS.iter().any(|service| path.starts_with(service));
+        let is_of_module = !HOST_SERVICES.iter().any(|service| path.starts_with(service));
         let has_machine = !metadata_name.is_empty() || !WITHOUT_MACHINE.iter().any(|service| path.starts_with(service));
         return Ok((request, (is_of_module && has_machine).then_some(metadata_name)));
     };
     let bytes_max =
-        if path.starts_with(WITH_PAYLOADS) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };
+        if path.starts_with(PAYLOAD_SERVICE) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };
     let (mut head, body) = request.into_parts();
     let mut messages = unary::messages(head.headers.remove(GRPC_ENCODING), body, bytes_max).await?;
     let explained = |status: Status| oversize(&status).unwrap_or(status);
     let first = messages.message().await.map_err(|status| explained(status).into_http())?;
     let Some(first) = first else { return Ok((Request::from_parts(head, Body::empty()), None)) };
-    let (first, name) =
-        completed(first, field, machine_use, &metadata_name).map_err(|refusal| Status::from(refusal).into_http())?;
+    let (first, name) = frame_with_machine(first, field, machine_use, &metadata_name)
+        .map_err(|refusal| Status::from(refusal).into_http())?;
     let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));
     let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
     head.headers.remove(http::header::CONTENT_LENGTH);
-    let is_for_any_replica = machine_use == Use::Replica || (machine_use == Use::Optional && !name.is_empty());
+    let is_for_any_replica =
+        machine_use == MachineUse::AnyReplica || (machine_use == MachineUse::Optional && !name.is_empty());
     Ok((Request::from_parts(head, body), is_for_any_replica.then_some(name)))
 }
 
 /// Frames a message, with the machine's name in its field number `field`. Returns the frame and that name.
-fn completed(message: Bytes, field: u32, machine_use: Use, metadata_name: &str) -> Result<(Bytes, String), Refusal> {
+fn frame_with_machine(
+    message: Bytes,
+    field: u32,
+    machine_use: MachineUse,
+    metadata_name: &str,
+) -> Result<(Bytes, String), Refusal> {
     let in_field = text_field(message.clone(), field)?;
     // For a drop or a rename, the field wins over the metadata. The command line sends the metadata of --machine with
     // every call, also when it renames a temporary machine that it has created.
-    let metadata_name = if machine_use == Use::Optional || (machine_use == Use::Explicit && !in_field.is_empty()) {
-        ""
-    } else {
-        metadata_name
-    };
-    let name = agreed(metadata_name, &in_field)?.to_owned();
+    let metadata_name =
+        if machine_use == MachineUse::Optional || (machine_use == MachineUse::Explicit && !in_field.is_empty()) {
+            ""
+        } else {
+            metadata_name
+        };
+    let name = agreed_name(metadata_name, &in_field)?.to_owned();
     if name == in_field {
         return Ok((framed(PLAIN, &message), name));
     }
-    if machine_use == Use::Explicit {
+    if machine_use == MachineUse::Explicit {
         let message = format!("this method needs the machine in its field `name`, not only in `{MACHINE_METADATA}`");
         return Err(Refusal::bad_call(message));
     }
@@ -178,7 +186,8 @@ mod tests {
         let method = &b"\x12\x03a/b"[..];
         let empty = &b"\x0a\x00"[..];
         let orders = &b"\x0a\x06orders"[..];
-        let complete = |parts: &[&[u8]], named| completed(parts.concat().into(), 1, Use::Replica, named);
+        let complete =
+            |parts: &[&[u8]], named| frame_with_machine(parts.concat().into(), 1, MachineUse::AnyReplica, named);
         for (parts, named) in [
             (&[method][..], "orders"),
             (&[method, empty], "orders"),

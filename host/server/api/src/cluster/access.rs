@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::{request::page_size, service::Service};
 
 /// Default and maximum number of records in one reply of the audit log.
-const PAGE: usize = 100;
+const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1_000;
 /// Maximum size of a request, in bytes. It would be replicated even if the directory refuses it.
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -27,7 +27,7 @@ pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 #[tonic::async_trait]
 impl Access for Service {
     async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let settings = &self.host.settings.access;
         let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
         let grants = who.grants(settings).cloned().collect();
@@ -44,21 +44,21 @@ impl Access for Service {
     }
 
     async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         let (token, record) = requester.create_token(request).await?;
-        Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
+        Ok(Response::new(CreatedToken { token, entry: Some(access_entry(&record)) }))
     }
 
     async fn rotate_token(&self, request: Request<TokenRotation>) -> Result<Response<CreatedToken>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         let level = self.machines.current_directory(requester.deadline()).await?.level;
         let (token, record) = requester.rotate_token(request, level).await?;
-        Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
+        Ok(Response::new(CreatedToken { token, entry: Some(access_entry(&record)) }))
     }
 
     async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (requester, request) = self.open(request);
-        let kind = kind(request.kind())?;
+        let (requester, request) = self.split_request(request);
+        let kind = access_kind(request.kind())?;
         let AccessEntry { name, grants, permissions, public_key: key, .. } = request;
         let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, ..AccessRecord::default() };
         requester.set_access(record).await?;
@@ -66,17 +66,17 @@ impl Access for Service {
     }
 
     async fn remove(&self, request: Request<RemoveAccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (requester, request) = self.open(request);
-        let remove = RemoveAccess { kind: kind(request.kind())?.into(), name: request.name };
+        let (requester, request) = self.split_request(request);
+        let remove = RemoveAccess { kind: access_kind(request.kind())?.into(), name: request.name };
         if remove.kind() == AccessKind::Machine {
-            requester.check_rules_level().await?;
+            requester.require_rules().await?;
         }
         requester.change_directory(Body::RemoveAccess(remove)).await?;
         Ok(Response::new(AccessChanged {}))
     }
 
     async fn end_logins(&self, request: Request<LoginsToEnd>) -> Result<Response<AccessChanged>, Status> {
-        let (requester, LoginsToEnd { project, mut principal }) = self.open(request);
+        let (requester, LoginsToEnd { project, mut principal }) = self.split_request(request);
         let is_test_user = self.has_test_users && (1..=USER_BYTES_MAX).contains(&principal.len());
         if principal == "*" {
             principal.clear();
@@ -92,7 +92,7 @@ impl Access for Service {
     }
 
     async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
-        let kind = kind(request.get_ref().kind())?;
+        let kind = access_kind(request.get_ref().kind())?;
         let directory = self.host.directory.current();
         let mut entries = Vec::new();
         if kind == AccessKind::Role {
@@ -104,20 +104,20 @@ impl Access for Service {
                 ..AccessEntry::default()
             }));
         }
-        entries.extend(directory.access_for_operators(kind).map(entry));
+        entries.extend(directory.access_for_operators(kind).map(access_entry));
         Ok(Response::new(AccessEntries { entries }))
     }
 
     async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {
         let GetAuditLog { after, limit } = request.into_inner();
-        let limit = page_size(limit, PAGE, PAGE_MAX)?;
+        let limit = page_size(limit, PAGE_DEFAULT, PAGE_MAX)?;
         let directory = self.host.directory.current();
-        let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit as u64));
+        let after = after.unwrap_or_else(|| directory.audit.last_number().saturating_sub(limit as u64));
         Ok(Response::new(AuditLog { entries: directory.audit.after(after).take(limit).map(audit_entry).collect() }))
     }
 }
 
-fn kind(kind: Kind) -> Result<AccessKind, Refusal> {
+fn access_kind(kind: Kind) -> Result<AccessKind, Refusal> {
     match kind {
         Kind::Unspecified => Err(Refusal::bad_call("`kind` is missing or unknown")),
         Kind::Token => Ok(AccessKind::Token),
@@ -129,7 +129,7 @@ fn kind(kind: Kind) -> Result<AccessKind, Refusal> {
 }
 
 /// A record for clients, without a token's hash.
-fn entry(record: &AccessRecord) -> AccessEntry {
+fn access_entry(record: &AccessRecord) -> AccessEntry {
     let AccessRecord { name, grants, permissions, key, expires_us, .. } = record.clone();
     let (kind, public_key) = match record.kind() {
         AccessKind::Unspecified => (Kind::Unspecified, Bytes::new()),

@@ -16,7 +16,7 @@ use telegraft_server_access::who::{Scope, Who};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{healing, membership::hosts::Change, stop_check};
 use telegraft_server_monitoring::status::{Report, host_infos};
-use telegraft_server_replica::transfer::Transferred;
+use telegraft_server_replica::transfer::CompletedTransfer;
 use tonic::{Request, Response, Status};
 
 use crate::service::Service;
@@ -24,9 +24,9 @@ use crate::service::Service;
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let Some(leaving) = request.get_ref().may_stop else {
-            return Ok(Response::new(Report::of(&self.machines).status(&who, request.get_ref()).await?));
+            return Ok(Response::new(Report::new(&self.machines).status(&who, request.get_ref()).await?));
         };
         // The answer may name any machine.
         if !who.may_everywhere(&self.host, Permission::Inspect) {
@@ -40,10 +40,10 @@ impl Cluster for Service {
         &self,
         request: Request<TransferLeadership>,
     ) -> Result<Response<TransferredLeadership>, Status> {
-        let (requester, TransferLeadership { machine, to }) = self.open(request);
+        let (requester, TransferLeadership { machine, to }) = self.split_request(request);
         let deadline = requester.deadline();
-        let machine = self.named(&requester, Permission::Machines, &machine).await?;
-        let Transferred { leader, term, previous } =
+        let machine = self.authorize_machine(&requester, Permission::Machines, &machine).await?;
+        let CompletedTransfer { leader, term, previous } =
             machine.replica.transfers.transfer((to != 0).then_some(to), deadline).await?;
         Ok(Response::new(TransferredLeadership {
             leader_id: leader,
@@ -56,7 +56,7 @@ impl Cluster for Service {
     async fn init(&self, _: Request<InitCluster>) -> Result<Response<InitializedCluster>, Status> {
         let member = &self.host.member;
         let message = format!("this host already is host {} of the cluster `{}`", member.host_id, member.cluster);
-        Err(Refusal::new(Cause::NotChanged, message).into())
+        Err(Refusal::new(Cause::PreconditionFailed, message).into())
     }
 
     async fn hosts(&self, _: Request<ListHosts>) -> Result<Response<HostList>, Status> {
@@ -64,8 +64,8 @@ impl Cluster for Service {
     }
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
-        let (requester, ChangeHost { host_id, change, continues }) = self.open(request);
-        let hosts = self.hosts.by(requester.who.actor());
+        let (requester, ChangeHost { host_id, change, continues }) = self.split_request(request);
+        let hosts = self.hosts.with_actor(requester.who.actor());
         let deadline = requester.deadline();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
@@ -81,21 +81,21 @@ impl Cluster for Service {
         };
         let remaining = hosts.change(host_id, change, continues, deadline).await?;
         let [votes_left, groups_short] =
-            [remaining.votes, remaining.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+            [remaining.votes, remaining.short_groups].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let waits_for = remaining.down.into_iter().collect();
         let awaits_host = remaining.awaits_host;
         Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
     }
 
     async fn set_healing(&self, request: Request<Healing>) -> Result<Response<Healing>, Status> {
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         healing::requests::pause(&self.machines, &requester, request.paused).await?;
         Ok(Response::new(request))
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
-        let (requester, _) = self.open(request);
-        let moving = self.hosts.by(requester.who.actor()).balance(requester.deadline()).await?;
+        let (requester, _) = self.split_request(request);
+        let moving = self.hosts.with_actor(requester.who.actor()).balance(requester.deadline()).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }
 }

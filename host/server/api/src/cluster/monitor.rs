@@ -31,10 +31,10 @@ const SELECTORS_MAX: usize = 256;
 #[tonic::async_trait]
 impl Monitor for Service {
     async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {
-        let (requester, GetLogs { machine, cursor, limit }) = self.open(request);
+        let (requester, GetLogs { machine, cursor, limit }) = self.split_request(request);
         requester.permit(Permission::Inspect, &machine)?;
         let limit = page_size(limit, LINES_DEFAULT, LINES_MAX)?;
-        let machine = self.machines.named_for_calls(&machine).await?;
+        let machine = self.machines.resolve_for_calls(&machine).await?;
         Ok(Response::new(LogLines {
             host_id: machine.host.id(),
             ..guests::lines(machine.group.logger(), cursor, limit)
@@ -42,29 +42,29 @@ impl Monitor for Service {
     }
 
     async fn activity(&self, _: Request<GetActivity>) -> Result<Response<HostActivity>, Status> {
-        Ok(Response::new(self.aside(overview::activity).await?))
+        Ok(Response::new(self.inspect_on_blocking_thread(overview::activity).await?))
     }
 
     async fn diagnose(&self, _: Request<GetDiagnosis>) -> Result<Response<Diagnosis>, Status> {
         let (_, ready) = ready::answer(&self.machines, "verbose&sync&timeout=2s").await;
-        let mut files = self.aside(bundle::files).await?;
+        let mut files = self.inspect_on_blocking_thread(bundle::bundle_files).await?;
         files.insert("ready.txt".to_owned(), ready);
         Ok(Response::new(Diagnosis { host_id: self.host.id(), files }))
     }
 
     async fn replicas(&self, request: Request<GetReplicas>) -> Result<Response<ReplicaList>, Status> {
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let names = &request.get_ref().machines;
         if names.len() > NAMES_MAX {
             let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
             return Err(Refusal::bad_call(message).into());
         }
-        Ok(Response::new(Report::of(&self.machines).replica_list(&who, names).await))
+        Ok(Response::new(Report::new(&self.machines).replica_list(&who, names).await))
     }
 
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
-        let (requester, GetEntries { machine, before, limit }) = self.open(request);
-        let named = self.named(&requester, Permission::Sql, &machine).await?;
+        let (requester, GetEntries { machine, before, limit }) = self.split_request(request);
+        let named = self.authorize_machine(&requester, Permission::Sql, &machine).await?;
         let limit = page_size(limit, entries::ENTRIES_DEFAULT, entries::ENTRIES_MAX)?;
         let entries = entries::read(named.machine.clone(), before, limit).await?;
         named.check_name()?;
@@ -72,13 +72,13 @@ impl Monitor for Service {
     }
 
     async fn explain(&self, request: Request<ExplainEntry>) -> Result<Response<Explanation>, Status> {
-        let (requester, ExplainEntry { machine, index }) = self.open(request);
-        let named = self.named(&requester, Permission::Sql, &machine).await?;
+        let (requester, ExplainEntry { machine, index }) = self.split_request(request);
+        let named = self.authorize_machine(&requester, Permission::Sql, &machine).await?;
         Ok(Response::new(explain::explain(named, index, requester.timeout).await?))
     }
 
     async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
-        let who = Who::of(request.extensions());
+        let who = Who::from_extensions(request.extensions());
         let GetJournal { cursor, machines, only_errors } = request.get_ref();
         if machines.is_empty() && !who.may_everywhere(&self.host, Permission::Sql) {
             return Err(who.refusal(Permission::Sql, Scope::Cluster).into());
@@ -87,7 +87,7 @@ impl Monitor for Service {
             return Err(Refusal::bad_call(format!("`machines` may have at most {SELECTORS_MAX} names")).into());
         }
         machines.iter().try_for_each(|one| check_machines(one)).map_err(Refusal::bad_call)?;
-        let mut page = journal::after(*cursor, &self.host.directory.current());
+        let mut page = journal::page_after(*cursor, &self.host.directory.current());
         page.items.retain(|JournalItem { machine, item, .. }| {
             let may = |permission| who.may(&self.host, permission, machine);
             // A dropped machine has an empty name here, which a selector must not take for `main`.
@@ -114,7 +114,7 @@ impl Monitor for Service {
 
 impl Service {
     /// Looks at all machines, on a thread that does not carry Raft's messages.
-    async fn aside<T: Send + 'static>(&self, inspect: fn(&Machines) -> T) -> Result<T, Refusal> {
+    async fn inspect_on_blocking_thread<T: Send + 'static>(&self, inspect: fn(&Machines) -> T) -> Result<T, Refusal> {
         let machines = self.machines.clone();
         let result = tokio::task::spawn_blocking(move || inspect(&machines)).await;
         result.map_err(|e| Refusal::panicked("monitoring", e))

@@ -17,8 +17,8 @@ use telegraft_server_base::{
 use tonic::{Status, body::Body};
 
 use super::{
-    aside,
-    frames::{COMPRESSED, Frames, PLAIN, framed, too_long},
+    frames::{COMPRESSED, FrameReader, PLAIN, framed, too_long},
+    offload,
 };
 
 /// Minimum size of a reply that is compressed, in bytes. A smaller one fits into one packet anyway.
@@ -57,7 +57,7 @@ impl Compression {
     /// # Errors
     ///
     /// Fails if this host does not have it.
-    pub fn named(name: &str) -> Result<Option<Self>, Refusal> {
+    pub fn from_name(name: &str) -> Result<Option<Self>, Refusal> {
         let compression = Self::ALL.into_iter().find(|one| name.eq_ignore_ascii_case(one.name()));
         if compression.is_none() && !name.is_empty() && !name.eq_ignore_ascii_case("identity") {
             let message = format!("this host does not have the compression `{name}`: use gzip, zstd or identity");
@@ -68,11 +68,11 @@ impl Compression {
 
     /// The preferred one of the compressions that a client accepts.
     pub fn preferred(accepted: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.is_in(accepted))
+        Self::ALL.into_iter().find(|one| one.is_accepted_by(accepted))
     }
 
     /// Whether a list such as `gzip, br;q=0.5` accepts this compression. A weight of 0 refuses it.
-    fn is_in(self, accepted: &str) -> bool {
+    fn is_accepted_by(self, accepted: &str) -> bool {
         accepted.split(',').any(|item| {
             let (name, weight) = item.split_once(';').unwrap_or((item, ""));
             let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
@@ -82,9 +82,9 @@ impl Compression {
 
     /// The compression for the reply to a gRPC call: that of the request, if the client accepts it too. Most clients
     /// announce by default that they accept gzip, so that alone does not show that compressing is worth the time.
-    pub fn of_grpc(request: &HeaderMap) -> Option<Self> {
-        let used = Self::named(request.get(GRPC_ENCODING)?.to_str().ok()?).ok()??;
-        used.is_in(request.get(GRPC_ACCEPT_ENCODING)?.to_str().ok()?).then_some(used)
+    pub fn for_grpc_reply(request: &HeaderMap) -> Option<Self> {
+        let used = Self::from_name(request.get(GRPC_ENCODING)?.to_str().ok()?).ok()??;
+        used.is_accepted_by(request.get(GRPC_ACCEPT_ENCODING)?.to_str().ok()?).then_some(used)
     }
 
     /// Decompresses a request's message.
@@ -92,7 +92,7 @@ impl Compression {
     /// # Errors
     ///
     /// Fails if it is not compressed in this way, or as soon as it exceeds `bytes_max`.
-    pub fn expand(self, message: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
+    pub fn decompress(self, message: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
         if message.is_empty() {
             return Ok(message);
         }
@@ -114,7 +114,7 @@ impl Compression {
     }
 
     /// Compresses a reply, if that pays. Returns the flags of its frame too.
-    pub fn shrink(self, reply: Bytes) -> (u8, Bytes) {
+    pub fn compress_if_smaller(self, reply: Bytes) -> (u8, Bytes) {
         match (reply.len() >= REPLY_BYTES_MIN).then(|| self.compress(&reply)) {
             Some(Ok(compressed)) if compressed.len() < reply.len() => (COMPRESSED, compressed.into()),
             _ => (PLAIN, reply),
@@ -143,15 +143,16 @@ pub fn compress_replies(
         return response;
     }
     response.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static(compression.name()));
-    let next = move |unsent: Option<(Frames, Arc<Account>)>| async move {
+    let next = move |unsent: Option<(FrameReader, Arc<Account>)>| async move {
         let Some((mut frames, account)) = unsent else { return Ok::<_, Status>(None) };
         let Some((_, reply)) = frames.next().await? else { return Ok(Some((Frame::trailers(frames.trailers), None))) };
         let plain = reply.clone();
-        let compressed = aside::run_for_reply(&account, reply.len(), move || Ok(compression.shrink(plain))).await;
+        let compressed =
+            offload::run_for_reply(&account, reply.len(), move || Ok(compression.compress_if_smaller(plain))).await;
         let (flags, reply) = compressed.unwrap_or((PLAIN, reply));
         Ok(Some((Frame::data(framed(flags, &reply)), Some((frames, account)))))
     };
-    let replies = |body| stream::try_unfold(Some((Frames::new(body, usize::MAX), account)), next);
+    let replies = |body| stream::try_unfold(Some((FrameReader::new(body, usize::MAX), account)), next);
     response.map(|body| Body::new(StreamBody::new(replies(body))))
 }
 

@@ -48,19 +48,19 @@ pub fn too_long(bytes_max: usize) -> Refusal {
 }
 
 /// Reads the messages of a body.
-pub struct Frames {
+pub struct FrameReader {
     body: Body,
     /// What has arrived of the next messages.
-    read: BytesMut,
+    buffer: BytesMut,
     bytes_max: usize,
     /// The body's trailers, once it has ended.
     pub trailers: HeaderMap,
 }
 
-impl Frames {
+impl FrameReader {
     /// Creates a reader of messages of at most `bytes_max` bytes.
     pub fn new(body: Body, bytes_max: usize) -> Self {
-        Self { body, read: BytesMut::new(), bytes_max, trailers: HeaderMap::new() }
+        Self { body, buffer: BytesMut::new(), bytes_max, trailers: HeaderMap::new() }
     }
 
     /// The next message with its flags; `None` at the end.
@@ -70,25 +70,25 @@ impl Frames {
     /// Fails if the body fails or ends inside a message, or if the message is too long.
     pub async fn next(&mut self) -> Result<Option<(u8, Bytes)>, Status> {
         loop {
-            if let Some(&[flags, length @ ..]) = self.read.first_chunk::<HEAD_BYTES>() {
+            if let Some(&[flags, length @ ..]) = self.buffer.first_chunk::<HEAD_BYTES>() {
                 let length = u32::from_be_bytes(length) as usize;
                 if length > self.bytes_max {
                     return Err(too_long(self.bytes_max).into());
                 }
-                if self.read.len() - HEAD_BYTES >= length {
-                    self.read.advance(HEAD_BYTES);
-                    let message = self.read.split_to(length).freeze();
-                    if self.read.len() < length {
+                if self.buffer.len() - HEAD_BYTES >= length {
+                    self.buffer.advance(HEAD_BYTES);
+                    let message = self.buffer.split_to(length).freeze();
+                    if self.buffer.len() < length {
                         // An idle stream must not keep the memory of its last message.
-                        self.read = BytesMut::from(&self.read[..]);
+                        self.buffer = BytesMut::from(&self.buffer[..]);
                     }
                     return Ok(Some((flags, message)));
                 }
             }
             match self.body.frame().await.transpose()?.map(http_body::Frame::into_data) {
-                Some(Ok(data)) => self.read.extend_from_slice(&data),
+                Some(Ok(data)) => self.buffer.extend_from_slice(&data),
                 Some(Err(other)) => self.trailers.extend(other.into_trailers().unwrap_or_default()),
-                None if self.read.is_empty() => return Ok(None),
+                None if self.buffer.is_empty() => return Ok(None),
                 None => return Err(Refusal::bad_call("the body ends inside a message").into()),
             }
         }
@@ -106,7 +106,8 @@ mod tests {
 
     fn read_all(bytes: &[u8], part_bytes: usize, bytes_max: usize) -> Result<Vec<(u8, Vec<u8>)>, Status> {
         let parts = bytes.chunks(part_bytes).map(|part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part))));
-        let mut frames = Frames::new(Body::new(StreamBody::new(stream::iter(parts.collect::<Vec<_>>()))), bytes_max);
+        let mut frames =
+            FrameReader::new(Body::new(StreamBody::new(stream::iter(parts.collect::<Vec<_>>()))), bytes_max);
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
             let mut all = Vec::new();
             while let Some((flags, message)) = frames.next().await? {

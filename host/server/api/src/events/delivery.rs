@@ -13,16 +13,16 @@ use telegraft_machine::Position;
 use telegraft_server_access::guard::Permit;
 use telegraft_server_base::{
     admission::{bounds::Bound, memory::Account},
-    refusal::{Cause, POSITION_KEY, Refusal, ended},
+    refusal::{Cause, POSITION_KEY, Refusal, subscription_ended},
 };
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::{calling::identity::RELAY_WINDOW_BYTES, host::state::HostState};
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tonic::Status;
 
-use super::subscriptions::{POSITION_METADATA, Streamed, position_in, trailers};
-use crate::codec::frames::{Frames, put_frame};
+use super::subscriptions::{POSITION_METADATA, SubscriptionBody, position_in, trailers};
+use crate::codec::frames::{FrameReader, put_frame};
 
 /// Size at which a frame from another host takes no further messages, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
@@ -36,35 +36,35 @@ const UNCOUNTED_MAX: Duration = Duration::from_millis(100);
 ///
 /// `revoked` returns a future that completes when the caller's credentials end, and a permit that is checked before
 /// each frame. It returns `None` if another host has authenticated the caller, or if the call has no credentials.
-pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
+pub fn attach_stream<F: Future<Output = Refusal> + Send + 'static>(
     mut response: Response,
     host: &Arc<HostState>,
     subscriptions: &Subscriptions,
     revoked: impl FnOnce() -> Option<(F, Option<Permit>)>,
-    stopped: &Stopped,
+    stopped: &ShutdownReceiver,
 ) -> Response {
     let Some(start_position) = response.headers().get(POSITION_METADATA) else { return response };
     let start_position = position_in(start_position.as_bytes()).unwrap_or(Position::end_of(0));
-    let mut response = match Streamed::take(response.extensions_mut()) {
+    let mut response = match SubscriptionBody::take(response.extensions_mut()) {
         Some(body) => response.map(|_| body),
         // A response without a body in its extensions comes from another host.
-        None => match subscriptions.subscribers.seat(&host.ports.bounds) {
+        None => match subscriptions.subscribers.admit(&host.ports.bounds) {
             Ok(seat) => {
                 let account = response.extensions_mut().remove::<Arc<Account>>();
-                response.map(|body| relayed(body, host.clone(), account, seat, start_position, stopped.clone()))
+                response.map(|body| relay_stream(body, host.clone(), account, seat, start_position, stopped.clone()))
             }
             Err(refusal) => return Status::from(refusal).into_http(),
         },
     };
     if let Some((revoked, permit)) = revoked() {
-        response = response.map(|body| until(body, revoked, permit));
+        response = response.map(|body| end_on_refusal(body, revoked, permit));
     }
     response
 }
 
 /// A body that ends with a refusal as soon as there is one, or when its permit fails. Its frames must have whole
 /// messages.
-fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, permit: Option<Permit>) -> Body {
+fn end_on_refusal(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, permit: Option<Permit>) -> Body {
     let next = |state: Option<(Body, BoxFuture<'static, Refusal>, Option<Permit>)>| async move {
         let (mut body, mut refusal, mut permit) = state?;
         let frame = tokio::select! {
@@ -85,21 +85,21 @@ fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, pe
 
 /// Passes on the stream of another host. A separate task reads it, because the transport does not poll a body while its
 /// client does not read. `seat` counts the subscriber until the stream ends.
-fn relayed(
+fn relay_stream(
     body: Body,
     host: Arc<HostState>,
     account: Option<Arc<Account>>,
     seat: impl Send + 'static,
     mut position: Position,
-    mut stopped: Stopped,
+    mut stopped: ShutdownReceiver,
 ) -> Body {
     let (sender, mut receiver) = mpsc::channel(1);
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let frames = Frames::new(tonic::body::Body::new(body), usize::MAX);
+        let frames = FrameReader::new(tonic::body::Body::new(body), usize::MAX);
         let end = tokio::select! {
-            end = pass_on(frames, &sender, &mut position, &host, account.as_ref()) => end,
-            _ = stopped.changed() => Err(ended(Cause::Stopping, "this host is stopping")),
+            end = forward_messages(frames, &sender, &mut position, &host, account.as_ref()) => end,
+            _ = stopped.changed() => Err(subscription_ended(Cause::StartingOrStopping, "this host is stopping")),
         };
         drop(seat);
         // The client may be gone.
@@ -113,7 +113,7 @@ fn relayed(
 
 /// Gives a client messages. Returns `false` if it is too far behind, or its connection has no room for what waits
 /// meanwhile.
-async fn hand_over(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account: Option<&Arc<Account>>) -> bool {
+async fn send_to_client(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account: Option<&Arc<Account>>) -> bool {
     let mut sent = std::pin::pin!(client.send(Frame::data(messages)));
     if timeout(UNCOUNTED_MAX, &mut sent).await.is_ok() {
         return true;
@@ -126,8 +126,8 @@ async fn hand_over(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account
 
 /// Passes messages on to the client until the stream ends, and returns the other host's trailers. Keeps `position` at
 /// the last message that was passed on, so that the client can resume there after a failure.
-async fn pass_on(
-    mut frames: Frames,
+async fn forward_messages(
+    mut frames: FrameReader,
     client: &mpsc::Sender<Frame<Bytes>>,
     position: &mut Position,
     host: &HostState,
@@ -144,10 +144,10 @@ async fn pass_on(
             next = if joined.len() < FRAME_BYTES { frames.next().now_or_never() } else { None };
         }
         if !joined.is_empty() {
-            if !hand_over(joined.freeze(), client, account).await {
+            if !send_to_client(joined.freeze(), client, account).await {
                 let why = "its subscriber does not keep up with the events that another host sends";
-                host.ports.bounds.count(Bound::SlowSubscriber, &format!("a subscription was ended: {why}"));
-                return Err(ended(Cause::SubscriberTooSlow, why));
+                host.ports.bounds.count_refusal(Bound::SlowSubscriber, &format!("a subscription was ended: {why}"));
+                return Err(subscription_ended(Cause::SubscriberTooSlow, why));
             }
             *position = last;
         }
@@ -156,7 +156,12 @@ async fn pass_on(
             Some(Ok(_)) if frames.trailers.contains_key(Status::GRPC_STATUS) => {
                 return Ok(Frame::trailers(frames.trailers));
             }
-            Some(_) => return Err(ended(Cause::LeaderChanged, "the host that has the machine became unreachable")),
+            Some(_) => {
+                return Err(subscription_ended(
+                    Cause::LeaderChanged,
+                    "the host that has the machine became unreachable",
+                ));
+            }
         }
     }
 }

@@ -9,10 +9,10 @@ use prost::Message as _;
 use telegraft_machine::LiveUpdate;
 use telegraft_proto::v1::{LiveResult, LiveResults, live_result::Outcome};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_events::subscriptions::live::{LiveStream, Results};
+use telegraft_server_events::subscriptions::live::{LiveResultStream, LiveStream};
 use tonic::Response;
 
-use super::subscriptions::{POSITION_METADATA, Streamed, trailers};
+use super::subscriptions::{POSITION_METADATA, SubscriptionBody, trailers};
 use crate::{
     codec::frames::{PLAIN, framed},
     request::call_failure,
@@ -20,7 +20,7 @@ use crate::{
 
 /// The response with a stream's results. `index` is the `min_index` of the request, and `deadline` the client's.
 pub fn respond(stream: LiveStream, index: u64, deadline: Option<Instant>) -> Response<()> {
-    let next = move |state: Option<(LiveStream, Option<Results>)>| async move {
+    let next = move |state: Option<(LiveStream, Option<LiveResultStream>)>| async move {
         // Results count for `events.memory_max` until the transport has taken their frame.
         let (mut stream, sent) = state?;
         // Only the first message has the origin.
@@ -33,11 +33,11 @@ pub fn respond(stream: LiveStream, index: u64, deadline: Option<Instant>) -> Res
     };
     let mut response = Response::new(());
     response.metadata_mut().insert(POSITION_METADATA, index.into());
-    response.extensions_mut().insert(Streamed::new(stream::unfold(Some((stream, None)), next)));
+    response.extensions_mut().insert(SubscriptionBody::new(stream::unfold(Some((stream, None)), next)));
     response
 }
 
-async fn next_before(stream: &mut LiveStream, deadline: Option<Instant>) -> Result<Results, Refusal> {
+async fn next_before(stream: &mut LiveStream, deadline: Option<Instant>) -> Result<LiveResultStream, Refusal> {
     let Some(deadline) = deadline else { return stream.next().await };
     let late = |_| Refusal::new(Cause::Deadline, "the live reads have reached the deadline of their call: call again");
     Box::pin(tokio::time::timeout_at(deadline.into(), stream.next())).await.map_err(late)?

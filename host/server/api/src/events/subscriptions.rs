@@ -32,7 +32,7 @@ const JOINED_BYTES_MAX: usize = 16 << 10;
 
 /// The messages of a stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum MessageForm {
     /// `telegraft.v1.Event`, with reports of progress.
     Events,
     /// The payloads, with the position as the field with this number.
@@ -41,9 +41,9 @@ pub enum Form {
 
 /// The body of a subscription, in the extensions of its response.
 #[derive(Clone)]
-pub struct Streamed(Arc<Mutex<Option<Body>>>);
+pub struct SubscriptionBody(Arc<Mutex<Option<Body>>>);
 
-impl Streamed {
+impl SubscriptionBody {
     /// The body with these frames, each of which has whole messages.
     pub fn new(frames: impl Stream<Item = Frame<Bytes>> + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Some(Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)))))))
@@ -56,7 +56,7 @@ impl Streamed {
 }
 
 /// The response to a subscription, with the real body in its extensions. `deadline` is the client's.
-pub fn respond<T: Default>(subscriber: Subscriber, form: Form, deadline: Option<Instant>) -> Response<T> {
+pub fn respond<T: Default>(subscriber: Subscriber, form: MessageForm, deadline: Option<Instant>) -> Response<T> {
     let mut response = Response::new(T::default());
     let position = subscriber.position();
     let first = v1::Event { origin: subscriber.origin(), ..v1::Event::default() };
@@ -65,7 +65,8 @@ pub fn respond<T: Default>(subscriber: Subscriber, form: Form, deadline: Option<
             response.metadata_mut().insert(key, value);
         }
     }
-    let first = (form == Form::Events).then(|| Frame::data(message(&first.encode_to_vec(), EVENT_POSITION, position)));
+    let first =
+        (form == MessageForm::Events).then(|| Frame::data(message(&first.encode_to_vec(), EVENT_POSITION, position)));
     let next = move |state: Option<(Subscriber, Vec<Event>)>| async move {
         // Events count for `events.memory_max` until the transport has taken their frames.
         let (mut subscriber, sent) = state?;
@@ -83,7 +84,7 @@ pub fn respond<T: Default>(subscriber: Subscriber, form: Form, deadline: Option<
         })
     };
     let frames = stream::iter(first).chain(stream::unfold(Some((subscriber, Vec::new())), next).flat_map(stream::iter));
-    response.extensions_mut().insert(Streamed::new(frames));
+    response.extensions_mut().insert(SubscriptionBody::new(frames));
     response
 }
 
@@ -106,18 +107,20 @@ pub fn trailers(refusal: Refusal) -> Frame<Bytes> {
 }
 
 /// The frames for some events, each with whole messages. Without events, the report of progress up to `position`.
-fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>> {
-    if events.is_empty() && form == Form::Events {
+fn frames(events: &[Event], form: MessageForm, position: Position) -> Vec<Frame<Bytes>> {
+    if events.is_empty() && form == MessageForm::Events {
         return vec![Frame::data(message(&[], EVENT_POSITION, position))];
     }
     let mut frames = Vec::new();
     let mut joined = BytesMut::new();
     for event in events {
         let message = match form {
-            Form::Payloads(field) => event.encoded(field, |event| message(event.payload(), field, event.position())),
+            MessageForm::Payloads(field) => {
+                event.encoded(field, |event| message(event.payload(), field, event.position()))
+            }
             // An event caches its encodings by the number of the position's field. No field has the number 0, so that
             // is free.
-            Form::Events => event.encoded(0, |event| {
+            MessageForm::Events => event.encoded(0, |event| {
                 let topic = event.topic().to_owned();
                 let payload = event.payload().clone();
                 let time_us = event.time_us();

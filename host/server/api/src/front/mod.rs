@@ -5,8 +5,8 @@
 //!
 //! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
 
-pub mod for_others;
 mod observed;
+pub mod relayed_calls;
 pub mod relayed_writes;
 
 use std::{convert::Infallible, pin::pin, sync::Arc};
@@ -16,7 +16,7 @@ use futures::{FutureExt as _, future::BoxFuture};
 use telegraft_server_access::guard::Guard;
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_events::subscriptions::Subscriptions;
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::{body::Body, service::Routes};
 use tower::Service as _;
 
@@ -28,14 +28,14 @@ use crate::{
 };
 
 /// The beginnings of the paths that may belong to the host's own services.
-const OWN: [&str; 2] = ["/telegraft.", "/grpc."];
+const HOST_PATH_PREFIXES: [&str; 2] = ["/telegraft.", "/grpc."];
 
 /// The response to a call, once its head is there.
-pub type Answer = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+pub type AnswerFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
 
 /// Answers gRPC calls. Cheap to clone.
 #[derive(Clone)]
-pub struct Front(Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>);
+pub struct Front(Arc<dyn Fn(http::Request<Body>) -> AnswerFuture + Send + Sync>);
 
 impl Front {
     /// The front of a member of a cluster. `own` has the host's own services.
@@ -44,18 +44,18 @@ impl Front {
         guard: Guard,
         machines: Arc<Machines>,
         subscriptions: Arc<Subscriptions>,
-        stopped: Stopped,
+        stopped: ShutdownReceiver,
     ) -> Self {
         observed::add_own_methods();
         let native = NativeService { machines: machines.clone(), subscriptions };
         let of_modules = native.clone();
         let of_modules = move |request| async move { of_modules.serve(request).await };
         let own = Routes::from(own.into_axum_router().fallback(of_modules)).prepare();
-        let steps = Arc::new(Steps { own, native, guard, machines, stopped });
+        let steps = Arc::new(CallPipeline { host_services: own, native, guard, machines, stopped });
         Self(Arc::new(move |request| {
             let steps = steps.clone();
             let request = request.map(axum::body::Body::new);
-            let call = observed::Call::begin(&steps.machines, &request);
+            let call = observed::ObservedCall::begin(&steps.machines, &request);
             async move {
                 let answer = pin!(steps.admit(request));
                 Ok(call.around(answer).await.map(Body::new))
@@ -65,30 +65,30 @@ impl Front {
     }
 
     /// A front that only passes calls to `routes`.
-    pub fn of(routes: Routes) -> Self {
+    pub fn from_routes(routes: Routes) -> Self {
         let routes = routes.prepare();
         Self(Arc::new(move |request| routes.clone().call(request).boxed()))
     }
 
     /// Answers a call.
-    pub fn call(&self, request: http::Request<Body>) -> Answer {
+    pub fn call(&self, request: http::Request<Body>) -> AnswerFuture {
         (self.0)(request)
     }
 }
 
-struct Steps {
-    own: Routes,
+struct CallPipeline {
+    host_services: Routes,
     native: NativeService,
     guard: Guard,
     machines: Arc<Machines>,
-    stopped: Stopped,
+    stopped: ShutdownReceiver,
 }
 
-impl Steps {
+impl CallPipeline {
     fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
         let inflated_bytes_max = message_bytes_max(&self.machines.shared().host.settings) as u64;
         admission::admit(inflated_bytes_max, request, |request| {
-            outgoing::forward(
+            outgoing::authorize_and_route(
                 &self.guard,
                 &self.machines,
                 &self.native.subscriptions,
@@ -100,10 +100,10 @@ impl Steps {
     }
 
     fn serve(&self, request: Request) -> BoxFuture<'_, Response> {
-        if !OWN.iter().any(|own| request.uri().path().starts_with(own)) {
+        if !HOST_PATH_PREFIXES.iter().any(|own| request.uri().path().starts_with(own)) {
             return self.native.serve(request).map(explain_oversize).boxed();
         }
-        let answer = self.own.clone().call(request);
+        let answer = self.host_services.clone().call(request);
         answer.map(|Ok(response)| explain_oversize(response.map(axum::body::Body::new))).boxed()
     }
 }

@@ -35,33 +35,41 @@ pub fn add_own_methods() {
 }
 
 /// A call under way. It is recorded when this is dropped.
-pub struct Call {
+pub struct ObservedCall {
     method: Arc<Method>,
-    begun: Instant,
+    started_at: Instant,
     context: Context,
     span: Span,
     /// Adds the request id to all lines that are logged during the call.
-    in_log: tracing::Span,
+    log_span: tracing::Span,
     code: Code,
 }
 
-impl Call {
+impl ObservedCall {
     /// Begins to record the call of a request.
     pub fn begin(machines: &Machines, request: &Request) -> Self {
         let name = request.uri().path().trim_start_matches('/');
         let headers = request.headers();
         let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
-        Self::of(machines, machine, name, RequestId::of(headers), || Trace::of(headers))
+        Self::begin_method(machines, machine, name, RequestId::from_headers_or_random(headers), || {
+            Trace::from_headers(headers)
+        })
     }
 
     /// Begins to record a call of the method `name`. `trace` returns whether the client wants the call traced.
-    pub fn of(machines: &Machines, machine: &str, name: &str, id: RequestId, trace: impl FnOnce() -> Trace) -> Self {
+    pub fn begin_method(
+        machines: &Machines,
+        machine: &str,
+        name: &str,
+        id: RequestId,
+        trace: impl FnOnce() -> Trace,
+    ) -> Self {
         let method = METHODS.get(name, || {
-            let active = machines.running_as(machine)?.reader.active()?;
+            let active = machines.by_name(machine)?.reader.active()?;
             active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
         method.started.add(1);
-        let (span, trace) = if !traces::are_on() {
+        let (span, trace) = if !traces::is_enabled() {
             (Span::default(), Trace::Off)
         } else if method.streams == (Streams { client: true, server: true }) {
             // A stream of calls may last for days, so it gets no span. Each of its calls decides for itself.
@@ -78,25 +86,25 @@ impl Call {
         let is_operation = name.starts_with("telegraft.v1.") && !name.starts_with("telegraft.v1.Telegraft/");
         let in_log = if is_operation { tracing::info_span!("call", request_id = %id) } else { tracing::Span::none() };
         let context = Context { id: Some(id), trace };
-        Self { method, begun: Instant::now(), context, span, in_log, code: Code::Cancelled }
+        Self { method, started_at: Instant::now(), context, span, log_span: in_log, code: Code::Cancelled }
     }
 
     /// Runs `answer` with the call's request id and span.
     pub async fn around(self, mut answer: Pin<&mut impl Future<Output = Response>>) -> Response {
-        let Self { context, in_log, .. } = &self;
-        let response = poll_fn(|task| in_log.in_scope(|| context.during(|| answer.as_mut().poll(task)))).await;
-        self.answered(response)
+        let Self { context, log_span: in_log, .. } = &self;
+        let response = poll_fn(|task| in_log.in_scope(|| context.sync_scope(|| answer.as_mut().poll(task)))).await;
+        self.finish(response)
     }
 
-    /// Like [`Self::around`], for a call that has no HTTP response.
+    /// Like [`Self::scope`], for a call that has no HTTP response.
     pub async fn around_result<T>(mut self, answer: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
-        let result = self.context.around(answer).await;
+        let result = self.context.scope(answer).await;
         self.code = result.as_ref().map_or_else(|refusal| refusal.cause.code(), |_| Code::Ok);
         result
     }
 
     /// Adds the request id to a response, and records its status: at once, or for a stream when its trailers pass.
-    fn answered(mut self, mut response: Response) -> Response {
+    fn finish(mut self, mut response: Response) -> Response {
         let code = code_in(response.headers());
         // A successful call gets back only an id that its client has given. Returning a generated one would cost each
         // call an allocation, and tell the client little.
@@ -109,13 +117,13 @@ impl Call {
         }
         response.map(|body| {
             Body::new(body.map_frame(move |frame| {
-                self.saw(frame.trailers_ref());
+                self.record_trailers(frame.trailers_ref());
                 frame
             }))
         })
     }
 
-    fn saw(&mut self, trailers: Option<&HeaderMap>) {
+    fn record_trailers(&mut self, trailers: Option<&HeaderMap>) {
         self.code = trailers.and_then(code_in).unwrap_or(self.code);
     }
 }
@@ -124,9 +132,9 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-impl Drop for Call {
+impl Drop for ObservedCall {
     fn drop(&mut self) {
-        let time = self.begun.elapsed();
+        let time = self.started_at.elapsed();
         let number = self.code as usize;
         let (Some(handled), Some(&code)) = (self.method.handled.get(number), CODES.get(number)) else { return };
         handled.add(1);

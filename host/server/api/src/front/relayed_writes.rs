@@ -9,29 +9,29 @@ use telegraft_proto::{internal::ForwardRequest, v1::WriteCall};
 use telegraft_server_base::{
     admission::memory::CALL_BYTES,
     refusal::{Cause, Refusal},
-    telemetry::context::{Parent, RequestId, Short, Trace},
+    telemetry::context::{InlineStr, ParentSpan, RequestId, Trace},
 };
 use telegraft_server_cluster::{
-    from_peers::{Answer, FromPeer},
+    from_peers::{ForwardAnswer, PeerWriteStream},
     machines::Machine,
 };
-use telegraft_server_member::host::leading::Phase;
+use telegraft_server_member::host::leading::ShutdownPhase;
 
 use super::observed;
 
 /// Waits for room, and then has a write applied concurrently with the stream's others. `reply` gets the result, or
 /// `None` if the write is not accepted this way. The write counts as in progress until `reply` has finished.
 pub async fn submit<F: Future<Output = ()> + Send>(
-    peer: &FromPeer,
+    peer: &PeerWriteStream,
     request: ForwardRequest,
-    reply: impl FnOnce(Answer) -> F + Send + 'static,
+    reply: impl FnOnce(ForwardAnswer) -> F + Send + 'static,
 ) {
-    let Some(permit) = peer.room().await else { return };
+    let Some(permit) = peer.acquire_permit().await else { return };
     let write = request.relayed.unwrap_or_default();
     let call = WriteCall::decode(write.call.clone()).ok();
-    let machine_and_call = call.and_then(|call| Some((peer.machines.running_as(&call.machine)?, call)));
+    let machine_and_call = call.and_then(|call| Some((peer.machines.by_name(&call.machine)?, call)));
     let Some((machine, call)) = machine_and_call else { return reply(None).await };
-    if !is_taken(peer, &machine, &call.method, write.directory_index) {
+    if !is_acceptable(peer, &machine, &call.method, write.directory_index) {
         // This counts as a forwarded write too, so a host that is stopping waits until the others no longer send it
         // any.
         let _under_way = machine.group.positions.begin_forwarded();
@@ -39,12 +39,12 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     }
     // No other host can take over a machine with a single voter, so writes would keep coming until the stop cuts some
     // off.
-    if machine.host.leading.phase() == Phase::Closing && machine.group.members().voters == [machine.host.id()] {
+    if machine.host.leading.phase() == ShutdownPhase::Closing && machine.group.members().voters == [machine.host.id()] {
         let message = "the only host of this machine is stopping: try again when it runs";
-        return reply(Some(Err(Refusal::new(Cause::Stopping, message)))).await;
+        return reply(Some(Err(Refusal::new(Cause::StartingOrStopping, message)))).await;
     }
     // The light clients of the other host must not be refused for what its heavy ones hold.
-    let account = if write.is_light { peer.of_relayed.apart() } else { peer.of_relayed.clone() };
+    let account = if write.is_light { peer.relayed_account.separate_account() } else { peer.relayed_account.clone() };
     let charge = match account.charge(CALL_BYTES + write.encoded_len() as u64) {
         Ok(charge) => charge,
         Err(refusal) => return reply(Some(Err(refusal))).await,
@@ -52,13 +52,13 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let machines = peer.machines.clone();
     let timeout = Duration::from_millis(request.timeout_ms);
     let untraced = if write.is_undecided { Trace::Undecided } else { Trace::Off };
-    let trace = || Parent::of_bytes(&request.parent).map_or(untraced, Trace::Below);
-    let id = RequestId::Given(Short::of(&write.request_id));
-    let observed = observed::Call::of(&machines, &call.machine, &call.method, id, trace);
+    let trace = || ParentSpan::from_bytes(&request.parent).map_or(untraced, Trace::Below);
+    let id = RequestId::Given(InlineStr::truncated(&write.request_id));
+    let observed = observed::ObservedCall::begin_method(&machines, &call.machine, &call.method, id, trace);
     tokio::spawn(async move {
         let under_way = machine.group.positions.begin_forwarded();
         let applied = observed.around_result(async {
-            let named = machines.named_for_calls(&call.machine).await?;
+            let named = machines.resolve_for_calls(&call.machine).await?;
             named.write(call, write.caller, Some(timeout), account.weight()).await
         });
         reply(Some(applied.await.map(|reply| (reply.index, reply.encode_to_vec().into())))).await;
@@ -68,11 +68,11 @@ pub async fn submit<F: Future<Output = ()> + Send>(
 
 /// Whether a call is a write of a machine that this host leads, and this host knows as much of the directory as the
 /// sender.
-fn is_taken(peer: &FromPeer, machine: &Machine, method: &str, directory_index: u64) -> bool {
+fn is_acceptable(peer: &PeerWriteStream, machine: &Machine, method: &str, directory_index: u64) -> bool {
     let directory = machine.host.directory.current();
     directory.index >= directory_index
         // The stream may be older than the sender's removal.
-        && directory.present().any(|host| host.id == peer.from)
+        && directory.present_hosts().any(|host| host.id == peer.from)
         && peer.machines.check_directory().is_ok()
         && machine.group.leads()
         && machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false))

@@ -10,7 +10,7 @@ use prost_reflect::{
 };
 
 /// Maximum number of changes that are named.
-const NAMED_MAX: usize = 20;
+const REPORTED_MAX: usize = 20;
 /// Maximum number of characters in the text of one.
 const CHARACTERS_MAX: usize = 300;
 /// Maximum number of fields and values that are compared. Each old message could meet each new one.
@@ -18,18 +18,18 @@ const COMPARED_MAX: usize = 200_000;
 
 /// What the library for TypeScript adds to a module's `FileDescriptorSet`.
 #[derive(Message)]
-struct Additions {
+struct DescriptorExtensions {
     /// The full names of the methods that only machines can call.
     #[prost(string, repeated, tag = "52741")]
     internal: Vec<String>,
 }
 
 fn internal_methods(descriptors: &[u8]) -> BTreeSet<String> {
-    Additions::decode(descriptors).unwrap_or_default().internal.into_iter().collect()
+    DescriptorExtensions::decode(descriptors).unwrap_or_default().internal.into_iter().collect()
 }
 
 /// What breaks for the clients of the `old` descriptors, one line each.
-pub(super) fn changes(old: &[u8], new: &[u8]) -> Vec<String> {
+pub(super) fn breaking_changes(old: &[u8], new: &[u8]) -> Vec<String> {
     // A module without descriptors may still have all methods.
     if old == new || new.is_empty() {
         return Vec::new();
@@ -43,25 +43,25 @@ pub(super) fn changes(old: &[u8], new: &[u8]) -> Vec<String> {
             continue;
         };
         let methods: BTreeMap<_, _> = new_service.methods().map(|method| (method.name().to_owned(), method)).collect();
-        old_service.methods().for_each(|method| comparison.method(&method, methods.get(method.name())));
+        old_service.methods().for_each(|method| comparison.compare_method(&method, methods.get(method.name())));
     }
-    while let Some((old_message, new_message)) = comparison.waiting.pop_front() {
-        comparison.message(&old_message, &new_message);
+    while let Some((old_message, new_message)) = comparison.queue.pop_front() {
+        comparison.compare_message(&old_message, &new_message);
     }
     if comparison.compared > COMPARED_MAX {
         comparison.note("the services are too large to compare all of them");
     }
-    comparison.found
+    comparison.changes
 }
 
 /// A breadth-first walk over the pairs of old and new types that are at the same place in a method.
 #[derive(Default)]
 struct Comparison {
     /// The breaking changes so far.
-    found: Vec<String>,
+    changes: Vec<String>,
     newly_internal: BTreeSet<String>,
     /// The pairs of an old and a new message that are still to be compared.
-    waiting: VecDeque<(MessageDescriptor, MessageDescriptor)>,
+    queue: VecDeque<(MessageDescriptor, MessageDescriptor)>,
     /// The names of the pairs of messages or enums that have been reached.
     seen: BTreeSet<(String, String)>,
     compared: usize,
@@ -70,14 +70,14 @@ struct Comparison {
 impl Comparison {
     fn note(&mut self, change: &str) {
         let change: String = change.chars().take(CHARACTERS_MAX).collect();
-        if self.found.len() <= NAMED_MAX && !self.found.contains(&change) {
-            self.found.push(if self.found.len() < NAMED_MAX { change } else { "and more".to_owned() });
+        if self.changes.len() <= REPORTED_MAX && !self.changes.contains(&change) {
+            self.changes.push(if self.changes.len() < REPORTED_MAX { change } else { "and more".to_owned() });
         }
     }
 
     /// Marks a pair of types with so many members as visited. Returns `false` if it was visited before, or if the
     /// comparison has reached [`COMPARED_MAX`].
-    fn takes(&mut self, old: &str, new: &str, members: usize) -> bool {
+    fn visit(&mut self, old: &str, new: &str, members: usize) -> bool {
         let is_new = self.compared <= COMPARED_MAX && self.seen.insert((old.to_owned(), new.to_owned()));
         if is_new {
             // Long names count too, since they are kept.
@@ -86,28 +86,28 @@ impl Comparison {
         is_new
     }
 
-    fn reach(&mut self, old: MessageDescriptor, new: MessageDescriptor) {
-        if self.takes(old.full_name(), new.full_name(), old.fields().len() + new.fields().len()) {
-            self.waiting.push_back((old, new));
+    fn enqueue(&mut self, old: MessageDescriptor, new: MessageDescriptor) {
+        if self.visit(old.full_name(), new.full_name(), old.fields().len() + new.fields().len()) {
+            self.queue.push_back((old, new));
         }
     }
 
-    fn method(&mut self, old: &MethodDescriptor, new: Option<&MethodDescriptor>) {
+    fn compare_method(&mut self, old: &MethodDescriptor, new: Option<&MethodDescriptor>) {
         let name = format!("the method {}/{}", old.parent_service().name(), old.name());
         let Some(new) = new else { return self.note(&format!("{name} is removed")) };
-        if sort_of(old) != sort_of(new) {
-            return self.note(&format!("{name} changes from a {} to a {}", sort_of(old), sort_of(new)));
+        if method_kind(old) != method_kind(new) {
+            return self.note(&format!("{name} changes from a {} to a {}", method_kind(old), method_kind(new)));
         }
         if self.newly_internal.contains(&format!("{}/{}", old.parent_service().full_name(), old.name())) {
             self.note(&format!("{name} becomes internal"));
         }
-        self.reach(old.input(), new.input());
-        self.reach(old.output(), new.output());
+        self.enqueue(old.input(), new.input());
+        self.enqueue(old.output(), new.output());
     }
 
-    fn message(&mut self, old: &MessageDescriptor, new: &MessageDescriptor) {
+    fn compare_message(&mut self, old: &MessageDescriptor, new: &MessageDescriptor) {
         for field in old.fields() {
-            if let Some(change) = self.field(&field, new) {
+            if let Some(change) = self.compare_field(&field, new) {
                 self.note(&format!("the field {}.{} {change}", old.name(), field.name()));
             }
         }
@@ -121,7 +121,7 @@ impl Comparison {
 
     /// The breaking change of an `old` field itself, given the new `message`. Also goes on to the field's message or
     /// enum.
-    fn field(&mut self, old: &FieldDescriptor, message: &MessageDescriptor) -> Option<String> {
+    fn compare_field(&mut self, old: &FieldDescriptor, message: &MessageDescriptor) -> Option<String> {
         let Some(new) = message.get_field_by_name(old.name()) else {
             return Some(match message.get_field(old.number()) {
                 Some(other) => format!("leaves its number {} to {}", old.number(), other.name()),
@@ -135,15 +135,15 @@ impl Comparison {
             return Some(format!("changes its number from {} to {}", old.number(), new.number()));
         }
         match (old.kind(), new.kind()) {
-            (Kind::Message(old), Kind::Message(new)) => self.reach(old, new),
-            (Kind::Enum(old), Kind::Enum(new)) => self.values(&old, &new),
+            (Kind::Message(old), Kind::Message(new)) => self.enqueue(old, new),
+            (Kind::Enum(old), Kind::Enum(new)) => self.compare_enum(&old, &new),
             _ => {}
         }
         (old.json_name() != new.json_name()).then(|| "changes its name in JSON".to_owned())
     }
 
-    fn values(&mut self, old: &EnumDescriptor, new: &EnumDescriptor) {
-        if !self.takes(old.full_name(), new.full_name(), old.values().len()) {
+    fn compare_enum(&mut self, old: &EnumDescriptor, new: &EnumDescriptor) {
+        if !self.visit(old.full_name(), new.full_name(), old.values().len()) {
             return;
         }
         for value in old.values() {
@@ -158,7 +158,7 @@ impl Comparison {
     }
 }
 
-fn sort_of(method: &MethodDescriptor) -> &'static str {
+fn method_kind(method: &MethodDescriptor) -> &'static str {
     let options = method.method_descriptor_proto().options.as_ref();
     if method.is_server_streaming() {
         "subscription"
@@ -240,7 +240,7 @@ mod tests {
             (|file| file.enum_type[0].value.truncate(1), "the value DONE is removed"),
         ];
         for (edit, expected) in cases {
-            let found = changes(&service("Note", |_| {}), &service("Note", edit));
+            let found = breaking_changes(&service("Note", |_| {}), &service("Note", edit));
             assert!(found.len() == 1 && found[0].ends_with(expected), "{expected}: {found:?}");
         }
     }
@@ -249,16 +249,16 @@ mod tests {
     fn a_method_that_becomes_internal_is_named_and_one_that_stays_so_is_not() {
         let public = service("Note", |_| {});
         let internal = |message: &str| [service(message, |_| {}), b"\xaa\xe0\x19\x08Desk/Put".to_vec()].concat();
-        assert_eq!(changes(&public, &internal("Note")), ["the method Desk/Put becomes internal"]);
-        assert!(changes(&internal("Note"), &internal("Ticket")).is_empty());
-        assert!(changes(&internal("Note"), &public).is_empty());
+        assert_eq!(breaking_changes(&public, &internal("Note")), ["the method Desk/Put becomes internal"]);
+        assert!(breaking_changes(&internal("Note"), &internal("Ticket")).is_empty());
+        assert!(breaking_changes(&internal("Note"), &public).is_empty());
     }
 
     #[test]
     fn a_new_field_and_another_name_of_a_message_break_nothing() {
         let old = service("Note", |_| {});
         let new = service("Ticket", |file| file.message_type[0].field.push(field("urgent", 4, Type::Bool, None)));
-        assert!(changes(&old, &new).is_empty());
-        assert_eq!(changes(&new, &old), ["the field Ticket.urgent is removed"]);
+        assert!(breaking_changes(&old, &new).is_empty());
+        assert_eq!(breaking_changes(&new, &old), ["the field Ticket.urgent is removed"]);
     }
 }

@@ -22,8 +22,8 @@ use telegraft_server_cluster::{
         cluster, dry_runs,
         requests::{self, module_info},
     },
-    machines::named::Named,
-    operations::first_write::Awaited,
+    machines::resolved::ResolvedMachine,
+    operations::first_write::TemplateModule,
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -37,64 +37,71 @@ use crate::{checks::naming, codec::metadata::CONSISTENCY, service::Service};
 #[tonic::async_trait]
 impl Modules for Service {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
-        let (requester, mut stream) = self.open(request);
+        let (requester, mut stream) = self.split_request(request);
         let _upload = requests::begin_upload(&requester)?;
         let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
-        let bytes = requests::receive(requester.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
+        let bytes =
+            requests::receive(requester.host, data, module_parts(&machine, stream, |part| (part.machine, part.data)));
         if Selector(&machine).is_prefix() {
             cluster::permit_prefix(&requester, &machine).await?;
             return Ok(Response::new(
                 cluster::upload(&requester, &machine, bytes.await?, self.compiler.clone()).await?,
             ));
         }
-        let target = self.named(&requester, Permission::Modules, &machine).await?;
+        let target = self.authorize_machine(&requester, Permission::Modules, &machine).await?;
         target.check_not_halted()?;
         Ok(Response::new(requests::upload(&target, &requester, &machine, bytes.await?, self.compiler.clone()).await?))
     }
 
     async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Modules, &request.machine).await?;
         let (digest, index) = requests::activate(&self.machines, &self.compiler, &machine, &requester, request).await?;
         Ok(Response::new(ActivatedModule {
-            module: machine.module(digest)?.map(|record| info(&machine, &record)),
+            module: machine.module(digest)?.map(|record| describe_module(&machine, &record)),
             index,
         }))
     }
 
     async fn rollback(&self, request: Request<RollbackModule>) -> Result<Response<RolledBack>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Modules, &request.machine).await?;
         let (digest, done) = requests::roll_back(&machine, &requester, request).await?;
-        Ok(Response::new(RolledBack { module: machine.module(digest)?.map(|record| info(&machine, &record)), ..done }))
+        Ok(Response::new(RolledBack {
+            module: machine.module(digest)?.map(|record| describe_module(&machine, &record)),
+            ..done
+        }))
     }
 
     async fn remove(&self, request: Request<RemoveModule>) -> Result<Response<RemovedModules>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Modules, &request.machine).await?;
         Ok(Response::new(requests::remove(&machine, &requester, request).await?))
     }
 
     async fn prune(&self, request: Request<PruneModules>) -> Result<Response<RemovedModules>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Modules, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Modules, &request.machine).await?;
         Ok(Response::new(requests::prune(&machine, &requester, request).await?))
     }
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
         let (requester, first, stream) = self.begin_trial(request).await?;
-        let machine =
-            if first.empty { None } else { Some(self.named(&requester, Permission::Modules, &first.machine).await?) };
+        let machine = if first.empty {
+            None
+        } else {
+            Some(self.authorize_machine(&requester, Permission::Modules, &first.machine).await?)
+        };
         let mut candidate = dry_runs::prepare(&self.machines, &requester, machine.as_ref(), &first).await?;
         // This is a future, so the module's bytes are received only when the trial asks for them.
         let candidate = async {
             if !first.stored {
-                candidate.bytes = self.tried_module(&requester.who, first, stream).await?;
+                candidate.bytes = self.receive_trial_module(&requester.who, first, stream).await?;
             }
             Ok::<_, Status>(candidate)
         };
         let Some(machine) = machine else {
-            let tried = self.machines.trial_room.dry_run_on_empty(self.host.clone(), candidate).await?;
+            let tried = self.machines.trial_workspace.dry_run_on_empty(self.host.clone(), candidate).await?;
             return Ok(Response::new(dry_run_report(tried)));
         };
         let tried = machine.trials.dry_run(candidate).await?;
@@ -104,12 +111,12 @@ impl Modules for Service {
             && let Err(refusal) =
                 machine.readiness.check_space(&machine.reader, &report.name, report.schema, demand).await
         {
-            report.refused = refusal.told();
+            report.refused = refusal.full_message();
             report.refused_code = Code::ResourceExhausted.into();
         }
         if let Some(active) = machine.reader.active() {
             report.breaking_changes =
-                tokio::task::block_in_place(|| breaking::changes(&active.service.bytes, &report.service));
+                tokio::task::block_in_place(|| breaking::breaking_changes(&active.service.bytes, &report.service));
         }
         Ok(Response::new(report))
     }
@@ -118,7 +125,7 @@ impl Modules for Service {
 
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
         let (requester, first, stream) = self.begin_trial(request).await?;
-        let machine = self.named(&requester, Permission::Modules, &first.machine).await?;
+        let machine = self.authorize_machine(&requester, Permission::Modules, &first.machine).await?;
         if dry_runs::has_options(&first) {
             let message = "`returns`, `stored`, `empty`, `settings` and `limits` are only for dry runs";
             return Err(Refusal::bad_call(message).into());
@@ -128,7 +135,7 @@ impl Modules for Service {
             let last = first.last;
             let reuse = first.reuse;
             let candidate =
-                requests::candidate(&self.host, self.tried_module(&requester.who, first, stream).await?, reuse);
+                requests::candidate(&self.host, self.receive_trial_module(&requester.who, first, stream).await?, reuse);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
                 return Err(Status::from(Refusal::bad_call(message)));
@@ -140,10 +147,10 @@ impl Modules for Service {
     }
 
     async fn list(&self, request: Request<ListModules>) -> Result<Response<ModuleList>, Status> {
-        let (requester, request) = self.open(request);
-        let machine = self.named(&requester, Permission::Inspect, &request.machine).await?;
+        let (requester, request) = self.split_request(request);
+        let machine = self.authorize_machine(&requester, Permission::Inspect, &request.machine).await?;
         let _permit = machine.host.ports.bounds.begin_inspection().await?;
-        let modules = machine.modules()?.iter().map(|record| info(&machine, record)).collect();
+        let modules = machine.modules()?.iter().map(|record| describe_module(&machine, record)).collect();
         let before = read_blocking(|| machine.reader.module_before())?;
         let rollback_digest = before.map(|record| record.digest.to_string()).unwrap_or_default();
         Ok(Response::new(ModuleList { modules, rollback_digest }))
@@ -151,17 +158,18 @@ impl Modules for Service {
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
         let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|value| value == "linearizable");
-        let (requester, request) = self.open(request);
+        let (requester, request) = self.split_request(request);
         requester.permit(Permission::Describe, &request.machine)?;
-        if let Some(Awaited { module, service }) = self.machines.awaited(&request.machine).await? {
+        if let Some(TemplateModule { module, service }) = self.machines.module_for_first_write(&request.machine).await?
+        {
             let module = Some(cluster_module_info(&module));
             let service = Bytes::copy_from_slice(&service.bytes);
             return Ok(Response::new(ModuleDescription { module, service, downgrades: false }));
         }
-        let machine = self.named(&requester, Permission::Describe, &request.machine).await?;
-        let active = requests::active(&machine, &requester, catches_up).await?;
+        let machine = self.authorize_machine(&requester, Permission::Describe, &request.machine).await?;
+        let active = requests::active_module(&machine, &requester, catches_up).await?;
         Ok(Response::new(ModuleDescription {
-            module: Some(info(&machine, &active.record)),
+            module: Some(describe_module(&machine, &active.record)),
             service: Bytes::copy_from_slice(&active.service.bytes),
             downgrades: active.downgrades(),
         }))
@@ -175,25 +183,30 @@ impl Service {
         request: Request<Streaming<TryModule>>,
     ) -> Result<(Requester<'_>, TryModule, Streaming<TryModule>), Status> {
         // Check before the module's bytes are received: there may be many.
-        self.machines.trial_room.check_free()?;
-        let (requester, mut stream) = self.open(request);
+        self.machines.trial_workspace.check_free()?;
+        let (requester, mut stream) = self.split_request(request);
         let first = stream.message().await?.unwrap_or_default();
         Ok((requester, first, stream))
     }
 
     /// Receives the module of a trial.
-    async fn tried_module(&self, who: &Who, first: TryModule, rest: Streaming<TryModule>) -> Result<Bytes, Status> {
-        let rest = parts(&first.machine, rest, |part| (part.machine, part.data));
+    async fn receive_trial_module(
+        &self,
+        who: &Who,
+        first: TryModule,
+        rest: Streaming<TryModule>,
+    ) -> Result<Bytes, Status> {
+        let rest = module_parts(&first.machine, rest, |part| (part.machine, part.data));
         let mut bytes = requests::receive(&self.host, first.data, rest).await?;
         if !first.digest.is_empty() {
-            bytes = self.machines.trial_room.tried.keep(who, &first.digest, bytes)?;
+            bytes = self.machines.trial_workspace.dry_run_cache.store_or_get(who, &first.digest, bytes)?;
         }
         Ok(bytes)
     }
 }
 
 /// The bytes in the further messages of a module for `machine`. `split` returns the machine and the bytes in a message.
-fn parts<T>(
+fn module_parts<T>(
     machine: &str,
     rest: Streaming<T>,
     split: fn(T) -> (String, Bytes),
@@ -201,12 +214,12 @@ fn parts<T>(
     let machine = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
     rest.map(move |part| {
         let (named, data) = split(part?);
-        naming::agreed(&machine, &named)?;
+        naming::agreed_name(&machine, &named)?;
         Ok(data)
     })
 }
 
 /// Describes a module of a machine.
-fn info(machine: &Named, record: &ModuleRecord) -> ModuleInfo {
+fn describe_module(machine: &ResolvedMachine, record: &ModuleRecord) -> ModuleInfo {
     module_info(record, machine.reader.active().is_some_and(|active| active.record.digest == record.digest))
 }

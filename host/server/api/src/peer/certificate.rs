@@ -18,7 +18,7 @@ use telegraft_server_member::{
 use telegraft_server_transport::listen::Remote;
 
 /// Adds the check to the routes of the peer port, if that has TLS.
-pub fn checked(router: Router, host: &Arc<HostState>) -> Router {
+pub fn with_certificate_check(router: Router, host: &Arc<HostState>) -> Router {
     match host.ports.peer.tls() {
         Some(_) => router.layer(from_fn_with_state(host.clone(), check)),
         None => router,
@@ -46,7 +46,7 @@ async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next)
     };
     // Only `Join` is served without an id, and for that the directory checks the certificate's name.
     let Some(id) = claimed_id(request.headers()) else { return Ok(next.run(request).await) };
-    let mut names = CertificateNames::of(&host);
+    let mut names = CertificateNames::new(&host);
     // A stream of Raft messages is answered only when it ends. While it runs, this host may learn which name the member
     // has, so the check is repeated until that is settled.
     let mut answer = std::pin::pin!(next.run(request));

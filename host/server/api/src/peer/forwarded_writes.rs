@@ -5,7 +5,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use telegraft_proto::internal::{ForwardFailure, ForwardReply, ForwardRequest, forward_reply::Outcome};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::from_peers::{Answer, FromPeer};
+use telegraft_server_cluster::from_peers::{ForwardAnswer, PeerWriteStream};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Status, Streaming};
@@ -16,7 +16,7 @@ use crate::front::relayed_writes;
 pub type Replies = Pin<Box<dyn Stream<Item = Result<ForwardReply, Status>> + Send>>;
 
 /// Serves a stream of writes that a host forwards, and sends each reply as soon as it is known.
-pub fn serve(peer: FromPeer, mut stream: Streaming<ForwardRequest>) -> Replies {
+pub fn serve(peer: PeerWriteStream, mut stream: Streaming<ForwardRequest>) -> Replies {
     let (replies, receiver) = mpsc::channel(256);
     tokio::spawn(async move {
         while let Some(request) = stream.next().await {
@@ -45,7 +45,7 @@ pub fn serve(peer: FromPeer, mut stream: Streaming<ForwardRequest>) -> Replies {
 }
 
 /// The reply to the request `id`.
-fn reply(id: u64, answer: Answer) -> ForwardReply {
+fn reply(id: u64, answer: ForwardAnswer) -> ForwardReply {
     let outcome = match answer {
         Some(Ok((index, payload))) => return ForwardReply { id, index, outcome: Some(Outcome::Payload(payload)) },
         Some(Err(refusal)) => failure(refusal),

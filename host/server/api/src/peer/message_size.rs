@@ -14,7 +14,7 @@ use telegraft_server_base::{
 };
 use tonic::Status;
 
-use crate::checks::admission::request::Messages;
+use crate::checks::admission::request::MessageSizes;
 
 /// Maximum size of a message to a method of the peers' service, in bytes. Some may be larger than gRPC's usual 4 MiB:
 /// they have room for the largest appends, and for the largest payload that any host's settings allow.
@@ -30,7 +30,7 @@ fn bytes_max(path: &str) -> u64 {
 /// for it.
 pub async fn limit(State(bounds): State<Arc<Bounds>>, request: Request) -> Request {
     let max = bytes_max(request.uri().path());
-    let mut messages = Messages::default();
+    let mut messages = MessageSizes::default();
     let check = move |part: Result<bytes::Bytes, axum::Error>| -> Result<_, axum::BoxError> {
         let part = part.map_err(axum::Error::into_inner)?;
         let bytes = messages.announced_with(&part);

@@ -19,10 +19,10 @@ use telegraft_proto::internal::{
     StateForRequest, SurveyReply, SurveyRequest, TransferReply, TransferRequest, peer_server::Peer,
 };
 use telegraft_server_base::admission::memory::CALL_BYTES;
-use telegraft_server_calls::{receiving, requests::PAGE_MAX};
+use telegraft_server_calls::{receiving, requests::PAGE_SIZE_MAX};
 use telegraft_server_cluster::{
     activations::{services, unneeded},
-    from_peers::FromPeer,
+    from_peers::PeerWriteStream,
     healing::survey,
     machines::{engines, for_peers},
     snapshots::send,
@@ -30,7 +30,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_files::tasks::carry_out;
 use telegraft_server_member::calling::identity::{engine, identify};
-use telegraft_server_replica::{messages::streams, routing::deadline::deadline_in, transfer::Transferred};
+use telegraft_server_replica::{messages::streams, routing::deadline::deadline_in, transfer::CompletedTransfer};
 use telegraft_server_rollouts::tasks::Worker;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -43,9 +43,9 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(4);
 impl Peer for Services {
     async fn raft(&self, request: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
         let caller = identify(request.metadata(), &self.host)?;
-        self.roster.heard_of(&caller)?;
+        self.roster.record_caller(&caller)?;
         if let Some(peer) = self.host.peer(caller.address.id) {
-            peer.runs_on(engine(request.metadata()));
+            peer.set_engine(engine(request.metadata()));
         }
         let groups = &self.machines.shared().groups;
         streams::run_inbound(&self.host, groups, &self.fetches, caller.address.id, request.into_inner()).await?;
@@ -61,13 +61,13 @@ impl Peer for Services {
         let from = identify(request.metadata(), &self.host)?.address.id;
         let account = account_of(request.extensions())?.clone();
         Ok(Response::new(forwarded_writes::serve(
-            FromPeer::new(self.machines.clone(), from, account),
+            PeerWriteStream::new(self.machines.clone(), from, account),
             request.into_inner(),
         )))
     }
 
     async fn condition(&self, request: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {
-        self.roster.heard_of(&identify(request.metadata(), &self.host)?)?;
+        self.roster.record_caller(&identify(request.metadata(), &self.host)?)?;
         Ok(Response::new(for_peers::condition(&self.machines, &self.compiler, request.into_inner()).await?))
     }
 
@@ -75,10 +75,10 @@ impl Peer for Services {
         identify(request.metadata(), &self.host)?;
         let TransferRequest { group, to, timeout_ms } = request.into_inner();
         let replica = for_peers::replica(&self.machines, group)?;
-        let done = replica.transfers.transfer_here((to != 0).then_some(to), deadline_in(timeout_ms)).await;
+        let done = replica.transfers.transfer_if_leader((to != 0).then_some(to), deadline_in(timeout_ms)).await;
         let reply = match done.transpose()? {
             None => TransferReply { not_leader: true, ..TransferReply::default() },
-            Some(Transferred { leader, term, previous }) => {
+            Some(CompletedTransfer { leader, term, previous }) => {
                 TransferReply { not_leader: false, leader_id: leader, term, previous_leader_id: previous }
             }
         };
@@ -89,7 +89,7 @@ impl Peer for Services {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let to = identify(request.metadata(), &self.host)?.address.id;
-        Ok(Response::new(send::file(&self.machines, to, request.into_inner()).await?.err_into()))
+        Ok(Response::new(send::send_requested_file(&self.machines, to, request.into_inner()).await?.err_into()))
     }
 
     async fn needed_modules(
@@ -109,7 +109,7 @@ impl Peer for Services {
     async fn services(&self, request: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let groups = request.into_inner().groups.into_iter().collect();
-        Ok(Response::new(ServicesReply { services: services::of_groups(&self.machines, &groups) }))
+        Ok(Response::new(ServicesReply { services: services::services_of_groups(&self.machines, &groups) }))
     }
 
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
@@ -126,7 +126,7 @@ impl Peer for Services {
 
     async fn replicas(&self, request: Request<ReplicasRequest>) -> Result<Response<ReplicasReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        let reply = stop_check::reports::own(&self.machines).await;
+        let reply = stop_check::reports::own_report(&self.machines).await;
         reply.map(Response::new).ok_or_else(|| Status::unavailable("this host is stopping"))
     }
 
@@ -138,7 +138,7 @@ impl Peer for Services {
     async fn state_for(&self, request: Request<StateForRequest>) -> Result<Response<SnapshotInfo>, Status> {
         identify(request.metadata(), &self.host)?;
         let StateForRequest { group, engine, first_index } = request.into_inner();
-        let machine = self.machines.of_group(group);
+        let machine = self.machines.by_group(group);
         Ok(Response::new(
             machine.and_then(|machine| engines::state_for(&machine, &engine, first_index)).unwrap_or_default(),
         ))
@@ -164,7 +164,7 @@ impl Peer for Services {
     async fn attempts(&self, request: Request<AttemptsRequest>) -> Result<Response<AttemptsReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let AttemptsRequest { group, mut ids } = request.into_inner();
-        ids.truncate(PAGE_MAX);
+        ids.truncate(PAGE_SIZE_MAX);
         Ok(Response::new(self.features.calls.attempts(group, &ids)))
     }
 

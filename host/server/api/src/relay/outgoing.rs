@@ -26,20 +26,20 @@ use telegraft_server_cluster::{
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::{
     calling::{
-        identity::{add_identity, is_introduced},
+        identity::{add_identity, has_host_identity},
         refusals,
     },
     host::state::HostState,
     peers::peer::PeerState,
 };
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::{Status, metadata::MetadataMap};
 use tower::Service as _;
 
-use super::{lost, recording::Recording, replies, shared};
+use super::{failures, recording::Recording, replies, shared_stream};
 use crate::{
     checks::{
-        admission::{account_of, pass_weight_on},
+        admission::{account_of, add_weight_metadata},
         guard::admit,
         naming,
     },
@@ -50,15 +50,15 @@ use crate::{
 
 /// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port
 /// with this host's identity and certificate.
-const BETWEEN_HOSTS: &str = "/telegraft.internal.";
+const INTERNAL_SERVICES: &str = "/telegraft.internal.";
 /// The service with the host's own subscriptions.
 const EVENTS: &str = "/telegraft.v1.Events/";
 /// Metadata of a call that was forwarded twice.
-const AGAIN: &str = "telegraft-forwarded-again";
+const FORWARDED_AGAIN: &str = "telegraft-forwarded-again";
 /// Metadata of the answer to a forwarded call, which helps the forwarding host choose a replica next time. It is
-/// [`READ`] if the method is a read, or `GROUP:HOST` if another host probably leads.
+/// [`READ_HINT`] if the method is a read, or `GROUP:HOST` if another host probably leads.
 const HINT: &str = "telegraft-forwarded-hint";
-const READ: &str = "read";
+const READ_HINT: &str = "read";
 /// Metadata of a call of a module's method that another replica may have carried out already. It is refused unless it
 /// is a read.
 pub const MUST_BE_READ: &str = "telegraft-forwarded-read";
@@ -69,11 +69,11 @@ pub struct OwnCall;
 
 /// Has the guard check a call. Then forwards it if another host answers for its machine, and otherwise passes it to
 /// `next`.
-pub async fn forward<F: Future<Output = Response>>(
+pub async fn authorize_and_route<F: Future<Output = Response>>(
     guard: &Guard,
     machines: &Arc<Machines>,
     subscriptions: &Subscriptions,
-    stopped: &Stopped,
+    stopped: &ShutdownReceiver,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
@@ -91,10 +91,10 @@ pub async fn forward<F: Future<Output = Response>>(
     let headers = request.headers();
     // Most calls cannot need forwarding and name no machine in their metadata, so their messages need not be examined.
     let is_plain = !machines.may_forward()
-        && !is_introduced(headers)
+        && !has_host_identity(headers)
         && !headers.contains_key(MACHINE_METADATA)
         && !is_of_deployment(&request);
-    let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
+    let response = if is_plain { next(request).await } else { Box::pin(route_call(machines, request, next)).await };
     let revoked = |proven| {
         let permit = guard.permit(&proven);
         let changed = guard.until_changed(proven);
@@ -104,19 +104,19 @@ pub async fn forward<F: Future<Output = Response>>(
         };
         (revoked, permit)
     };
-    delivery::complete(response, &machines.shared().host, subscriptions, || proven.map(revoked), stopped)
+    delivery::attach_stream(response, &machines.shared().host, subscriptions, || proven.map(revoked), stopped)
 }
 
 /// Finds a call's machine, and relays the call to another host or passes it to `next`. A call is forwarded at most
 /// twice.
-async fn answer<F: Future<Output = Response>>(
+async fn route_call<F: Future<Output = Response>>(
     machines: &Machines,
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let comes_from_host = is_introduced(request.headers());
-    let hops = if request.headers().contains_key(AGAIN) { 2 } else { u8::from(comes_from_host) };
-    let (mut request, name) = match naming::settle(request, &machines.shared().host.settings).await {
+    let comes_from_host = has_host_identity(request.headers());
+    let hops = if request.headers().contains_key(FORWARDED_AGAIN) { 2 } else { u8::from(comes_from_host) };
+    let (mut request, name) = match naming::resolve_machine(request, &machines.shared().host.settings).await {
         Ok(settled) => settled,
         Err(refused) => return refused,
     };
@@ -128,19 +128,19 @@ async fn answer<F: Future<Output = Response>>(
     // A deployment is routed around any halted replica, because unlike a client it cannot turn to another host itself.
     let is_of_deployment = is_of_deployment(&request);
     if next_host.is_none() && hops < 2 && is_of_deployment {
-        next_host = machines.around_halt(&name);
+        next_host = machines.leader_if_halted(&name);
     }
     // Applications are routed around a broken replica. An operator who asks this host about the machine is not, and so
     // learns that the replica is broken.
     if next_host.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
-        next_host = machines.around_broken_replica(&name);
+        next_host = machines.target_if_replica_broken(&name);
     }
     let mut response = match next_host {
         None => next(request).await,
         // Only one attempt is made from here. If it fails, the host that the client has called tries the other
         // replicas.
         Some(peer) if comes_from_host => {
-            request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
+            request.headers_mut().insert(FORWARDED_AGAIN, HeaderValue::from_static("1"));
             relay(request, &peer, host).await
         }
         Some(peer) => relay_to_any(machines, &name, peer, request).boxed().await,
@@ -173,14 +173,14 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
             if !may_write || attempt.must_be_read {
                 return relay(request, &attempt.peer, host).await;
             }
-            match shared::answer(machines, &attempt.peer, name, request).await {
+            match shared_stream::answer(machines, &attempt.peer, name, request).await {
                 Ok(response) => response,
                 Err(request) => relay(request, &attempt.peer, host).await,
             }
         }
         .boxed()
     };
-    let is_whole = || recording.is_whole();
+    let is_whole = || recording.is_complete();
     let failover = Failover::new(machines, name, effect(host, head.uri.path()), timeout(&head.headers));
     failover.only_while(&is_whole).run(first, send).await
 }
@@ -226,9 +226,9 @@ fn may_write(host: &HostState, path: &str) -> bool {
 
 /// The value of [`HINT`] for the answer to a forwarded call; `None` if there is nothing to tell.
 fn hint(machines: &Machines, name: &str, path: &str) -> Option<HeaderValue> {
-    let machine = machines.running_as(name)?;
+    let machine = machines.by_name(name)?;
     if machine.reader.active().is_some_and(|active| active.is_query(path.trim_start_matches('/')) == Some(true)) {
-        return Some(HeaderValue::from_static(READ));
+        return Some(HeaderValue::from_static(READ_HINT));
     }
     let own = machine.host.id();
     // If this host knows no leader, it may be cut off from the majority, so it suggests the next voter.
@@ -275,25 +275,28 @@ async fn relay(request: Request, peer: &PeerState, host: &HostState) -> Response
 
 /// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
 pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
-    if request.uri().path().starts_with(BETWEEN_HOSTS) {
+    if request.uri().path().starts_with(INTERNAL_SERVICES) {
         let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
         return Status::from(refusal).into_http();
     }
-    let mut channel = peer.for_clients.clone();
+    let mut channel = peer.relay_channel.clone();
     let uri = request.uri().clone();
     let (mut parts, body) = request.into_parts();
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);
-    Who::of(&parts.extensions).forward(&mut metadata);
+    Who::from_extensions(&parts.extensions).forward(&mut metadata);
     parts.headers = metadata.into_headers();
     Context::current().add_to(&mut parts.headers);
-    pass_weight_on(&mut parts);
+    add_weight_metadata(&mut parts);
     let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
     let answer = match poll_fn(|context| channel.poll_ready(context)).await {
         Ok(()) => channel.call(request).await,
         Err(error) => Err(error),
     };
-    match answer.map_err(lost::of).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
+    match answer
+        .map_err(failures::from_transport_error)
+        .and_then(|answer| check_accepted(answer.headers()).map(|()| answer))
+    {
         Ok(mut answer) => {
             take_hint(host, uri.path(), answer.headers_mut());
             answer.map(Body::new)
@@ -304,5 +307,5 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
 
 /// Fails if the head of an answer says that the other host refuses this one, and not the client's call.
 fn check_accepted(head: &HeaderMap) -> Result<(), Refusal> {
-    Status::from_header_map(head).as_ref().and_then(refusals::of_this_host).map_or(Ok(()), Err)
+    Status::from_header_map(head).as_ref().and_then(refusals::from_status_if_shut_out).map_or(Ok(()), Err)
 }

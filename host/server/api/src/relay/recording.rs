@@ -13,7 +13,7 @@ use http_body::Body as _;
 use parking_lot::Mutex;
 use telegraft_server_base::admission::memory::Charge;
 
-use crate::{checks::admission::request::Messages, codec::frames::HEAD_BYTES};
+use crate::{checks::admission::request::MessageSizes, codec::frames::HEAD_BYTES};
 
 /// A request's body that can be read several times. Dropping this value frees the copy, and the newest reader can
 /// continue.
@@ -31,7 +31,7 @@ struct Source {
 struct BodyCopy {
     bytes: Vec<u8>,
     bytes_max: usize,
-    messages: Messages,
+    messages: MessageSizes,
     /// Counts all but the largest message, which the call's own charge covers.
     charge: Charge,
 }
@@ -82,12 +82,12 @@ impl Source {
 impl Recording {
     /// Records up to `bytes_max` of a body, as far as the `charge` can grow.
     pub fn new(body: Body, bytes_max: usize, charge: Charge) -> Self {
-        let recorded = BodyCopy { bytes: Vec::new(), bytes_max, messages: Messages::default(), charge };
+        let recorded = BodyCopy { bytes: Vec::new(), bytes_max, messages: MessageSizes::default(), charge };
         Self(Arc::new(Mutex::new(Source { body, has_ended: false, recorded: Some(recorded), newest_reader: 0 })))
     }
 
     /// Whether [`Self::replay`] would give the whole body.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.0.lock().recorded.is_some()
     }
 
@@ -128,7 +128,7 @@ mod tests {
 
     fn recording(parts: &[&'static str], bytes_max: usize) -> Recording {
         let parts: Vec<Result<&str, BoxError>> = parts.iter().copied().map(Ok).collect();
-        let account = Account::new(HostState::alone(Settings::default()).ports.bounds.clone(), false);
+        let account = Account::new(HostState::standalone_for_tests(Settings::default()).ports.bounds.clone(), false);
         Recording::new(Body::from_stream(stream::iter(parts)), bytes_max, account.empty_charge())
     }
 
@@ -146,7 +146,7 @@ mod tests {
     async fn a_body_beyond_the_bound_passes_once() {
         let recording = recording(&["one ", "two ", "three"], 8);
         assert_eq!(recording.replay().collect().await.unwrap().to_bytes(), "one two three");
-        assert!(!recording.is_whole());
+        assert!(!recording.is_complete());
         assert!(recording.replay().collect().await.is_err());
     }
 }

@@ -16,7 +16,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use telegraft_server_base::{
     admission::memory::{Account, COVERED_BYTES},
-    refusal::{Applied, Cause, Refusal},
+    refusal::{AppliedStatus, Cause, Refusal},
 };
 use telegraft_server_member::calling::identity::RELAY_WINDOW_BYTES;
 
@@ -40,7 +40,7 @@ pub async fn receive(
     }
     let (head, body) = response.into_parts();
     let body = match window {
-        None => whole(body, account).await?,
+        None => read_whole_body(body, account).await?,
         Some(window) => Body::new(body.map_frame(move |frame| {
             let _counted = &window;
             frame
@@ -50,17 +50,17 @@ pub async fn receive(
 }
 
 /// Reads a body to its end. Returns it in one part, which counts as a whole as soon as the transport has it.
-async fn whole(mut body: Body, account: &Arc<Account>) -> Result<Body, Refusal> {
+async fn read_whole_body(mut body: Body, account: &Arc<Account>) -> Result<Body, Refusal> {
     let charge = account.empty_charge();
     let mut parts = Vec::new();
     let mut bytes = 0;
     let mut trailers = None;
     while let Some(frame) = body.frame().await {
-        match frame.map_err(broken)?.into_data() {
+        match frame.map_err(broken_reply)?.into_data() {
             Ok(part) => {
                 bytes += part.len() as u64;
                 if bytes > COVERED_BYTES {
-                    charge.grow(bytes - charge.bytes()).map_err(Refusal::of_dropped_reply)?;
+                    charge.grow(bytes - charge.bytes()).map_err(Refusal::reply_dropped)?;
                 }
                 parts.push(part);
             }
@@ -72,8 +72,8 @@ async fn whole(mut body: Body, account: &Arc<Account>) -> Result<Body, Refusal> 
     Ok(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)))))
 }
 
-fn broken(error: axum::Error) -> Refusal {
+fn broken_reply(error: axum::Error) -> Refusal {
     let message =
         "the host that has this machine became unreachable during its reply, so a write may have been applied";
-    Refusal::new(Cause::LeaderChanged, message).with_applied(Applied::Unknown).caused_by(error.into_inner())
+    Refusal::new(Cause::LeaderChanged, message).with_applied(AppliedStatus::Unknown).caused_by(error.into_inner())
 }

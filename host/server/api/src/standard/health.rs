@@ -6,14 +6,14 @@
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use telegraft_server_base::{
-    process::beat,
+    process::periodic,
     refusal::{Cause, Refusal},
 };
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
     modules::descriptors,
 };
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::sync::watch;
 use tokio_stream::{
     Stream, StreamExt as _,
@@ -31,38 +31,38 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 const MACHINE_PREFIX: &str = "machine/";
 
 /// Returns the health of a machine; `None` if no machine has this name. There may be thousands, so it is not published.
-type OfMachine = Arc<dyn Fn(&str) -> Option<ServingStatus> + Send + Sync>;
+type MachineHealthFn = Arc<dyn Fn(&str) -> Option<ServingStatus> + Send + Sync>;
 
 /// Health by full service name.
-type Known = Arc<BTreeMap<String, ServingStatus>>;
+type HealthByService = Arc<BTreeMap<String, ServingStatus>>;
 
 /// The gRPC service `grpc.health.v1`. It serves what its [`Reporter`] publishes.
 pub struct HealthService {
-    known: watch::Receiver<Known>,
-    of_machine: OfMachine,
-    stopped: Stopped,
+    statuses: watch::Receiver<HealthByService>,
+    machine_health: MachineHealthFn,
+    stopped: ShutdownReceiver,
 }
 
 /// Updates the health service. The host as a whole and its own services are healthy if the machine `main` is; a
 /// module's service is healthy if its machine is.
 pub struct Reporter {
-    found: watch::Sender<Known>,
+    publisher: watch::Sender<HealthByService>,
     machines: Arc<Machines>,
-    own: Vec<String>,
+    host_services: Vec<String>,
 }
 
 impl Reporter {
     /// Creates the reporter and its service, which already has the current health.
-    pub fn new(machines: Arc<Machines>, stopped: Stopped) -> (Self, HealthService) {
-        let (found, known) = watch::channel(Known::default());
+    pub fn new(machines: Arc<Machines>, stopped: ShutdownReceiver) -> (Self, HealthService) {
+        let (found, known) = watch::channel(HealthByService::default());
         // The host as a whole has the empty name.
         let own = descriptors::services().into_iter().chain([String::new()]).collect();
         let all = machines.clone();
         let of_machine =
             Arc::new(move |name: &str| Some(status(all.checks(name)?.into_iter().find_map(|(_, why)| why))));
-        let reporter = Self { found, machines, own };
-        reporter.look();
-        (reporter, HealthService { known, of_machine, stopped })
+        let reporter = Self { publisher: found, machines, host_services: own };
+        reporter.publish();
+        (reporter, HealthService { statuses: known, machine_health: of_machine, stopped })
     }
 
     /// Updates the health at every [`HEALTH_INTERVAL`], forever.
@@ -73,13 +73,13 @@ impl Reporter {
             // `main` is looked up again each time, because a rebuild after damage replaces it.
             let main = self.machines.main();
             let watched = main.map(|main| (main.group.watch_leadership(), main.group.status.subscribe()));
-            self.look();
+            self.publish();
             let changed = async {
                 let Some((mut leadership, mut status)) = watched else { return std::future::pending().await };
                 tokio::select! { _ = leadership.changed() => {}, _ = status.changed() => {} }
             };
             tokio::select! {
-                _ = tokio::time::timeout_at(beat::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed) => {}
+                _ = tokio::time::timeout_at(periodic::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed) => {}
                 _ = phase.changed() => {}
                 _ = startup.changed() => {}
             }
@@ -87,9 +87,9 @@ impl Reporter {
     }
 
     /// Computes the health of all services, and notifies the watchers if it has changed.
-    fn look(&self) {
-        let of_host = status(self.machines.not_ready());
-        let own = self.own.iter().map(|name| (name.clone(), of_host));
+    fn publish(&self) {
+        let of_host = status(self.machines.not_ready_reason());
+        let own = self.host_services.iter().map(|name| (name.clone(), of_host));
         // Thousands of machines may have the same module, so they are grouped by it. A module serves if one of them
         // does.
         let mut modules = BTreeMap::new();
@@ -106,7 +106,7 @@ impl Reporter {
             active.service.pool.services().map(|service| (service.full_name().to_owned(), *status))
         });
         let now = best_of(own.chain(of_modules));
-        self.found.send_if_modified(|known| {
+        self.publisher.send_if_modified(|known| {
             let changed = **known != now;
             if changed {
                 *known = Arc::new(now);
@@ -142,11 +142,11 @@ fn best_of(found: impl Iterator<Item = (String, ServingStatus)>) -> BTreeMap<Str
 
 impl HealthService {
     /// The health of a service or a machine: now, and whenever it may have changed.
-    fn statuses(&self, name: String) -> Pin<Box<dyn Stream<Item = Option<ServingStatus>> + Send>> {
+    fn watch_status(&self, name: String) -> Pin<Box<dyn Stream<Item = Option<ServingStatus>> + Send>> {
         let Some(machine) = name.strip_prefix(MACHINE_PREFIX).map(str::to_owned) else {
-            return Box::pin(WatchStream::new(self.known.clone()).map(move |known| known.get(&name).copied()));
+            return Box::pin(WatchStream::new(self.statuses.clone()).map(move |known| known.get(&name).copied()));
         };
-        let of_machine = self.of_machine.clone();
+        let of_machine = self.machine_health.clone();
         let mut ticks = tokio::time::interval(HEALTH_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         Box::pin(IntervalStream::new(ticks).map(move |_| of_machine(&machine)))
@@ -159,9 +159,9 @@ impl Health for HealthService {
         let name = request.into_inner().service;
         if let Some(machine) = name.strip_prefix(MACHINE_PREFIX) {
             let unknown = || Refusal::new(Cause::NoSuchTarget, format!("there is no machine `{machine}`"));
-            return Ok(Response::new(answer((self.of_machine)(machine).ok_or_else(unknown)?)));
+            return Ok(Response::new(answer((self.machine_health)(machine).ok_or_else(unknown)?)));
         }
-        match self.known.borrow().get(&name) {
+        match self.statuses.borrow().get(&name) {
             Some(status) => Ok(Response::new(answer(*status))),
             None => {
                 let message = format!("there is no service `{name}`, neither in this host nor in an active module");
@@ -176,7 +176,7 @@ impl Health for HealthService {
         let name = request.into_inner().service;
         let mut last = None;
         let mut stopped = self.stopped.clone();
-        let running = futures::StreamExt::take_until(self.statuses(name), async move { stopped.changed().await });
+        let running = futures::StreamExt::take_until(self.watch_status(name), async move { stopped.changed().await });
         let changes = running.chain(tokio_stream::once(Some(ServingStatus::NotServing))).filter_map(move |status| {
             let status = status.unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(answer(status)))
@@ -193,7 +193,7 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
 mod tests {
     use super::*;
 
-    fn known(services: &[(&str, ServingStatus)]) -> Known {
+    fn known(services: &[(&str, ServingStatus)]) -> HealthByService {
         Arc::new(services.iter().map(|(name, status)| ((*name).to_owned(), *status)).collect())
     }
 
@@ -210,9 +210,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_watcher_hears_of_a_service_that_comes_and_goes() {
-        let (found, known_now) = watch::channel(Known::default());
+        let (found, known_now) = watch::channel(HealthByService::default());
         let (_running, stopped) = watch::channel(());
-        let service = HealthService { known: known_now, of_machine: Arc::new(|_| None), stopped };
+        let service = HealthService { statuses: known_now, machine_health: Arc::new(|_| None), stopped };
         let request = || Request::new(HealthCheckRequest { service: "a.v1.A".to_owned() });
         let mut changes = service.watch(request()).await.unwrap().into_inner();
         let mut next = async || ServingStatus::try_from(changes.next().await.unwrap().unwrap().status).unwrap();

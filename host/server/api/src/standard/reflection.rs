@@ -31,16 +31,16 @@ use crate::request::taking_compressed;
 pub struct Reflection<const ALPHA: bool> {
     machines: Arc<Machines>,
     /// Reflection services by the digests of their modules.
-    built: Arc<Mutex<BTreeMap<Vec<Bytes>, Routes>>>,
+    cache: Arc<Mutex<BTreeMap<Vec<Bytes>, Routes>>>,
 }
 
 /// Maximum number of reflection services that are cached.
-const BUILT_MAX: usize = 16;
+const CACHED_MAX: usize = 16;
 
 impl<const ALPHA: bool> Reflection<ALPHA> {
     /// Creates the service for the active modules of `machines`.
     pub fn new(machines: Arc<Machines>) -> Self {
-        Self { machines, built: Arc::default() }
+        Self { machines, cache: Arc::default() }
     }
 
     /// The reflection service for the module that is now active on a machine, or on any of the caller's machines if
@@ -50,22 +50,30 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
         let modules: Vec<ModuleService> = match machine {
             Some(name) => {
                 who.permit(host, Permission::Describe, name)?;
-                self.machines.named(name).await?.reader.active().as_deref().map(services::of).into_iter().collect()
+                self.machines
+                    .resolve_for_reading(name)
+                    .await?
+                    .reader
+                    .active()
+                    .as_deref()
+                    .map(services::module_service)
+                    .into_iter()
+                    .collect()
             }
             None => {
                 let asks_others = self.machines.some_are_elsewhere();
                 let _permit = if asks_others { Some(host.ports.bounds.begin_inspection().await?) } else { None };
-                services::of_cluster(&self.machines, |name| who.may(host, Permission::Describe, name)).await
+                services::services_of_cluster(&self.machines, |name| who.may(host, Permission::Describe, name)).await
             }
         };
         let digests: Vec<Bytes> = modules.iter().map(|module| module.digest.clone()).collect();
-        let mut cache = self.built.lock();
+        let mut cache = self.cache.lock();
         if let Some(routes) = cache.get(&digests) {
             return Ok(routes.clone());
         }
         let routes = Self::build(&modules)
             .map_err(|e| Refusal::defect("the modules' descriptors cannot be served").caused_by(e))?;
-        if cache.len() >= BUILT_MAX {
+        if cache.len() >= CACHED_MAX {
             cache.clear();
         }
         cache.insert(digests, routes.clone());
@@ -120,7 +128,7 @@ impl<const ALPHA: bool> Service<http::Request<Body>> for Reflection<ALPHA> {
         let this = self.clone();
         Box::pin(async move {
             let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
-            match this.current(&Who::of(request.extensions()), machine).await {
+            match this.current(&Who::from_extensions(request.extensions()), machine).await {
                 Ok(mut routes) => routes.call(request).await,
                 Err(refusal) => Ok(Status::from(refusal).into_http()),
             }

@@ -14,13 +14,13 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 use http::{Method, Request, StatusCode, header, uri::Authority};
 use parking_lot::Mutex;
 use telegraft_config::settings::{Plaintext, REFUSED_ORIGIN, Settings, WebSettings};
-use telegraft_ports::cut;
-use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
+use telegraft_ports::truncate_text;
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::{
     failure::Failure,
-    sites::{Site, Sites, name_in},
+    sites::{Site, Sites, host_name_of},
 };
 
 /// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
@@ -31,7 +31,7 @@ const REFUSED_MAX: usize = 32;
 const ORIGIN_BYTES_SHOWN_MAX: usize = 200;
 
 /// The origins and names under which this host may be called.
-pub struct Browsers {
+pub struct OriginPolicy {
     origins: Vec<String>,
     names: Vec<String>,
     /// Whether the client port refuses connections without TLS.
@@ -43,13 +43,13 @@ pub struct Browsers {
     refused: Mutex<BTreeSet<String>>,
 }
 
-impl Browsers {
+impl OriginPolicy {
     /// Takes them from the settings. The names include those that the settings have for other purposes.
     pub fn new(settings: &Settings, host: Option<Arc<HostState>>) -> Self {
         let WebSettings { allowed_origins, allowed_names, .. } = &settings.web;
         let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
         let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
-        let known = own.chain(of_pages).filter_map(name_in).chain(["localhost".to_owned()]);
+        let known = own.chain(of_pages).filter_map(host_name_of).chain(["localhost".to_owned()]);
         let [tls, ..] = settings.tls.ports();
         Self {
             origins: allowed_origins.clone(),
@@ -63,7 +63,7 @@ impl Browsers {
 
     /// The project under whose domain a request has come.
     pub fn site_of<B>(&self, request: &Request<B>) -> Option<Arc<Site>> {
-        self.sites.as_ref()?.at(called(request)?)
+        self.sites.as_ref()?.at(requested_address(request)?)
     }
 
     /// Whether `origin` is that of a project's page, at any port.
@@ -79,13 +79,13 @@ impl Browsers {
     /// Whether pages under projects' domains may call this host. That needs a confirmed `directory`, since an outdated
     /// one may list a domain that was removed. No confirmation is needed if all callers need credentials, because a
     /// domain alone then gives no access.
-    fn trusts_sites(&self, directory: Option<&Confirmed>) -> bool {
+    fn trusts_sites(&self, directory: Option<&ConfirmedDirectory>) -> bool {
         let access = self.host.as_ref().map(|host| &host.settings.access);
         directory.is_some() || access.is_none_or(|access| access.required && access.anonymous.is_empty())
     }
 
     /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory.
-    pub fn rests_on_project<B>(&self, request: &Request<B>) -> bool {
+    pub fn needs_confirmed_directory<B>(&self, request: &Request<B>) -> bool {
         if self.trusts_sites(None) {
             return false;
         }
@@ -99,7 +99,7 @@ impl Browsers {
     pub fn members(&self) -> Vec<Authority> {
         let Some(directory) = self.host.as_ref().map(|host| host.directory.current()) else { return Vec::new() };
         let is_plain = |address: &&str| address.chars().all(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
-        let addresses = directory.present().map(|host| host.client_address.as_str()).filter(is_plain);
+        let addresses = directory.present_hosts().map(|host| host.client_address.as_str()).filter(is_plain);
         addresses.filter_map(|address| address.parse().ok()).collect()
     }
 
@@ -113,7 +113,8 @@ impl Browsers {
         let Ok(page) = address.parse::<Authority>() else { return false };
         let name = page.host();
         // `*` in `web.allowed_names` is for reads only: it must not let every page write.
-        let is_known = self.only_tls || is_address(name) || self.names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let is_known =
+            self.only_tls || is_ip_address(name) || self.names.iter().any(|one| one.eq_ignore_ascii_case(name));
         let is_member = |member: &Authority| {
             member.port_u16() == Some(page.port_u16().unwrap_or(default_port))
                 && (member.host().eq_ignore_ascii_case(name) || (member.host(), name) == ("127.0.0.1", "localhost"))
@@ -126,20 +127,20 @@ impl Browsers {
     /// # Errors
     ///
     /// Fails if it may come from a page that is not allowed.
-    pub fn check<B>(&self, request: &Request<B>, directory: Option<&Confirmed>) -> Result<(), Failure> {
+    pub fn check<B>(&self, request: &Request<B>, directory: Option<&ConfirmedDirectory>) -> Result<(), Failure> {
         let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
-        let refuse = |message: String| Err(Failure::of_http(StatusCode::FORBIDDEN, message));
+        let refuse = |message: String| Err(Failure::with_http_status(StatusCode::FORBIDDEN, message));
         if let Some(origin) = text(header::ORIGIN.as_str()) {
             if allows(&self.origins, origin)
-                || self.is_console(origin, called(request))
+                || self.is_console(origin, requested_address(request))
                 || self.trusts_sites(directory) && self.is_site(origin)
             {
                 return Ok(());
             }
             // A browser does not show the refusal to the page, so it is logged, once for each origin.
             let mut refused = self.refused.lock();
-            if refused.len() < REFUSED_MAX && refused.insert(cut(origin, ORIGIN_BYTES_SHOWN_MAX).to_owned()) {
-                tracing::warn!(origin = cut(origin, ORIGIN_BYTES_SHOWN_MAX), "{REFUSED_ORIGIN}");
+            if refused.len() < REFUSED_MAX && refused.insert(truncate_text(origin, ORIGIN_BYTES_SHOWN_MAX).to_owned()) {
+                tracing::warn!(origin = truncate_text(origin, ORIGIN_BYTES_SHOWN_MAX), "{REFUSED_ORIGIN}");
             }
             return refuse(format!(
                 "web pages of {origin} may not call this host. If you trust them, add their origin to web.allowed_origins"
@@ -157,10 +158,10 @@ impl Browsers {
     /// # Errors
     ///
     /// Fails if this host does not know the name.
-    pub fn check_name<B>(&self, request: &Request<B>, directory: Option<&Confirmed>) -> Result<(), Failure> {
-        let Some(address) = called(request) else { return Ok(()) };
-        let name = name_in(address).unwrap_or_default();
-        if self.only_tls || is_address(&name) || allows(&self.names, &name) {
+    pub fn check_name<B>(&self, request: &Request<B>, directory: Option<&ConfirmedDirectory>) -> Result<(), Failure> {
+        let Some(address) = requested_address(request) else { return Ok(()) };
+        let name = host_name_of(address).unwrap_or_default();
+        if self.only_tls || is_ip_address(&name) || allows(&self.names, &name) {
             return Ok(());
         }
         if self.site_of(request).is_some() && self.trusts_sites(directory) {
@@ -170,12 +171,12 @@ impl Browsers {
             "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
              or if the name is yours, add it to web.allowed_names, or to the domains of a project"
         );
-        Err(Failure::of_http(StatusCode::FORBIDDEN, message))
+        Err(Failure::with_http_status(StatusCode::FORBIDDEN, message))
     }
 }
 
 /// The address that a request was sent to.
-fn called<B>(request: &Request<B>) -> Option<&str> {
+fn requested_address<B>(request: &Request<B>) -> Option<&str> {
     let in_header = || request.headers().get(header::HOST).map(|value| value.to_str().unwrap_or("?"));
     request.uri().authority().map(Authority::as_str).or_else(in_header)
 }
@@ -185,7 +186,7 @@ fn allows(allowed: &[String], given: &str) -> bool {
 }
 
 /// Whether a name is an IP address, which DNS cannot change.
-fn is_address(name: &str) -> bool {
+fn is_ip_address(name: &str) -> bool {
     name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
 }
 

@@ -14,54 +14,55 @@ use prost_reflect::{MethodDescriptor, prost_types::method_options::IdempotencyLe
 use serde_json::json;
 use telegraft_server_base::{
     admission::memory::Account,
-    refusal::{Applied, Cause, Refusal},
+    refusal::{AppliedStatus, Cause, Refusal},
 };
-use telegraft_server_cluster::{machines::calls::other_module, modules::json};
+use telegraft_server_cluster::{machines::calls::module_changed, modules::json};
 use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
 
 use super::{
+    bridge::{GrpcBridge, with_deadline},
     failure::{Failure, response, unbuffered},
-    head::{Form, Head},
-    inside::{Inside, until},
-    methods::{Found, Methods, Module},
+    head::{ConnectForm, ConnectHead},
+    methods::{MethodLookup, Methods, ModuleSource},
 };
 use crate::{
     checks::admission::account_of,
     codec::{
-        aside,
-        frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
+        frames::{COMPRESSED, END_OF_STREAM, FrameReader, PLAIN, framed, too_long},
+        offload,
     },
     events::subscriptions::POSITION_METADATA,
 };
 
 /// Answers a request that is neither gRPC nor gRPC-Web.
-pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body>) -> Response<Body> {
+pub async fn answer(inside: GrpcBridge, methods: Arc<Methods>, request: Request<Body>) -> Response<Body> {
     let (mut request, body) = request.into_parts();
-    let parsed = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
+    let parsed = ConnectHead::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
     let (head, account) = match parsed {
         Ok(parsed) => parsed,
-        Err(failure) => return unread(failure, Form::of_stream(&request)),
+        Err(failure) => return bad_head_response(failure, ConnectForm::of_streaming_request(&request)),
     };
     for of_grpc in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout"] {
         request.headers.remove(of_grpc);
     }
-    let inside = Inside { timeout: head.timeout, ..inside };
+    let inside = GrpcBridge { timeout: head.timeout, ..inside };
     let lookup = methods.find(&head, &request, &inside).await;
     let bytes_max = methods.bytes_max(&head.method);
-    let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
+    let call = Arc::new(ConnectCall { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
     let deadline = inside.deadline();
     let is_stream = call.head.form.is_stream;
     let grpc_response = match lookup {
         Err(refusal) => Status::from(refusal).into_http(),
         Ok(lookup) => {
-            let module = match call.take(lookup) {
+            let module = match call.accept_lookup(lookup) {
                 Ok(module) => module,
                 Err(failure) => return failure.into_response(),
             };
             // A stream over HTTP/2 may be idle for long, because HTTP/2's pings notice a client that is gone.
-            let body = if is_stream && request.version == Version::HTTP_2 { body } else { inside.timed(body) };
-            let body = if is_stream { call.requests(body, module) } else { call.request(body, module) };
+            let body =
+                if is_stream && request.version == Version::HTTP_2 { body } else { inside.with_body_timeout(body) };
+            let body = if is_stream { call.streaming_body(body, module) } else { call.unary_body(body, module) };
             inside.call(request, body).await
         }
     };
@@ -71,24 +72,24 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     let wrong_form = if grpc_response.headers.contains_key(POSITION_METADATA) {
         call.check_form(true).err()
     } else {
-        call.failure.get().filter(|failure| failure.is_of_form()).cloned()
+        call.failure.get().filter(|failure| failure.is_wrong_content_type()).cloned()
     };
     if let Some(failure) = wrong_form {
         return failure.into_response();
     }
-    let mut replies = Replies { call, frames: Frames::new(body, usize::MAX), deadline };
+    let mut replies = Replies { call, frames: FrameReader::new(body, usize::MAX), deadline };
     // A call that fails at once has its status among the headers.
     if grpc_response.headers.contains_key(Status::GRPC_STATUS) {
         replies.frames.trailers.clone_from(&grpc_response.headers);
     }
-    let mut response = if is_stream { replies.stream() } else { replies.single().await };
+    let mut response = if is_stream { replies.into_stream_response() } else { replies.into_unary_response().await };
     pass_metadata(&grpc_response.headers, response.headers_mut());
     response
 }
 
 /// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last
 /// message.
-fn unread(failure: Failure, stream: Option<Form>) -> Response<Body> {
+fn bad_head_response(failure: Failure, stream: Option<ConnectForm>) -> Response<Body> {
     let Some(form) = stream else { return failure.into_response() };
     let end = framed(END_OF_STREAM, json!({"error": failure.to_json()}).to_string().as_bytes());
     let mut response = response(form.content_type, Body::new(Full::new(end)));
@@ -105,8 +106,8 @@ fn pass_metadata(from: &HeaderMap, to: &mut HeaderMap) {
 }
 
 /// What the two directions of a call share.
-struct Call {
-    head: Head,
+struct ConnectCall {
+    head: ConnectHead,
     /// What the connection holds.
     account: Arc<Account>,
     /// Maximum size of a request's message, in bytes.
@@ -117,10 +118,10 @@ struct Call {
     failure: OnceLock<Failure>,
 }
 
-impl Call {
+impl ConnectCall {
     /// Stores the method if it is known already, and checks the request's form. Returns the method's module, if
     /// converting the messages needs it.
-    fn take(&self, lookup: Found) -> Result<Option<Module>, Failure> {
+    fn accept_lookup(&self, lookup: MethodLookup) -> Result<Option<ModuleSource>, Failure> {
         match (lookup.method, &lookup.module) {
             (Some(method), _) => self.set_method(method)?,
             (None, None) => self.check_form(false)?,
@@ -130,7 +131,7 @@ impl Call {
     }
 
     /// Finds the method in its module, unless it is known.
-    async fn find_method(&self, module: Option<&Module>) -> Result<(), Failure> {
+    async fn find_method(&self, module: Option<&ModuleSource>) -> Result<(), Failure> {
         if let Some(module) = module
             && self.method.get().is_none()
         {
@@ -142,10 +143,10 @@ impl Call {
     fn set_method(&self, method: MethodDescriptor) -> Result<(), Failure> {
         let options = method.method_descriptor_proto().options.as_ref();
         let is_read = options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects);
-        if self.head.in_url.is_some() && !is_read {
+        if self.head.url_message.is_some() && !is_read {
             let message =
                 format!("`{}` is not marked NO_SIDE_EFFECTS, so GET cannot call it: use POST", self.head.method);
-            return Err(Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, message));
+            return Err(Failure::with_http_status(StatusCode::METHOD_NOT_ALLOWED, message));
         }
         self.check_form(method.is_client_streaming() || method.is_server_streaming())?;
         let _ = self.method.set(method);
@@ -159,40 +160,40 @@ impl Call {
             (false, true) => "does not stream: use application/json or application/proto",
             _ => return Ok(()),
         };
-        Err(Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("`{}` {advice}", self.head.method)))
+        Err(Failure::with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("`{}` {advice}", self.head.method)))
     }
 
     /// The descriptor with which messages are converted; `None` if they are binary.
-    fn for_json(&self) -> Option<&MethodDescriptor> {
+    fn json_descriptor(&self) -> Option<&MethodDescriptor> {
         if self.head.form.is_json { self.method.get() } else { None }
     }
 
     /// The gRPC body for a unary request.
-    fn request(self: &Arc<Self>, mut body: Body, module: Option<Module>) -> Body {
+    fn unary_body(self: &Arc<Self>, mut body: Body, module: Option<ModuleSource>) -> Body {
         let call = self.clone();
         self.body(stream::once(async move {
-            let message = match &call.head.in_url {
+            let message = match &call.head.url_message {
                 Some(message) => message.clone(),
                 None => read_whole(&mut body, call.bytes_max).await?,
             };
             call.find_method(module.as_ref()).await?;
-            call.for_grpc(message, call.head.compression.is_some(), module.as_ref()).await
+            call.convert_request(message, call.head.compression.is_some(), module.as_ref()).await
         }))
     }
 
     /// The gRPC body for a stream of requests.
-    fn requests(self: &Arc<Self>, body: Body, module: Option<Module>) -> Body {
-        let next = |(call, mut frames, module): (Arc<Self>, Frames, Option<Module>)| async move {
+    fn streaming_body(self: &Arc<Self>, body: Body, module: Option<ModuleSource>) -> Body {
+        let next = |(call, mut frames, module): (Arc<Self>, FrameReader, Option<ModuleSource>)| async move {
             call.find_method(module.as_ref()).await?;
             let Some((flags, message)) = frames.next().await? else { return Ok(None) };
             if flags != PLAIN && (flags != COMPRESSED || call.head.compression.is_none()) {
                 let message = format!("a message has the flags {flags}: use 0, or 1 with `connect-content-encoding`");
                 return Err(Failure::from(Refusal::bad_call(message)));
             }
-            let message = call.for_grpc(message, flags == COMPRESSED, module.as_ref()).await?;
+            let message = call.convert_request(message, flags == COMPRESSED, module.as_ref()).await?;
             Ok(Some((message, (call, frames, module))))
         };
-        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), module), next))
+        self.body(stream::try_unfold((self.clone(), FrameReader::new(body, self.bytes_max), module), next))
     }
 
     /// Makes a gRPC body of framed messages. The first failure is stored, so that the client gets it instead of the
@@ -205,15 +206,15 @@ impl Call {
 
     /// Converts a request's message to a gRPC frame. Decompression and conversion are one piece of work, so that only
     /// the bytes that the client has sent wait for a thread, and not the inflated message.
-    async fn for_grpc(
+    async fn convert_request(
         &self,
         mut message: Bytes,
         is_compressed: bool,
-        module: Option<&Module>,
+        module: Option<&ModuleSource>,
     ) -> Result<Bytes, Failure> {
         let compression = if is_compressed { self.head.compression } else { None };
         let bytes_max = self.bytes_max;
-        let input = self.for_json().map(MethodDescriptor::input);
+        let input = self.json_descriptor().map(MethodDescriptor::input);
         let bytes = match (compression, &input) {
             (None, None) => return Ok(framed(PLAIN, &message)),
             (None, Some(_)) => message.len(),
@@ -221,7 +222,7 @@ impl Call {
         };
         let convert = move || {
             if let Some(compression) = compression {
-                message = compression.expand(message, bytes_max)?;
+                message = compression.decompress(message, bytes_max)?;
             }
             let binary = match input {
                 Some(input) => json::to_binary(input, message),
@@ -229,35 +230,35 @@ impl Call {
             };
             Ok(binary.map(|message| framed(PLAIN, &message)))
         };
-        let converted = aside::run(bytes, convert).await?;
+        let converted = offload::run(bytes, convert).await?;
         // The JSON may fit a newer module that the replica has not activated yet. The client is then told that the
         // module has changed, instead of that its JSON is wrong.
         if let (Err(_), Some(module)) = (&converted, module)
-            && self.method.get() != Some(&module.newest(&self.head.method).await?)
+            && self.method.get() != Some(&module.method_in_newest(&self.head.method).await?)
         {
-            return Err(other_module().into());
+            return Err(module_changed().into());
         }
         Ok(converted?)
     }
 
     /// A reply as the client wants it, with the flags of its frame.
-    async fn for_client(&self, mut reply: Bytes) -> Result<(u8, Bytes), Failure> {
-        let compression = self.head.accepted;
-        let output = self.for_json().map(MethodDescriptor::output);
+    async fn convert_reply(&self, mut reply: Bytes) -> Result<(u8, Bytes), Failure> {
+        let compression = self.head.reply_compression;
+        let output = self.json_descriptor().map(MethodDescriptor::output);
         if compression.is_none() && output.is_none() {
             return Ok((PLAIN, reply));
         }
         let bytes = reply.len();
         let convert = move || {
             if let Some(output) = output {
-                reply = json::to_json(output, reply).map_err(|refusal| refusal.with_applied(Applied::Yes))?;
+                reply = json::to_json(output, reply).map_err(|refusal| refusal.with_applied(AppliedStatus::Yes))?;
             }
             Ok(match compression {
-                Some(compression) => compression.shrink(reply),
+                Some(compression) => compression.compress_if_smaller(reply),
                 None => (PLAIN, reply),
             })
         };
-        Ok(aside::run_for_reply(&self.account, bytes, convert).await?)
+        Ok(offload::run_for_reply(&self.account, bytes, convert).await?)
     }
 }
 
@@ -275,16 +276,16 @@ async fn read_whole(body: &mut Body, bytes_max: usize) -> Result<Bytes, Status> 
 
 /// The response of the gRPC call.
 struct Replies {
-    call: Arc<Call>,
-    frames: Frames,
+    call: Arc<ConnectCall>,
+    frames: FrameReader,
     deadline: Option<Instant>,
 }
 
 impl Replies {
     /// The next reply, for the client; `None` if the call has succeeded.
     async fn next(&mut self) -> Result<Option<(u8, Bytes)>, Failure> {
-        let status = match until(self.deadline, self.frames.next()).await? {
-            Ok(Some((_, reply))) => return self.call.for_client(reply).await.map(Some),
+        let status = match with_deadline(self.deadline, self.frames.next()).await? {
+            Ok(Some((_, reply))) => return self.call.convert_reply(reply).await.map(Some),
             Ok(None) => Status::from_header_map(&self.frames.trailers),
             Err(_) => None,
         };
@@ -297,7 +298,7 @@ impl Replies {
     }
 
     /// The response to a unary request.
-    async fn single(mut self) -> Response<Body> {
+    async fn into_unary_response(mut self) -> Response<Body> {
         let reply = match self.next().await {
             // The status after the reply decides whether the call has succeeded.
             Ok(Some(reply)) => self.next().await.map(|_| reply),
@@ -310,7 +311,7 @@ impl Replies {
         };
         let mut response = response(head.form.content_type, Body::new(Full::new(reply)));
         if flags == COMPRESSED
-            && let Some(used) = head.accepted
+            && let Some(used) = head.reply_compression
         {
             response.headers_mut().insert(head.form.encoding_header(), HeaderValue::from_static(used.name()));
         }
@@ -318,9 +319,9 @@ impl Replies {
     }
 
     /// The response to a streaming request. Its last message has the call's status.
-    fn stream(self) -> Response<Body> {
+    fn into_stream_response(self) -> Response<Body> {
         let form = self.call.head.form;
-        let accepted = self.call.head.accepted;
+        let accepted = self.call.head.reply_compression;
         let next = |replies: Option<Self>| async move {
             let mut replies = replies?;
             let end = match replies.next().await {
@@ -342,5 +343,5 @@ impl Replies {
 /// The failure of a call whose response has ended without a status. That happens only to a response from another host.
 fn broken_off() -> Failure {
     let message = "the host that has this machine became unreachable during the call, so a write may have been applied";
-    Refusal::new(Cause::LeaderChanged, message).with_applied(Applied::Unknown).into()
+    Refusal::new(Cause::LeaderChanged, message).with_applied(AppliedStatus::Unknown).into()
 }

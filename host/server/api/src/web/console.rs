@@ -7,7 +7,7 @@ use http::{HeaderValue, Method, Request, Response, header, uri::Authority};
 use http_body_util::Full;
 use tonic::body::Body;
 
-use super::{browsers::Browsers, failure::response};
+use super::{browsers::OriginPolicy, failure::response};
 
 macro_rules! bundled {
     ($name:literal) => {
@@ -32,14 +32,14 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
                       form-action 'none'; frame-ancestors 'none'; connect-src 'self'";
 
 /// Whether a request asks for a file of the console.
-pub fn is_for<B>(request: &Request<B>) -> bool {
+pub fn is_console_request<B>(request: &Request<B>) -> bool {
     let is_below = |rest: &str| rest.is_empty() || rest.starts_with('/');
     matches!(*request.method(), Method::GET | Method::HEAD)
         && request.uri().path().strip_prefix("/ui").is_some_and(is_below)
 }
 
 /// Answers such a request.
-pub fn answer<B>(request: &Request<B>, browsers: &Browsers) -> Response<Body> {
+pub fn answer<B>(request: &Request<B>, browsers: &OriginPolicy) -> Response<Body> {
     if let Err(failure) = browsers.check_name(request, None) {
         return failure.into_response();
     }

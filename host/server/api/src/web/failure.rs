@@ -32,7 +32,7 @@ const CODES: [(Code, &str, u16); 16] = [
     (Code::Unauthenticated, "unauthenticated", 401),
 ];
 
-fn in_connect(code: Code) -> (&'static str, StatusCode) {
+fn connect_code(code: Code) -> (&'static str, StatusCode) {
     let (name, http) = CODES.iter().find(|row| row.0 == code).map_or(("unknown", 500), |row| (row.1, row.2));
     (name, StatusCode::from_u16(http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
 }
@@ -47,7 +47,7 @@ pub struct Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self { http: in_connect(status.code()).1, status }
+        Self { http: connect_code(status.code()).1, status }
     }
 }
 
@@ -59,7 +59,7 @@ impl From<Refusal> for Failure {
 
 impl Failure {
     /// The failure of an invalid request for whose mistake HTTP has a status of its own.
-    pub fn of_http(http: StatusCode, message: impl Into<String>) -> Self {
+    pub fn with_http_status(http: StatusCode, message: impl Into<String>) -> Self {
         Self { status: Refusal::bad_call(message).into(), http }
     }
 
@@ -69,7 +69,7 @@ impl Failure {
     }
 
     /// Whether the request's content type does not fit its method.
-    pub fn is_of_form(&self) -> bool {
+    pub fn is_wrong_content_type(&self) -> bool {
         self.http == StatusCode::UNSUPPORTED_MEDIA_TYPE
     }
 
@@ -88,7 +88,7 @@ impl Failure {
             json
         });
         let details: Vec<Value> = details.collect();
-        json!({"code": in_connect(self.status.code()).0, "message": self.status.message(), "details": details})
+        json!({"code": connect_code(self.status.code()).0, "message": self.status.message(), "details": details})
     }
 
     /// The response to a unary request.

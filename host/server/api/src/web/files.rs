@@ -15,21 +15,21 @@ use telegraft_proto::{MACHINE_METADATA, Selector, internal::CommitFile, v1::Proj
 use telegraft_server_access::{credentials::Credentials, who::Scope};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_files::{
-    Failed, download,
-    upload::{Incoming, Upload},
+    TransferError, download,
+    upload::{Upload, UploadBody},
 };
-use telegraft_server_member::host::confirmations::Confirmed;
+use telegraft_server_member::host::confirmations::ConfirmedDirectory;
 use telegraft_server_transport::listen::Remote;
-use telegraft_site::files::Offer;
+use telegraft_site::files::UploadRequest;
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    browsers::Browsers,
+    bridge::GrpcBridge,
+    browsers::OriginPolicy,
     connect,
     failure::{Failure, response, unbuffered},
-    inside::Inside,
     methods::Methods,
-    routes::Routes,
+    routes::RouteServer,
 };
 use crate::codec::metadata::CONSISTENCY;
 
@@ -38,43 +38,43 @@ use crate::codec::metadata::CONSISTENCY;
 const NO_MACHINE: &str = "the project has no machine of this name that takes files. An upload creates no machine: if a \
                           template creates it at the first write, send a write first";
 
-impl From<Failed> for Failure {
-    fn from(failed: Failed) -> Self {
+impl From<TransferError> for Failure {
+    fn from(failed: TransferError) -> Self {
         let code = match failed {
-            Failed::Refused(refusal) => return refusal.into(),
-            Failed::BadLink => Code::PermissionDenied,
-            Failed::Gone => Code::NotFound,
-            Failed::Busy | Failed::Storage(_) => Code::Unavailable,
-            Failed::BrokeOff => Code::Aborted,
-            Failed::TooSlow => Code::DeadlineExceeded,
-            Failed::OverQuota(..) | Failed::TooMany => Code::ResourceExhausted,
+            TransferError::Refused(refusal) => return refusal.into(),
+            TransferError::BadLink => Code::PermissionDenied,
+            TransferError::Gone => Code::NotFound,
+            TransferError::Busy | TransferError::Storage(_) => Code::Unavailable,
+            TransferError::BrokeOff => Code::Aborted,
+            TransferError::TooSlow => Code::DeadlineExceeded,
+            TransferError::OverQuota(..) | TransferError::TooMany => Code::ResourceExhausted,
         };
         Status::new(code, failed.to_string()).into()
     }
 }
 
 /// An upload or a download.
-pub struct Transfer<'t> {
-    pub routes: &'t Routes,
-    pub browsers: &'t Browsers,
+pub struct FileTransfer<'t> {
+    pub routes: &'t RouteServer,
+    pub browsers: &'t OriginPolicy,
     pub methods: &'t Arc<Methods>,
-    pub inside: Inside,
-    pub directory: Confirmed,
+    pub inside: GrpcBridge,
+    pub directory: ConfirmedDirectory,
     /// The name of the project whose domain was asked.
     pub project: &'t str,
 }
 
-impl Transfer<'_> {
+impl FileTransfer<'_> {
     /// Answers a POST of a file, or a request for a link.
     pub async fn answer(self, request: Request<Body>) -> Result<Response<Body>, Failure> {
         let (head, body) = request.into_parts();
         let project = self.directory.project(self.project).unwrap_or_default();
         if head.method != Method::POST {
-            let Routes { features, machines, .. } = self.routes;
+            let RouteServer { features, machines, .. } = self.routes;
             let download = download::answer(&features.files, machines, &self.directory, &project, &head).await?;
             return Ok(unbuffered(download.map(|content| Body::new(StreamBody::new(content.map_ok(Frame::data))))));
         }
-        let body = Incoming::new(body);
+        let body = UploadBody::new(body);
         // Unless the file is stored, the response is ready before the body has been read.
         let early_response = match self.admit(project, &head).await {
             Err(failure) => Err(failure),
@@ -97,11 +97,11 @@ impl Transfer<'_> {
     /// Checks an upload, and asks the module whether it allows it. Returns the upload with the module's response, which
     /// is a refusal unless its status is 200.
     async fn admit(&self, project: Project, head: &Parts) -> Result<(Upload, Response<Body>), Failure> {
-        let Routes { features, machines, guard, .. } = self.routes;
+        let RouteServer { features, machines, guard, .. } = self.routes;
         self.browsers.check(&Request::from_parts(head.clone(), ()), Some(&self.directory))?;
-        let offer = Offer::read(head).map_err(|(status, why)| Failure::of_http(status, why))?;
+        let offer = UploadRequest::read(head).map_err(|(status, why)| Failure::with_http_status(status, why))?;
         let remote = head.extensions.get::<Remote>();
-        let credentials = Credentials::of(&head.headers, remote.and_then(Remote::certificate_name));
+        let credentials = Credentials::from_request(&head.headers, remote.and_then(Remote::certificate_name));
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
         guard.check(&who, Permission::Write, Scope::Machine(&offer.machine))?;
         let storage = project.current.as_ref().and_then(|served| served.files.clone()).unwrap_or_default();
@@ -112,11 +112,15 @@ impl Transfer<'_> {
         if offer.size > storage.size_max {
             let message =
                 format!("the file has {} bytes, and the limit is {}", offer.size, format_size(storage.size_max));
-            return Err(Failure::of_http(StatusCode::PAYLOAD_TOO_LARGE, message));
+            return Err(Failure::with_http_status(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
-        let record =
-            machines.directory_with(&offer.machine).await.machine(&offer.machine).cloned().ok_or_else(unknown)?;
-        let call = question(head, method, &offer)?;
+        let record = machines
+            .directory_after_lookup(&offer.machine)
+            .await
+            .machine(&offer.machine)
+            .cloned()
+            .ok_or_else(unknown)?;
+        let call = permission_call(head, method, &offer)?;
         let verdict = connect::answer(self.inside.clone(), self.methods.clone(), call).await;
         let actor = who.identity().and_then(|identity| identity.actor.as_ref());
         let uploader = actor.map(|actor| actor.principal.clone()).unwrap_or_default();
@@ -128,7 +132,7 @@ impl Transfer<'_> {
 
 /// The call that asks a module's method whether it allows an upload. Of the upload's headers it has only the
 /// credentials.
-fn question(head: &Parts, method: &str, offer: &Offer) -> Result<Request<Body>, Refusal> {
+fn permission_call(head: &Parts, method: &str, offer: &UploadRequest) -> Result<Request<Body>, Refusal> {
     let mut call = Request::post(format!("/{method}"))
         .header(header::CONTENT_TYPE, "application/json")
         .header(MACHINE_METADATA, offer.machine.as_str())

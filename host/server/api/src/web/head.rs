@@ -15,7 +15,7 @@ const TIMEOUT_DIGITS_MAX: usize = 10;
 
 /// The form of a Connect request, and of its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Form {
+pub struct ConnectForm {
     /// The content type of both.
     pub content_type: &'static str,
     /// Whether messages are JSON, and not binary.
@@ -24,20 +24,20 @@ pub struct Form {
     pub is_stream: bool,
 }
 
-const JSON: Form = Form { content_type: "application/json", is_json: true, is_stream: false };
-const PROTO: Form = Form { content_type: "application/proto", is_json: false, is_stream: false };
-const FORMS: [Form; 4] = [
+const JSON: ConnectForm = ConnectForm { content_type: "application/json", is_json: true, is_stream: false };
+const PROTO: ConnectForm = ConnectForm { content_type: "application/proto", is_json: false, is_stream: false };
+const FORMS: [ConnectForm; 4] = [
     JSON,
     PROTO,
-    Form { content_type: "application/connect+json", is_json: true, is_stream: true },
-    Form { content_type: "application/connect+proto", is_json: false, is_stream: true },
+    ConnectForm { content_type: "application/connect+json", is_json: true, is_stream: true },
+    ConnectForm { content_type: "application/connect+proto", is_json: false, is_stream: true },
 ];
 
-impl Form {
+impl ConnectForm {
     /// The form of a request that is a stream, whatever is wrong with its other headers.
-    pub fn of_stream(request: &Parts) -> Option<Self> {
-        let form = form_of(request.headers.get("content-type")?.to_str().ok()?).ok()?;
-        (form.is_stream && request.method == Method::POST && method_in(request.uri.path()).is_ok()).then_some(form)
+    pub fn of_streaming_request(request: &Parts) -> Option<Self> {
+        let form = form_of_content_type(request.headers.get("content-type")?.to_str().ok()?).ok()?;
+        (form.is_stream && request.method == Method::POST && method_in_path(request.uri.path()).is_ok()).then_some(form)
     }
 
     /// The header that names the compression of messages.
@@ -53,22 +53,22 @@ impl Form {
 
 /// The head of a Connect request.
 #[derive(Debug)]
-pub struct Head {
+pub struct ConnectHead {
     /// The method's full name, such as `chat.v1.Chat/SendMessage`.
     pub method: String,
     /// The form of the messages.
-    pub form: Form,
+    pub form: ConnectForm,
     /// The message of a GET request; `None` for POST.
-    pub in_url: Option<Bytes>,
+    pub url_message: Option<Bytes>,
     /// The compression of requests.
     pub compression: Option<Compression>,
     /// The compression for replies.
-    pub accepted: Option<Compression>,
+    pub reply_compression: Option<Compression>,
     /// The client's time limit.
     pub timeout: Option<Duration>,
 }
 
-impl Head {
+impl ConnectHead {
     /// Reads the head of a request.
     ///
     /// # Errors
@@ -76,31 +76,31 @@ impl Head {
     /// Fails if it is not a Connect request.
     pub fn read(request: &Parts) -> Result<Self, Failure> {
         let text = |name: &str| request.headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let method = method_in(request.uri.path())?;
+        let method = method_in_path(request.uri.path())?;
         let (form, in_url, compression) = match request.method {
             Method::POST => {
-                let form = form_of(text("content-type").unwrap_or_default())?;
-                (form, None, Compression::named(text(form.encoding_header()).unwrap_or_default())?)
+                let form = form_of_content_type(text("content-type").unwrap_or_default())?;
+                (form, None, Compression::from_name(text(form.encoding_header()).unwrap_or_default())?)
             }
             Method::GET => read_query(request.uri.query().unwrap_or_default())?,
-            _ => return Err(Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, "use POST, or GET for a read")),
+            _ => return Err(Failure::with_http_status(StatusCode::METHOD_NOT_ALLOWED, "use POST, or GET for a read")),
         };
         if let Some(other) = text("connect-protocol-version").filter(|version| *version != "1") {
             return Err(Refusal::bad_call(format!("`connect-protocol-version` must be 1, not `{other}`")).into());
         }
         let accepted = text(form.accept_header()).map_or(compression, Compression::preferred);
-        let timeout = text("connect-timeout-ms").map(timeout_of).transpose()?;
-        Ok(Self { method, form, in_url, compression, accepted, timeout })
+        let timeout = text("connect-timeout-ms").map(parse_timeout).transpose()?;
+        Ok(Self { method, form, url_message: in_url, compression, reply_compression: accepted, timeout })
     }
 }
 
 /// The full name of the method that a path names, such as `chat.v1.Chat/SendMessage`.
-fn method_in(path: &str) -> Result<String, Failure> {
+fn method_in_path(path: &str) -> Result<String, Failure> {
     let is_name =
         |name: &str| !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._".contains(&b));
     let method = path.strip_prefix('/').unwrap_or_default();
     if !method.split_once('/').is_some_and(|(service, name)| is_name(service) && is_name(name)) {
-        return Err(Failure::of_http(
+        return Err(Failure::with_http_status(
             StatusCode::NOT_FOUND,
             "this is the client port of a Telegraft host, and a path must name a method, such as \
              /telegraft.v1.Cluster/Status. Metrics and health are on another port (http_listen), and projects under their domains",
@@ -110,7 +110,7 @@ fn method_in(path: &str) -> Result<String, Failure> {
 }
 
 /// The form that a content type stands for. The error tells clients of gRPC and gRPC-Web why they have ended up here.
-fn form_of(content_type: &str) -> Result<Form, Failure> {
+fn form_of_content_type(content_type: &str) -> Result<ConnectForm, Failure> {
     let (name, parameter) = content_type.split_once(';').unwrap_or((content_type, ""));
     let is_utf8 = ["", "charset=utf-8"].iter().any(|known| known.eq_ignore_ascii_case(parameter.trim()));
     let form = FORMS.into_iter().find(|form| is_utf8 && form.content_type.eq_ignore_ascii_case(name.trim()));
@@ -124,19 +124,19 @@ fn form_of(content_type: &str) -> Result<Form, Failure> {
         } else {
             format!("the header `content-type` must be application/json or application/proto, not `{content_type}`. Routes are only under the domains of their projects")
         };
-        Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
+        Failure::with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
     })
 }
 
 /// The form, the message and its compression in the query of a GET request.
-fn read_query(query: &str) -> Result<(Form, Option<Bytes>, Option<Compression>), Failure> {
+fn read_query(query: &str) -> Result<(ConnectForm, Option<Bytes>, Option<Compression>), Failure> {
     let value = |name: &str| form_urlencoded::parse(query.as_bytes()).find(|pair| pair.0 == name).map(|pair| pair.1);
     let form = match value("encoding").as_deref() {
         Some("json") => JSON,
         Some("proto") => PROTO,
         _ => {
             let message = "a GET request needs `?encoding=json&message=…` or `?encoding=proto&base64=1&message=…`";
-            return Err(Failure::of_http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+            return Err(Failure::with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
         }
     };
     if let Some(other) = value("connect").filter(|version| version != "v1") {
@@ -151,10 +151,10 @@ fn read_query(query: &str) -> Result<(Form, Option<Bytes>, Option<Compression>),
     } else {
         message.into_owned().into_bytes()
     };
-    Ok((form, Some(message.into()), Compression::named(&value("compression").unwrap_or_default())?))
+    Ok((form, Some(message.into()), Compression::from_name(&value("compression").unwrap_or_default())?))
 }
 
-fn timeout_of(text: &str) -> Result<Duration, Refusal> {
+fn parse_timeout(text: &str) -> Result<Duration, Refusal> {
     let is_number = text.len() <= TIMEOUT_DIGITS_MAX && text.bytes().all(|b| b.is_ascii_digit());
     match text.parse() {
         Ok(millis) if is_number => Ok(Duration::from_millis(millis)),

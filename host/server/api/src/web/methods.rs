@@ -14,55 +14,55 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
     machines::Machines,
     modules::{descriptors, json::check_maps},
-    operations::first_write::Awaited,
+    operations::first_write::TemplateModule,
 };
 use telegraft_server_member::calling::refusals;
 use telegraft_server_rollouts::templates::cluster_module_info;
 use telegraft_wasm::decode_descriptors;
 use tonic::{Status, body::Body};
 
-use super::{head::Head, inside::Inside};
+use super::{bridge::GrpcBridge, head::ConnectHead};
 use crate::{
     checks::naming,
     codec::metadata::CONSISTENCY,
     codec::{
-        aside,
-        frames::{Frames, PLAIN, framed},
+        frames::{FrameReader, PLAIN, framed},
+        offload,
     },
 };
 
 /// Maximum number of modules whose descriptors are kept.
-const KEPT_MAX: usize = 64;
+const CACHED_MAX: usize = 64;
 const DESCRIBE: &str = "/telegraft.v1.Modules/Describe";
 
 /// What is known of a request's method before the call is made.
-pub struct Found {
-    /// Its descriptor. `None` if [`Module::method`] is to find it later, or if the request needs none.
+pub struct MethodLookup {
+    /// Its descriptor. `None` if [`ModuleSource::method`] is to find it later, or if the request needs none.
     pub method: Option<MethodDescriptor>,
     /// Its module, if it has one and the request needs a descriptor.
-    pub module: Option<Module>,
+    pub module: Option<ModuleSource>,
 }
 
 /// The active module of a request's machine.
-pub struct Module {
+pub struct ModuleSource {
     methods: Arc<Methods>,
     machine: String,
     /// If the module has to be described by a call: the client's request, whose credentials that call uses.
-    elsewhere: Option<Box<(Parts, Inside)>>,
+    describe_with: Option<Box<(Parts, GrpcBridge)>>,
 }
 
-impl Module {
+impl ModuleSource {
     /// Finds a method. A replica may be behind, so one that is missing is looked for again, in the newest module.
     ///
     /// # Errors
     ///
     /// Returns the refusal that a gRPC call of the method would get.
     pub async fn method(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
-        match self.look(method, false).await {
-            Err(refusal) if refusal.cause == Cause::NotServed && self.elsewhere.is_some() => {}
+        match self.look_up(method, false).await {
+            Err(refusal) if refusal.cause == Cause::NotServed && self.describe_with.is_some() => {}
             result => return result,
         }
-        self.newest(method).await
+        self.method_in_newest(method).await
     }
 
     /// Like [`Self::method`], with all activations that were committed before.
@@ -70,15 +70,15 @@ impl Module {
     /// # Errors
     ///
     /// Also fails if the replica cannot confirm that it has them.
-    pub async fn newest(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
-        Box::pin(self.look(method, true)).await
+    pub async fn method_in_newest(&self, method: &str) -> Result<MethodDescriptor, Refusal> {
+        Box::pin(self.look_up(method, true)).await
     }
 
     /// Finds a method in the module that a replica has active. If it `catches_up`, the replica first applies all
     /// committed entries.
-    async fn look(&self, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
-        let Some((request, inside)) = self.elsewhere.as_deref() else {
-            return self.methods.here(&self.machine, method, catches_up).await;
+    async fn look_up(&self, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
+        let Some((request, inside)) = self.describe_with.as_deref() else {
+            return self.methods.find_locally(&self.machine, method, catches_up).await;
         };
         let mut request = request.clone();
         request
@@ -91,7 +91,7 @@ impl Module {
             let refuse = |e| Refusal::new(Cause::BadModule, "the module's descriptors cannot be read").caused_by(e);
             decode_descriptors(&described.service).map_err(refuse)
         };
-        method_in(&self.methods.checked(digest, decode).await?, method)
+        method_in(&self.methods.cached_descriptors(digest, decode).await?, method)
     }
 }
 
@@ -100,13 +100,13 @@ pub struct Methods {
     machines: Option<Arc<Machines>>,
     message_bytes_max: usize,
     /// Descriptors that have passed the check, by the digests of their modules.
-    kept: Mutex<HashMap<String, DescriptorPool>>,
+    cache: Mutex<HashMap<String, DescriptorPool>>,
 }
 
 impl Methods {
     /// Creates the methods of a host whose modules take messages of up to `message_bytes_max` bytes.
     pub fn new(machines: Option<Arc<Machines>>, message_bytes_max: usize) -> Self {
-        Self { machines, message_bytes_max, kept: Mutex::default() }
+        Self { machines, message_bytes_max, cache: Mutex::default() }
     }
 
     /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
@@ -124,22 +124,28 @@ impl Methods {
     /// # Errors
     ///
     /// Fails if the method does not exist, or if a module on other hosts cannot be described.
-    pub async fn find(self: &Arc<Self>, head: &Head, request: &Parts, inside: &Inside) -> Result<Found, Refusal> {
+    pub async fn find(
+        self: &Arc<Self>,
+        head: &ConnectHead,
+        request: &Parts,
+        inside: &GrpcBridge,
+    ) -> Result<MethodLookup, Refusal> {
         let service = head.method.split('/').next().unwrap_or_default();
         if descriptors::POOL.get_service_by_name(service).is_some() {
-            return Ok(Found { method: Some(method_in(&descriptors::POOL, &head.method)?), module: None });
+            return Ok(MethodLookup { method: Some(method_in(&descriptors::POOL, &head.method)?), module: None });
         }
-        if !head.form.is_stream && !head.form.is_json && head.in_url.is_none() {
-            return Ok(Found { method: None, module: None });
+        if !head.form.is_stream && !head.form.is_json && head.url_message.is_none() {
+            return Ok(MethodLookup { method: None, module: None });
         }
-        let machine = naming::in_metadata(&request.headers)?.to_owned();
+        let machine = naming::machine_in_metadata(&request.headers)?.to_owned();
         let is_elsewhere = self.machines.as_ref().is_some_and(|machines| {
-            machines.elsewhere(&machine, false).is_some() || machines.around_broken_replica(&machine).is_some()
+            machines.forwarding_target(&machine, false).is_some()
+                || machines.target_if_replica_broken(&machine).is_some()
         });
         let elsewhere = is_elsewhere.then(|| Box::new((request.clone(), inside.clone())));
-        let module = Module { methods: self.clone(), machine, elsewhere };
+        let module = ModuleSource { methods: self.clone(), machine, describe_with: elsewhere };
         let method = if is_elsewhere { Some(module.method(&head.method).await?) } else { None };
-        Ok(Found { method, module: Some(module) })
+        Ok(MethodLookup { method, module: Some(module) })
     }
 
     /// Whether a request's path names a method of a module that its caller may see.
@@ -147,13 +153,13 @@ impl Methods {
     /// # Errors
     ///
     /// Fails if that cannot be told now.
-    pub async fn has(self: &Arc<Self>, request: &Parts, inside: Inside) -> Result<bool, Refusal> {
+    pub async fn has_method(self: &Arc<Self>, request: &Parts, inside: GrpcBridge) -> Result<bool, Refusal> {
         use Cause::{BadCall, Denied, NoSuchTarget, NotServed, Unauthenticated};
 
-        let Ok(machine) = naming::in_metadata(&request.headers) else { return Ok(false) };
+        let Ok(machine) = naming::machine_in_metadata(&request.headers) else { return Ok(false) };
         // The request has not been admitted, so a module on this host is described by a call too.
         let elsewhere = Some(Box::new((request.clone(), inside)));
-        let module = Module { methods: self.clone(), machine: machine.to_owned(), elsewhere };
+        let module = ModuleSource { methods: self.clone(), machine: machine.to_owned(), describe_with: elsewhere };
         match module.method(request.uri.path().trim_start_matches('/')).await {
             Err(refusal) if matches!(refusal.cause, NotServed | NoSuchTarget | BadCall | Unauthenticated | Denied) => {
                 Ok(false)
@@ -163,14 +169,14 @@ impl Methods {
     }
 
     /// Finds a method of a machine that has a replica on this host, or that a first write would create.
-    async fn here(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
+    async fn find_locally(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
         let machines = self.machines.as_ref().ok_or_else(starting)?;
-        if let Some(Awaited { module, service }) = machines.awaited(machine).await? {
+        if let Some(TemplateModule { module, service }) = machines.module_for_first_write(machine).await? {
             let digest = cluster_module_info(&module).digest;
-            return method_in(&self.checked(digest, move || Ok(service.pool.clone())).await?, method);
+            return method_in(&self.cached_descriptors(digest, move || Ok(service.pool.clone())).await?, method);
         }
-        let calls = machines.named_for_calls(machine).await?;
+        let calls = machines.resolve_for_calls(machine).await?;
         if catches_up {
             calls.catch_up(None).await?;
         }
@@ -178,22 +184,22 @@ impl Methods {
         calls.is_query(method, None).await?;
         let active = calls.reader.active().ok_or_else(|| not_served(method))?;
         let pool = active.service.pool.clone();
-        method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)
+        method_in(&self.cached_descriptors(active.record.digest.to_string(), move || Ok(pool)).await?, method)
     }
 
     /// The checked descriptors of a module. `decode` provides them if they are not cached.
-    async fn checked(
+    async fn cached_descriptors(
         &self,
         digest: String,
         decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
     ) -> Result<DescriptorPool, Refusal> {
-        let cache = self.kept.lock().get(&digest).cloned();
+        let cache = self.cache.lock().get(&digest).cloned();
         if let Some(pool) = cache {
             return Ok(pool);
         }
-        let pool = aside::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
-        let mut cache = self.kept.lock();
-        if cache.len() >= KEPT_MAX {
+        let pool = offload::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHED_MAX {
             cache.clear();
         }
         cache.insert(digest, pool.clone());
@@ -210,18 +216,18 @@ fn not_served(method: &str) -> Refusal {
 }
 
 /// Asks for the description of a machine's active module, in the name of a request's caller.
-async fn describe(machine: &str, mut request: Parts, inside: Inside) -> Result<ModuleDescription, Refusal> {
+async fn describe(machine: &str, mut request: Parts, inside: GrpcBridge) -> Result<ModuleDescription, Refusal> {
     request.uri = http::Uri::from_static(DESCRIBE);
     let message_frame = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
     let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(message_frame))).await.into_parts();
     if let Some(status) = Status::from_header_map(&head.headers) {
         // The client's own call has not been made, so the new refusal does not say that anything may have been applied.
-        let refusal = refusals::of_status(&status);
+        let refusal = refusals::from_status(&status);
         let cause = if refusal.cause == Cause::NoModule { Cause::NotServed } else { refusal.cause };
         let message = "the machine's module cannot be described";
         return Err(Refusal::new(cause, format!("{message}: {}", status.message())).with_leader(&refusal.leader));
     }
-    let mut frames = Frames::new(body, descriptors::MESSAGE_BYTES_MAX);
+    let mut frames = FrameReader::new(body, descriptors::MESSAGE_BYTES_MAX);
     let described = frames.next().await.ok().flatten().and_then(|(_, reply)| prost::Message::decode(reply).ok());
     // Read the trailers too, or the call would count as canceled.
     let _ = frames.next().await;

@@ -17,13 +17,13 @@
 //! | `socket` | the WebSocket that carries many such requests |
 //! | `failure` | errors in Connect's form |
 
+mod bridge;
 mod browsers;
 mod connect;
 mod console;
 mod failure;
 mod files;
 mod head;
-mod inside;
 mod methods;
 mod pages;
 mod rates;
@@ -44,25 +44,25 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, 
 use http_body_util::BodyExt as _;
 use telegraft_config::settings::Settings;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
-use telegraft_server_member::host::confirmations::Confirmed;
+use telegraft_server_member::host::confirmations::ConfirmedDirectory;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service, service_fn};
 
 use self::{
-    browsers::Browsers,
+    bridge::{GrpcBridge, with_deadline},
+    browsers::OriginPolicy,
     failure::{Failure, unbuffered},
-    files::Transfer,
-    inside::{Inside, until},
+    files::FileTransfer,
     methods::Methods,
-    routes::{Found, Limited, Routes},
-    sites::{Asked, Site},
+    routes::{MatchedRoute, RateLimitedRoute, RouteServer},
+    sites::{Site, SiteTarget},
 };
 use crate::{
     Services,
     checks::admission::{self, account_of, header_bytes},
-    front::{Answer, Front},
+    front::{AnswerFuture, Front},
     request::{message_bytes_max, timeout},
 };
 
@@ -80,11 +80,11 @@ const GRPC_WEB: [&str; 4] = [
 #[derive(Clone)]
 pub struct Web {
     front: Front,
-    shared: Arc<Shared>,
+    state: Arc<WebState>,
 }
 
-struct Shared {
-    browsers: Browsers,
+struct WebState {
+    browsers: OriginPolicy,
     methods: Arc<Methods>,
     /// Time in which a request's body must arrive.
     body_time_max: Duration,
@@ -94,7 +94,7 @@ struct Shared {
     short_errors: bool,
     /// `None` while the host belongs to no cluster. It then accepts no WebSocket, which would outlast these temporary
     /// services.
-    routes: Option<Routes>,
+    routes: Option<RouteServer>,
 }
 
 impl Web {
@@ -102,24 +102,24 @@ impl Web {
     /// yet.
     pub fn new(front: Front, settings: &Settings, services: Option<&Services>) -> Self {
         let machines = services.map(|services| services.machines.clone());
-        let shared = Shared {
-            routes: services.map(Routes::new),
-            browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
+        let shared = WebState {
+            routes: services.map(RouteServer::new),
+            browsers: OriginPolicy::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
             short_errors: settings.overload.short_errors,
         };
-        Self { front, shared: Arc::new(shared) }
+        Self { front, state: Arc::new(shared) }
     }
 
     /// Answers a request that is not gRPC.
-    fn answer(&self, request: Request<Body>) -> Answer {
-        if let Some((site, target)) = self.asked_of_site(&request) {
+    fn answer(&self, request: Request<Body>) -> AnswerFuture {
+        if let Some((site, target)) = self.match_site(&request) {
             return self.serve_site(site, target, request);
         }
-        if console::is_for(&request) {
-            return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
+        if console::is_console_request(&request) {
+            return std::future::ready(Ok(console::answer(&request, &self.state.browsers))).boxed();
         }
         self.answer_method(request)
     }
@@ -127,11 +127,11 @@ impl Web {
     /// Like [`Self::answer_call`], but first confirms the directory if the request needs that. The requests of a
     /// WebSocket begin here, so they cannot reach a project's routes, and thereby bypass a proxy's rules for those
     /// paths.
-    fn answer_method(&self, request: Request<Body>) -> Answer {
-        if self.shared.browsers.rests_on_project(&request) {
+    fn answer_method(&self, request: Request<Body>) -> AnswerFuture {
+        if self.state.browsers.needs_confirmed_directory(&request) {
             let web = self.clone();
             return Box::pin(async move {
-                match web.confirmed().await {
+                match web.confirmed_directory().await {
                     Ok(directory) => web.answer_call(request, Some(&directory)).await,
                     Err(failure) => Ok(failure.into_response()),
                 }
@@ -140,36 +140,37 @@ impl Web {
         self.answer_call(request, None)
     }
 
-    fn serve_site(&self, site: Arc<Site>, target: Asked, request: Request<Body>) -> Answer {
+    fn serve_site(&self, site: Arc<Site>, target: SiteTarget, request: Request<Body>) -> AnswerFuture {
         let answer = self.clone().answer_for_site(site, target, request);
         answer.map(|answer| Ok(answer.unwrap_or_else(Failure::into_response))).boxed()
     }
 
-    fn asked_of_site(&self, request: &Request<Body>) -> Option<(Arc<Site>, Asked)> {
-        let site = self.shared.browsers.site_of(request)?;
-        site.asked(request).map(|target| (site, target))
+    fn match_site(&self, request: &Request<Body>) -> Option<(Arc<Site>, SiteTarget)> {
+        let site = self.state.browsers.site_of(request)?;
+        site.target_of(request).map(|target| (site, target))
     }
 
-    fn routes(&self) -> Result<&Routes, Status> {
-        self.shared.routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))
+    fn routes(&self) -> Result<&RouteServer, Status> {
+        self.state.routes.as_ref().ok_or_else(|| Status::unavailable("this host is starting"))
     }
 
     /// The directory, once a majority has recently confirmed that it is current.
-    async fn confirmed(&self) -> Result<Confirmed, Failure> {
+    async fn confirmed_directory(&self) -> Result<ConfirmedDirectory, Failure> {
         let message = "no majority confirms that this host's routes and domains are current: try again";
         let confirmed = self.routes()?.machines.shared().host.confirmations.recent().await;
         confirmed.map_err(|_| Status::unavailable(message).into())
     }
 
     /// Answers a call of a method, or opens a WebSocket.
-    fn answer_call(&self, request: Request<Body>, directory: Option<&Confirmed>) -> Answer {
-        let checked = self.shared.browsers.check(&request, directory);
-        if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
+    fn answer_call(&self, request: Request<Body>, directory: Option<&ConfirmedDirectory>) -> AnswerFuture {
+        let checked = self.state.browsers.check(&request, directory);
+        if let Err(failure) = checked.and_then(|()| check_headers(&request, self.state.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
         }
-        if request.uri().path() == socket::PATH && self.shared.routes.is_some() {
+        if request.uri().path() == socket::PATH && self.state.routes.is_some() {
             let web = self.clone();
-            let answer = move |request| admission::translated(request, |request| web.answer_method(request));
+            let answer =
+                move |request| admission::count_translated_bodies(request, |request| web.answer_method(request));
             let opened = socket::open(request, answer);
             return std::future::ready(Ok(opened.unwrap_or_else(Failure::into_response))).boxed();
         }
@@ -183,112 +184,117 @@ impl Web {
     async fn answer_for_site(
         self,
         site: Arc<Site>,
-        target: Asked,
+        target: SiteTarget,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let Shared { browsers, methods, header_bytes_max, .. } = &*self.shared;
+        let WebState { browsers, methods, header_bytes_max, .. } = &*self.state;
         let routes = self.routes()?;
         check_headers(&request, *header_bytes_max)?;
-        if matches!(target, Asked::File | Asked::OtherMethod(_))
+        if matches!(target, SiteTarget::File | SiteTarget::OtherMethod(_))
             && !matches!(*request.method(), Method::GET | Method::HEAD)
         {
-            routes.note(Bound::RouteUnknown, &site.name, None, "no route has its method and its path");
+            routes.record_refusal(Bound::RouteUnknown, &site.name, None, "no route has its method and its path");
         }
         Ok(match target {
-            Asked::Route(limited, _) => return self.answer_route(routes, &site, &limited, request).await,
-            Asked::Config => site.config(
+            SiteTarget::Route(limited, _) => return self.answer_route(routes, &site, &limited, request).await,
+            SiteTarget::Config => site.config(
                 &browsers.members().iter().map(ToString::to_string).collect::<Vec<_>>(),
                 routes.guard.has_test_users(),
             ),
-            Asked::SignIn(endpoint) => sign_in::answer(routes, &site, endpoint, &request.into_parts().0).await?,
-            Asked::Transfer => {
-                let directory = self.confirmed().await?;
+            SiteTarget::SignIn(endpoint) => sign_in::answer(routes, &site, endpoint, &request.into_parts().0).await?,
+            SiteTarget::Transfer => {
+                let directory = self.confirmed_directory().await?;
                 let transfer =
-                    Transfer { routes, browsers, methods, inside: self.inside(), directory, project: &site.name };
+                    FileTransfer { routes, browsers, methods, inside: self.bridge(), directory, project: &site.name };
                 Box::pin(transfer.answer(request)).await.map_err(Failure::without_details)?
             }
-            Asked::File => site.file(&routes.machines, &request.into_parts().0).await?,
-            Asked::OtherMethod(methods) => sites::other_method(&methods),
+            SiteTarget::File => site.file(&routes.machines, &request.into_parts().0).await?,
+            SiteTarget::OtherMethod(methods) => sites::other_method(&methods),
         })
     }
 
     /// Answers a request that has matched the route `limited` of a site.
     async fn answer_route(
         &self,
-        routes: &Routes,
+        routes: &RouteServer,
         site: &Site,
-        limited: &Limited,
+        limited: &RateLimitedRoute,
         request: Request<Body>,
     ) -> Result<Response<Body>, Failure> {
-        let Shared { browsers, methods, .. } = &*self.shared;
+        let WebState { browsers, methods, .. } = &*self.state;
         let (head, body) = request.into_parts();
-        let is_call = sites::may_hide_method(limited, &head) && methods.has(&head, self.inside()).await?;
+        let is_call = sites::may_hide_method(limited, &head) && methods.has_method(&head, self.bridge()).await?;
         let request = Request::from_parts(head, body);
         if is_call {
             let Ok(response) = self.answer_method(request).await;
             return Ok(response);
         }
-        let directory = match self.confirmed().await {
+        let directory = match self.confirmed_directory().await {
             Ok(directory) => directory,
             Err(failure) => return Ok(routes.refuse(Bound::RouteFailed, &site.name, &limited.route, failure)),
         };
         // The confirmation covers only what is read after it, so the route is matched again.
-        let Some((site, Asked::Route(limited, params))) = self.asked_of_site(&request) else {
-            let gone = Failure::of_http(StatusCode::NOT_FOUND, "the project no longer has this route");
+        let Some((site, SiteTarget::Route(limited, params))) = self.match_site(&request) else {
+            let gone = Failure::with_http_status(StatusCode::NOT_FOUND, "the project no longer has this route");
             return Ok(routes.refuse(Bound::RouteUnknown, &site.name, &limited.route, gone));
         };
-        let check_page = |head: &Parts, directory: &Confirmed| {
+        let check_page = |head: &Parts, directory: &ConfirmedDirectory| {
             browsers.check(&Request::from_parts(head.clone(), ()), Some(directory))
         };
-        let has_preflight = site
-            .routes
-            .iter()
-            .any(|one| one.route.of.http_method == "OPTIONS" && one.route.matches(request.uri().path()).is_some());
-        let matched = Found { directory, project: site.name.clone(), limited, params, has_preflight };
-        Ok(routes.answer(self.inside(), matched, &check_page, request).await)
+        let has_preflight = site.routes.iter().any(|one| {
+            one.route.definition.http_method == "OPTIONS" && one.route.matches(request.uri().path()).is_some()
+        });
+        let matched =
+            MatchedRoute { directory, project: site.name.clone(), limited_route: limited, params, has_preflight };
+        Ok(routes.answer(self.bridge(), matched, &check_page, request).await)
     }
 
-    fn inside(&self) -> Inside {
-        Inside {
+    fn bridge(&self) -> GrpcBridge {
+        GrpcBridge {
             front: self.front.clone(),
-            arrived: Instant::now(),
+            arrived_at: Instant::now(),
             timeout: None,
-            body_time_max: self.shared.body_time_max,
+            body_time_max: self.state.body_time_max,
         }
     }
 
     /// Answers a request of Connect or gRPC-Web, by translating it to a gRPC call.
-    fn translate(&self, mut request: Request<Body>) -> Answer {
-        let inside = self.inside();
+    fn translate(&self, mut request: Request<Body>) -> AnswerFuture {
+        let inside = self.bridge();
         let content_type = request.headers().get(header::CONTENT_TYPE);
         let Some(known) = GRPC_WEB.into_iter().find(|known| content_type.is_some_and(|given| given == known)) else {
-            return connect::answer(inside, self.shared.methods.clone(), request).map(Ok).boxed();
+            return connect::answer(inside, self.state.methods.clone(), request).map(Ok).boxed();
         };
         // The library chooses between text and binary by this header alone, which many clients leave at its default.
         if request.headers().get(header::ACCEPT).is_none_or(|accepted| accepted == "*/*") {
             request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
         }
-        let inside = Inside { timeout: timeout(request.headers()), ..inside };
-        let shortens = self.shared.short_errors;
-        let grpc = service_fn(|request: Request<Body>| -> Answer {
+        let inside = GrpcBridge { timeout: timeout(request.headers()), ..inside };
+        let shortens = self.state.short_errors;
+        let grpc = service_fn(|request: Request<Body>| -> AnswerFuture {
             let (head, body) = request.into_parts();
-            inside.clone().call(head, inside.timed(body)).map(move |reply| for_proxies(reply, shortens)).map(Ok).boxed()
+            inside
+                .clone()
+                .call(head, inside.with_body_timeout(body))
+                .map(move |reply| shorten_status(reply, shortens))
+                .map(Ok)
+                .boxed()
         });
         GrpcWebLayer::new().layer(grpc).call(request).map_ok(unbuffered).boxed()
     }
 
     /// Answers a gRPC request.
-    fn pass_on(&self, request: Request<Body>) -> Answer {
+    fn answer_grpc(&self, request: Request<Body>) -> AnswerFuture {
         let deadline = timeout(request.headers()).and_then(|time| Instant::now().checked_add(time));
-        let answer = until(deadline, self.front.call(request));
-        let shortens = self.shared.short_errors;
-        let fit = move |reply| for_proxies(reply, shortens);
+        let answer = with_deadline(deadline, self.front.call(request));
+        let shortens = self.state.short_errors;
+        let fit = move |reply| shorten_status(reply, shortens);
         answer.map(move |answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(fit)).boxed()
     }
 }
 
 /// If `shortens` is set, makes the status in a response's headers or trailers short enough for proxies.
-fn for_proxies(mut response: Response<Body>, shortens: bool) -> Response<Body> {
+fn shorten_status(mut response: Response<Body>, shortens: bool) -> Response<Body> {
     if !shortens {
         return response;
     }
@@ -309,7 +315,7 @@ fn for_proxies(mut response: Response<Body>, shortens: bool) -> Response<Body> {
 impl Service<Request<Body>> for Web {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Answer;
+    type Future = AnswerFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -317,14 +323,14 @@ impl Service<Request<Body>> for Web {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            self.pass_on(request)
+            self.answer_grpc(request)
         } else if request.uri().path() == telegraft_site::files::PATH
-            && let Some((site, Asked::Transfer)) = self.asked_of_site(&request)
+            && let Some((site, SiteTarget::Transfer)) = self.match_site(&request)
         {
             // An upload is never in memory as a whole, and has bounds of its own.
-            self.serve_site(site, Asked::Transfer, request)
+            self.serve_site(site, SiteTarget::Transfer, request)
         } else {
-            admission::translated(request, |request| self.answer(request))
+            admission::count_translated_bodies(request, |request| self.answer(request))
         }
     }
 }
@@ -345,9 +351,9 @@ fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
         let message =
             format!("the headers have {bytes} bytes, at most {max} are allowed (overload.metadata_bytes_max)");
         if let Ok(account) = account_of(request.extensions()) {
-            account.bounds().count(Bound::Metadata, &message);
+            account.bounds().count_refusal(Bound::Metadata, &message);
         }
-        return Err(Failure::of_http(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
+        return Err(Failure::with_http_status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
     }
     Ok(())
 }

@@ -16,10 +16,10 @@ use telegraft_site::{
 };
 use tokio::sync::OnceCell;
 
-use crate::codec::aside;
+use crate::codec::offload;
 
 /// A page in the directory, which is read when a request first needs it.
-struct Stored {
+struct LazyPage {
     digest: Digest,
     page: OnceCell<Arc<Page>>,
 }
@@ -28,9 +28,9 @@ struct Stored {
 pub struct Pages {
     project: Project,
     headers: Headers,
-    current: Option<Stored>,
+    current: Option<LazyPage>,
     /// The newest first.
-    earlier: OnceLock<Vec<Stored>>,
+    earlier: OnceLock<Vec<LazyPage>>,
 }
 
 impl Pages {
@@ -38,7 +38,7 @@ impl Pages {
     pub fn new(project: Project) -> Self {
         let served = project.current.clone().unwrap_or_default();
         let (headers, current) = match Headers::new(&served.headers) {
-            Ok(headers) => (headers, Stored::new(&served.page)),
+            Ok(headers) => (headers, LazyPage::new(&served.page)),
             Err((_, why)) => {
                 tracing::error!(
                     project = project.name,
@@ -53,7 +53,7 @@ impl Pages {
 
     /// Whether these are still the pages of a project. The revision is compared too: after a rollback, the same
     /// deployment has other earlier pages.
-    pub fn are_of(&self, Project { name, revision, current, previous, .. }: &Project) -> bool {
+    pub fn are_current_for(&self, Project { name, revision, current, previous, .. }: &Project) -> bool {
         let own = &self.project;
         (name, revision, current, previous) == (&own.name, &own.revision, &own.current, &own.previous)
     }
@@ -66,21 +66,22 @@ impl Pages {
         fallback: &str,
     ) -> Result<Option<Response<Bytes>>, Refusal> {
         let Some(current) = &self.current else { return Ok(None) };
-        let current = current.read(machines, &self.project.name, Page::new).await?;
+        let current = current.load(machines, &self.project.name, Page::new).await?;
         let response = current.get(request, fallback, &self.headers);
         if response.is_some() || !page::asks_for_asset(request) {
             return Ok(response);
         }
         let directory = machines.shared().host.directory.current();
         let mut newer = Vec::new();
-        for stored in self.earlier.get_or_init(|| earlier(&self.project, &directory)) {
+        for stored in self.earlier.get_or_init(|| earlier_pages(&self.project, &directory)) {
             // Its revision may be gone by now, and a backup may have lacked it.
             if !directory.has_module(&stored.digest) {
                 continue;
             }
             let current = current.clone();
             let known = newer.clone();
-            let page = stored.read(machines, &self.project.name, move |files| current.earlier(files, &known)).await?;
+            let page =
+                stored.load(machines, &self.project.name, move |files| current.retained_assets(files, &known)).await?;
             if let Some(response) = page.get(request, "", &self.headers) {
                 return Ok(Some(response));
             }
@@ -91,7 +92,7 @@ impl Pages {
 }
 
 /// The other pages that a project has served under one of its present domains, the newest first.
-fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
+fn earlier_pages(project: &Project, directory: &State) -> Vec<LazyPage> {
     let current = project.current.clone().unwrap_or_default();
     let mut revisions = directory.revisions(&project.name);
     // The page of a failed revision may never have been public.
@@ -106,16 +107,16 @@ fn earlier(project: &Project, directory: &State) -> Vec<Stored> {
             pages.push(one.page);
         }
     }
-    pages.iter().map(String::as_str).filter_map(Stored::new).collect()
+    pages.iter().map(String::as_str).filter_map(LazyPage::new).collect()
 }
 
-impl Stored {
+impl LazyPage {
     fn new(digest: &str) -> Option<Self> {
         Some(Self { digest: digest.parse().ok()?, page: OnceCell::new() })
     }
 
     /// The page. The first call reads it from this host's files, and has `prepare` build it on another thread.
-    async fn read(
+    async fn load(
         &self,
         machines: &Machines,
         project: &str,
@@ -131,6 +132,6 @@ impl Stored {
                 Refusal::new(Cause::NotCaughtUp, "this host does not have the page now: try again")
             })
         };
-        self.page.get_or_try_init(|| aside::run(usize::MAX, read)).await.cloned()
+        self.page.get_or_try_init(|| offload::run(usize::MAX, read)).await.cloned()
     }
 }

@@ -34,40 +34,40 @@ impl Sender {
 }
 
 /// Limits the requests of one route, or the sign-ins of one project, and shares the rate among their senders.
-pub struct Used {
+pub struct RateLimiter {
     /// The time by which the requests admitted so far would have arrived at exactly the rate.
-    paid_at: Instant,
+    busy_until: Instant,
     /// When the present window of one second began.
-    began: Instant,
+    window_start: Instant,
     /// The number of admitted requests of each sender in the present window, and in the one before. Only admitted
     /// requests are recorded, so the rate bounds the size of these maps.
     present: HashMap<Sender, usize>,
     previous: HashMap<Sender, usize>,
 }
 
-impl Used {
+impl RateLimiter {
     /// A limiter that has had no requests before `now`.
     pub fn new(now: Instant) -> Self {
-        Self { paid_at: now, began: now, present: HashMap::new(), previous: HashMap::new() }
+        Self { busy_until: now, window_start: now, present: HashMap::new(), previous: HashMap::new() }
     }
 
     /// Returns whether a request is admitted, and counts it if so. `rate`, in requests per second, must not be 0.
     pub fn admit(&mut self, rate: u32, sender: Sender, now: Instant) -> bool {
-        if now >= self.began + SECOND {
+        if now >= self.window_start + SECOND {
             self.previous = take(&mut self.present);
-            self.began = now;
+            self.window_start = now;
         }
         let admitted = self.present.get(&sender).copied().unwrap_or(0);
         let senders = self.present.len().max(self.previous.len());
         let is_new = admitted == 0 && !self.previous.contains_key(&sender);
         // One share stays free for new callers.
         let is_below_share = is_new || (senders > 1 && admitted < rate as usize / (senders + 1));
-        let next = now.max(self.paid_at) + SECOND / rate;
+        let next = now.max(self.busy_until) + SECOND / rate;
         let ahead_max = if is_below_share { 2 * SECOND } else { SECOND };
         if next > now + ahead_max {
             return false;
         }
-        self.paid_at = next;
+        self.busy_until = next;
         self.present.insert(sender, admitted + 1);
         true
     }
@@ -98,7 +98,7 @@ mod tests {
     /// What callers get in a minute, each of which sends a request every so many milliseconds.
     fn admitted<const N: usize>(rate: u32, pauses_ms: [u64; N]) -> [u32; N] {
         let start = Instant::now();
-        let mut used = Used::new(start);
+        let mut used = RateLimiter::new(start);
         let mut counts = [0; N];
         for ms in 0..60_000_u64 {
             for (caller, _) in pauses_ms.iter().enumerate().filter(|(_, pause)| ms.is_multiple_of(**pause)) {

@@ -31,8 +31,8 @@ use telegraft_server_base::{
     refusal::{CAUSE_KEY, Cause, Refusal},
 };
 use telegraft_server_cluster::machines::Machines;
-use telegraft_server_member::host::confirmations::Confirmed;
-use telegraft_server_outside::keys::lacks_key;
+use telegraft_server_member::host::confirmations::ConfirmedDirectory;
+use telegraft_server_outside::keys::missing_key_message;
 use telegraft_server_signin::browser;
 use telegraft_server_transport::listen::Remote;
 use telegraft_site::{
@@ -45,16 +45,16 @@ use tonic::{Code, Status, body::Body};
 use tonic_types::StatusExt as _;
 
 use super::{
+    bridge::GrpcBridge,
     failure::Failure,
-    inside::Inside,
-    rates::{Sender, Used, client_address},
+    rates::{RateLimiter, Sender, client_address},
 };
 use crate::{
     Features, Services,
     codec::metadata::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
     codec::{
-        aside,
-        frames::{Frames, PLAIN, framed},
+        frames::{FrameReader, PLAIN, framed},
+        offload,
     },
 };
 
@@ -64,34 +64,34 @@ const REUSED_ID_ADVICE: &str = "this id was used for a different request, so thi
     retries that differ if it has retry_match = \"id\"";
 
 /// Refuses a request that may come from a hostile web page.
-pub type PageCheck<'a> = &'a (dyn Fn(&Parts, &Confirmed) -> Result<(), Failure> + Sync);
+pub type PageCheck<'a> = &'a (dyn Fn(&Parts, &ConfirmedDirectory) -> Result<(), Failure> + Sync);
 
 /// A route, and what it has used of its rate on this host.
-pub struct Limited {
+pub struct RateLimitedRoute {
     /// The route.
     pub route: Route,
-    used: Mutex<Used>,
+    limiter: Mutex<RateLimiter>,
     former_methods: OnceLock<Vec<String>>,
 }
 
-impl Limited {
+impl RateLimitedRoute {
     /// A route that has had no requests.
     pub fn new(route: Route) -> Arc<Self> {
-        Arc::new(Self { route, used: Mutex::new(Used::new(Instant::now())), former_methods: OnceLock::new() })
+        Arc::new(Self { route, limiter: Mutex::new(RateLimiter::new(Instant::now())), former_methods: OnceLock::new() })
     }
 
-    fn count(&self, sender: Sender) -> Result<(), Refused> {
+    fn check_rate(&self, sender: Sender) -> Result<(), RouteRefusal> {
         let Some(rate) = self.route.rate() else { return Ok(()) };
-        if self.used.lock().admit(rate, sender, Instant::now()) {
+        if self.limiter.lock().admit(rate, sender, Instant::now()) {
             return Ok(());
         }
         let message = format!("this route takes {rate} requests per second: try again");
-        Err(Refused(Bound::RouteRate, Status::resource_exhausted(message).into()))
+        Err(RouteRefusal(Bound::RouteRate, Status::resource_exhausted(message).into()))
     }
 
     /// The other methods that the route has in its project's revisions. Receipts of feature level 11 depend on their
     /// names.
-    fn former_methods(&self, directory: &Confirmed, project: &str) -> &[String] {
+    fn former_methods(&self, directory: &ConfirmedDirectory, project: &str) -> &[String] {
         self.former_methods.get_or_init(|| {
             let revisions = directory.revisions(project);
             let routes = revisions.into_iter().filter_map(|one| one.manifest?.deployment).map(|one| one.routes);
@@ -101,9 +101,9 @@ impl Limited {
 }
 
 /// The refusal of a request that no module has seen, and the bound under which it is counted.
-struct Refused(Bound, Failure);
+struct RouteRefusal(Bound, Failure);
 
-impl Refused {
+impl RouteRefusal {
     /// Counts a refusal under `bound`, unless the host is at fault.
     fn new(bound: Bound, failure: impl Into<Failure>) -> Self {
         let failure: Failure = failure.into();
@@ -112,7 +112,7 @@ impl Refused {
 }
 
 /// A request that has passed all checks.
-struct Admitted {
+struct AdmittedRequest {
     who: Who,
     machine: String,
     remote: Option<Remote>,
@@ -121,13 +121,13 @@ struct Admitted {
 }
 
 /// The route that a request asks for.
-pub struct Found {
+pub struct MatchedRoute {
     /// The directory that has it.
-    pub directory: Confirmed,
+    pub directory: ConfirmedDirectory,
     /// The name of its project.
     pub project: String,
     /// The route.
-    pub limited: Arc<Limited>,
+    pub limited_route: Arc<RateLimitedRoute>,
     /// The values in the path.
     pub params: Params,
     /// Whether the path has a route for OPTIONS, and so is meant for pages of other origins.
@@ -135,7 +135,7 @@ pub struct Found {
 }
 
 /// What routes need of a host.
-pub struct Routes {
+pub struct RouteServer {
     /// The machines that run on it.
     pub machines: Arc<Machines>,
     /// Checks callers.
@@ -151,7 +151,7 @@ pub struct Routes {
     last_request_id: AtomicU64,
 }
 
-impl Routes {
+impl RouteServer {
     /// Takes these parts from a host's services.
     pub fn new(services: &Services) -> Self {
         let machines = services.machines.clone();
@@ -163,66 +163,67 @@ impl Routes {
     }
 
     /// Counts a refused request, and logs some. The log has the route's pattern, since a path may hold a secret.
-    pub fn note(&self, bound: Bound, project: &str, route: Option<&Route>, why: &str) {
-        let route = route.map(|Route { of, .. }| format!(" for {} {}", of.http_method, of.path.escape_debug()));
+    pub fn record_refusal(&self, bound: Bound, project: &str, route: Option<&Route>, why: &str) {
+        let route =
+            route.map(|Route { definition: of, .. }| format!(" for {} {}", of.http_method, of.path.escape_debug()));
         let line = format!("a request to {project}{} was refused: {why:?}", route.unwrap_or_default());
-        self.machines.shared().host.ports.bounds.count(bound, &line);
+        self.machines.shared().host.ports.bounds.count_refusal(bound, &line);
     }
 
     /// Answers a request that no module has seen. Such an answer has no data, so any page may read it.
     pub fn refuse(&self, bound: Bound, project: &str, route: &Route, failure: Failure) -> Response<Body> {
-        self.note(bound, project, Some(route), failure.status.message());
-        let response = with_pause(failure.without_details().into_response());
-        if bound == Bound::RouteOrigin { response } else { for_any_page(response) }
+        self.record_refusal(bound, project, Some(route), failure.status.message());
+        let response = with_retry_after(failure.without_details().into_response());
+        if bound == Bound::RouteOrigin { response } else { allow_any_origin(response) }
     }
 
     /// Answers a request for a route.
     pub async fn answer(
         &self,
-        bridge: Inside,
-        matched: Found,
+        bridge: GrpcBridge,
+        matched: MatchedRoute,
         check_page: PageCheck<'_>,
         request: Request<Body>,
     ) -> Response<Body> {
         let project = &matched.project;
-        let route = &matched.limited.route;
+        let route = &matched.limited_route.route;
         let method = request.method().clone();
         let (head, body) = request.into_parts();
-        let has_cookie = !route.of.public && browser::login_for_route(&head).is_some();
+        let has_cookie = !route.definition.public && browser::login_for_route(&head).is_some();
         let request = Request::from_parts(head, body);
         let admitted = match self.admit(&bridge, &matched, check_page, request).await {
             Ok(admitted) => admitted,
-            Err(Refused(bound, failure)) => return self.refuse(bound, project, route, failure),
+            Err(RouteRefusal(bound, failure)) => return self.refuse(bound, project, route, failure),
         };
         let is_head = method == Method::HEAD;
-        let allows_any_origin = is_for_any_page(&matched, &admitted.who);
+        let allows_any_origin = is_allowed_from_any_origin(&matched, &admitted.who);
         let bad_reply = |why| Status::internal(format!("the module has run, but its reply is no HTTP response: {why}"));
         let answer = match self.call(bridge, route, admitted, is_head).await.map(RouteResponse::decode) {
             Ok(Ok(reply)) if reply == reused_id() => {
-                let failure = Failure::of_http(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID_ADVICE);
+                let failure = Failure::with_http_status(StatusCode::UNPROCESSABLE_ENTITY, REUSED_ID_ADVICE);
                 return self.refuse(Bound::RouteId, project, route, failure);
             }
             Ok(reply) => reply.map_err(|error| error.to_string()).and_then(route::response).map_err(bad_reply),
             Err(status) if is_head && status.code() == Code::Unimplemented => {
-                let failure = Failure::of_http(StatusCode::METHOD_NOT_ALLOWED, "HEAD runs no write: use GET");
+                let failure = Failure::with_http_status(StatusCode::METHOD_NOT_ALLOWED, "HEAD runs no write: use GET");
                 let mut response = self.refuse(Bound::RouteUnknown, project, route, failure);
                 response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
                 return response;
             }
             Err(status) => Err(status),
         };
-        with_pause(match answer {
-            Ok(response) if has_cookie => with_body(browser::private(response), &method),
+        with_retry_after(match answer {
+            Ok(response) if has_cookie => with_body(browser::mark_private(response), &method),
             Ok(response) => with_body(response, &method),
             // A module's error message may contain data. Pages of other origins may read it only if the request had a
             // token.
-            Err(status) if allows_any_origin => for_any_page(self.failed(project, route, status)),
-            Err(status) => self.failed(project, route, status),
+            Err(status) if allows_any_origin => allow_any_origin(self.failure_response(project, route, status)),
+            Err(status) => self.failure_response(project, route, status),
         })
     }
 
     /// The response to a call that has failed.
-    fn failed(&self, project: &str, route: &Route, status: Status) -> Response<Body> {
+    fn failure_response(&self, project: &str, route: &Route, status: Status) -> Response<Body> {
         let (reason, mut metadata) =
             status.get_details_error_info().map(|info| (info.reason, info.metadata)).unwrap_or_default();
         let code = status.code();
@@ -230,7 +231,7 @@ impl Routes {
         let mut response = Failure::from(status).without_details().into_response();
         if cause != "MODULE" {
             let bound = if code == Code::PermissionDenied { Bound::RouteAccess } else { Bound::RouteFailed };
-            self.note(bound, project, Some(route), format!("{code:?} {reason} {cause}").trim_end());
+            self.record_refusal(bound, project, Some(route), format!("{code:?} {reason} {cause}").trim_end());
             // The module has trapped or reached a limit. That is a server error: waiting does not help, and the sender
             // is not at fault.
             if reason == "REJECTED" && matches!(code, Code::ResourceExhausted | Code::Aborted) {
@@ -243,22 +244,23 @@ impl Routes {
     /// Checks a request: its caller, its origin, its rate, its size, its signature, and that its machine exists.
     async fn admit(
         &self,
-        bridge: &Inside,
-        matched: &Found,
+        bridge: &GrpcBridge,
+        matched: &MatchedRoute,
         check_page: PageCheck<'_>,
         request: Request<Body>,
-    ) -> Result<Admitted, Refused> {
+    ) -> Result<AdmittedRequest, RouteRefusal> {
         let (mut head, body) = request.into_parts();
-        let limited = &matched.limited;
+        let limited = &matched.limited_route;
         let route = &limited.route;
         let remote = head.extensions.get::<Remote>().cloned();
-        let unknown = || Refused::new(Bound::RouteUnknown, Status::not_found("the path names no machine"));
+        let unknown = || RouteRefusal::new(Bound::RouteUnknown, Status::not_found("the path names no machine"));
         let machine = route.machine(&matched.params).ok_or_else(unknown)?;
-        let who = self.caller(&head, matched, &machine).await.map_err(|why| Refused::new(Bound::RouteAccess, why))?;
+        let who =
+            self.caller(&head, matched, &machine).await.map_err(|why| RouteRefusal::new(Bound::RouteAccess, why))?;
         // A hostile page could use access that needs no token: an open host, an anonymous role or the browser's
         // certificate.
-        if !route.of.public && !is_for_any_page(matched, &who) {
-            check_page(&head, &matched.directory).map_err(|failure| Refused(Bound::RouteOrigin, failure))?;
+        if !route.definition.public && !is_allowed_from_any_origin(matched, &who) {
+            check_page(&head, &matched.directory).map_err(|failure| RouteRefusal(Bound::RouteOrigin, failure))?;
         }
         let address = remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies));
         let address_header = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
@@ -267,63 +269,64 @@ impl Routes {
         // its rate.
         if route.signature.is_none() {
             let sender = match who.identity().and_then(|identity| identity.actor.as_ref()) {
-                Some(actor) if !route.of.public => Sender::new(&actor.principal, None),
+                Some(actor) if !route.definition.public => Sender::new(&actor.principal, None),
                 _ => Sender::new("", address),
             };
-            limited.count(sender)?;
+            limited.check_rate(sender)?;
         }
         let host_bytes_max =
             usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
-        let body = read(bridge, body, route.body_bytes().min(host_bytes_max))
+        let body = read_body(bridge, body, route.body_bytes().min(host_bytes_max))
             .await
-            .map_err(|failure| Refused(Bound::RouteBody, failure))?;
+            .map_err(|failure| RouteRefusal(Bound::RouteBody, failure))?;
         let (who, payload) = self.verify(matched, &machine, who, head, body).await.map_err(|refusal| {
             let bound = if refusal.cause == Cause::Unauthenticated { Bound::RouteSignature } else { Bound::RouteId };
-            Refused::new(bound, refusal)
+            RouteRefusal::new(bound, refusal)
         })?;
         if route.signature.is_some() {
             // A provider sends for all of its customers from the same addresses, so each machine gets a share of its
             // own.
-            limited.count(Sender::new(&machine, address))?;
+            limited.check_rate(Sender::new(&machine, address))?;
         }
-        if !route.of.creates && self.machines.directory_with(&machine).await.machine(&machine).is_none() {
+        if !route.definition.creates && self.machines.directory_after_lookup(&machine).await.machine(&machine).is_none()
+        {
             return Err(unknown());
         }
-        Ok(Admitted { who, machine, remote, payload })
+        Ok(AdmittedRequest { who, machine, remote, payload })
     }
 
     /// Checks a request's signature and its id. Returns its caller with that id, and what the module gets.
     async fn verify(
         &self,
-        matched: &Found,
+        matched: &MatchedRoute,
         machine: &str,
         who: Who,
         head: Parts,
         body: Bytes,
     ) -> Result<(Who, Bytes), Refusal> {
-        let limited = matched.limited.clone();
+        let limited = matched.limited_route.clone();
         let project = matched.project.clone();
         let params = matched.params.clone();
         // The directory is confirmed again, because the body may have taken long to arrive.
         let directory = self.machines.shared().host.confirmations.recent().await?;
         let now_us = self.machines.shared().host.clock.now_us();
         let secrets = self.secrets(&directory, &limited.route, machine, now_us)?;
-        aside::run(body.len(), move || {
+        offload::run(body.len(), move || {
             let route = &limited.route;
             if let Some(signature) = &route.signature {
                 let verified = signature.verify(&secrets, &head, &body, now_us / 1_000_000);
                 verified.map_err(|why| Refusal::new(Cause::Unauthenticated, why))?;
             }
-            let id = delivery::id(route, &head, &body).map_err(Refusal::bad_call)?;
+            let id = delivery::request_id(route, &head, &body).map_err(Refusal::bad_call)?;
             let request = route.request(&head, params, body);
             let who = who.through_route(|principal| match &id {
                 None => Vec::new(),
                 Some(id) if !directory.supports(ClusterFeature::WebhookSenders) => {
-                    delivery::old_key(&route.of.method, principal, id)
+                    delivery::legacy_receipt_key(&route.definition.method, principal, id)
                 }
                 Some(id) => {
                     let former = limited.former_methods(&directory, &project);
-                    let mut described = delivery::describe(route, former, &request, principal, id);
+                    let mut described = delivery::describe_request(route, former, &request, principal, id);
                     if directory.supports(ClusterFeature::RetryMatch) {
                         delivery::add_retry_match(&mut described, route, &request);
                     }
@@ -336,9 +339,15 @@ impl Routes {
     }
 
     /// Calls the route's method. A call that `only_reads` fails with UNIMPLEMENTED if that is a write.
-    async fn call(&self, bridge: Inside, route: &Route, admitted: Admitted, only_reads: bool) -> Result<Bytes, Status> {
-        let Admitted { who, machine, remote, payload } = admitted;
-        let method = route.of.method.clone();
+    async fn call(
+        &self,
+        bridge: GrpcBridge,
+        route: &Route,
+        admitted: AdmittedRequest,
+        only_reads: bool,
+    ) -> Result<Bytes, Status> {
+        let AdmittedRequest { who, machine, remote, payload } = admitted;
+        let method = route.definition.method.clone();
         let call = Request::builder().header(MACHINE_METADATA, machine.as_str()).extension(who);
         let (call, message) = if only_reads {
             let read = ReadCall {
@@ -374,18 +383,20 @@ impl Routes {
 
     /// Authenticates a request by its login cookie or its credentials. For a public route, the caller is the route's
     /// project.
-    async fn caller(&self, head: &Parts, matched: &Found, machine: &str) -> Result<Who, Refusal> {
+    async fn caller(&self, head: &Parts, matched: &MatchedRoute, machine: &str) -> Result<Who, Refusal> {
         let address = head.extensions.get::<Remote>().map(Remote::address);
-        if matched.limited.route.of.public {
+        if matched.limited_route.route.definition.public {
             return Ok(Who::of_route(&matched.directory, &matched.project, address));
         }
-        let credentials =
-            Credentials::of(&head.headers, head.extensions.get::<Remote>().and_then(Remote::certificate_name));
+        let credentials = Credentials::from_request(
+            &head.headers,
+            head.extensions.get::<Remote>().and_then(Remote::certificate_name),
+        );
         // A browser keeps the cookie of a login that has ended, so such a cookie counts as none.
         let cookie = browser::login_for_route(head).zip(self.guard.logins());
         let who = match cookie.and_then(|(token, logins)| logins.identify(token, &matched.directory).ok()) {
             None => self.guard.authenticate(&credentials, address).await?,
-            identity => Who::Client { identity, address, confirmation: Some(matched.directory.by) },
+            identity => Who::Client { identity, address, confirmation: Some(matched.directory.confirmation) },
         };
         self.guard.check(&who, Permission::Describe, Scope::Machine(machine)).map(|()| who)
     }
@@ -394,22 +405,22 @@ impl Routes {
     /// one until that expires.
     fn secrets(
         &self,
-        directory: &Confirmed,
+        directory: &ConfirmedDirectory,
         route: &Route,
         machine: &str,
         now_us: u64,
     ) -> Result<Vec<String>, Refusal> {
-        let name = route.of.signature.as_ref().map(|signature| &signature.secret);
+        let name = route.definition.signature.as_ref().map(|signature| &signature.secret);
         let Some(secret) = name.and_then(|name| directory.rules.nearest(RuleKind::Secret, machine, name)) else {
             return Ok(Vec::new());
         };
         let keys = self.features.calls.keys.current();
         let value = keys.decrypt(secret).ok_or_else(|| {
-            tracing::debug!(why = lacks_key(secret), "a signature cannot be checked");
+            tracing::debug!(why = missing_key_message(secret), "a signature cannot be checked");
             Refusal::new(Cause::NotCaughtUp, "this host cannot check the signature now: `telegraft status` says why")
         })?;
         let mut values = vec![value];
-        if let Some(old_value) = keys.decrypt_old(secret)
+        if let Some(old_value) = keys.decrypt_former_value(secret)
             && now_us < secret.old_expires_us
         {
             values.push(old_value);
@@ -423,8 +434,8 @@ impl Routes {
 /// It must have a valid token, which a hostile page cannot know. A certificate does not count, because the browser adds
 /// it by itself, and neither does a test user's token, which can be guessed. A proxy may add a token to each request,
 /// so the project must also have asked for other origins, by a route for OPTIONS.
-fn is_for_any_page(matched: &Found, who: &Who) -> bool {
-    if !matched.has_preflight || matched.limited.route.of.public {
+fn is_allowed_from_any_origin(matched: &MatchedRoute, who: &Who) -> bool {
+    if !matched.has_preflight || matched.limited_route.route.definition.public {
         return false;
     }
     let actor = who.identity().and_then(|identity| identity.actor.as_ref());
@@ -432,7 +443,7 @@ fn is_for_any_page(matched: &Found, who: &Who) -> bool {
 }
 
 /// Lets pages of all origins read a response, unless the browser has added credentials of its own to the request.
-fn for_any_page(mut response: Response<Body>) -> Response<Body> {
+fn allow_any_origin(mut response: Response<Body>) -> Response<Body> {
     for name in [header::ACCESS_CONTROL_ALLOW_ORIGIN, header::ACCESS_CONTROL_EXPOSE_HEADERS] {
         response.headers_mut().insert(name, HeaderValue::from_static("*"));
     }
@@ -440,7 +451,7 @@ fn for_any_page(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Adds `Retry-After` to a response whose status asks to try again later.
-fn with_pause(mut response: Response<Body>) -> Response<Body> {
+fn with_retry_after(mut response: Response<Body>) -> Response<Body> {
     if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().entry(header::RETRY_AFTER).or_insert(HeaderValue::from(1));
     }
@@ -448,14 +459,17 @@ fn with_pause(mut response: Response<Body>) -> Response<Body> {
 }
 
 /// Reads a body of at most `bytes_max`.
-async fn read(bridge: &Inside, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
+async fn read_body(bridge: &GrpcBridge, body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
     let too_large = || {
-        Failure::of_http(StatusCode::PAYLOAD_TOO_LARGE, format!("this route takes bodies of at most {bytes_max} bytes"))
+        Failure::with_http_status(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("this route takes bodies of at most {bytes_max} bytes"),
+        )
     };
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(too_large());
     }
-    match http_body_util::Limited::new(bridge.timed(body), bytes_max).collect().await {
+    match http_body_util::Limited::new(bridge.with_body_timeout(body), bytes_max).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(too_large()),
         Err(error) => Err(Status::from_error(error).into()),
@@ -465,7 +479,7 @@ async fn read(bridge: &Inside, body: Body, bytes_max: usize) -> Result<Bytes, Fa
 /// The message in the response to a unary gRPC call.
 async fn reply_of(response: Response<Body>) -> Result<Bytes, Status> {
     let (head, body) = response.into_parts();
-    let mut frames = Frames::new(body, usize::MAX);
+    let mut frames = FrameReader::new(body, usize::MAX);
     let reply = frames.next().await?;
     // Read the trailers too, or the call would count as canceled.
     frames.next().await?;

@@ -3,7 +3,7 @@
 
 use http::{Response, StatusCode, request::Parts};
 use telegraft_server_base::admission::bounds::Bound;
-use telegraft_server_signin::{Endpoint, Visit, browser::refusal_page};
+use telegraft_server_signin::{Endpoint, SignInRequest, browser::refusal_page};
 use telegraft_server_transport::listen::Remote;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
@@ -11,7 +11,7 @@ use tonic::{Status, body::Body};
 use super::{
     failure::Failure,
     rates::{Sender, client_address},
-    routes::{Routes, with_body},
+    routes::{RouteServer, with_body},
     sites::Site,
 };
 
@@ -19,16 +19,26 @@ use super::{
 const RATE: u32 = 100;
 
 /// Answers a request.
-pub async fn answer(routes: &Routes, site: &Site, endpoint: Endpoint, head: &Parts) -> Result<Response<Body>, Failure> {
+pub async fn answer(
+    routes: &RouteServer,
+    site: &Site,
+    endpoint: Endpoint,
+    head: &Parts,
+) -> Result<Response<Body>, Failure> {
     let logins = routes.guard.logins().ok_or_else(|| Status::unavailable("this host is starting"))?;
-    let visit =
-        Visit { feature: &routes.features.sign_in, machines: &routes.machines, logins, project: &site.name, head };
+    let visit = SignInRequest {
+        feature: &routes.features.sign_in,
+        machines: &routes.machines,
+        logins,
+        project: &site.name,
+        head,
+    };
     if visit.may_ask_provider(endpoint) {
         let remote = head.extensions.get::<Remote>();
         let address = remote.map(|remote| client_address(remote.address().ip(), &head.headers, &routes.proxies));
-        if !site.sign_ins.lock().admit(RATE, Sender::new("", address), Instant::now()) {
+        if !site.sign_in_limiter.lock().admit(RATE, Sender::new("", address), Instant::now()) {
             let why = "too many users are signing in: try again";
-            routes.note(Bound::RouteRate, &site.name, None, why);
+            routes.record_refusal(Bound::RouteRate, &site.name, None, why);
             if matches!(endpoint, Endpoint::Callback) {
                 return Ok(with_body(refusal_page(StatusCode::TOO_MANY_REQUESTS, why, "/"), &head.method));
             }

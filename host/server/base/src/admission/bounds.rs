@@ -20,12 +20,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The lowest transfer rate that a client must keep up: it gets one more second for each so many bytes.
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Pause after which a client may try an upload again.
-const UPLOAD_PAUSE: Duration = Duration::from_secs(1);
+const UPLOAD_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of calls that read a machine's history, limits, modules or alarms at once. Each takes one of the
 /// runtime's threads for blocking work, and without a free one the I/O threads would wait too.
 const INSPECTIONS_MAX: usize = 16;
 /// How long such an inspection call waits for one of the [`INSPECTIONS_MAX`] permits before it is refused.
-const INSPECTION_PATIENCE: Duration = Duration::from_secs(2);
+const INSPECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A reason to refuse a call, a connection or a peer's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,10 +113,10 @@ const NAMES: [(Bound, &str); 25] = [
 
 /// The refusals of one bound.
 #[derive(Default)]
-struct Refusals {
+struct RefusalCounter {
     count: AtomicU64,
     /// When a refusal by this bound was last logged.
-    logged: Mutex<Option<Instant>>,
+    last_logged_at: Mutex<Option<Instant>>,
 }
 
 /// The bounds of one host.
@@ -124,19 +124,19 @@ pub struct Bounds {
     /// Their settings.
     pub settings: OverloadSettings,
     /// Size of all requests and replies that wait, in bytes. Only `memory` changes it.
-    pub(super) waiting: AtomicU64,
+    pub(super) waiting_bytes: AtomicU64,
     /// Number of calls that have taken the last stream of their connection. Only `memory` changes it.
     pub(super) streams_full: AtomicU64,
     uploads: Semaphore,
     inspections: Semaphore,
-    refusals: [Refusals; NAMES.len()],
+    refusals: [RefusalCounter; NAMES.len()],
 }
 
 impl Bounds {
     /// Creates the bounds of a host on which nothing waits.
     pub fn new(settings: OverloadSettings) -> Arc<Self> {
         Arc::new(Self {
-            waiting: AtomicU64::new(0),
+            waiting_bytes: AtomicU64::new(0),
             streams_full: AtomicU64::new(0),
             uploads: Semaphore::new(settings.uploads_max),
             inspections: Semaphore::new(INSPECTIONS_MAX),
@@ -147,7 +147,7 @@ impl Bounds {
 
     /// Size of all requests and replies that wait, in bytes.
     pub fn waiting_bytes(&self) -> u64 {
-        self.waiting.load(Relaxed)
+        self.waiting_bytes.load(Relaxed)
     }
 
     /// How often a client's connection has reached `overload.streams_max`. This stands in for the number of refused
@@ -157,18 +157,18 @@ impl Bounds {
     }
 
     /// Number of modules and backups that are being received.
-    pub fn uploads(&self) -> usize {
+    pub fn uploads_in_progress(&self) -> usize {
         self.settings.uploads_max - self.uploads.available_permits()
     }
 
     /// The name of each bound, and the number of its refusals since the start.
-    pub fn refusals(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn refusal_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
         NAMES.iter().map(|(bound, name)| (*name, self.refusals[*bound as usize].count.load(Relaxed)))
     }
 
     /// Counts a refusal, and logs it unless the same bound was logged a moment ago.
-    pub fn count(&self, bound: Bound, why: &str) {
-        let Refusals { count, logged } = &self.refusals[bound as usize];
+    pub fn count_refusal(&self, bound: Bound, why: &str) {
+        let RefusalCounter { count, last_logged_at: logged } = &self.refusals[bound as usize];
         let refused = count.fetch_add(1, Relaxed) + 1;
         let mut logged = logged.lock();
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
@@ -180,7 +180,7 @@ impl Bounds {
 
     /// Counts the refusal of a call, and creates it.
     pub fn refuse(&self, bound: Bound, cause: Cause, message: String) -> Refusal {
-        self.count(bound, &message);
+        self.count_refusal(bound, &message);
         Refusal::new(cause, message)
     }
 
@@ -191,18 +191,18 @@ impl Bounds {
                 "this host already receives {} modules or backups (overload.uploads_max): try again later",
                 self.settings.uploads_max
             );
-            self.refuse(Bound::Uploads, Cause::Overloaded, message).with_retry_after(UPLOAD_PAUSE)
+            self.refuse(Bound::Uploads, Cause::Overloaded, message).with_retry_after(UPLOAD_RETRY_AFTER)
         })
     }
 
     /// Lets a call read a machine's history, limits, modules or alarms. It counts until the permit is dropped.
     pub async fn begin_inspection(&self) -> Result<SemaphorePermit<'_>, Refusal> {
-        let permit = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
+        let permit = tokio::time::timeout(INSPECTION_WAIT_TIMEOUT, self.inspections.acquire()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let message = format!(
                 "this host already reads histories, limits, modules or alarms for {INSPECTIONS_MAX} calls: try again later"
             );
-            self.refuse(Bound::Inspections, Cause::Overloaded, message).with_retry_after(INSPECTION_PATIENCE)
+            self.refuse(Bound::Inspections, Cause::Overloaded, message).with_retry_after(INSPECTION_WAIT_TIMEOUT)
         })
     }
 

@@ -44,12 +44,12 @@ pub struct Account {
     bounds: Arc<Bounds>,
     is_peer: bool,
     /// Sum of the connection's charges, in bytes.
-    held: AtomicU64,
+    held_bytes: AtomicU64,
     /// Number of calls under way.
     calls: AtomicU64,
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
-    socket: AtomicWaker,
+    socket_task: AtomicWaker,
 }
 
 impl Account {
@@ -59,15 +59,15 @@ impl Account {
         Arc::new(Self {
             bounds,
             is_peer,
-            held: AtomicU64::new(0),
+            held_bytes: AtomicU64::new(0),
             calls: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
-            socket: AtomicWaker::new(),
+            socket_task: AtomicWaker::new(),
         })
     }
 
     /// An empty account of the same kind, for a call that is not to count with the others of this connection.
-    pub fn apart(&self) -> Arc<Self> {
+    pub fn separate_account(&self) -> Arc<Self> {
         Self::new(self.bounds.clone(), self.is_peer)
     }
 
@@ -83,7 +83,7 @@ impl Account {
 
     /// How much the connection holds now.
     pub fn weight(&self) -> Weight {
-        if self.held.load(Relaxed) <= LIGHT_BYTES_MAX { Weight::Light } else { Weight::Heavy }
+        if self.held_bytes.load(Relaxed) <= LIGHT_BYTES_MAX { Weight::Light } else { Weight::Heavy }
     }
 
     /// Counts `bytes` until the charge is dropped.
@@ -92,7 +92,7 @@ impl Account {
     ///
     /// Returns the refusal to send to the client if there is no room.
     pub fn charge(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
-        self.take(bytes)?;
+        self.try_reserve(bytes)?;
         Ok(Charge { account: self.clone(), bytes: AtomicU64::new(bytes), is_call: false })
     }
 
@@ -101,7 +101,7 @@ impl Account {
     /// # Errors
     ///
     /// Returns the refusal to send to the client if there is no room.
-    pub fn call(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
+    pub fn charge_call(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
         let mut charge = self.charge(bytes)?;
         charge.is_call = true;
         if self.calls.fetch_add(1, Relaxed) + 1 >= self.bounds.settings.streams_max && !self.is_peer {
@@ -119,35 +119,35 @@ impl Account {
     /// can be freed in no other way. Does nothing for a peer's connection.
     pub fn close(&self, bound: Bound, why: &str) {
         if !self.is_peer && !self.is_closed.swap(true, Release) {
-            self.bounds.count(bound, why);
-            self.socket.wake();
+            self.bounds.count_refusal(bound, why);
+            self.socket_task.wake();
         }
     }
 
     /// Whether [`Self::close`] was called. If not, the task of `context` is woken when it is called.
     pub fn poll_closed(&self, context: &Context<'_>) -> bool {
-        self.socket.register(context.waker());
+        self.socket_task.register(context.waker());
         self.is_closed.load(Acquire)
     }
 
     /// Counts more bytes without checking any limit.
     fn add(&self, bytes: u64) -> MemoryUsage {
         HOST.count(Holder::Waiting, bytes);
-        let connection_after = self.held.fetch_add(bytes, Relaxed) + bytes;
-        let host_before = self.bounds.waiting.fetch_add(bytes, Relaxed);
+        let connection_after = self.held_bytes.fetch_add(bytes, Relaxed) + bytes;
+        let host_before = self.bounds.waiting_bytes.fetch_add(bytes, Relaxed);
         MemoryUsage { connection_after, host_before }
     }
 
     fn release(&self, bytes: u64) {
         if bytes > 0 {
-            self.held.fetch_sub(bytes, Relaxed);
-            self.bounds.waiting.fetch_sub(bytes, Relaxed);
+            self.held_bytes.fetch_sub(bytes, Relaxed);
+            self.bounds.waiting_bytes.fetch_sub(bytes, Relaxed);
             HOST.release(Holder::Waiting, bytes);
         }
     }
 
     /// Counts more bytes if they fit within the limits, by the rule at the top of this file.
-    fn take(&self, bytes: u64) -> Result<(), Refusal> {
+    fn try_reserve(&self, bytes: u64) -> Result<(), Refusal> {
         // Adding first, and releasing after a refusal, lets concurrent calls see each other's bytes without a lock.
         let MemoryUsage { connection_after, host_before } = self.add(bytes);
         let host_max = self.bounds.settings.memory_max;
@@ -216,7 +216,7 @@ impl Charge {
     ///
     /// Returns the refusal to send to the client if there is no room.
     pub fn grow(&self, bytes: u64) -> Result<(), Refusal> {
-        self.account.take(bytes)?;
+        self.account.try_reserve(bytes)?;
         self.bytes.fetch_add(bytes, Relaxed);
         Ok(())
     }
@@ -225,7 +225,7 @@ impl Charge {
     ///
     /// A client that never reads its replies could use unlimited memory in this way. So the connection is closed if it
     /// exceeds its own limit by a quarter, or if it is heavy while the host is above its limit.
-    pub fn force(&self, bytes: u64) {
+    pub fn force_grow(&self, bytes: u64) {
         let MemoryUsage { connection_after, host_before } = self.account.add(bytes);
         self.bytes.fetch_add(bytes, Relaxed);
         let settings = &self.account.bounds.settings;
@@ -300,9 +300,9 @@ mod tests {
         for is_peer in [false, true] {
             let charge = Account::new(bounds(), is_peer).empty_charge();
             let is_closed = || charge.account().poll_closed(&Context::from_waker(Waker::noop()));
-            charge.force(50 * MIB);
+            charge.force_grow(50 * MIB);
             assert!(!is_closed());
-            charge.force(1);
+            charge.force_grow(1);
             assert_eq!(is_closed(), !is_peer);
             charge.shrink(u64::MAX);
             assert_eq!(charge.account().bounds().waiting_bytes(), 0);

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use telegraft_config::settings::format_size;
 use telegraft_ports::memory::{HOST, Pressure};
 
-use crate::process::{beat, simulated::Simulated};
+use crate::process::{periodic, simulated::SimulatedConditions};
 
 /// Interval between two measurements while the process uses less than a quarter of its budget.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -14,21 +14,21 @@ const FAST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number in the line of `/proc/self/status` that begins with `key` (proc_pid_status(5)). `None` if the system has
 /// no such file or line.
-pub fn of_process(key: &str) -> Option<u64> {
+pub fn process_status_number(key: &str) -> Option<u64> {
     let text = fs::read_to_string("/proc/self/status").ok()?;
     text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?.parse().ok()
 }
 
 /// The memory of this process that is in RAM, in bytes.
 pub fn resident_bytes() -> Option<u64> {
-    of_process("VmRSS:").map(|kibibytes| kibibytes << 10)
+    process_status_number("VmRSS:").map(|kibibytes| kibibytes << 10)
 }
 
 /// Keeps the budget's measurement current. Runs as long as the host.
-pub async fn watch() {
+pub async fn run_memory_monitor() {
     loop {
-        HOST.set_used(Simulated::now().used_bytes.or_else(resident_bytes).unwrap_or(0));
-        beat::wait(if HOST.used() < HOST.total() / 4 { SLOW_INTERVAL } else { FAST_INTERVAL }).await;
+        HOST.set_used(SimulatedConditions::now().used_bytes.or_else(resident_bytes).unwrap_or(0));
+        periodic::wait(if HOST.used() < HOST.total() / 4 { SLOW_INTERVAL } else { FAST_INTERVAL }).await;
     }
 }
 

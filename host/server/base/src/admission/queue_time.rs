@@ -30,11 +30,11 @@ const EXTRAPOLATION_MAX: u64 = 20;
 /// field of the estimate, which other threads read.
 const WAITED_MIN: Duration = Duration::from_millis(10);
 /// Minimum lifetime of an estimate. An estimate lasts twice the latency of its sample, if that is longer.
-const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
+const ESTIMATE_LIFETIME_MIN: Duration = Duration::from_secs(1);
 /// Time for which an estimate is not extrapolated after a pause of the machine has more than doubled it. The first
 /// answers then are those of the calls with the fewest ahead, which overstate the time for each call. The answers that
 /// follow correct that.
-const SETTLING: Duration = Duration::from_millis(100);
+const SETTLING_TIME: Duration = Duration::from_millis(100);
 
 /// The writes or the reads of one machine that this host has admitted and not answered.
 pub struct QueueTime {
@@ -45,33 +45,33 @@ pub struct QueueTime {
     /// Whether the machine answers nothing for a long time, so that there are no samples.
     is_stalled: AtomicBool,
     /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
-    each_ns: AtomicU64,
+    ns_per_call: AtomicU64,
     /// Length of the queue when the call was admitted that the estimate comes from, including that call.
-    calls: AtomicU64,
-    /// When that estimate is outdated, in nanoseconds after `created`.
-    outdated_ns: AtomicU64,
-    /// When that estimate has settled, in nanoseconds after `created`.
-    settled_ns: AtomicU64,
-    created: Instant,
+    sample_calls: AtomicU64,
+    /// When that estimate is outdated, in nanoseconds after `created_at`.
+    expires_at_ns: AtomicU64,
+    /// When that estimate has settled, in nanoseconds after `created_at`.
+    settles_at_ns: AtomicU64,
+    created_at: Instant,
 }
 
 impl QueueTime {
     /// Creates the queue of a machine's writes.
-    pub fn of_writes() -> Self {
-        Self { runs_late_calls: true, ..Self::of_reads() }
+    pub fn for_writes() -> Self {
+        Self { runs_late_calls: true, ..Self::for_reads() }
     }
 
     /// Creates the queue of a machine's reads.
-    pub fn of_reads() -> Self {
+    pub fn for_reads() -> Self {
         Self {
             runs_late_calls: false,
             waiting: AtomicU64::new(0),
             is_stalled: AtomicBool::new(false),
-            each_ns: AtomicU64::new(0),
-            calls: AtomicU64::new(0),
-            outdated_ns: AtomicU64::new(0),
-            settled_ns: AtomicU64::new(0),
-            created: Instant::now(),
+            ns_per_call: AtomicU64::new(0),
+            sample_calls: AtomicU64::new(0),
+            expires_at_ns: AtomicU64::new(0),
+            settles_at_ns: AtomicU64::new(0),
+            created_at: Instant::now(),
         }
     }
 
@@ -88,7 +88,7 @@ impl QueueTime {
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would
     /// wait for more than `overload.queue_time_max`.
-    pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
+    pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<QueuedCall<'_>, Refusal> {
         self.admit_at(Instant::now(), bounds, weight, deadline)
     }
 
@@ -98,29 +98,36 @@ impl QueueTime {
         bounds: &Bounds,
         weight: Weight,
         deadline: Instant,
-    ) -> Result<Admitted<'_>, Refusal> {
+    ) -> Result<QueuedCall<'_>, Refusal> {
         let ahead = self.waiting.fetch_add(1, Relaxed);
-        let admitted = Admitted { queue: self, ahead, since: now, is_ended: false };
+        let admitted = QueuedCall { queue: self, ahead, admitted_at: now, is_ended: false };
         // After a refusal, dropping `admitted` takes the call out of the count again.
-        let Some(refusal) = self.refusal(ahead, bounds, weight, now, deadline) else { return Ok(admitted) };
-        bounds.count(Bound::QueueTime, &refusal.message);
+        let Some(refusal) = self.refusal_if_too_slow(ahead, bounds, weight, now, deadline) else { return Ok(admitted) };
+        bounds.count_refusal(Bound::QueueTime, &refusal.message);
         Err(refusal)
     }
 
     /// The refusal for a call that has `ahead` calls before it, or `None` if the call is expected to be answered in
     /// time.
-    fn refusal(&self, ahead: u64, bounds: &Bounds, weight: Weight, now: Instant, deadline: Instant) -> Option<Refusal> {
+    fn refusal_if_too_slow(
+        &self,
+        ahead: u64,
+        bounds: &Bounds,
+        weight: Weight,
+        now: Instant,
+        deadline: Instant,
+    ) -> Option<Refusal> {
         if ahead < SHORT_QUEUE {
             return None;
         }
         if ahead >= LONG_QUEUE && weight == Weight::Heavy && self.is_stalled() {
             let message =
                 format!("the machine migrates its data, and {ahead} calls wait for it already: try again later");
-            return Some(Refusal::new(Cause::Overloaded, message).with_retry_after(ESTIMATE_LASTS_MIN));
+            return Some(Refusal::new(Cause::Overloaded, message).with_retry_after(ESTIMATE_LIFETIME_MIN));
         }
         let extrapolation = if self.is_settled(now) { EXTRAPOLATION_MAX } else { 1 };
-        let calls = ahead.min(self.calls.load(Relaxed).saturating_mul(extrapolation));
-        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(calls));
+        let calls = ahead.min(self.sample_calls.load(Relaxed).saturating_mul(extrapolation));
+        let expected = Duration::from_nanos(self.current_ns_per_call(now).saturating_mul(calls));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
             "half of its time limit"
         } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
@@ -136,13 +143,17 @@ impl QueueTime {
     }
 
     /// The estimated time that each waiting call adds, in nanoseconds. 0 if the estimate has expired.
-    fn each_ns(&self, now: Instant) -> u64 {
-        if nanoseconds(now - self.created) < self.outdated_ns.load(Relaxed) { self.each_ns.load(Relaxed) } else { 0 }
+    fn current_ns_per_call(&self, now: Instant) -> u64 {
+        if nanoseconds(now - self.created_at) < self.expires_at_ns.load(Relaxed) {
+            self.ns_per_call.load(Relaxed)
+        } else {
+            0
+        }
     }
 
-    /// Whether the estimate may be extrapolated to longer queues than that of its sample; see [`SETTLING`].
+    /// Whether the estimate may be extrapolated to longer queues than that of its sample; see [`SETTLING_TIME`].
     fn is_settled(&self, now: Instant) -> bool {
-        nanoseconds(now - self.created) >= self.settled_ns.load(Relaxed)
+        nanoseconds(now - self.created_at) >= self.settles_at_ns.load(Relaxed)
     }
 }
 
@@ -151,32 +162,32 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 /// An admitted call. It counts as waiting until this is dropped.
-pub struct Admitted<'a> {
+pub struct QueuedCall<'a> {
     queue: &'a QueueTime,
     ahead: u64,
-    since: Instant,
+    admitted_at: Instant,
     is_ended: bool,
 }
 
-impl Admitted<'_> {
+impl QueuedCall<'_> {
     /// Ends the call, and updates the estimate from its latency. Refusals are left out, because they say nothing about
     /// the machine's speed, except for rejections by the machine and for writes that have missed their deadline.
     pub fn end<T>(mut self, answer: &Result<T, Refusal>) {
         self.is_ended = true;
         match answer.as_ref().err().map(|refusal| &refusal.cause) {
-            None | Some(Cause::Rejected(_)) => self.learn(self.since.elapsed(), false),
-            Some(Cause::Deadline) if self.queue.runs_late_calls => self.learn(self.since.elapsed(), true),
+            None | Some(Cause::Rejected(_)) => self.record_sample(self.admitted_at.elapsed(), false),
+            Some(Cause::Deadline) if self.queue.runs_late_calls => self.record_sample(self.admitted_at.elapsed(), true),
             Some(_) => {}
         }
     }
 
     /// Updates the queue's estimate with this call as a sample. `is_late` means that the call was given up before its
     /// answer, so that `latency` is only a lower bound.
-    fn learn(&self, latency: Duration, is_late: bool) {
+    fn record_sample(&self, latency: Duration, is_late: bool) {
         let queue = self.queue;
-        let now = self.since + latency;
+        let now = self.admitted_at + latency;
         let sample_ns = if latency < WAITED_MIN { 0 } else { nanoseconds(latency) / (self.ahead + 1) };
-        let estimate_ns = queue.each_ns(now);
+        let estimate_ns = queue.current_ns_per_call(now);
         let replaces_estimate = if sample_ns > estimate_ns {
             // A call with few others ahead has mostly waited for disks and the network, not for the queue.
             self.ahead >= AHEAD_MIN
@@ -186,28 +197,30 @@ impl Admitted<'_> {
         };
         // Calls that waited through the same pause start the settling time only once. Otherwise fast answers among slow
         // ones would keep the estimate from settling.
-        let follows_pause = latency >= SETTLING && queue.is_settled(self.since);
+        let follows_pause = latency >= SETTLING_TIME && queue.is_settled(self.admitted_at);
         if replaces_estimate && follows_pause && sample_ns > estimate_ns.saturating_mul(2) {
-            queue.settled_ns.store(nanoseconds(now - queue.created + SETTLING), Relaxed);
+            queue.settles_at_ns.store(nanoseconds(now - queue.created_at + SETTLING_TIME), Relaxed);
         }
         if replaces_estimate {
-            queue.each_ns.store(sample_ns, Relaxed);
-            queue.calls.store(self.ahead + 1, Relaxed);
+            queue.ns_per_call.store(sample_ns, Relaxed);
+            queue.sample_calls.store(self.ahead + 1, Relaxed);
         }
         // A late call that roughly agrees with the estimate shows that the overload lasts, and extends its lifetime.
         let confirms_estimate = is_late && sample_ns > estimate_ns / 2 && estimate_ns > 0;
         if replaces_estimate || confirms_estimate {
-            queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(latency * 2)), Relaxed);
+            queue
+                .expires_at_ns
+                .store(nanoseconds(now - queue.created_at + ESTIMATE_LIFETIME_MIN.max(latency * 2)), Relaxed);
         }
     }
 }
 
-impl Drop for Admitted<'_> {
+impl Drop for QueuedCall<'_> {
     fn drop(&mut self) {
         // Clients often cancel a call just before its deadline, so a canceled write is a sample too. Otherwise, if all
         // clients did that, the estimate would expire, and the queue would admit a burst of calls.
-        if !self.is_ended && self.queue.runs_late_calls && self.since.elapsed() >= ESTIMATE_LASTS_MIN {
-            self.learn(self.since.elapsed(), true);
+        if !self.is_ended && self.queue.runs_late_calls && self.admitted_at.elapsed() >= ESTIMATE_LIFETIME_MIN {
+            self.record_sample(self.admitted_at.elapsed(), true);
         }
         self.queue.waiting.fetch_sub(1, Relaxed);
     }
@@ -222,15 +235,15 @@ mod tests {
     /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it
     /// was late.
     fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
-        let queue = QueueTime::of_writes();
+        let queue = QueueTime::for_writes();
         let bounds = Bounds::new(OverloadSettings::default());
         let admit = |now| queue.admit_at(now, &bounds, weight, now + Duration::from_secs(seconds)).ok();
         let mut now = Instant::now();
         for (ahead, seconds, is_late) in samples {
             let mut call = admit(now).unwrap();
             call.ahead = *ahead;
-            call.learn(Duration::from_secs(*seconds), *is_late);
-            now += Duration::from_secs(*seconds) + SETTLING;
+            call.record_sample(Duration::from_secs(*seconds), *is_late);
+            now += Duration::from_secs(*seconds) + SETTLING_TIME;
         }
         std::iter::from_fn(|| admit(now)).take(5_000).collect::<Vec<_>>().len()
     }
@@ -238,7 +251,7 @@ mod tests {
     #[test]
     fn a_pause_of_the_machine_refuses_no_call_but_a_slow_machine_does() {
         for (answers, is_refused) in [(80, false), (5, true)] {
-            let queue = QueueTime::of_writes();
+            let queue = QueueTime::for_writes();
             let bounds = Bounds::new(OverloadSettings::default());
             let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5));
             let begun = Instant::now();
@@ -247,10 +260,10 @@ mod tests {
             // Each client calls again when it has its answer.
             for (call, ms) in calls.iter_mut().take(answers).zip(0..) {
                 let time = pause + Duration::from_millis(ms);
-                call.learn(time, false);
+                call.record_sample(time, false);
                 *call = admit(begun + time).unwrap();
             }
-            assert_eq!(admit(begun + pause + SETTLING * 2).is_err(), is_refused);
+            assert_eq!(admit(begun + pause + SETTLING_TIME * 2).is_err(), is_refused);
         }
     }
 
@@ -258,7 +271,7 @@ mod tests {
     fn a_few_fast_answers_among_slow_ones_do_not_end_the_refusals() {
         // The second wait is too long only when it is extrapolated, and that pauses for 100 ms about once a second.
         for (seconds, waiting, refused_min) in [(3, 100, 9_000), (1, 1_000, 8_000)] {
-            let queue = QueueTime::of_reads();
+            let queue = QueueTime::for_reads();
             let bounds = Bounds::new(OverloadSettings::default());
             queue.waiting.store(waiting, Relaxed);
             let slow = Duration::from_secs(seconds);
@@ -267,8 +280,8 @@ mod tests {
                 let now = begun + Duration::from_millis(*ms);
                 let time = if ms.is_multiple_of(20) { Duration::ZERO } else { slow };
                 queue.waiting.fetch_add(1, Relaxed);
-                Admitted { queue: &queue, ahead: 100, since: now.checked_sub(time).unwrap(), is_ended: true }
-                    .learn(time, false);
+                QueuedCall { queue: &queue, ahead: 100, admitted_at: now.checked_sub(time).unwrap(), is_ended: true }
+                    .record_sample(time, false);
                 queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).is_err()
             };
             let refused = (0..10_000).filter(is_refused).count();
@@ -286,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_migration_keeps_heavy_connections_from_filling_the_host_with_its_calls() {
-        let queue = QueueTime::of_writes();
+        let queue = QueueTime::for_writes();
         let bounds = Bounds::new(OverloadSettings::default());
         let admit = |weight| queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(60)).ok();
         queue.set_stalled(true);
@@ -311,7 +324,7 @@ mod tests {
     #[test]
     fn a_write_whose_client_has_given_up_counts_as_late() {
         for (is_ended, expected) in [(false, 16), (true, 100)] {
-            let queue = QueueTime::of_writes();
+            let queue = QueueTime::for_writes();
             let bounds = Bounds::new(OverloadSettings::default());
             let now = Instant::now();
             let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).ok();

@@ -13,15 +13,15 @@ use telegraft_ports::{chain, free_bytes};
 /// Free space below which the disk counts as full, in bytes. The log's next files need more.
 const FREE_BYTES_MIN: u64 = 16 << 20;
 /// Number of bytes that are written to test the disk.
-const TRIAL_BYTES: usize = 64 << 10;
+const PROBE_BYTES: usize = 64 << 10;
 /// Time limit for this test; a working disk needs far less.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Describes what is wrong with the disk, and what to do. `None` if the folder can be written.
 pub async fn diagnose(folder: &Path) -> Option<String> {
     let path = folder.to_owned();
-    let probe = tokio::task::spawn_blocking(move || try_disk(&path));
-    let problem = match tokio::time::timeout(TRIAL_TIMEOUT, probe).await {
+    let probe = tokio::task::spawn_blocking(move || probe_disk(&path));
+    let problem = match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
         Ok(Ok(Ok(()))) => return None,
         Ok(Ok(Err(error))) => describe(&error),
         // A panic is reported elsewhere.
@@ -32,7 +32,7 @@ pub async fn diagnose(folder: &Path) -> Option<String> {
 }
 
 /// The time that a small write with its sync takes in a folder. Leaves no file.
-pub fn time_a_sync(folder: &Path) -> io::Result<Duration> {
+pub fn measure_sync_time(folder: &Path) -> io::Result<Duration> {
     let mut file = tempfile::tempfile_in(folder)?;
     let started_at = Instant::now();
     file.write_all(&[0x55])?;
@@ -40,17 +40,17 @@ pub fn time_a_sync(folder: &Path) -> io::Result<Duration> {
 }
 
 /// Checks that the folder has some free space, and that a temporary file can be written and synced in it.
-fn try_disk(folder: &Path) -> io::Result<()> {
+fn probe_disk(folder: &Path) -> io::Result<()> {
     if free_bytes(folder)? < FREE_BYTES_MIN {
         return Err(Errno::ENOSPC.into());
     }
     let mut file = tempfile::tempfile_in(folder)?;
-    file.write_all(&[0x55; TRIAL_BYTES])?;
+    file.write_all(&[0x55; PROBE_BYTES])?;
     file.sync_all()
 }
 
 /// The errors of a failing disk, or of a damaged file system.
-const FAILING: &[Errno] = &[
+const FAILING_DISK_ERRORS: &[Errno] = &[
     Errno::EIO,
     #[cfg(target_os = "linux")]
     Errno::EUCLEAN,
@@ -69,7 +69,7 @@ fn describe(error: &io::Error) -> String {
         Some(Errno::EROFS) => {
             "is read-only, which the system does to a failing disk: check it, and start this host when it can be written"
         }
-        Some(errno) if FAILING.contains(&errno) => {
+        Some(errno) if FAILING_DISK_ERRORS.contains(&errno) => {
             "is failing: check it. On another disk the host needs the steps of docs/operating/repair/lost-host.md"
         }
         Some(Errno::EMFILE | Errno::ENFILE) => {

@@ -10,12 +10,12 @@ use telegraft_config::settings::{DiskSettings, format_size};
 
 /// The reserve for the host's own small writes is this part of `disk.free_min`: a quarter. Neither clients' writes nor
 /// snapshots use it.
-const RESERVE_PART: u64 = 4;
+const RESERVE_DIVISOR: u64 = 4;
 /// Maximum size of this reserve, in bytes. The host's own writes do not grow with the machines' data.
 const RESERVE_MAX: u64 = 1 << 30;
 /// A level ends only when the free space exceeds its limit by a tenth. Otherwise a host near a limit would change its
 /// level all the time.
-const RECOVERY_PART: u64 = 10;
+const HYSTERESIS_DIVISOR: u64 = 10;
 
 /// How much disk space is free. Each level includes the ones before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,17 +41,17 @@ impl Level {
             Self::Enough => u64::MAX,
             Self::Low => settings.free_alarm,
             Self::Full => settings.free_min,
-            Self::Reserve => (settings.free_min / RESERVE_PART).min(RESERVE_MAX),
+            Self::Reserve => (settings.free_min / RESERVE_DIVISOR).min(RESERVE_MAX),
         }
     }
 
     /// The level for `free` bytes of free space, if the level was `previous` until now. A level that has begun lasts
     /// until the space exceeds its limit by a margin.
-    fn of(free: u64, previous: Self, settings: &DiskSettings) -> Self {
+    fn from_free_bytes(free: u64, previous: Self, settings: &DiskSettings) -> Self {
         let applies = |level: &Self| {
             let limit = level.limit(settings);
             let has_begun = previous >= *level;
-            let threshold = if has_begun { limit.saturating_add(limit / RECOVERY_PART) } else { limit };
+            let threshold = if has_begun { limit.saturating_add(limit / HYSTERESIS_DIVISOR) } else { limit };
             free < threshold
         };
         Self::ALL.into_iter().rev().find(applies).unwrap_or_default()
@@ -69,9 +69,9 @@ pub struct Space {
 
 impl Space {
     /// Records a measurement. Returns the new level if it has changed.
-    pub fn measured(&self, free_bytes: u64, settings: &DiskSettings) -> Option<Level> {
+    pub fn record_measurement(&self, free_bytes: u64, settings: &DiskSettings) -> Option<Level> {
         let before = self.level();
-        let level = Level::of(free_bytes, before, settings);
+        let level = Level::from_free_bytes(free_bytes, before, settings);
         self.free_bytes.store(free_bytes, Relaxed);
         self.level.store(level as u8, Relaxed);
         (level != before).then_some(level)
@@ -84,10 +84,10 @@ impl Space {
 
     /// The number of bytes that can still be used before `level` begins. If the level has begun, the result is
     /// negative, and says how many bytes must be freed to end the level.
-    pub fn beyond(&self, level: Level, settings: &DiskSettings) -> i64 {
+    pub fn headroom_bytes(&self, level: Level, settings: &DiskSettings) -> i64 {
         let limit = level.limit(settings);
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-        let margin = if self.level() >= level { limit / RECOVERY_PART } else { 0 };
+        let margin = if self.level() >= level { limit / HYSTERESIS_DIVISOR } else { 0 };
         signed(self.free_bytes()) - signed(limit.saturating_add(margin))
     }
 
@@ -114,24 +114,24 @@ impl Space {
     /// The free space that a copy of a machine's data must leave, in bytes. While clients' writes are accepted, a copy
     /// must not use so much that they are refused. Once they are refused, a snapshot may use all but the reserve,
     /// because it lets the log be compacted.
-    pub fn left_by_copies(&self, settings: &DiskSettings) -> u64 {
+    pub fn reserve_bytes_for_copies(&self, settings: &DiskSettings) -> u64 {
         if self.is_full() { Level::Reserve.limit(settings) } else { settings.free_min }
     }
 
     /// The free space that a snapshot from another host must leave, in bytes. It may use all but the reserve, because
     /// this host cannot catch up without the snapshot, and because the old state is removed afterwards.
-    pub fn left_by_snapshots_of_others(settings: &DiskSettings) -> u64 {
+    pub fn reserve_bytes_for_received_snapshots(settings: &DiskSettings) -> u64 {
         Level::Reserve.limit(settings)
     }
 
     /// The free space that a machine's large transactions must leave, in bytes, so that the log always has room.
-    pub fn left_by_machines(settings: &DiskSettings) -> u64 {
+    pub fn reserve_bytes_for_transactions(settings: &DiskSettings) -> u64 {
         Level::Reserve.limit(settings)
     }
 
     /// The free space with which a host takes clients' writes, even if it has refused them before, in bytes.
-    pub fn needed_by_writes(settings: &DiskSettings) -> u64 {
-        settings.free_min.saturating_add(settings.free_min / RECOVERY_PART)
+    pub fn bytes_needed_for_writes(settings: &DiskSettings) -> u64 {
+        settings.free_min.saturating_add(settings.free_min / HYSTERESIS_DIVISOR)
     }
 
     /// Describes the level and what follows from it, with what to do. `None` if there is enough space.
@@ -187,24 +187,24 @@ mod tests {
             (0, Some(Level::Reserve)),
             (9000, Some(Level::Enough)),
         ] {
-            assert_eq!(space.measured(free * MIB, &SETTINGS), changed, "{free} MiB");
+            assert_eq!(space.record_measurement(free * MIB, &SETTINGS), changed, "{free} MiB");
         }
     }
 
     #[test]
     fn copies_may_use_the_reserve_for_them_only_when_writes_are_refused() {
         let space = Space::default();
-        space.measured(1500 * MIB, &SETTINGS);
-        assert_eq!(space.left_by_copies(&SETTINGS), 1000 * MIB);
-        space.measured(900 * MIB, &SETTINGS);
-        assert_eq!(space.left_by_copies(&SETTINGS), 250 * MIB);
+        space.record_measurement(1500 * MIB, &SETTINGS);
+        assert_eq!(space.reserve_bytes_for_copies(&SETTINGS), 1000 * MIB);
+        space.record_measurement(900 * MIB, &SETTINGS);
+        assert_eq!(space.reserve_bytes_for_copies(&SETTINGS), 250 * MIB);
     }
 
     #[test]
     fn each_level_says_how_much_is_free_and_what_follows() {
         let space = Space::default();
         let said = |free| {
-            space.measured(free * MIB, &SETTINGS);
+            space.record_measurement(free * MIB, &SETTINGS);
             space.describe(&SETTINGS)
         };
         assert_eq!(said(5000), None);

@@ -22,7 +22,7 @@ impl Backoff {
     }
 
     /// Returns the pause before the next attempt, and doubles the one after it. Does not sleep.
-    pub fn pause(&mut self) -> Duration {
+    pub fn next_pause(&mut self) -> Duration {
         let doubled = self.next.saturating_mul(2).min(self.max);
         std::mem::replace(&mut self.next, doubled)
     }
@@ -40,8 +40,8 @@ mod tests {
     #[test]
     fn pauses_double_up_to_the_maximum_and_begin_again_after_a_reset() {
         let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5));
-        assert_eq!([(); 5].map(|()| backoff.pause().as_secs()), [1, 2, 4, 5, 5]);
+        assert_eq!([(); 5].map(|()| backoff.next_pause().as_secs()), [1, 2, 4, 5, 5]);
         backoff.reset();
-        assert_eq!(backoff.pause().as_secs(), 1);
+        assert_eq!(backoff.next_pause().as_secs(), 1);
     }
 }

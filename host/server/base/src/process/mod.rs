@@ -10,8 +10,8 @@
 //! | `thread_safe` | the proof that large structs may be shared by threads |
 
 pub mod backoff;
-pub mod beat;
 pub mod faults;
+pub mod periodic;
 pub mod priority;
 pub mod signals;
 pub mod simulated;

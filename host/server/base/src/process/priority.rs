@@ -9,22 +9,22 @@
 use std::{cell::Cell, sync::OnceLock};
 
 /// The nice value of the process. Not set if threads are to be left as they are.
-static USUAL_NICE: OnceLock<i32> = OnceLock::new();
+static PROCESS_NICE: OnceLock<i32> = OnceLock::new();
 
 thread_local! {
     static IS_URGENT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Enables the other functions of this file, unless the operator has chosen a scheduling policy for the process.
-pub fn allow() {
+pub fn enable() {
     if let Some(nice) = system::nice_of_normal_thread() {
-        let _ = USUAL_NICE.set(nice);
+        let _ = PROCESS_NICE.set(nice);
     }
 }
 
 /// Gives this thread the highest priority that the system permits, up to the normal one. Further calls do nothing.
 pub fn become_urgent() {
-    if let Some(&usual) = USUAL_NICE.get()
+    if let Some(&usual) = PROCESS_NICE.get()
         && !IS_URGENT.replace(true)
     {
         let nice = (usual.min(0)..=usual).find(|nice| system::schedule(Policy::Normal, *nice));
@@ -34,23 +34,23 @@ pub fn become_urgent() {
 
 /// Resets this thread to the priority of the process. A new thread inherits the priority of an urgent one that starts
 /// it.
-pub fn become_usual() {
-    if let Some(&usual) = USUAL_NICE.get() {
+pub fn reset_to_process_priority() {
+    if let Some(&usual) = PROCESS_NICE.get() {
         system::schedule(Policy::Normal, usual);
     }
 }
 
 /// Keeps this thread from interrupting another one when it is woken. If all cores are busy, the I/O thread then hands
 /// over all calls that have arrived, instead of switching threads for each.
-pub fn become_patient() {
-    if let Some(&usual) = USUAL_NICE.get() {
+pub fn use_batch_scheduling() {
+    if let Some(&usual) = PROCESS_NICE.get() {
         system::schedule(Policy::Batch, usual);
     }
 }
 
 /// Gives this thread about a third of the share of a core that the others get, for the rest of its life.
-pub fn become_modest() {
-    if let Some(&usual) = USUAL_NICE.get() {
+pub fn use_background_priority() {
+    if let Some(&usual) = PROCESS_NICE.get() {
         system::schedule(Policy::Batch, usual + 5);
     }
 }

@@ -1,5 +1,5 @@
 //! Whether the host was told to stop (SIGTERM, SIGINT). Listens for the signals from the beginning, so that none is
-//! lost. A second signal ends the process at once, unless the host has asked for it with [`Stop::further_signal`], to
+//! lost. A second signal ends the process at once, unless the host has asked for it with [`StopSignal::further_signal`], to
 //! cut its shutdown delay short.
 
 use std::{io, sync::Arc};
@@ -13,19 +13,19 @@ use tokio::{
 
 /// Notifies of the host's stop. Cheap to clone.
 #[derive(Clone)]
-pub struct Stop {
-    told: watch::Receiver<bool>,
+pub struct StopSignal {
+    is_requested: watch::Receiver<bool>,
     /// Takes the next further signal, which then does not end the process.
     listener: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
 
-impl Stop {
+impl StopSignal {
     /// Starts listening for the signals. Must be called within the runtime.
     pub fn listen() -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let (request_sender, stop) = watch::channel(false);
-        let stop = Self { told: stop, listener: Arc::default() };
+        let stop = Self { is_requested: stop, listener: Arc::default() };
         let listener = stop.listener.clone();
         tokio::spawn(async move {
             loop {
@@ -51,7 +51,7 @@ impl Stop {
 
     /// Waits until the host is told to stop.
     pub async fn wait(&mut self) {
-        let _ = self.told.wait_for(|told| *told).await;
+        let _ = self.is_requested.wait_for(|told| *told).await;
     }
 
     /// Resolves at the next signal after the first. Until the result is dropped, that signal does not end the process.

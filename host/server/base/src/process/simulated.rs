@@ -12,7 +12,7 @@ const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
 /// The simulated conditions. Those that are absent are real.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Simulated {
+pub struct SimulatedConditions {
     /// Free disk space, in bytes.
     pub free_bytes: Option<u64>,
     /// The size of the process, in bytes.
@@ -39,7 +39,7 @@ pub struct Simulated {
     pub fresh_instances: bool,
 }
 
-impl Simulated {
+impl SimulatedConditions {
     /// Says in the log if this process simulates conditions.
     pub fn announce() {
         if let Some(file) = file() {
@@ -48,13 +48,13 @@ impl Simulated {
     }
 
     /// The name of the variable, if it is set.
-    pub fn switch() -> Option<&'static str> {
+    pub fn variable_if_set() -> Option<&'static str> {
         file().map(|_| VARIABLE)
     }
 
     /// The conditions that do not change while the process runs.
     pub fn at_start() -> &'static Self {
-        static READ: LazyLock<Simulated> = LazyLock::new(|| {
+        static READ: LazyLock<SimulatedConditions> = LazyLock::new(|| {
             read(file()).inspect_err(|error| tracing::warn!(%error, "nothing is simulated")).unwrap_or_default()
         });
         &READ
@@ -72,8 +72,9 @@ fn file() -> Option<PathBuf> {
 }
 
 /// Parses the file with the conditions. A file that is missing or unreadable simulates nothing.
-fn read(file: Option<PathBuf>) -> Result<Simulated, toml::de::Error> {
-    file.and_then(|file| fs::read_to_string(file).ok()).map_or(Ok(Simulated::default()), |text| toml::from_str(&text))
+fn read(file: Option<PathBuf>) -> Result<SimulatedConditions, toml::de::Error> {
+    file.and_then(|file| fs::read_to_string(file).ok())
+        .map_or(Ok(SimulatedConditions::default()), |text| toml::from_str(&text))
 }
 
 #[cfg(test)]
@@ -82,7 +83,7 @@ mod tests {
 
     #[test]
     fn only_what_a_file_says_is_simulated() {
-        assert_eq!(read(None).unwrap(), Simulated::default());
+        assert_eq!(read(None).unwrap(), SimulatedConditions::default());
         let file = tempfile::NamedTempFile::new().unwrap();
         for (text, free_bytes) in [("", None), ("free_bytes = 5", Some(5)), ("free_bytes = \"some\"", None)] {
             fs::write(file.path(), text).unwrap();

@@ -22,7 +22,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keeps systemd's status line equal to `why`, the reason why the host does not serve yet. Once `ready_after` has
 /// passed, also sends `READY=1`, so that `systemctl start` returns although the host still waits. Never ends.
 pub async fn report_waiting(why: &watch::Sender<String>, ready_after: Duration) {
-    if !is_listening() {
+    if !is_systemd_listening() {
         return pending().await;
     }
     let mut why = why.subscribe();
@@ -46,7 +46,7 @@ pub async fn report_waiting(why: &watch::Sender<String>, ready_after: Duration) 
 /// Sends `READY=1`, and from then on keeps the status line equal to what `/readyz` says. `not_ready` returns why the
 /// host is not ready, or `None` if it is. Never ends.
 pub async fn report_serving(id: u64, cluster: &str, not_ready: impl Fn() -> Option<String>) {
-    if !is_listening() {
+    if !is_systemd_listening() {
         return pending().await;
     }
     let mut state = Some(NotifyState::Ready);
@@ -66,12 +66,12 @@ pub async fn report_serving(id: u64, cluster: &str, not_ready: impl Fn() -> Opti
 
 /// Reports that the host stops.
 pub async fn report_stopping() {
-    if is_listening() {
+    if is_systemd_listening() {
         send(Some(NotifyState::Stopping), "stopping").await;
     }
 }
 
-fn is_listening() -> bool {
+fn is_systemd_listening() -> bool {
     env::var_os("NOTIFY_SOCKET").is_some()
 }
 

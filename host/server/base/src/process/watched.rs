@@ -7,11 +7,11 @@ use std::{sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use telegraft_ports::{
     chain,
-    overdue::{self, Work},
+    overdue::{self, WaitKind},
 };
 use tokio::task::spawn_blocking;
 
-use super::beat;
+use super::periodic;
 
 /// Interval at which the files are read.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -19,11 +19,11 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Calls `reload` with `owner` once in each [`INTERVAL`], on a thread that may block. Never ends.
 pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
         let owner = owner.clone();
         // The runtime may be stopping.
         let _ = spawn_blocking(move || {
-            let _wait = overdue::begin(Work::KeyFiles);
+            let _wait = overdue::begin(WaitKind::KeyFiles);
             reload(&owner);
         })
         .await;
@@ -32,19 +32,19 @@ pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
 
 /// Why files cannot be used as they are now. Their earlier content stays in use.
 #[derive(Default)]
-pub struct Unusable(Mutex<Option<String>>);
+pub struct ReloadFailure(Mutex<Option<String>>);
 
-impl Unusable {
+impl ReloadFailure {
     /// Records the outcome of a reload. Returns the failure's message if it is new, and so should be logged. Returns
     /// `None` after a success, or if the last reload failed in the same way.
-    pub fn note(&self, reloaded: anyhow::Result<()>) -> Option<String> {
+    pub fn record(&self, reloaded: anyhow::Result<()>) -> Option<String> {
         let failure = reloaded.err().map(|error| chain(&*error));
         let previous = std::mem::replace(&mut *self.0.lock(), failure.clone());
         failure.filter(|why| previous.as_ref() != Some(why))
     }
 
     /// The failure of the last reload.
-    pub fn why(&self) -> Option<String> {
+    pub fn message(&self) -> Option<String> {
         self.0.lock().clone()
     }
 }
@@ -57,10 +57,10 @@ mod tests {
 
     #[test]
     fn a_failure_is_new_only_after_another_outcome() {
-        let unusable = Unusable::default();
+        let unusable = ReloadFailure::default();
         let outcomes = [Err(anyhow!("a")), Err(anyhow!("a")), Err(anyhow!("b")), Ok(()), Err(anyhow!("b"))];
-        let logged = outcomes.map(|outcome| unusable.note(outcome).unwrap_or_default());
+        let logged = outcomes.map(|outcome| unusable.record(outcome).unwrap_or_default());
         assert_eq!(logged, ["a", "", "b", "", "b"]);
-        assert_eq!(unusable.why().as_deref(), Some("b"));
+        assert_eq!(unusable.message().as_deref(), Some("b"));
     }
 }

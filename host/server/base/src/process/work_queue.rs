@@ -39,7 +39,7 @@ impl<T> Queue<T> {
     }
 
     /// Adds an item without waking a thread. Only for a thread that calls [`Self::pop`] next.
-    pub fn push_own(&self, item: T) {
+    pub fn push_without_waking(&self, item: T) {
         self.0.lock().items.push_back(item);
     }
 

@@ -6,7 +6,7 @@ use std::{fmt, str::from_utf8};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use opentelemetry::trace::{SpanId, TraceId};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use tokio::task::futures::TaskLocalFuture;
 
 /// Metadata with a call's request id.
@@ -22,12 +22,12 @@ tokio::task_local! {
 
 /// The first `N` bytes of a text, without an allocation. `N` is less than 256.
 #[derive(Clone, Copy, Debug)]
-pub struct Short<const N: usize>([u8; N], u8);
+pub struct InlineStr<const N: usize>([u8; N], u8);
 
-impl<const N: usize> Short<N> {
+impl<const N: usize> InlineStr<N> {
     /// Copies the beginning of `text`.
-    pub fn of(text: &str) -> Self {
-        let text = cut(text, N);
+    pub fn truncated(text: &str) -> Self {
+        let text = truncate_text(text, N);
         let mut bytes = [0; N];
         bytes[..text.len()].copy_from_slice(text.as_bytes());
         Self(bytes, u8::try_from(text.len()).unwrap_or_default())
@@ -43,23 +43,23 @@ impl<const N: usize> Short<N> {
 #[derive(Clone, Copy, Debug)]
 pub enum RequestId {
     /// The client's own id.
-    Given(Short<ID_BYTES_MAX>),
+    Given(InlineStr<ID_BYTES_MAX>),
     /// A random id.
     Drawn(u64),
 }
 
 impl RequestId {
     /// The id in a call's metadata. If there is none that is safe to log, a new one.
-    pub fn of(headers: &HeaderMap) -> Self {
-        Self::given(headers).unwrap_or_else(|| Self::Drawn(rand::random()))
+    pub fn from_headers_or_random(headers: &HeaderMap) -> Self {
+        Self::from_headers(headers).unwrap_or_else(|| Self::Drawn(rand::random()))
     }
 
     /// The id in a call's metadata, if there is one that is safe to log.
-    pub fn given(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/+=".contains(&byte);
         let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
         let safe = given.filter(|id| (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_plain));
-        safe.map(|id| Self::Given(Short::of(id)))
+        safe.map(|id| Self::Given(InlineStr::truncated(id)))
     }
 
     /// Adds the id to metadata.
@@ -81,21 +81,21 @@ impl fmt::Display for RequestId {
 
 /// A span, as the parent of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Parent {
+pub struct ParentSpan {
     /// The id of the span's trace.
     pub trace: [u8; 16],
     /// The id of the span.
     pub span: [u8; 8],
 }
 
-impl Parent {
+impl ParentSpan {
     /// The form between hosts: the trace's id, then the span's.
     pub fn to_bytes(self) -> Bytes {
         [&self.trace[..], &self.span[..]].concat().into()
     }
 
     /// Reads the form between hosts.
-    pub fn of_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (trace, span) = bytes.split_first_chunk()?;
         Some(Self { trace: *trace, span: span.try_into().ok()? })
     }
@@ -110,12 +110,12 @@ pub enum Trace {
     /// Neither the client nor a host has decided yet. The first span decides by sampling.
     Undecided,
     /// The call is traced, and new spans are children of this span.
-    Below(Parent),
+    Below(ParentSpan),
 }
 
 impl Trace {
     /// Reads the client's decision from the header `traceparent`. A missing or malformed header is [`Self::Undecided`].
-    pub fn of(headers: &HeaderMap) -> Self {
+    pub fn from_headers(headers: &HeaderMap) -> Self {
         let read = || {
             let mut parts = headers.get(TRACEPARENT)?.to_str().ok()?.split('-');
             let mut next = |digits: usize| {
@@ -125,7 +125,7 @@ impl Trace {
             let trace = TraceId::from_hex(next(32)?).ok().filter(|id| *id != TraceId::INVALID)?.to_bytes();
             let span = SpanId::from_hex(next(16)?).ok().filter(|id| *id != SpanId::INVALID)?.to_bytes();
             let is_sampled = u8::from_str_radix(next(2)?, 16).ok()? & 1 == 1;
-            Some(if is_sampled { Self::Below(Parent { trace, span }) } else { Self::Off })
+            Some(if is_sampled { Self::Below(ParentSpan { trace, span }) } else { Self::Off })
         };
         read().unwrap_or(Self::Undecided)
     }
@@ -147,12 +147,12 @@ impl Context {
     }
 
     /// Makes this the context of a future.
-    pub fn around<F: Future>(self, future: F) -> TaskLocalFuture<Self, F> {
+    pub fn scope<F: Future>(self, future: F) -> TaskLocalFuture<Self, F> {
         CURRENT.scope(self, future)
     }
 
     /// Makes this the context while `work` runs.
-    pub fn during<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn sync_scope<T>(self, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(self, work)
     }
 
@@ -165,7 +165,7 @@ impl Context {
     /// Adds the context to the metadata of a call that is forwarded.
     pub fn add_to(&self, headers: &mut HeaderMap) {
         self.id.iter().for_each(|id| id.add_to(headers));
-        if let Trace::Below(Parent { trace, span }) = self.trace
+        if let Trace::Below(ParentSpan { trace, span }) = self.trace
             && let Ok(value) = format!("00-{}-{}-01", TraceId::from_bytes(trace), SpanId::from_bytes(span)).try_into()
         {
             headers.insert(TRACEPARENT, value);
@@ -183,25 +183,28 @@ mod tests {
 
     #[test]
     fn only_an_id_that_is_safe_to_log_is_taken() {
-        assert_eq!(RequestId::of(&headers(REQUEST_ID, "order-7")).to_string(), "order-7");
+        assert_eq!(RequestId::from_headers_or_random(&headers(REQUEST_ID, "order-7")).to_string(), "order-7");
         for id in ["", "a b", "a\"b", &"a".repeat(ID_BYTES_MAX + 1)] {
-            assert!(matches!(RequestId::of(&headers(REQUEST_ID, id)), RequestId::Drawn(_)), "{id}");
+            assert!(matches!(RequestId::from_headers_or_random(&headers(REQUEST_ID, id)), RequestId::Drawn(_)), "{id}");
         }
-        assert_eq!(Short::<3>::of("éé").as_str(), "é");
+        assert_eq!(InlineStr::<3>::truncated("éé").as_str(), "é");
     }
 
     #[test]
     fn a_parent_survives_forwarding_and_a_malformed_one_is_ignored() {
-        let parent = Parent { trace: [1; 16], span: [2; 8] };
+        let parent = ParentSpan { trace: [1; 16], span: [2; 8] };
         let mut forwarded = HeaderMap::new();
         Context { id: None, trace: Trace::Below(parent) }.add_to(&mut forwarded);
-        assert_eq!(Trace::of(&forwarded), Trace::Below(parent));
-        assert_eq!((Parent::of_bytes(&parent.to_bytes()), Parent::of_bytes(&[1; 25])), (Some(parent), None));
+        assert_eq!(Trace::from_headers(&forwarded), Trace::Below(parent));
+        assert_eq!(
+            (ParentSpan::from_bytes(&parent.to_bytes()), ParentSpan::from_bytes(&[1; 25])),
+            (Some(parent), None)
+        );
         let trace = "01".repeat(16);
         let span = "02".repeat(8);
-        assert_eq!(Trace::of(&headers(TRACEPARENT, &format!("00-{trace}-{span}-00"))), Trace::Off);
+        assert_eq!(Trace::from_headers(&headers(TRACEPARENT, &format!("00-{trace}-{span}-00"))), Trace::Off);
         for text in ["", "00-1-2-01", &format!("ff-{trace}-{span}-01"), &format!("00-{:032}-{span}-01", 0)] {
-            assert_eq!(Trace::of(&headers(TRACEPARENT, text)), Trace::Undecided, "{text}");
+            assert_eq!(Trace::from_headers(&headers(TRACEPARENT, text)), Trace::Undecided, "{text}");
         }
     }
 }

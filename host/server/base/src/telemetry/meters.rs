@@ -36,7 +36,7 @@ impl Counter {
 
 /// How a client's call has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum CallOutcome {
     /// It was answered.
     Ok,
     /// The call was invalid, or the machine rejected it.
@@ -47,7 +47,7 @@ pub enum Ending {
     Canceled,
 }
 
-impl Ending {
+impl CallOutcome {
     /// All outcomes.
     pub const ALL: [Self; 4] = [Self::Ok, Self::Rejected, Self::Failed, Self::Canceled];
 
@@ -65,15 +65,15 @@ impl Ending {
 /// The meters of clients' writes, or of their reads.
 #[derive(Debug, Default)]
 pub struct CallMeters {
-    ended: [Counter; Ending::ALL.len()],
+    counts_by_outcome: [Counter; CallOutcome::ALL.len()],
     /// Durations of the calls.
     pub time: Histogram,
 }
 
 impl CallMeters {
     /// The number of calls with this outcome.
-    pub fn ended(&self, outcome: Ending) -> &Counter {
-        &self.ended[outcome as usize]
+    pub fn count_of(&self, outcome: CallOutcome) -> &Counter {
+        &self.counts_by_outcome[outcome as usize]
     }
 }
 
@@ -121,11 +121,11 @@ pub struct Meters {
 }
 
 /// Counts a proposal, and counts it as failed if it is dropped before it was applied.
-pub struct Proposal {
+pub struct ProposalMeter {
     is_applied: bool,
 }
 
-impl Proposal {
+impl ProposalMeter {
     /// Counts a proposal.
     pub fn begin() -> Self {
         METERS.proposals.add(1);
@@ -133,12 +133,12 @@ impl Proposal {
     }
 
     /// Ends a proposal that was applied.
-    pub fn applied(mut self) {
+    pub fn mark_applied(mut self) {
         self.is_applied = true;
     }
 }
 
-impl Drop for Proposal {
+impl Drop for ProposalMeter {
     fn drop(&mut self) {
         if !self.is_applied {
             METERS.proposals_failed.add(1);
@@ -149,7 +149,7 @@ impl Drop for Proposal {
 impl Meters {
     /// Number of clients' writes and reads that the cluster could not carry out.
     pub fn calls_failed(&self) -> u64 {
-        self.writes.ended(Ending::Failed).get() + self.reads.ended(Ending::Failed).get()
+        self.writes.count_of(CallOutcome::Failed).get() + self.reads.count_of(CallOutcome::Failed).get()
     }
 
     /// Records the duration of a round trip to another host.
@@ -158,7 +158,7 @@ impl Meters {
     }
 
     /// Forgets the round trips to hosts that have left the cluster.
-    pub fn keep_round_trips(&self, is_peer: impl Fn(NodeId) -> bool) {
+    pub fn retain_round_trips(&self, is_peer: impl Fn(NodeId) -> bool) {
         self.round_trips.lock().retain(|id, _| is_peer(*id));
     }
 }

@@ -40,7 +40,7 @@ pub const CODES: [&str; 17] = [
 pub static METHODS: LazyLock<Methods> = LazyLock::new(Methods::default);
 
 /// The methods of modules, by whichever service their writes and reads come.
-pub static OF_MODULES: LazyLock<Methods> = LazyLock::new(Methods::default);
+pub static MODULE_METHODS: LazyLock<Methods> = LazyLock::new(Methods::default);
 
 /// Which sides of a method are streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -34,26 +34,31 @@ pub fn labels(pairs: &[(&str, &str)]) -> Labels {
 impl Page {
     /// Adds a metric without labels, by its whole name. It is a counter if its name ends with `_total`, otherwise a
     /// gauge.
-    pub fn one(&mut self, name: &str, help: &str, value: impl Number) {
-        self.many(name, help, [(Labels::new(), value)]);
+    pub fn add_metric(&mut self, name: &str, help: &str, value: impl Number) {
+        self.add_labeled_metric(name, help, [(Labels::new(), value)]);
     }
 
-    /// Adds [one](Self::one) metric for each row, with `telegraft_` before its name.
-    pub fn rows(&mut self, rows: impl IntoIterator<Item = Row>) {
+    /// Adds [one](Self::add_metric) metric for each row, with `telegraft_` before its name.
+    pub fn add_rows(&mut self, rows: impl IntoIterator<Item = Row>) {
         for (name, help, value) in rows {
-            self.one(&format!("telegraft_{name}"), help, value);
+            self.add_metric(&format!("telegraft_{name}"), help, value);
         }
     }
 
-    /// Like [`Self::rows`], with names that lack `_total`.
-    pub fn counters<'c>(&mut self, all: impl IntoIterator<Item = (&'c str, &'c str, &'c Counter)>) {
+    /// Like [`Self::add_rows`], with names that lack `_total`.
+    pub fn add_counters<'c>(&mut self, all: impl IntoIterator<Item = (&'c str, &'c str, &'c Counter)>) {
         for (name, help, counter) in all {
-            self.one(&format!("telegraft_{name}_total"), help, counter.get());
+            self.add_metric(&format!("telegraft_{name}_total"), help, counter.get());
         }
     }
 
-    /// Like [`Self::one`], with a value for each set of labels.
-    pub fn many(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, impl Number)>) {
+    /// Like [`Self::add_metric`], with a value for each set of labels.
+    pub fn add_labeled_metric(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl IntoIterator<Item = (Labels, impl Number)>,
+    ) {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
         let samples = values.into_iter().map(|(labels, value)| {
             // The encoder takes the one that fits the kind.
@@ -65,15 +70,31 @@ impl Page {
             metric.set_counter(counter);
             (labels, metric)
         });
-        self.add(name, help, kind, samples);
+        self.add_family(name, help, kind, samples);
     }
 
     /// Adds a histogram for each set of labels.
-    pub fn histograms<'h>(&mut self, name: &str, help: &str, all: impl IntoIterator<Item = (Labels, &'h Histogram)>) {
-        self.add(name, help, MetricType::HISTOGRAM, all.into_iter().map(|(labels, times)| (labels, times.metric())));
+    pub fn add_histograms<'h>(
+        &mut self,
+        name: &str,
+        help: &str,
+        all: impl IntoIterator<Item = (Labels, &'h Histogram)>,
+    ) {
+        self.add_family(
+            name,
+            help,
+            MetricType::HISTOGRAM,
+            all.into_iter().map(|(labels, times)| (labels, times.metric())),
+        );
     }
 
-    fn add(&mut self, name: &str, help: &str, kind: MetricType, samples: impl Iterator<Item = (Labels, Metric)>) {
+    fn add_family(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: MetricType,
+        samples: impl Iterator<Item = (Labels, Metric)>,
+    ) {
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
         family.set_help(help.to_owned());
@@ -98,9 +119,9 @@ mod tests {
         let mut page = Page::default();
         let times = Histogram::default();
         times.record(Duration::from_micros(100));
-        page.histograms("none", "None.", []);
-        page.many("a_total", "A.", [(labels(&[("z", "\""), ("b", "")]), 1_u64 << 40)]);
-        page.histograms("b", "B.", [(Labels::new(), &times)]);
+        page.add_histograms("none", "None.", []);
+        page.add_labeled_metric("a_total", "A.", [(labels(&[("z", "\""), ("b", "")]), 1_u64 << 40)]);
+        page.add_histograms("b", "B.", [(Labels::new(), &times)]);
         let head = "# HELP a_total A.\n# TYPE a_total counter\na_total{z=\"\\\"\",b=\"\"} 1099511627776\n\
                     # HELP b B.\n# TYPE b histogram\nb_bucket{le=\"0.0001\"} 1\n";
         assert!(page.0.starts_with(head), "{}", page.0);

@@ -24,7 +24,13 @@ pub struct Page<T> {
 impl<T> Page<T> {
     /// Copies at most `limit` of `items`, beginning at the reader's `position`. Positions count from the start of the
     /// whole series, of which the first `removed` items are no longer in `items`.
-    pub fn of<I>(items: &VecDeque<I>, removed: u64, position: u64, limit: usize, copy: impl Fn(&I) -> T) -> Self {
+    pub fn from_items<I>(
+        items: &VecDeque<I>,
+        removed: u64,
+        position: u64,
+        limit: usize,
+        copy: impl Fn(&I) -> T,
+    ) -> Self {
         let start = usize::try_from(position.saturating_sub(removed)).unwrap_or(usize::MAX).min(items.len());
         let end = start.saturating_add(limit).min(items.len());
         Self {
@@ -59,7 +65,7 @@ impl<T: Clone, const MAX: usize> Ring<T, MAX> {
 
     /// At most `limit` items after `position`.
     pub fn after(&self, position: u64, limit: usize) -> Page<T> {
-        Page::of(&self.items, self.removed, position, limit, T::clone)
+        Page::from_items(&self.items, self.removed, position, limit, T::clone)
     }
 }
 

@@ -28,16 +28,16 @@ pub fn threshold() -> Duration {
 }
 
 /// Limits the lines of one kind. Has the beginning of the current second, and the number of lines in it.
-pub struct Rate(Mutex<Option<(Instant, u32)>>);
+pub struct LogRateLimit(Mutex<Option<(Instant, u32)>>);
 
-impl Rate {
+impl LogRateLimit {
     /// Creates a limit of which nothing is used.
     pub const fn unused() -> Self {
         Self(Mutex::new(None))
     }
 
     /// Counts a line, and returns whether it may be logged now.
-    pub fn allows(&self) -> bool {
+    pub fn try_acquire(&self) -> bool {
         let mut second = self.0.lock();
         second.take_if(|(started_at, _)| started_at.elapsed() >= Duration::from_secs(1));
         let (_, lines) = second.get_or_insert_with(|| (Instant::now(), 0));

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use telegraft_ports::{
     anchor,
-    overdue::{self, Work},
+    overdue::{self, WaitKind},
 };
 use tracing::Level;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
@@ -22,7 +22,7 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 /// Maximum number of lines in the queue.
 const LINES_MAX: usize = 4_096;
 /// How long a thread waits until its warning or error is written to a file. The line may be the last before a crash.
-const PATIENCE: Duration = Duration::from_millis(20);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(20);
 
 static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 static PROGRESS: Mutex<Progress> = Mutex::new(Progress { logged: 0, written: 0, late: 0 });
@@ -50,7 +50,7 @@ pub fn stderr_for_log() -> (BoxMakeWriter, Option<WorkerGuard>) {
     DROPPED.get_or_init(|| queue.error_counter());
     let lines = |waits: bool| {
         let queue = queue.clone();
-        move || Queued { queue: queue.clone(), waits }
+        move || QueueWriter { queue: queue.clone(), waits_for_flush: waits }
     };
     (BoxMakeWriter::new(lines(is_file).with_max_level(Level::WARN).or_else(lines(false))), Some(guard))
 }
@@ -61,28 +61,28 @@ pub fn dropped_lines() -> u64 {
 }
 
 /// Waits up to a second for the queued lines, before an exit that drops no guard.
-pub fn until_written() {
+pub fn wait_until_written() {
     let mut progress = PROGRESS.lock();
     let number = progress.logged.saturating_sub(dropped_lines());
     WRITTEN.wait_while_for(&mut progress, |now| now.written < number, Duration::from_secs(1));
 }
 
 /// Puts lines into the queue.
-struct Queued {
+struct QueueWriter {
     queue: NonBlocking,
-    /// Whether a write waits up to [`PATIENCE`] until its line has reached stderr.
-    waits: bool,
+    /// Whether a write waits up to [`FLUSH_TIMEOUT`] until its line has reached stderr.
+    waits_for_flush: bool,
 }
 
-impl Write for Queued {
+impl Write for QueueWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut progress = PROGRESS.lock();
         self.queue.write_all(line)?;
         progress.logged += 1;
         let number = progress.logged.saturating_sub(dropped_lines());
-        if self.waits
+        if self.waits_for_flush
             && progress.written >= progress.late
-            && WRITTEN.wait_while_for(&mut progress, |now| now.written < number, PATIENCE).timed_out()
+            && WRITTEN.wait_while_for(&mut progress, |now| now.written < number, FLUSH_TIMEOUT).timed_out()
         {
             progress.late = number;
         }
@@ -99,7 +99,7 @@ struct Stderr(File);
 
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let _wait = overdue::begin(Work::Stderr);
+        let _wait = overdue::begin(WaitKind::Stderr);
         let written = self.0.write_all(anchor::with_names(&String::from_utf8_lossy(line)).as_bytes());
         PROGRESS.lock().written += 1;
         WRITTEN.notify_all();

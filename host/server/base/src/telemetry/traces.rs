@@ -22,7 +22,7 @@ use telegraft_config::settings::TelemetrySettings;
 use tokio::sync::mpsc;
 
 use super::{
-    context::{Context, Parent, Trace},
+    context::{Context, ParentSpan, Trace},
     meters::METERS,
 };
 
@@ -44,7 +44,7 @@ struct Tracer {
 }
 
 /// Whether this host exports traces.
-pub fn are_on() -> bool {
+pub fn is_enabled() -> bool {
     TRACER.get().is_some()
 }
 
@@ -108,7 +108,7 @@ impl Span {
         let parent = match trace {
             Trace::Below(parent) => parent,
             Trace::Undecided if tracer.one_in > 0 && rand::random_range(0..tracer.one_in) == 0 => {
-                Parent { trace: rand::random(), span: SpanId::INVALID.to_bytes() }
+                ParentSpan { trace: rand::random(), span: SpanId::INVALID.to_bytes() }
             }
             Trace::Undecided | Trace::Off => return Self(None),
         };
@@ -133,12 +133,16 @@ impl Span {
     }
 
     /// Begins a span below that of the running task.
-    pub fn here(name: &'static str) -> Self {
-        if are_on() { Self::begin(Context::current().trace, SpanKind::Internal, || name.into()) } else { Self(None) }
+    pub fn child_of_current(name: &'static str) -> Self {
+        if is_enabled() {
+            Self::begin(Context::current().trace, SpanKind::Internal, || name.into())
+        } else {
+            Self(None)
+        }
     }
 
     /// Moves the span's beginning back.
-    pub fn began_ago(&mut self, time: Duration) {
+    pub fn backdate(&mut self, time: Duration) {
         if let Some(data) = &mut self.0 {
             data.start_time = data.start_time.checked_sub(time).unwrap_or(data.start_time);
         }
@@ -164,9 +168,9 @@ impl Span {
     }
 
     /// The span as the parent of others; `None` if it is empty.
-    pub fn as_parent(&self) -> Option<Parent> {
+    pub fn as_parent(&self) -> Option<ParentSpan> {
         let own = &self.0.as_ref()?.span_context;
-        Some(Parent { trace: own.trace_id().to_bytes(), span: own.span_id().to_bytes() })
+        Some(ParentSpan { trace: own.trace_id().to_bytes(), span: own.span_id().to_bytes() })
     }
 
     /// The trace of what happens within this span.
@@ -175,10 +179,10 @@ impl Span {
     }
 
     /// Makes this span the parent of those that a future begins.
-    pub fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+    pub fn scope<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         // An empty span sets `Trace::Off`, so that the future's own spans do not draw the sampling decision again.
-        if are_on() {
-            Either::Left(Context { trace: self.trace(), ..Context::current() }.around(future))
+        if is_enabled() {
+            Either::Left(Context { trace: self.trace(), ..Context::current() }.scope(future))
         } else {
             Either::Right(future)
         }

@@ -17,9 +17,9 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal};
-use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
 use telegraft_server_replica::{
-    routing::{reads::read_blocking, writes::Writes},
+    routing::{reads::read_blocking, writes::WriteRouter},
     start::module_files,
 };
 use telegraft_wasm::{Compiler, Inspection};
@@ -27,8 +27,8 @@ use tokio::task::spawn_blocking;
 
 use crate::{
     levels::check_feature,
-    machines::{inheritance::until_inherited, named::Named},
-    modules::signature::Signed,
+    machines::{inheritance::until_inherited, resolved::ResolvedMachine},
+    modules::signature::SignedModule,
 };
 
 /// Bytes of a module that one log entry carries.
@@ -36,7 +36,7 @@ const CHUNK_BYTES: usize = 256 << 10;
 
 /// Refuses a module that none of the cluster's signers has signed. Returns the name of the signer, or `None` if the
 /// cluster has no signers and so takes any module.
-pub fn check_signature(directory: &Confirmed, module: &[u8]) -> Result<Option<String>, Refusal> {
+pub fn check_signature(directory: &ConfirmedDirectory, module: &[u8]) -> Result<Option<String>, Refusal> {
     let mut signers = directory.access.list(AccessKind::Signer).peekable();
     if signers.peek().is_none() {
         return Ok(None);
@@ -44,7 +44,7 @@ pub fn check_signature(directory: &Confirmed, module: &[u8]) -> Result<Option<St
     let refuse =
         |why: &str| Refusal::new(Cause::Unsigned, format!("this cluster takes only signed modules, and {why}"));
     let signature =
-        Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
+        SignedModule::parse(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
     let signer = signers.find(|signer| signer.key == signature.key);
     let signer = signer.ok_or_else(|| refuse("this one's key is not among those of `telegraft signer list`"))?;
     if signature.is_valid() {
@@ -116,7 +116,7 @@ fn is_stored(host: &HostState, digest: &Digest) -> bool {
 /// Writes a module to the directory, unless it is there.
 pub async fn store_in_directory(
     host: &HostState,
-    directory: &Writes,
+    directory: &WriteRouter,
     digest: &Digest,
     bytes: Bytes,
     timeout: Option<Duration>,
@@ -134,9 +134,9 @@ pub async fn store_in_directory(
 }
 
 /// Replaces this host's file of a module that was uploaded before, if that is lost or damaged.
-pub async fn store_again(
+pub async fn repair_stored_module(
     host: &HostState,
-    directory: &Writes,
+    directory: &WriteRouter,
     digest: Digest,
     bytes: Bytes,
     timeout: Option<Duration>,
@@ -151,7 +151,7 @@ pub async fn store_again(
 }
 
 /// The entry that activates a module. A machine without limits gets `limits`.
-pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits) -> Activate {
+pub fn activation_entry(host: &HostState, digest: Digest, reuse: bool, limits: Limits) -> Activate {
     Activate {
         digest: Bytes::copy_from_slice(&digest.0),
         reuse,
@@ -162,13 +162,13 @@ pub fn activation(host: &HostState, digest: Digest, reuse: bool, limits: Limits)
     }
 }
 
-impl Named {
+impl ResolvedMachine {
     /// Adds a module to the machine. `head` describes the module, and `limits` are those of the machine. If the
     /// directory lacks the module, gets its bytes from `bytes` and writes them there first. Returns the index at which
     /// the machine has the module.
     pub async fn replicate_module(
         &self,
-        directory: &Writes,
+        directory: &WriteRouter,
         head: &ModuleChunk,
         limits: Limits,
         bytes: impl FnOnce() -> Result<Bytes, Refusal>,
@@ -232,11 +232,11 @@ impl Named {
             // Even a module in use may have no compiled code: the code was removed earlier, or the compilers were busy
             // at its upload.
             self.readiness.begin_compiling(&self.reader, digest, timeout).await;
-            self.readiness.wait(digest, timeout).await;
+            self.readiness.wait_until_compiled(digest, timeout).await;
             self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
         }
         let ActivateModule { reuse, returns, expected_index, .. } = *options;
-        let activate = Activate { returns, expected_index, ..activation(&self.host, digest, reuse, limits) };
+        let activate = Activate { returns, expected_index, ..activation_entry(&self.host, digest, reuse, limits) };
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }
 
@@ -257,15 +257,15 @@ impl Named {
             };
             Ok((from, self.module_before(from)?))
         };
-        let (from, to) = self.find(timeout, look_up).await?;
+        let (from, to) = self.find_or_catch_up(timeout, look_up).await?;
         // A rollback that discards writes needs the kept state. Each replica that lacks that state would halt at the
         // entry.
         if discard && read_blocking(|| self.reader.lacks_kept_state())? {
             let message = "the state from before the activation is damaged or lost on this host, so nothing was changed: ask \
                            another host, if one has a replica of the machine";
-            return Err(Refusal::new(Cause::NotChanged, message));
+            return Err(Refusal::new(Cause::PreconditionFailed, message));
         }
-        self.readiness.compile(&self.reader, &to.0, timeout).await;
+        self.readiness.compile_for_rollback(&self.reader, &to.0, timeout).await;
         let way = if discard { Way::KeptState } else { Way::Unspecified };
         let rollback = Rollback {
             digest: Bytes::copy_from_slice(&to.0),
@@ -282,8 +282,8 @@ impl Named {
         let predecessor = read_blocking(|| self.reader.module_before())?;
         predecessor.map(|record| record.digest).ok_or_else(|| {
             let active = self.reader.active();
-            let message = nothing_before(active.as_ref().map(|active| &active.record), from);
-            Refusal::new(Cause::NoModule, message).because(ROLLBACK_NOTHING_BEFORE)
+            let message = describe_missing_predecessor(active.as_ref().map(|active| &active.record), from);
+            Refusal::new(Cause::NoModule, message).with_cause_name(ROLLBACK_NOTHING_BEFORE)
         })
     }
 
@@ -310,7 +310,7 @@ impl Named {
 }
 
 /// Explains why there is no module to roll back to. If `from` is not the active module, the message says that first.
-fn nothing_before(active: Option<&ModuleRecord>, from: Option<Digest>) -> String {
+fn describe_missing_predecessor(active: Option<&ModuleRecord>, from: Option<Digest>) -> String {
     let first = match (active, from) {
         (Some(ModuleRecord { name, version, digest, .. }), Some(from)) if from != *digest => format!(
             "the active module is {name} {version} {digest}, not {from}, from which the rollback was requested; and "

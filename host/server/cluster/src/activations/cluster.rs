@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use telegraft_directory::{ClusterFeature, Permission, State, check_prefix};
 use telegraft_machine::Limits;
-use telegraft_ports::{Digest, cut};
+use telegraft_ports::{Digest, truncate_text};
 use telegraft_proto::{
     Selector,
     internal::{ClusterModule, ModuleChunk, PrefixUpload, directory_command::Body},
@@ -15,16 +15,16 @@ use telegraft_proto::{
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::{routing::writes::Writes, start::module_files};
+use telegraft_server_replica::{routing::writes::WriteRouter, start::module_files};
 use telegraft_wasm::{Compiler, Inspection};
 use tokio::task::{block_in_place, spawn_blocking};
 
 use super::{
-    changes::{check_imports, check_signature, inspect, store_again, store_in_directory},
+    changes::{check_imports, check_signature, inspect, repair_stored_module, store_in_directory},
     names::{PREFIX_DIGITS_MIN, label},
 };
 use crate::{
-    machines::{Machines, named::Named},
+    machines::{Machines, resolved::ResolvedMachine},
     requester::Requester,
 };
 
@@ -40,7 +40,7 @@ pub async fn permit_prefix(requester: &Requester<'_>, machines: &str) -> Result<
     }
     let message = "modules for a prefix need all hosts of the cluster to run this version: finish the upgrade first, or name \
                    one machine at a time";
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
 /// Checks a module, and stores it in the directory for a prefix that [`permit_prefix`] has passed.
@@ -59,7 +59,7 @@ pub async fn upload(
     let existed = requester.host.directory.current().prefixes_with(&digest).any(|known| known == machines);
     let store = async {
         if requester.host.directory.current().has_module(&digest) {
-            store_again(requester.host, requester.directory, digest, bytes, requester.timeout).await?
+            repair_stored_module(requester.host, requester.directory, digest, bytes, requester.timeout).await?
         } else {
             store_in_directory(requester.host, requester.directory, &digest, bytes, requester.timeout).await?
         }
@@ -87,7 +87,7 @@ pub async fn find(
     if !requester.host.directory.current().has_module(&digest) {
         store_in_directory(requester.host, requester.directory, &digest, bytes.clone(), requester.timeout).await?;
         // The caller continues with this host's copy of the directory, which must have the module by then.
-        requester.host.directory.until(requester.deadline(), |state| state.has_module(&digest)).await;
+        requester.host.directory.wait_until(requester.deadline(), |state| state.has_module(&digest)).await;
     }
     let inspection = inspect(compiler.clone(), bytes).await?;
     check_imports(requester.host, &inspection).await?;
@@ -120,15 +120,15 @@ pub(super) async fn find_bytes(
         requester.host.confirmations.confirm().await;
     }
     let (digest, bytes) = if let [digest] = find_matches()[..] {
-        (digest, bytes_of(requester.host, digest).await?)
+        (digest, read_module_bytes(requester.host, digest).await?)
     } else if let Ok(digest) = digits.parse::<Digest>()
-        && let Some(bytes) = of_a_machine(machines, requester, &digest)
+        && let Some(bytes) = bytes_from_local_machine(machines, requester, &digest)
     {
         (digest, bytes)
     } else {
         let message = format!(
             "the cluster has no single module with the digest `{}` that you may use: give the module's file",
-            cut(&digits, 64)
+            truncate_text(&digits, 64)
         );
         return Err(Refusal::new(Cause::NoSuchModule, message));
     };
@@ -141,7 +141,7 @@ pub(super) async fn find_bytes(
 }
 
 /// Reads a module from a machine on this host whose modules the caller manages. The first release kept them only there.
-fn of_a_machine(machines: &Machines, requester: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
+fn bytes_from_local_machine(machines: &Machines, requester: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
     let holder = machines.all().into_iter().find(|machine| {
         machine.reader.module_digests().contains(digest)
             && requester.who.may(requester.host, Permission::Modules, &requester.host.machine_name(machine.group.id))
@@ -171,7 +171,7 @@ pub fn digest_of(module: &ClusterModule) -> Result<Digest, Refusal> {
 }
 
 /// Reads a module of the directory.
-pub async fn bytes_of(host: &HostState, digest: Digest) -> Result<Bytes, Refusal> {
+pub async fn read_module_bytes(host: &HostState, digest: Digest) -> Result<Bytes, Refusal> {
     let files = module_files(&host.settings.data_dir);
     let read = spawn_blocking(move || files.bytes(&digest)).await;
     read.map_err(|e| Refusal::panicked("reading the module", e))?.map(Bytes::from).map_err(unreadable)
@@ -181,11 +181,11 @@ fn unreadable(fault: telegraft_ports::MachineFault) -> Refusal {
     Refusal::new(Cause::ReadFailed, "this host cannot read the module now (ask another host)").caused_by(fault)
 }
 
-impl Named {
+impl ResolvedMachine {
     /// Adds a module of the cluster to the machine, which has `limits`, unless it is there. Returns its digest.
-    pub async fn give_module(
+    pub async fn add_cluster_module(
         &self,
-        directory: &Writes,
+        directory: &WriteRouter,
         module: &ClusterModule,
         limits: Limits,
         timeout: Option<Duration>,

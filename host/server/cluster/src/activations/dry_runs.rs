@@ -13,7 +13,7 @@ use telegraft_server_replica::routing::reads::read_blocking;
 
 use super::{cluster, requests::candidate};
 use crate::{
-    machines::{Machines, beginning::limits_of, limits::checked, named::Named},
+    machines::{Machines, initial_config::effective_limits, limits::validate_requested, resolved::ResolvedMachine},
     requester::Requester,
 };
 
@@ -27,7 +27,7 @@ pub fn has_options(request: &TryModule) -> bool {
 pub async fn prepare(
     machines: &Machines,
     requester: &Requester<'_>,
-    machine: Option<&Named>,
+    machine: Option<&ResolvedMachine>,
     request: &TryModule,
 ) -> Result<Candidate, Refusal> {
     let name = if request.machine.is_empty() { MAIN_NAME } else { request.machine.as_str() };
@@ -37,10 +37,10 @@ pub async fn prepare(
         return Ok(plain);
     }
     requester.require_feature(ClusterFeature::ModuleReturns, "these options of a dry run").await?;
-    check(request).map_err(Refusal::bad_call)?;
+    check_options(request).map_err(Refusal::bad_call)?;
     let (mut settings, current_limits) = if let Some(machine) = machine {
         machine.until_current(requester.deadline()).await?;
-        (BTreeMap::new(), limits_of(machine)?.limits)
+        (BTreeMap::new(), effective_limits(machine)?.limits)
     } else {
         check_machines(name).map_err(Refusal::bad_call)?;
         let directory = machines.current_directory(requester.deadline()).await?;
@@ -53,31 +53,34 @@ pub async fn prepare(
     let limits = match request.limits.filter(|limits| *limits != v1::Limits::default()) {
         // An existing machine has its limits already. An empty one must be given those that it would begin with.
         None => machine.is_none().then_some(current_limits),
-        some => Some(Limits::from(&checked(some)?).or(current_limits)),
+        some => Some(Limits::from(&validate_requested(some)?).or(current_limits)),
     };
     // Limits protect the host in a trial too, so other limits need the same permission as changing them.
     if limits.is_some_and(|limits| limits != current_limits) {
         requester.permit(Permission::Machines, name)?;
     }
-    let bytes =
-        if request.stored { stored(machines, requester, machine, &request.digest, name).await? } else { Bytes::new() };
+    let bytes = if request.stored {
+        read_stored_module(machines, requester, machine, &request.digest, name).await?
+    } else {
+        Bytes::new()
+    };
     Ok(Candidate { bytes, returns: request.returns, settings, other_limits: limits, ..plain })
 }
 
-fn check(request: &TryModule) -> Result<(), String> {
+fn check_options(request: &TryModule) -> Result<(), String> {
     if request.stored && !request.data.is_empty() {
         return Err("the dry run of a `stored` module takes no `data`".to_owned());
     }
     let all = || request.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     all().try_for_each(|(name, value)| settings::check(name, value))?;
-    if settings::fit(all()) { Ok(()) } else { Err(settings::too_many()) }
+    if settings::fit_limits(all()) { Ok(()) } else { Err(settings::too_many_message()) }
 }
 
 /// Reads a module of the machine, or else one of the cluster.
-async fn stored(
+async fn read_stored_module(
     machines: &Machines,
     requester: &Requester<'_>,
-    machine: Option<&Named>,
+    machine: Option<&ResolvedMachine>,
     digest: &str,
     name: &str,
 ) -> Result<Bytes, Refusal> {

@@ -1,7 +1,7 @@
 //! How people name the modules of a machine: in their commands, and in the answers to them.
 
 use telegraft_machine::ModuleRecord;
-use telegraft_ports::{Digest, cut};
+use telegraft_ports::{Digest, truncate_text};
 use telegraft_server_base::refusal::{Cause, REMOVE_UNKNOWN, Refusal};
 use telegraft_server_replica::routing::reads::read_blocking;
 
@@ -57,22 +57,22 @@ impl Machine {
                 || format!("{}@{}", record.name, record.version) == text
         };
         let matches: Vec<&ModuleRecord> = records.iter().filter(is_match).collect();
-        let shown = cut(text, NAME_BYTES_SHOWN_MAX);
+        let shown = truncate_text(text, NAME_BYTES_SHOWN_MAX);
         let message = match matches.as_slice() {
             [record] => return Ok(record.digest),
             [] => match digits.parse() {
                 // This host may not have applied the module's upload yet, so leave the decision to the machine.
                 Ok(digest) => return Ok(digest),
                 Err(_) if records.is_empty() => format!("no uploaded module is `{shown}`: no module has been uploaded"),
-                Err(_) => format!("no uploaded module is `{shown}`; uploaded are {}", listed(&records)),
+                Err(_) => format!("no uploaded module is `{shown}`; uploaded are {}", format_module_list(&records)),
             },
             several => format!(
                 "`{shown}` matches {} uploaded modules: {}; give the digest of one, or NAME@VERSION",
                 several.len(),
-                listed(several.iter().copied())
+                format_module_list(several.iter().copied())
             ),
         };
-        Err(Refusal::new(Cause::NoSuchModule, message).because(REMOVE_UNKNOWN))
+        Err(Refusal::new(Cause::NoSuchModule, message).with_cause_name(REMOVE_UNKNOWN))
     }
 
     /// Names a module for people; by its digest alone if this host does not know it.
@@ -84,11 +84,13 @@ impl Machine {
 
 /// Names a module for people.
 pub fn label(name: &str, version: &str, digest: &Digest) -> String {
-    format!("{name}@{version} ({})", cut(&digest.to_string(), PREFIX_DIGITS_MIN + 4))
+    format!("{name}@{version} ({})", truncate_text(&digest.to_string(), PREFIX_DIGITS_MIN + 4))
 }
 
 /// Lists modules for a message, the newest upload first.
-fn listed<'a>(records: impl IntoIterator<Item = &'a ModuleRecord, IntoIter: DoubleEndedIterator>) -> String {
+fn format_module_list<'a>(
+    records: impl IntoIterator<Item = &'a ModuleRecord, IntoIter: DoubleEndedIterator>,
+) -> String {
     let label = |record: &ModuleRecord| label(&record.name, &record.version, &record.digest);
     let mut labels: Vec<String> = records.into_iter().rev().map(label).collect();
     let more = labels.len().saturating_sub(LISTED_MAX);

@@ -26,12 +26,12 @@ use telegraft_wasm::{Compiler, Inspection};
 use tokio::{sync::SemaphorePermit, task::block_in_place};
 
 use super::{
-    changes::{check_imports, check_signature, inspect, store_again},
+    changes::{check_imports, check_signature, inspect, repair_stored_module},
     cluster,
     names::{NAME_BYTES_SHOWN_MAX, label},
 };
 use crate::{
-    machines::{Machines, beginning, named::Named},
+    machines::{Machines, initial_config, resolved::ResolvedMachine},
     requester::Requester,
 };
 
@@ -62,7 +62,7 @@ pub async fn receive<E: From<Refusal>>(
 /// Checks a module, and adds it to a machine. `machine_name` is the name that the caller has used, for the audit log.
 /// If the machine has the module already, only repairs its file and renews it.
 pub async fn upload(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     machine_name: &str,
     bytes: Bytes,
@@ -80,7 +80,7 @@ pub async fn upload(
     let Inspection { digest, size, name, version, schema, .. } = inspection;
     let existing = machine.module(digest)?;
     let index = if let Some(existing) = &existing {
-        store_again(requester.host, requester.directory, digest, bytes, requester.timeout).await?;
+        repair_stored_module(requester.host, requester.directory, digest, bytes, requester.timeout).await?;
         machine.renew_module(existing, requester.timeout).await?
     } else {
         let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
@@ -89,7 +89,7 @@ pub async fn upload(
         let name = name.clone();
         let version = version.clone();
         let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
-        let limits = beginning::limits_of(machine)?.limits;
+        let limits = initial_config::effective_limits(machine)?.limits;
         let replicated = machine.replicate_module(requester.directory, &head, limits, || Ok(bytes), requester.timeout);
         requester.audited("module.upload", machine_name, &detail, replicated).await?
     };
@@ -101,7 +101,7 @@ pub async fn upload(
 pub async fn activate(
     machines: &Machines,
     compiler: &Compiler,
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ActivateModule,
 ) -> Result<(Digest, Index), Refusal> {
@@ -109,7 +109,8 @@ pub async fn activate(
     if request.returns || request.expected_index.is_some() {
         requester.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
     }
-    let own_module = machine.find(requester.timeout, || machine.module_by_digest(&request.digest, "digest")).await;
+    let own_module =
+        machine.find_or_catch_up(requester.timeout, || machine.module_by_digest(&request.digest, "digest")).await;
     let lacks_module = match &own_module {
         // A complete digest is returned without a look at the machine's modules.
         Ok(digest) => machine.module(*digest)?.is_none(),
@@ -127,10 +128,10 @@ pub async fn activate(
         Some(module) => {
             let module = module?;
             let detail = label(&module.name, &module.version, &cluster::digest_of(&module)?);
-            let given = machine.give_module(
+            let given = machine.add_cluster_module(
                 requester.directory,
                 &module,
-                beginning::limits_of(machine)?.limits,
+                initial_config::effective_limits(machine)?.limits,
                 requester.timeout,
             );
             let digest = requester.audited("module.upload", &request.machine, &detail, given).await?;
@@ -140,7 +141,7 @@ pub async fn activate(
     };
     // The activation may wait long for the compiler. If its revision is canceled meanwhile, it must not undo the next
     // one.
-    let machine = &machine.in_turn(&requester.who).await?;
+    let machine = &machine.fenced_for(&requester.who).await?;
     let activated = machine.activate_module(digest, &request, requester.host.initial_limits(), requester.timeout);
     let (action, to) = if request.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
     let detail = format!("{to}{}", machine.module_label(digest)?);
@@ -149,7 +150,7 @@ pub async fn activate(
 
 /// Returns to the module that was active before. Returns that module's digest, and the machine's answer.
 pub async fn roll_back(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: RollbackModule,
 ) -> Result<(Digest, RolledBack), Refusal> {
@@ -167,12 +168,12 @@ pub async fn roll_back(
 
 /// Removes one module.
 pub async fn remove(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: RemoveModule,
 ) -> Result<RemovedModules, Refusal> {
     machine.check_not_halted()?;
-    let digest = machine.find(requester.timeout, || machine.module_by_name(&request.module)).await?;
+    let digest = machine.find_or_catch_up(requester.timeout, || machine.module_by_name(&request.module)).await?;
     let remove = Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() };
     let detail = machine.module_label(digest)?;
     requester
@@ -182,7 +183,7 @@ pub async fn remove(
 
 /// Removes the modules that are not to be kept, or only lists them.
 pub async fn prune(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: PruneModules,
 ) -> Result<RemovedModules, Refusal> {
@@ -218,7 +219,7 @@ pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
 }
 
 /// Catches up if this host knows no active module, which a rehearsal needs.
-pub async fn prepare_rehearsal(machine: &Named) -> Result<(), Refusal> {
+pub async fn prepare_rehearsal(machine: &ResolvedMachine) -> Result<(), Refusal> {
     if machine.reader.active().is_none() {
         machine.catch_up(None).await?;
     }
@@ -226,8 +227,8 @@ pub async fn prepare_rehearsal(machine: &Named) -> Result<(), Refusal> {
 }
 
 /// The active module. With `catches_up`, no activation that was acknowledged before is missed.
-pub async fn active(
-    machine: &Named,
+pub async fn active_module(
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     catches_up: bool,
 ) -> Result<Arc<ActiveModule>, Refusal> {
@@ -236,7 +237,7 @@ pub async fn active(
     if catches_up {
         machine.catch_up(requester.timeout).await?;
     }
-    machine.find(requester.timeout, || machine.reader.active().ok_or_else(Refusal::no_module)).await
+    machine.find_or_catch_up(requester.timeout, || machine.reader.active().ok_or_else(Refusal::no_module)).await
 }
 
 /// Describes a module for clients; `active` says whether it is the active one.

@@ -14,26 +14,26 @@ use crate::machines::Machines;
 const MODULES_MAX: usize = 64;
 
 /// The service of a module.
-pub fn of(module: &ActiveModule) -> ModuleService {
+pub fn module_service(module: &ActiveModule) -> ModuleService {
     let digest = &module.record.digest.0;
     let descriptors = &module.service.bytes;
     ModuleService { digest: Bytes::copy_from_slice(digest), descriptors: Bytes::copy_from_slice(descriptors) }
 }
 
 /// The services of those of the groups that run on this host, each once.
-pub fn of_groups(machines: &Machines, groups: &BTreeSet<u64>) -> Vec<ModuleService> {
+pub fn services_of_groups(machines: &Machines, groups: &BTreeSet<u64>) -> Vec<ModuleService> {
     let modules = machines.active_modules(|group| groups.contains(&group));
-    modules.iter().take(MODULES_MAX).map(|module| of(module)).collect()
+    modules.iter().take(MODULES_MAX).map(|module| module_service(module)).collect()
 }
 
 /// The services of all machines whose names are `visible`, each once, with those of this host's replicas first. The
 /// machines of a host that does not answer are left out.
-pub async fn of_cluster(machines: &Machines, visible: impl Fn(&str) -> bool) -> Vec<ModuleService> {
+pub async fn services_of_cluster(machines: &Machines, visible: impl Fn(&str) -> bool) -> Vec<ModuleService> {
     let host = &machines.shared().host;
     let directory = machines.shared().host.directory.current();
     let records = directory.machines.values().filter(|record| record.group != DIRECTORY_GROUP && visible(&record.name));
     let (here, elsewhere): (Vec<_>, Vec<_>) = records.partition(|record| has_replica(record, host.id()));
-    let mut services = of_groups(machines, &here.iter().map(|record| record.group).collect());
+    let mut services = services_of_groups(machines, &here.iter().map(|record| record.group).collect());
     let calls = host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).filter_map(|id| {
         let groups: Vec<u64> = elsewhere.iter().filter(|one| one.voters.contains(&id)).map(|one| one.group).collect();
         (!groups.is_empty()).then(|| Call::to(host, id).services(ServicesRequest { groups }))

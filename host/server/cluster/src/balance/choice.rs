@@ -3,7 +3,7 @@
 
 use rand::{Rng, RngExt as _, seq::SliceRandom as _};
 use telegraft_raft::NodeId;
-use telegraft_server_member::host::leading::Led;
+use telegraft_server_member::host::leading::LeaderLoad;
 
 /// The difference between two hosts' numbers of led groups that is tolerated, or a tenth of the larger number if that
 /// is more. So in a cluster with few machines, the leaders stay where an operator has put them.
@@ -12,21 +12,21 @@ const DIFFERENCE_MAX: u32 = 4;
 /// that is more.
 const LOAD_DIFFERENCE_MAX: u32 = 200;
 /// Entries a second from which a group is busy.
-const BUSY: u32 = 10;
+const BUSY_RATE_MIN: u32 = 10;
 /// Maximum number of transfers to one host in one interval.
 const TRANSFERS_MAX: u32 = 64;
 
 /// What a host knows at the beginning of an interval.
-pub struct Round {
+pub struct BalanceRound {
     /// What this host leads.
-    pub own: Led,
+    pub own: LeaderLoad,
     /// What the hosts that may get leaderships lead.
-    pub others: Vec<(NodeId, Led)>,
+    pub others: Vec<(NodeId, LeaderLoad)>,
     /// Whether busy groups may move now.
     pub moves_busy: bool,
 }
 
-impl Round {
+impl BalanceRound {
     /// Chooses the groups whose leadership moves, and returns them with their new leaders. `led` has the groups that
     /// this host leads, each with its rate of entries a second. `votes` says whether a host is a voter of a group.
     pub fn choose<G>(
@@ -38,11 +38,11 @@ impl Round {
         // The order is random, so that a group or a host that refuses is not the only one that is ever tried. The sort
         // is stable, and only puts the busy groups first.
         led.shuffle(rng);
-        led.sort_by_key(|(rate, _)| *rate < BUSY);
+        led.sort_by_key(|(rate, _)| *rate < BUSY_RATE_MIN);
         self.others.shuffle(rng);
 
         let mut transfers = Vec::new();
-        let moves_busy = self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY);
+        let moves_busy = self.moves_busy && led.first().is_some_and(|(rate, _)| *rate >= BUSY_RATE_MIN);
         for (id, theirs) in self.others {
             let shared = || led.iter().filter(|(_, group)| votes(group, id)).count();
             let surplus = surplus(self.own.groups, theirs.groups, shared, rng);
@@ -51,9 +51,9 @@ impl Round {
             }
             let mut handover = Handover { own: self.own, theirs, moves_busy, surplus, taken: 0 };
             let moves = |(rate, group): &mut (u32, G)| {
-                let moves = handover.wants(*rate) && votes(group, id);
+                let moves = handover.should_move(*rate) && votes(group, id);
                 if moves {
-                    handover.take(*rate);
+                    handover.record_move(*rate);
                 }
                 moves
             };
@@ -66,8 +66,8 @@ impl Round {
 
 /// Chooses the leaderships that this host hands to another one now.
 struct Handover {
-    own: Led,
-    theirs: Led,
+    own: LeaderLoad,
+    theirs: LeaderLoad,
     moves_busy: bool,
     /// Number of groups that are still to move because of the hosts' numbers of them.
     surplus: u32,
@@ -78,11 +78,11 @@ struct Handover {
 impl Handover {
     /// Whether a group with so many entries a second should move. A busy one moves only if that makes the loads clearly
     /// more even, so that it does not move back.
-    fn wants(&self, rate: u32) -> bool {
+    fn should_move(&self, rate: u32) -> bool {
         if self.taken >= TRANSFERS_MAX || self.theirs.groups == u32::MAX {
             return false;
         }
-        if rate < BUSY {
+        if rate < BUSY_RATE_MIN {
             return self.surplus > 0;
         }
         let difference = self.own.load.saturating_sub(self.theirs.load);
@@ -91,8 +91,8 @@ impl Handover {
     }
 
     /// Updates the counts and loads for a group with this rate that has been chosen.
-    fn take(&mut self, rate: u32) {
-        self.own = Led { groups: self.own.groups.saturating_sub(1), load: self.own.load.saturating_sub(rate) };
+    fn record_move(&mut self, rate: u32) {
+        self.own = LeaderLoad { groups: self.own.groups.saturating_sub(1), load: self.own.load.saturating_sub(rate) };
         self.theirs.load = self.theirs.load.saturating_add(rate);
         self.surplus = self.surplus.saturating_sub(1);
         self.taken += 1;
@@ -129,8 +129,8 @@ mod tests {
 
     /// The rates of the groups that move from a host that leads these.
     fn moved(rates: &[u32], groups: u32, load: u32) -> Vec<u32> {
-        let own = Led { groups: rates.len() as u32, load: rates.iter().sum() };
-        let round = Round { own, others: vec![(2, Led { groups, load })], moves_busy: true };
+        let own = LeaderLoad { groups: rates.len() as u32, load: rates.iter().sum() };
+        let round = BalanceRound { own, others: vec![(2, LeaderLoad { groups, load })], moves_busy: true };
         let led = rates.iter().map(|rate| (*rate, *rate)).collect();
         round.choose(led, |_, _| true, &mut StdRng::seed_from_u64(1)).into_iter().map(|(rate, _)| rate).collect()
     }
@@ -138,10 +138,10 @@ mod tests {
     #[test]
     fn many_hosts_together_give_a_returning_one_no_more_than_they_keep() {
         let rng = &mut StdRng::seed_from_u64(1);
-        let led = |groups| Led { groups, load: 0 };
+        let led = |groups| LeaderLoad { groups, load: 0 };
         for (hosts, each) in [(3, 100), (30, 10), (64, 150)] {
             let others = || (2..hosts).map(|id| (id, led(each))).chain([(1, led(0))]).collect();
-            let round = || Round { own: led(each), others: others(), moves_busy: false };
+            let round = || BalanceRound { own: led(each), others: others(), moves_busy: false };
             // With three replicas, it votes in three times as many groups as a host leads.
             let votes = |group: &u64, id| id == 1 && *group < 3 * u64::from(each) / (hosts - 1);
             let groups = || (0..each.into()).map(|group| (0, group)).collect();

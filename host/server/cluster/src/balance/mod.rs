@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::is_everywhere;
+use telegraft_directory::is_on_all_hosts;
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::beat;
-use telegraft_server_member::host::{condition, leading::Led};
+use telegraft_server_base::process::periodic;
+use telegraft_server_member::host::{condition, leading::LeaderLoad};
 use telegraft_server_replica::Replica;
 
-use self::choice::Round;
+use self::choice::BalanceRound;
 use crate::machines::Machines;
 
 /// Interval at which a host counts the groups that it leads, and hands some over.
@@ -26,51 +26,51 @@ const WINDOW: Duration = Duration::from_secs(5);
 
 /// The entries a second of this host's groups, whoever leads them.
 struct Rates {
-    begun: Instant,
+    window_started_at: Instant,
     /// Whether a whole window has been measured.
     are_known: bool,
     /// Where each log ended when the current window began, and the rate in the window before.
-    of_group: BTreeMap<u64, (Index, u32)>,
+    by_group: BTreeMap<u64, (Index, u32)>,
 }
 
 impl Rates {
     /// Begins the next window if it is due. Returns whether it was.
     fn update(&mut self, replicas: &[Arc<Replica>]) -> bool {
-        let time = self.begun.elapsed();
+        let time = self.window_started_at.elapsed();
         if time < WINDOW {
             return false;
         }
         let measure = |replica: &Arc<Replica>| {
             let id = replica.group.id;
             let last = replica.group.positions.last.get();
-            let entries = self.of_group.get(&id).map_or(0, |(before, _)| last.saturating_sub(*before));
+            let entries = self.by_group.get(&id).map_or(0, |(before, _)| last.saturating_sub(*before));
             (id, (last, (entries as f64 / time.as_secs_f64()) as u32))
         };
         *self = Self {
-            begun: Instant::now(),
-            are_known: !self.of_group.is_empty(),
-            of_group: replicas.iter().map(measure).collect(),
+            window_started_at: Instant::now(),
+            are_known: !self.by_group.is_empty(),
+            by_group: replicas.iter().map(measure).collect(),
         };
         true
     }
 
-    fn of(&self, replica: &Replica) -> u32 {
-        self.of_group.get(&replica.group.id).map_or(0, |(_, rate)| *rate)
+    fn rate_of(&self, replica: &Replica) -> u32 {
+        self.by_group.get(&replica.group.id).map_or(0, |(_, rate)| *rate)
     }
 }
 
 /// Hands leaderships to hosts with fewer of them or with less load, as long as this host runs.
-pub async fn spread(machines: Arc<Machines>) {
+pub async fn run_leader_balancer(machines: Arc<Machines>) {
     let host = &machines.shared().host;
-    let mut rates = Rates { begun: Instant::now(), are_known: false, of_group: BTreeMap::new() };
+    let mut rates = Rates { window_started_at: Instant::now(), are_known: false, by_group: BTreeMap::new() };
     loop {
-        beat::wait(machines.scan_interval(INTERVAL)).await;
+        periodic::wait(machines.scan_interval(INTERVAL)).await;
         let mut led = machines.replicas();
         let moves_busy = rates.update(&led);
         led.retain(|replica| replica.group.leads());
-        let load = led.iter().map(|replica| rates.of(replica)).fold(0, u32::saturating_add);
-        let own = Led { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
-        host.leading.counted(Led { load: if rates.are_known { load } else { u32::MAX }, ..own });
+        let load = led.iter().map(|replica| rates.rate_of(replica)).fold(0, u32::saturating_add);
+        let own = LeaderLoad { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
+        host.leading.set_load(LeaderLoad { load: if rates.are_known { load } else { u32::MAX }, ..own });
         // Ticks are stretched because some host has too many groups awake.
         if host.peers.stretch() > 1 {
             // Each transfer would wake another group.
@@ -78,14 +78,14 @@ pub async fn spread(machines: Arc<Machines>) {
         }
         let peers = host.peers.all();
         let directory = host.directory.current();
-        let fit = peers.values().filter(|peer| condition::is_fit(host, peer) && peer.has_same_engine());
-        let others = fit.map(|peer| (peer.address.id, Led::of(&peer.condition()))).collect();
+        let fit = peers.values().filter(|peer| condition::is_fit_to_lead(host, peer) && peer.has_same_engine());
+        let others = fit.map(|peer| (peer.address.id, LeaderLoad::from_condition(&peer.condition()))).collect();
         let votes = |replica: &Arc<Replica>, id: NodeId| {
-            let record = directory.machines.get(&replica.group.id).filter(|record| !is_everywhere(record));
+            let record = directory.machines.get(&replica.group.id).filter(|record| !is_on_all_hosts(record));
             record.is_some_and(|record| record.voters.contains(&id)) && replica.group.members().voters.contains(&id)
         };
-        let led = led.into_iter().map(|replica| (rates.of(&replica), replica)).collect();
-        let transfers = Round { own, others, moves_busy }.choose(led, votes, &mut rand::rng());
+        let led = led.into_iter().map(|replica| (rates.rate_of(&replica), replica)).collect();
+        let transfers = BalanceRound { own, others, moves_busy }.choose(led, votes, &mut rand::rng());
         // The transfers are spread over half of the interval. All at once, they would delay the calls of other
         // machines.
         let pause = INTERVAL / 2 / u32::try_from(transfers.len()).unwrap_or(u32::MAX).max(1);

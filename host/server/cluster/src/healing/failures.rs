@@ -9,11 +9,11 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::NodeId;
 
-use super::tally::Tally;
+use super::tally::FailureTally;
 
 /// A replica must fail for a fifth of `heal.after` to be reported. Shorter failures are normal: for example, a start
 /// fails while a module is being fetched.
-const PATIENCE_PART: u32 = 5;
+const REPORT_DELAY_DIVISOR: u32 = 5;
 /// A replica that is catching up gets this many times as long as one that fails, because its successor would have to
 /// copy everything.
 const RECOVERY_FACTOR: u32 = 6;
@@ -51,29 +51,30 @@ pub(super) enum Placement {
 }
 
 /// The history of one replica that fails, or has failed.
-struct Record {
+struct FailureRecord {
     cause: Cause,
-    tally: Tally,
+    tally: FailureTally,
     /// The time since the replica was replaced; `None` if it was not.
     replaced_for: Option<Duration>,
     /// How often it has come back after that.
     comebacks: u32,
 }
 
-impl Record {
+impl FailureRecord {
     /// For how long the failure is remembered, where `after` is `heal.after`. The time doubles with each comeback.
-    fn memory(&self, after: Duration) -> Duration {
+    fn retention(&self, after: Duration) -> Duration {
         after.saturating_mul(MEMORY_FACTOR << self.comebacks.min(DOUBLINGS_MAX))
     }
 
     /// How the failure is reported to the planner. `None` if it is not: it is too short so far, or was too long ago.
     fn stage(&self, after: Duration) -> Option<Stage> {
         if let Some(replaced_for) = self.replaced_for {
-            (replaced_for < self.memory(after)).then_some(Stage::Past)
+            (replaced_for < self.retention(after)).then_some(Stage::Past)
         } else if self.tally.is_lasting() {
             Some(Stage::Lasting)
         } else {
-            (self.tally.failing_for().is_some() && self.tally.total() >= after / PATIENCE_PART).then_some(Stage::Recent)
+            (self.tally.failing_for().is_some() && self.tally.total() >= after / REPORT_DELAY_DIVISOR)
+                .then_some(Stage::Recent)
         }
     }
 
@@ -93,9 +94,9 @@ impl Record {
         if placement == Placement::Replaced && has_failed && observation.is_none() {
             let replaced_for = self.replaced_for.unwrap_or_default() + time;
             self.replaced_for = Some(replaced_for);
-            self.tally = Tally::new(after);
+            self.tally = FailureTally::new(after);
             // The record outlasts its report, so that a comeback is noticed.
-            return replaced_for < self.memory(after).saturating_mul(2);
+            return replaced_for < self.retention(after).saturating_mul(2);
         }
         if self.replaced_for.take().is_some() {
             self.comebacks += 1;
@@ -112,7 +113,7 @@ impl Record {
             Some(Observation::Excused) => {}
             None => self.tally.advance(time, false),
         }
-        self.tally.working_for() < self.memory(after)
+        self.tally.working_for() < self.retention(after)
     }
 }
 
@@ -120,7 +121,7 @@ impl Record {
 pub(super) struct Failures {
     /// `heal.after`.
     after: Duration,
-    records: BTreeMap<ReplicaId, Record>,
+    records: BTreeMap<ReplicaId, FailureRecord>,
 }
 
 impl Failures {
@@ -137,8 +138,12 @@ impl Failures {
     ) {
         let after = self.after;
         for (replica, _) in observations.iter().filter(|(_, seen)| **seen != Observation::Excused) {
-            let record =
-                Record { cause: Cause::NoProgress, tally: Tally::new(after), replaced_for: None, comebacks: 0 };
+            let record = FailureRecord {
+                cause: Cause::NoProgress,
+                tally: FailureTally::new(after),
+                replaced_for: None,
+                comebacks: 0,
+            };
             self.records.entry(*replica).or_insert(record);
         }
         self.records.retain(|replica, record| {

@@ -1,14 +1,14 @@
 //! The troubles of this host as a whole. `telegraft status` prints this list, and the planner gets its worst entry, so
 //! both know the same. Owns what each trouble means for new replicas.
 
-use telegraft_ports::overdue::Work;
+use telegraft_ports::overdue::WaitKind;
 use telegraft_proto::internal::HostHealth;
 use telegraft_server_base::admission::pressure;
 use telegraft_server_member::{
     calling::certificate_names,
     host::{condition, state::HostState},
 };
-use telegraft_server_replica::{Shared, group::damage::Damage, integrity::damaged_log};
+use telegraft_server_replica::{ReplicaServices, group::damage::DamageTracker, integrity::damaged_log};
 
 use super::failures::MEMORY_FACTOR;
 use crate::machines::Machines;
@@ -22,11 +22,11 @@ pub struct HostTrouble {
 }
 
 /// The present troubles of this host.
-pub fn troubles(host: &HostState, damage: &Damage) -> Vec<HostTrouble> {
+pub fn troubles(host: &HostState, damage: &DamageTracker) -> Vec<HostTrouble> {
     let unfit = |text: String| HostTrouble { text, health: HostHealth::Unfit };
     let mut troubles = Vec::new();
-    troubles.extend(damaged_log::trouble(damage).map(unfit));
-    for port in host.ports.all().into_iter().filter(|port| port.open() >= port.max) {
+    troubles.extend(damaged_log::describe_table_damage(damage).map(unfit));
+    for port in host.ports.all().into_iter().filter(|port| port.open_connections() >= port.max) {
         let text = format!(
             "the {} port has {} connections and refuses more: {}; see docs/operating/cluster.md",
             port.name,
@@ -38,10 +38,10 @@ pub fn troubles(host: &HostState, damage: &Damage) -> Vec<HostTrouble> {
     if host.space.is_full() {
         troubles.extend(host.space.describe(&host.settings.disk).map(unfit));
     }
-    troubles.extend(condition::clock_off(host, host.clock.now_us()).map(unfit));
+    troubles.extend(condition::clock_problem(host, host.clock.now_us()).map(unfit));
     for (label, text) in host.delays.problems() {
         // A bucket or a name server that hangs does so for all hosts, and replicas need neither.
-        let spares_replicas = Work::ALL.iter().any(|work| work.label() == label && !work.is_of_disk());
+        let spares_replicas = WaitKind::ALL.iter().any(|work| work.label() == label && !work.needs_data_disk());
         troubles
             .push(HostTrouble { text, health: if spares_replicas { HostHealth::Sound } else { HostHealth::Unfit } });
     }
@@ -50,9 +50,9 @@ pub fn troubles(host: &HostState, damage: &Damage) -> Vec<HostTrouble> {
 
 /// This host's health for the planner: the worst of its [`troubles`], and of the problems that `telegraft status` lists
 /// elsewhere, such as a refusal by its peers, a quarantined replica, recent damage, or a shortage of memory.
-pub(super) fn of_this_host(machines: &Machines) -> HostHealth {
-    let Shared { host, damage, .. } = machines.shared();
-    let is_refused = host.peers.shut_out().is_some() || certificate_names::trouble(host).is_some();
+pub(super) fn own_health(machines: &Machines) -> HostHealth {
+    let ReplicaServices { host, damage, .. } = machines.shared();
+    let is_refused = host.peers.shut_out_message().is_some() || certificate_names::trouble(host).is_some();
     let has_quarantine = machines.replicas().iter().any(|replica| replica.group.status.has_forked());
     let retention = host.settings.heal.after.saturating_mul(MEMORY_FACTOR);
     let had_damage = damage.last_found().is_some_and(|found_at| found_at.elapsed() < retention);

@@ -29,7 +29,7 @@ use telegraft_server_base::{
     telemetry::page::Page,
 };
 
-use self::progress::Progress;
+use self::progress::ProgressMonitor;
 use crate::machines::{
     Feature, Machine, Machines,
     problems::{Problems, Subject},
@@ -37,11 +37,11 @@ use crate::machines::{
 
 /// Healing, as a feature of a host.
 #[derive(Default)]
-pub struct Healing {
-    progress: Arc<Progress>,
+pub struct HealingFeature {
+    progress: Arc<ProgressMonitor>,
 }
 
-impl Feature for Healing {
+impl Feature for HealingFeature {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
         spawn_task("healing", machines.shared().faults.clone(), rounds::run(machines.clone()));
         spawn_task("progress", machines.shared().faults.clone(), self.progress.clone().watch(machines.clone()));
@@ -54,7 +54,7 @@ impl Feature for Healing {
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         match subject {
             Subject::Machine(machine) => problems.troubles.extend(self.progress.describe(machine)),
-            Subject::Cluster => problems.warnings.extend(notes::of_cluster(&machines.shared().host)),
+            Subject::Cluster => problems.warnings.extend(notes::cluster_notes(&machines.shared().host)),
             Subject::Host => {}
         }
     }
@@ -62,7 +62,7 @@ impl Feature for Healing {
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let host = &machines.shared().host;
         let state = host.directory.current();
-        page.rows([
+        page.add_rows([
             (
                 "hosts_lost",
                 "Members that have been gone for heal.after, and get no replicas.",
@@ -72,7 +72,7 @@ impl Feature for Healing {
             (
                 "machines_in_one_zone",
                 "Machines, with the directory, that have a majority of their voters in one zone although the hosts allow better.",
-                notes::in_one_zone(host, &state).len() as u64,
+                notes::machines_in_one_zone(host, &state).len() as u64,
             ),
         ]);
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use telegraft_config::settings::{format_duration, format_roughly};
-use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, is_everywhere, planner::goal};
+use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, is_on_all_hosts, planner::goal};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
 use telegraft_server_member::host::state::HostState;
@@ -12,7 +12,7 @@ use telegraft_server_member::host::state::HostState;
 const MENTIONED_FOR: Duration = Duration::from_secs(3 * 86_400);
 
 /// The notes about the whole cluster.
-pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
+pub(super) fn cluster_notes(host: &HostState) -> Vec<String> {
     let state = host.directory.current();
     let mut notes = Vec::new();
     if state.is_healing_paused {
@@ -22,7 +22,7 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
     for &id in &state.lost_hosts {
         notes.push(if state.is_healing_paused {
             format!("host {id} was lost before the pause, and gets no replicas")
-        } else if host.is_missed(id) {
+        } else if host.is_down_or_stalled(id) {
             describe_loss(&state, id)
         } else {
             let after = format_duration(host.settings.heal.after);
@@ -37,7 +37,7 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
     // A host with a stalled disk may be unable to confirm the caller's token, and so cannot report the stall itself.
     let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
     notes.extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
-    if !state.supports(ClusterFeature::Healing) && state.active().any(|one| host.is_missed(one.id)) {
+    if !state.supports(ClusterFeature::Healing) && state.active_hosts().any(|one| host.is_down_or_stalled(one.id)) {
         notes.push("the replicas of a missing host are not replaced until all hosts are upgraded".to_owned());
     }
     notes
@@ -45,13 +45,15 @@ pub(super) fn of_cluster(host: &HostState) -> Vec<String> {
 
 /// The machines whose majority is in one zone although it need not be. A lost host counts as a place for them once it
 /// is back.
-pub(super) fn in_one_zone<'s>(host: &HostState, state: &'s State) -> Vec<&'s MachineRecord> {
-    goal::in_one_zone(state, |id| !state.lost_hosts.contains(&id) || !host.is_missed(id))
+pub(super) fn machines_in_one_zone<'s>(host: &HostState, state: &'s State) -> Vec<&'s MachineRecord> {
+    goal::machines_with_majority_in_one_zone(state, |id| {
+        !state.lost_hosts.contains(&id) || !host.is_down_or_stalled(id)
+    })
 }
 
 /// The note about machines that have a majority of their voters in one zone. `None` if there are none.
 fn describe_zones(host: &HostState, state: &State) -> Option<String> {
-    let named = name_first(in_one_zone(host, state).into_iter())?;
+    let named = summarize_names(machines_in_one_zone(host, state).into_iter())?;
     let after = format_duration(host.settings.heal.after);
     Some(format!(
         "a majority of the voters is in one zone, whose loss would stop {named}. Healing moves a voter to another zone when a \
@@ -76,7 +78,7 @@ fn describe_newest_move(host: &HostState, state: &State) -> Option<String> {
 }
 
 /// Names the first of these machines, and counts the others: "chat and 3 more". `None` if there are none.
-fn name_first<'s>(mut machines: impl Iterator<Item = &'s MachineRecord>) -> Option<String> {
+fn summarize_names<'s>(mut machines: impl Iterator<Item = &'s MachineRecord>) -> Option<String> {
     let first = machines.next()?;
     let name = if first.group == DIRECTORY_GROUP { "the directory" } else { first.name.as_str() };
     Some(match machines.count() {
@@ -85,19 +87,19 @@ fn name_first<'s>(mut machines: impl Iterator<Item = &'s MachineRecord>) -> Opti
     })
 }
 
-/// Like [`name_first`], for the machines of a kind in the order of their names.
-fn name_some(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) -> Option<String> {
-    name_first(state.named("", None).map(|machine| &**machine).filter(|machine| is_meant(machine)))
+/// Like [`summarize_names`], for the machines of a kind in the order of their names.
+fn summarize_matching(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) -> Option<String> {
+    summarize_names(state.machines_with_prefix("", None).map(|machine| &**machine).filter(|machine| is_meant(machine)))
 }
 
 /// The note about a lost host that is still missing, with the machines that have not been moved off it.
 fn describe_loss(state: &State, id: NodeId) -> String {
-    if let Some(unrecoverable) = name_some(state, |machine| machine.voters == [id]) {
+    if let Some(unrecoverable) = summarize_matching(state, |machine| machine.voters == [id]) {
         return format!(
             "host {id} is lost, and has the only replica of {unrecoverable}: start it if you can. Otherwise these need their backups; see docs/operating/repair/lost-host.md"
         );
     }
-    let except = name_some(state, |machine| machine.voters.contains(&id)).map(|remaining| {
+    let except = summarize_matching(state, |machine| machine.voters.contains(&id)).map(|remaining| {
         format!(", so far except for {remaining}: each needs its majority, and a further healthy host with disk space")
     });
     format!(
@@ -109,9 +111,10 @@ fn describe_loss(state: &State, id: NodeId) -> String {
 /// The note about machines that have only one replica. A cluster of one host gets none, since it has no alternative.
 fn describe_single_replicas(state: &State) -> Option<String> {
     // Returns unless there is a second active host.
-    state.active().nth(1)?;
+    state.active_hosts().nth(1)?;
     let runs = |machine: &MachineRecord| machine.voters.iter().any(|id| !state.lost_hosts.contains(id));
-    let single = name_some(state, |machine| machine.replicas == 1 && !is_everywhere(machine) && runs(machine))?;
+    let single =
+        summarize_matching(state, |machine| machine.replicas == 1 && !is_on_all_hosts(machine) && runs(machine))?;
     Some(format!(
         "the loss of one host would end the machines with one replica: {single}. `telegraft machine replicas 3 --machine NAME` adds two, and so does `replicas = 3` in a project"
     ))

@@ -9,20 +9,20 @@ use std::{
 use telegraft_directory::planner::HostHistory;
 use telegraft_raft::NodeId;
 
-use super::tally::Tally;
+use super::tally::FailureTally;
 
 /// A fifth of `heal.after`: outages whose lengths differ by no more count as having begun together, and a host must be
 /// low on space for so long to count as filling up.
-const SHORT_PART: u32 = 5;
+const SHORT_TIME_DIVISOR: u32 = 5;
 /// How many times as long healing waits if many hosts have vanished together. They have probably lost their network or
 /// power, and the others would copy much for nothing.
-const MANY_FACTOR: u32 = 6;
+const MASS_OUTAGE_FACTOR: u32 = 6;
 
 /// The state of an active host at one check.
-pub(super) struct Sighting {
+pub(super) struct HostObservation {
     pub id: NodeId,
     /// Whether it is down or stalled.
-    pub is_missed: bool,
+    pub is_down_or_stalled: bool,
     pub is_low_on_space: bool,
     /// How often it has connected after it was down.
     pub return_count: u64,
@@ -40,29 +40,29 @@ pub(super) enum Absence {
 /// What is known of one host.
 #[derive(Clone, Copy)]
 struct HostTimes {
-    outages: Tally,
+    outages: FailureTally,
     /// For how long it has been low on space; `None` if it is not.
     low_for: Option<Duration>,
     return_count: u64,
 }
 
 /// What one host has seen of the active hosts.
-pub(super) struct Presence {
+pub(super) struct PresenceTracker {
     /// `heal.after`.
     after: Duration,
     hosts: BTreeMap<NodeId, HostTimes>,
 }
 
-impl Presence {
+impl PresenceTracker {
     pub fn new(after: Duration) -> Self {
         Self { after, hosts: BTreeMap::new() }
     }
 
     /// Lets `time` pass, at the end of which the hosts are as in these `sightings`.
-    pub fn advance(&mut self, time: Duration, sightings: impl Iterator<Item = Sighting>) {
+    pub fn advance(&mut self, time: Duration, sightings: impl Iterator<Item = HostObservation>) {
         let mut before = std::mem::take(&mut self.hosts);
-        for Sighting { id, is_missed, is_low_on_space, return_count } in sightings {
-            let unknown = HostTimes { outages: Tally::new(self.after), low_for: None, return_count };
+        for HostObservation { id, is_down_or_stalled: is_missed, is_low_on_space, return_count } in sightings {
+            let unknown = HostTimes { outages: FailureTally::new(self.after), low_for: None, return_count };
             let mut times = before.remove(&id).unwrap_or(unknown);
             // The host has reconnected since the last check, so it had an outage, even if no check has seen it.
             if times.return_count != return_count && !time.is_zero() {
@@ -83,24 +83,24 @@ impl Presence {
     /// out.
     ///
     /// A host is lost after one outage of `heal.after`, or after several that add up to that. If more than a third of
-    /// the hosts, and more than one, fail in the same way, they get [`MANY_FACTOR`] times as long.
-    pub fn gone(&self, lost: &BTreeSet<NodeId>) -> Vec<(NodeId, Absence)> {
-        let candidates: Vec<(NodeId, Tally)> =
+    /// the hosts, and more than one, fail in the same way, they get [`MASS_OUTAGE_FACTOR`] times as long.
+    pub fn newly_lost_hosts(&self, lost: &BTreeSet<NodeId>) -> Vec<(NodeId, Absence)> {
+        let candidates: Vec<(NodeId, FailureTally)> =
             self.hosts.iter().filter(|(id, _)| !lost.contains(*id)).map(|(id, times)| (*id, times.outages)).collect();
         let time_limit = |similar_hosts: usize| {
             let is_mass_outage = similar_hosts > (candidates.len() / 3).max(1);
-            self.after.saturating_mul(if is_mass_outage { MANY_FACTOR } else { 1 })
+            self.after.saturating_mul(if is_mass_outage { MASS_OUTAGE_FACTOR } else { 1 })
         };
         // The number of hosts whose present outages have about this length, and so began together.
         let count_simultaneous = |length: Duration| {
             let lengths = candidates.iter().filter_map(|(_, outages)| outages.failing_for());
-            lengths.filter(|other| other.abs_diff(length) <= self.after / SHORT_PART).count()
+            lengths.filter(|other| other.abs_diff(length) <= self.after / SHORT_TIME_DIVISOR).count()
         };
         // If half of the hosts keep failing, they share the cause, and no host is better than another. Their sums do
         // not grow in step, so the first host to reach the limit must not look like the only one.
         let unstable_count = self.select(|times| times.outages.is_unstable()).len();
         let may_sum_outages = 2 * unstable_count < self.hosts.len();
-        let absence = |outages: &Tally| match outages.failing_for() {
+        let absence = |outages: &FailureTally| match outages.failing_for() {
             // The present outage is long enough by itself.
             Some(length) if length >= time_limit(count_simultaneous(length)) => Some(Absence::Missed(length)),
             // The outages that have ended are long enough together, whether or not the host is up now.
@@ -117,7 +117,7 @@ impl Presence {
     }
 
     /// The hosts that have been missed for `heal.after`, in one outage or in many.
-    pub fn long_missed(&self) -> Vec<NodeId> {
+    pub fn long_absent_hosts(&self) -> Vec<NodeId> {
         self.select(|times| times.outages.is_lasting()).into_iter().collect()
     }
 
@@ -129,7 +129,7 @@ impl Presence {
         HostHistory {
             steady: self.select(|times| times.outages.is_steady()),
             flapping: self.select(|times| times.outages.is_flapping()),
-            filling: self.select(|times| times.low_for >= Some(self.after / SHORT_PART)),
+            filling: self.select(|times| times.low_for >= Some(self.after / SHORT_TIME_DIVISOR)),
             owed: receptive.intersection(owed).copied().collect(),
             is_upgrading,
         }
@@ -146,21 +146,21 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn sighting(id: NodeId, is_missed: bool) -> Sighting {
-        Sighting { id, is_missed, is_low_on_space: false, return_count: 0 }
+    fn sighting(id: NodeId, is_missed: bool) -> HostObservation {
+        HostObservation { id, is_down_or_stalled: is_missed, is_low_on_space: false, return_count: 0 }
     }
 
     /// Lets seconds pass in a cluster of five hosts. Returns those that are gone then.
-    fn pass(presence: &mut Presence, seconds: u32, missed: &[NodeId]) -> Vec<NodeId> {
+    fn pass(presence: &mut PresenceTracker, seconds: u32, missed: &[NodeId]) -> Vec<NodeId> {
         for _ in 0..seconds {
             presence.advance(SECOND, (1..=5).map(|id| sighting(id, missed.contains(&id))));
         }
-        presence.gone(&BTreeSet::new()).into_iter().map(|(id, _)| id).collect()
+        presence.newly_lost_hosts(&BTreeSet::new()).into_iter().map(|(id, _)| id).collect()
     }
 
     #[test]
     fn a_host_that_comes_and_goes_is_gone_until_it_has_stayed() {
-        let mut presence = Presence::new(10 * SECOND);
+        let mut presence = PresenceTracker::new(10 * SECOND);
         assert!(pass(&mut presence, 9, &[1]).is_empty() && pass(&mut presence, 2, &[]).is_empty());
         assert_eq!(pass(&mut presence, 9, &[1]), [1]);
         pass(&mut presence, 2, &[]);
@@ -174,17 +174,20 @@ mod tests {
 
     #[test]
     fn restarts_count_although_the_host_is_never_seen_down() {
-        let mut presence = Presence::new(300 * SECOND);
+        let mut presence = PresenceTracker::new(300 * SECOND);
         for second in 0..100 {
             let restarts = |id| if id == 1 { second / 5 } else { 0 };
-            presence.advance(SECOND, (1..=5).map(|id| Sighting { return_count: restarts(id), ..sighting(id, false) }));
+            presence.advance(
+                SECOND,
+                (1..=5).map(|id| HostObservation { return_count: restarts(id), ..sighting(id, false) }),
+            );
         }
-        assert_eq!(presence.gone(&BTreeSet::new()), [(1, Absence::Flapping)]);
+        assert_eq!(presence.newly_lost_hosts(&BTreeSet::new()), [(1, Absence::Flapping)]);
     }
 
     #[test]
     fn rolling_restarts_lose_no_host() {
-        let mut presence = Presence::new(300 * SECOND);
+        let mut presence = PresenceTracker::new(300 * SECOND);
         for id in (1..=5).cycle().take(15) {
             assert!(pass(&mut presence, 60, &[id]).is_empty() && pass(&mut presence, 5, &[]).is_empty());
         }
@@ -192,7 +195,7 @@ mod tests {
 
     #[test]
     fn no_host_is_lost_for_flapping_if_most_of_them_do() {
-        let mut presence = Presence::new(10 * SECOND);
+        let mut presence = PresenceTracker::new(10 * SECOND);
         for _ in 0..100 {
             assert!(pass(&mut presence, 4, &[1, 2, 3]).is_empty() && pass(&mut presence, 2, &[]).is_empty());
         }
@@ -200,7 +203,7 @@ mod tests {
 
     #[test]
     fn no_host_is_lost_if_all_of_them_stall_in_turns() {
-        let mut presence = Presence::new(300 * SECOND);
+        let mut presence = PresenceTracker::new(300 * SECOND);
         for id in (1..=5).cycle().take(200) {
             assert!(pass(&mut presence, 3, &[id]).is_empty() && pass(&mut presence, 5, &[]).is_empty());
         }
@@ -208,7 +211,7 @@ mod tests {
 
     #[test]
     fn only_hosts_that_vanish_together_are_given_more_time() {
-        let mut presence = Presence::new(10 * SECOND);
+        let mut presence = PresenceTracker::new(10 * SECOND);
         assert!(pass(&mut presence, 60, &[1, 2]).is_empty());
         assert_eq!(pass(&mut presence, 1, &[1, 2]), [1, 2]);
         assert!(pass(&mut presence, 5, &[3]).is_empty());

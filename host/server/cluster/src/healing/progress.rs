@@ -12,10 +12,10 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_config::settings::format_duration;
-use telegraft_ports::WaitsFor;
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::{replica_failure::Cause, replica_standing::Halt};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
 
@@ -53,16 +53,16 @@ impl Lag {
 
     /// The index that the replica must have by now: the commit index of [`INTERVALS_MAX`] checks ago. 0 if the replica
     /// has not been behind for so long.
-    fn due(&self) -> Index {
+    fn due_index(&self) -> Index {
         self.0.iter().rev().nth(INTERVALS_MAX.into()).map_or(0, |sample| sample.commit)
     }
 
     /// What is wrong with the replica; `None` if it is in time.
-    fn judge(&self) -> Option<Observation> {
+    fn assess(&self) -> Option<Observation> {
         let oldest = self.0.front()?;
         let newest = self.0.back()?;
         let gap = |sample: &Sample| sample.commit.saturating_sub(sample.position);
-        if newest.position >= self.due() {
+        if newest.position >= self.due_index() {
             None
         } else if gap(newest) < gap(oldest) {
             Some(Observation::Recovers)
@@ -75,16 +75,16 @@ impl Lag {
 /// The replicas that were behind at the last check. For this host's own that means applying, and for the others
 /// storing.
 #[derive(Default)]
-pub(super) struct Progress(Mutex<BTreeMap<ReplicaId, Lag>>);
+pub(super) struct ProgressMonitor(Mutex<BTreeMap<ReplicaId, Lag>>);
 
-impl Progress {
+impl ProgressMonitor {
     /// Checks as long as the host runs, and publishes the failures in the host's findings.
     pub async fn watch(self: Arc<Self>, machines: Arc<Machines>) {
         let host = &machines.shared().host;
         let mut failures = Failures::new(host.settings.heal.after);
         loop {
             let interval = machines.scan_interval(INTERVAL);
-            beat::wait(interval).await;
+            periodic::wait(interval).await;
             let observations = self.check(&machines);
             if is_isolated(&machines) {
                 continue;
@@ -102,18 +102,18 @@ impl Progress {
     /// Checks all replicas once. Returns the observations of those that do not work.
     fn check(&self, machines: &Machines) -> BTreeMap<ReplicaId, Observation> {
         let mut lags = self.0.lock();
-        let mut check = Check {
+        let mut check = ProgressCheck {
             machines,
             host: &machines.shared().host,
             earlier_lags: std::mem::take(&mut *lags),
             lags: BTreeMap::new(),
             observations: BTreeMap::new(),
         };
-        check.failed_starts();
+        check.observe_failed_starts();
         for replica in machines.replicas() {
-            check.own_replica(&replica.group);
+            check.observe_own_replica(&replica.group);
             if replica.group.leads() {
-                check.followers(&replica.group);
+                check.observe_followers(&replica.group);
             }
         }
         *lags = check.lags;
@@ -125,8 +125,8 @@ impl Progress {
         let lags = self.0.lock();
         let of_group = ReplicaId { group: group.id, host: 0 }..=ReplicaId { group: group.id, host: NodeId::MAX };
         let late = lags.range(of_group).filter(|(replica, lag)| {
-            should_follow(host, replica.host)
-                && group.progress(replica.host).is_some_and(|index| index < lag.due())
+            is_expected_to_keep_up(host, replica.host)
+                && group.progress(replica.host).is_some_and(|index| index < lag.due_index())
                 && group.members().voters.contains(&replica.host)
         });
         late.map(|(replica, _)| {
@@ -155,7 +155,7 @@ pub(super) fn is_isolated(machines: &Machines) -> bool {
 }
 
 /// One check of all replicas.
-struct Check<'m> {
+struct ProgressCheck<'m> {
     machines: &'m Machines,
     host: &'m HostState,
     earlier_lags: BTreeMap<ReplicaId, Lag>,
@@ -163,10 +163,10 @@ struct Check<'m> {
     observations: BTreeMap<ReplicaId, Observation>,
 }
 
-impl Check<'_> {
+impl ProgressCheck<'_> {
     /// Records the replicas that this host cannot start.
-    fn failed_starts(&mut self) {
-        for group in self.machines.all_failed().into_keys() {
+    fn observe_failed_starts(&mut self) {
+        for group in self.machines.start_failures().into_keys() {
             let crashes_host = self.machines.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
             let cause = if crashes_host { Cause::Halted } else { Cause::CannotStart };
             self.observations.insert(ReplicaId { group, host: self.host.id() }, Observation::Fails(cause));
@@ -174,12 +174,12 @@ impl Check<'_> {
     }
 
     /// Records what is wrong with one of this host's running replicas, if anything is.
-    fn own_replica(&mut self, group: &GroupState) {
+    fn observe_own_replica(&mut self, group: &GroupState) {
         let replica = ReplicaId { group: group.id, host: self.host.id() };
-        let observation = match group.status.now() {
-            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => self.applying(replica, group),
+        let observation = match group.status.current() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => self.assess_apply_progress(replica, group),
             _ if group.status.has_forked() => Some(Observation::Fails(Cause::Quarantined)),
-            ReplicaStatus::Waits(WaitsFor::Data, _) => Some(Observation::Recovers),
+            ReplicaStatus::Waits(WaitReason::Data, _) => Some(Observation::Recovers),
             ReplicaStatus::Waits(..) => None,
             ReplicaStatus::Unusable(_) => Some(Observation::Fails(Cause::DamagedData)),
             _ if group.status.lacks_space() => Some(Observation::Fails(Cause::LacksSpace)),
@@ -189,11 +189,11 @@ impl Check<'_> {
     }
 
     /// Judges how one of this host's machines applies its log, and tells `telegraft status` whether it is catching up.
-    fn applying(&mut self, replica: ReplicaId, group: &GroupState) -> Option<Observation> {
-        let sample = Sample { commit: group.positions.commit.get(), position: group.applied_ahead() };
+    fn assess_apply_progress(&mut self, replica: ReplicaId, group: &GroupState) -> Option<Observation> {
+        let sample = Sample { commit: group.positions.commit.get(), position: group.newest_applied_index() };
         // All replicas take long for a migration.
         let is_behind = sample.position < sample.commit && !group.is_migrating();
-        let observation = if is_behind { self.continue_lag(replica, Some(sample)).judge() } else { None };
+        let observation = if is_behind { self.continue_lag(replica, Some(sample)).assess() } else { None };
         let due = group.positions.apply_due.get();
         let knows_commit = group.leader() != 0 || group.is_quiescent();
         // A restarted replica counts as catching up at least until it has learned what was committed without it.
@@ -205,7 +205,7 @@ impl Check<'_> {
     }
 
     /// Judges the logs of the voters of a group that this host leads, and of the learners that are to vote.
-    fn followers(&mut self, group: &GroupState) {
+    fn observe_followers(&mut self, group: &GroupState) {
         let commit = group.positions.commit.get();
         let members = group.members();
         let mut late_voters = Vec::new();
@@ -224,13 +224,13 @@ impl Check<'_> {
                 continue;
             }
             let replica = ReplicaId { group: group.id, host: id };
-            if !should_follow(self.host, id) {
+            if !is_expected_to_keep_up(self.host, id) {
                 // A bad link also breaks connections, which must not start the count again.
                 self.continue_lag(replica, None);
                 self.observations.insert(replica, Observation::Excused);
                 continue;
             }
-            let Some(observation) = self.continue_lag(replica, Some(Sample { commit, position })).judge() else {
+            let Some(observation) = self.continue_lag(replica, Some(Sample { commit, position })).assess() else {
                 continue;
             };
             if votes {
@@ -256,8 +256,8 @@ impl Check<'_> {
 
 /// Whether a peer can be expected to keep up with this host's logs. One that is down, stalled or on another engine
 /// cannot, and is reported for that reason instead.
-fn should_follow(host: &HostState, id: NodeId) -> bool {
-    host.peer(id).is_some_and(|peer| peer.has_same_engine()) && !host.is_missed(id)
+fn is_expected_to_keep_up(host: &HostState, id: NodeId) -> bool {
+    host.peer(id).is_some_and(|peer| peer.has_same_engine()) && !host.is_down_or_stalled(id)
 }
 
 #[cfg(test)]
@@ -268,10 +268,10 @@ mod tests {
     fn judge(first_gap: Index, committed: Index, stored: Index) -> Option<Observation> {
         let mut lag = Lag::default();
         for check in 0..6 {
-            assert_eq!(lag.judge(), None, "nothing is due at first");
+            assert_eq!(lag.assess(), None, "nothing is due at first");
             lag.add(Sample { commit: first_gap + check * committed, position: check * stored });
         }
-        lag.judge()
+        lag.assess()
     }
 
     #[test]

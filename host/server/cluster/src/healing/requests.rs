@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Instant};
 
 use prost::Message as _;
 use telegraft_directory::{
-    ClusterFeature, MAIN_NAME, State, check_machines, command_by, is_everywhere,
-    planner::{NotResized, Planner, Survey},
+    ClusterFeature, MAIN_NAME, State, check_machines, command_by, is_on_all_hosts,
+    planner::{Planner, ResizeError, Survey},
 };
 use telegraft_proto::{
     Selector,
@@ -21,7 +21,7 @@ use crate::{levels::check_feature, machines::Machines, requester::Requester};
 
 /// Has the directory follow a plan, and waits until this host knows the result. Returns the number of machines that
 /// move.
-pub(super) async fn follow(
+pub(super) async fn submit_plan(
     machines: &Machines,
     actor: Option<Actor>,
     plan: Plan,
@@ -29,13 +29,13 @@ pub(super) async fn follow(
 ) -> Result<u32, Refusal> {
     let (index, reply) =
         machines.directory().writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
-    machines.shared().host.directory.until(deadline, |state| state.index >= index).await;
+    machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;
     BalancedReplicas::decode(reply).map(|reply| reply.moved).map_err(|e| Refusal::undecodable("the directory's", e))
 }
 
 /// Takes a survey for a change of hosts. Lost hosts that are up count as returned at once: the operator may rely on
 /// them.
-async fn survey_for(
+async fn survey_for_host_change(
     machines: &Machines,
     actor: Option<Actor>,
     deadline: Instant,
@@ -46,14 +46,14 @@ async fn survey_for(
     let returned: Vec<_> =
         directory.current().lost_hosts.iter().filter(|id| survey.hosts.contains_key(id)).map(back).collect();
     if !returned.is_empty() {
-        follow(machines, actor, Plan { returned, ..Plan::default() }, deadline).await?;
+        submit_plan(machines, actor, Plan { returned, ..Plan::default() }, deadline).await?;
     }
     Ok((directory.current(), survey))
 }
 
 /// Plans where the votes of the host `id` go when it is drained or removed. `None` if the host is not active, or if
 /// some hosts of the cluster know no plans yet.
-pub(crate) async fn vacate(
+pub(crate) async fn plan_vacating(
     machines: &Machines,
     actor: Option<Actor>,
     id: NodeId,
@@ -63,13 +63,13 @@ pub(crate) async fn vacate(
     if !state.supports(ClusterFeature::Healing) || !state.active_ids().contains(&id) {
         return Ok(None);
     }
-    let (state, survey) = survey_for(machines, actor, deadline).await?;
+    let (state, survey) = survey_for_host_change(machines, actor, deadline).await?;
     Ok(Some(block_in_place(|| Planner::new(&state, &survey).vacate(id))))
 }
 
 /// Begins the next moves toward even hosts and zones. Returns the number of machines that move.
 pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline: Instant) -> Result<u32, Refusal> {
-    let (state, survey) = survey_for(machines, actor.clone(), deadline).await?;
+    let (state, survey) = survey_for_host_change(machines, actor.clone(), deadline).await?;
     let is_silent = |id: &NodeId| !survey.hosts.contains_key(id) && !state.lost_hosts.contains(id);
     if let Some(id) = state.active_ids().into_iter().find(is_silent) {
         return Err(Refusal::new(
@@ -77,7 +77,7 @@ pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline:
             format!("host {id} or its disk does not answer: see `telegraft status`"),
         ));
     }
-    follow(machines, actor, block_in_place(|| Planner::new(&state, &survey).balance()), deadline).await
+    submit_plan(machines, actor, block_in_place(|| Planner::new(&state, &survey).balance()), deadline).await
 }
 
 /// Pauses healing, or resumes it.
@@ -109,21 +109,21 @@ pub async fn set_replicas(
         return Err(requester.host.unknown_machine(&selector));
     }
     let survey = survey::take(machines).await;
-    let changed = if replicas == 0 { Vec::new() } else { selected(&state, &selector) };
+    let changed = if replicas == 0 { Vec::new() } else { selected_machines(&state, &selector) };
     let plan =
         block_in_place(|| Planner::new(&state, &survey).resize(&changed, replicas)).map_err(|why| match why {
-            NotResized::NoMajority(_) => Refusal::new(Cause::NoLeader, why.to_string()),
-            NotResized::NoHost(_) => Refusal::new(Cause::NotChanged, why.to_string()),
+            ResizeError::NoMajority(_) => Refusal::new(Cause::NoLeader, why.to_string()),
+            ResizeError::NoHost(_) => Refusal::new(Cause::PreconditionFailed, why.to_string()),
         })?;
     if !plan.moves.is_empty() {
         requester.change_directory(Body::FollowPlan(Plan { machines: selector.clone(), ..plan })).await?;
     }
     let state = requester.host.directory.current();
-    let all = selected(&state, &selector);
+    let all = selected_machines(&state, &selector);
     if replicas != 0 && all.iter().any(|one| one.replicas != replicas) {
         return Err(Refusal::new(Cause::NotCaughtUp, "the machines have changed meanwhile: try again"));
     }
-    let moving: Vec<_> = all.iter().filter(|one| !survey.has_arrived(one)).collect();
+    let moving: Vec<_> = all.iter().filter(|one| !survey.has_wanted_voters(one)).collect();
     // If some machines have yet to move and none of them can, the caller would wait forever.
     if let Some(first) = moving.first()
         && moving.iter().all(|one| !survey.is_moving(one))
@@ -139,9 +139,9 @@ pub async fn set_replicas(
 }
 
 /// The machines that a name or a prefix selects. A prefix leaves out those that have a replica on every host.
-fn selected<'s>(state: &'s State, selector: &'s str) -> Vec<&'s Arc<MachineRecord>> {
+fn selected_machines<'s>(state: &'s State, selector: &'s str) -> Vec<&'s Arc<MachineRecord>> {
     match Selector(selector).prefix() {
-        Some(prefix) => state.named(prefix, None).filter(|machine| !is_everywhere(machine)).collect(),
+        Some(prefix) => state.machines_with_prefix(prefix, None).filter(|machine| !is_on_all_hosts(machine)).collect(),
         None => state.machine(selector).into_iter().collect(),
     }
 }

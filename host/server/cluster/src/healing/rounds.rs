@@ -14,12 +14,12 @@ use telegraft_directory::{
 use telegraft_ports::chain;
 use telegraft_proto::internal::{HostFinding, Plan};
 use telegraft_raft::NodeId;
-use telegraft_server_base::{disk::space::Level, process::beat, refusal::Refusal};
+use telegraft_server_base::{disk::space::Level, process::periodic, refusal::Refusal};
 use telegraft_server_member::host::state::HostState;
 use tokio::task::block_in_place;
 
 use super::{
-    presence::{Absence, Presence, Sighting},
+    presence::{Absence, HostObservation, PresenceTracker},
     progress, requests, survey,
 };
 use crate::machines::Machines;
@@ -36,16 +36,16 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn run(machines: Arc<Machines>) {
     let host = &machines.shared().host;
     let idle_pause = IDLE_PAUSE.min(host.settings.heal.after / 10);
-    let mut presence = Presence::new(host.settings.heal.after);
+    let mut presence = PresenceTracker::new(host.settings.heal.after);
     let mut next_plan = Instant::now();
     let mut next_comparison = Instant::now();
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
         let state = host.directory.current();
         // Time in which this host was paused, or without the others, says nothing about them.
         let time = if progress::is_isolated(&machines) { Duration::ZERO } else { INTERVAL };
-        presence.advance(time, state.active().map(|record| sighting(host, record.id)));
-        host.findings.set_long_missed(presence.long_missed());
+        presence.advance(time, state.active_hosts().map(|record| observe_host(host, record.id)));
+        host.findings.set_long_absent_hosts(presence.long_absent_hosts());
 
         let may_heal =
             state.supports(ClusterFeature::Healing) && !state.is_healing_paused && machines.directory().group.leads();
@@ -61,7 +61,7 @@ pub(super) async fn run(machines: Arc<Machines>) {
                 continue;
             }
             next_comparison = Instant::now() + machines.scan_interval(idle_pause);
-            if !block_in_place(|| goal::is_missed(&state, &history.steady)) {
+            if !block_in_place(|| goal::is_goal_missed(&state, &history.steady)) {
                 continue;
             }
         }
@@ -73,12 +73,12 @@ pub(super) async fn run(machines: Arc<Machines>) {
     }
 }
 
-fn sighting(host: &HostState, id: NodeId) -> Sighting {
-    Sighting {
+fn observe_host(host: &HostState, id: NodeId) -> HostObservation {
+    HostObservation {
         id,
-        is_missed: host.is_missed(id),
-        is_low_on_space: host.space_of(id) >= Level::Low,
-        return_count: host.peer(id).map_or(0, |peer| peer.return_count()),
+        is_down_or_stalled: host.is_down_or_stalled(id),
+        is_low_on_space: host.disk_level(id) >= Level::Low,
+        return_count: host.peer(id).map_or(0, |peer| peer.reconnection_count()),
     }
 }
 
@@ -92,7 +92,7 @@ fn has_incident(host: &HostState, state: &State, history: &HostHistory) -> bool 
 }
 
 /// Makes one plan, and has the directory follow it. Returns whether anything is changing.
-async fn heal(machines: &Machines, presence: &Presence, history: &HostHistory) -> Result<bool, Refusal> {
+async fn heal(machines: &Machines, presence: &PresenceTracker, history: &HostHistory) -> Result<bool, Refusal> {
     let host = &machines.shared().host;
     let survey = survey::take(machines).await;
     let state = host.directory.current();
@@ -101,7 +101,7 @@ async fn heal(machines: &Machines, presence: &Presence, history: &HostHistory) -
     let is_missed_by_most =
         |id: NodeId| survey.missed.values().filter(|missed| missed.contains(id)).count() > survey.missed.len() / 2;
     let (lost, cut_off): (Vec<_>, Vec<_>) =
-        presence.gone(&state.lost_hosts).into_iter().partition(|(id, _)| is_missed_by_most(*id));
+        presence.newly_lost_hosts(&state.lost_hosts).into_iter().partition(|(id, _)| is_missed_by_most(*id));
     if !cut_off.is_empty() {
         pass_on_leadership(machines, &survey).await;
     }
@@ -115,13 +115,13 @@ async fn heal(machines: &Machines, presence: &Presence, history: &HostHistory) -
     let plan = Plan { lost, returned, ..block_in_place(|| Planner::new(&state, &survey).heal(history)) };
     let Plan { lost, returned, served, moves, .. } = &plan;
     if lost.is_empty() && returned.is_empty() && served.is_empty() && moves.is_empty() {
-        return Ok(state.machines.values().any(|machine| survey.advances(machine)));
+        return Ok(state.machines.values().any(|machine| survey.is_move_progressing(machine)));
     }
     for HostFinding { host_id, reason } in lost {
         tracing::warn!(host = host_id, "a host is lost, and its replicas go to others: {reason}");
     }
     tracing::info!(returned = returned.len(), moves = moves.len(), "healing; `telegraft audit` has the reasons");
-    requests::follow(machines, None, plan, Instant::now() + TIMEOUT).await.map(|_| true)
+    requests::submit_plan(machines, None, plan, Instant::now() + TIMEOUT).await.map(|_| true)
 }
 
 /// Offers the directory's leadership to the voter that misses the fewest hosts. Does nothing if no voter misses fewer

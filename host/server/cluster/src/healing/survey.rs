@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use telegraft_directory::planner::{MissedHosts, Room, Survey};
+use telegraft_directory::planner::{FreeSpace, MissedHosts, Survey};
 use telegraft_proto::internal::{
     HostHealth, LedGroup, ReplicaFailure, SurveyReply, SurveyRequest,
     replica_failure::{Cause, Stage},
@@ -18,13 +18,14 @@ use crate::machines::Machines;
 /// This host's answer to a survey. It comes from memory, so a stalled disk does not delay it.
 pub fn answer(machines: &Machines) -> SurveyReply {
     let host = &machines.shared().host;
-    let headroom = |level| host.space.beyond(level, &host.settings.disk);
+    let headroom = |level| host.space.headroom_bytes(level, &host.settings.disk);
     let groups = machines.replicas().into_iter().map(|replica| replica.group.clone());
-    let led = groups.filter(|group| group.leads() && !group.is_cut_off(host) && group.status.now().unsound().is_none());
+    let led =
+        groups.filter(|group| group.leads() && !group.is_cut_off(host) && group.status.current().unsound().is_none());
     let groups = led.map(|group| {
         let members = group.members();
         let voters: BTreeSet<NodeId> = members.voters.into_iter().chain(members.voters_outgoing).collect();
-        let bytes = machines.of_group(group.id).map_or(0, |machine| machine.reader.data_bytes());
+        let bytes = machines.by_group(group.id).map_or(0, |machine| machine.reader.data_bytes());
         LedGroup {
             group: group.id,
             term: group.leadership().term,
@@ -38,12 +39,12 @@ pub fn answer(machines: &Machines) -> SurveyReply {
     SurveyReply {
         room_bytes: headroom(Level::Low),
         usable_bytes: headroom(Level::Full),
-        missed: host.peer_ids().into_iter().filter(|id| host.is_missed(*id)).collect(),
+        missed: host.peer_ids().into_iter().filter(|id| host.is_down_or_stalled(*id)).collect(),
         groups: groups.collect(),
         unstarted: unstarted.map(|failure| failure.group).collect(),
         failures,
-        long_missed: host.findings.long_missed(),
-        health: health::of_this_host(machines).into(),
+        long_missed: host.findings.long_absent_hosts(),
+        health: health::own_health(machines).into(),
     }
 }
 
@@ -52,14 +53,14 @@ pub fn answer(machines: &Machines) -> SurveyReply {
 pub async fn take(machines: &Machines) -> Survey {
     let host = &machines.shared().host;
     let ask = |id| async move { Some((id, Call::to(host, id).survey(SurveyRequest {}).await.ok()?)) };
-    let calls = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).map(ask);
+    let calls = host.peer_ids().into_iter().filter(|id| !host.is_down_or_stalled(*id)).map(ask);
     let replies = futures::future::join_all(calls).await;
     let own = (!host.delays.is_stalled()).then(|| (host.id(), answer(machines)));
     let mut survey = Survey::default();
     for (id, reply) in replies.into_iter().flatten().chain(own) {
         add_reply(&mut survey, id, reply);
         // A host below feature level 13 tells of its disk, links and clock only in its condition.
-        if host.peer(id).is_some_and(|peer| !condition::is_fit(host, &peer)) {
+        if host.peer(id).is_some_and(|peer| !condition::is_fit_to_lead(host, &peer)) {
             survey.health.insert(id, HostHealth::Unfit);
         }
     }
@@ -69,7 +70,7 @@ pub async fn take(machines: &Machines) -> Survey {
 /// Merges the reply of the host `id` into a survey. If two hosts claim to lead a group, the one with the higher term
 /// counts.
 fn add_reply(survey: &mut Survey, id: NodeId, reply: SurveyReply) {
-    survey.hosts.insert(id, Room { before_warning: reply.room_bytes, usable: reply.usable_bytes });
+    survey.hosts.insert(id, FreeSpace { before_warning: reply.room_bytes, usable: reply.usable_bytes });
     survey.health.insert(id, reply.health());
     survey.missed.insert(id, MissedHosts { now: reply.missed, for_long: reply.long_missed });
     if reply.failures.is_empty() {

@@ -19,8 +19,8 @@ use telegraft_server_replica::routing::reads::ModuleRead;
 use tonic::Code;
 
 use super::{
-    named::Named,
-    record::{Kind, Recording},
+    call_recorder::{CallKind, CallRecorder},
+    resolved::ResolvedMachine,
 };
 
 /// Maximum length of a `client_id`, in bytes.
@@ -30,7 +30,7 @@ const METHOD_BYTES_MAX: usize = 256;
 /// Time limit for confirming that a module or a method which this replica does not know does not exist.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Named {
+impl ResolvedMachine {
     /// Checks a write and has it applied.
     pub async fn write(
         &self,
@@ -40,15 +40,15 @@ impl Named {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
+        self.check_call(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         check_session(&call.client_id, call.request_id)?;
         self.check_route(&call.method, caller.as_ref())?;
-        if let Some(check) = self.check_of(&call) {
-            Box::pin(self.pass(check, &caller, deadline, weight)).await?;
+        if let Some(check) = self.check_read_for(&call) {
+            Box::pin(self.run_check_read(check, &caller, deadline, weight)).await?;
         }
         let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
-        let recording = Recording::begin(self, Kind::Write, &call.method);
+        let recording = CallRecorder::begin(self, CallKind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
@@ -57,7 +57,7 @@ impl Named {
             body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
             ..Command::default()
         };
-        let answer = recording.span.around(self.submit(command, deadline)).await;
+        let answer = recording.span.scope(self.submit(command, deadline)).await;
         admitted.end(&answer);
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index, origin: self.origin.clone() })
@@ -65,7 +65,7 @@ impl Named {
 
     /// The read that the module names as the *check* of a write: it must succeed before the write is proposed. `None`
     /// if the write's method has no check.
-    fn check_of(&self, write: &WriteCall) -> Option<ReadCall> {
+    fn check_read_for(&self, write: &WriteCall) -> Option<ReadCall> {
         let active = self.reader.active()?;
         let (method, takes_request) = active.service.check_of(&write.method)?;
         let payload = if takes_request { write.payload.clone() } else { Bytes::new() };
@@ -74,7 +74,7 @@ impl Named {
 
     /// Runs the check of a write. A cheap local read is enough to let the write pass. But this replica may be behind,
     /// so if that read fails, a linearizable one decides.
-    async fn pass(
+    async fn run_check_read(
         &self,
         check: ReadCall,
         caller: &Option<Caller>,
@@ -115,7 +115,7 @@ impl Named {
         if !is_linearizable && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
             self.catch_up(timeout).await?;
             if self.reader.generation() != generation {
-                return Err(other_module());
+                return Err(module_changed());
             }
         }
         answer
@@ -127,7 +127,7 @@ impl Named {
     /// # Errors
     ///
     /// Returns the refusal of `look`, or that of [`Self::catch_up`].
-    pub async fn find<T>(
+    pub async fn find_or_catch_up<T>(
         &self,
         timeout: Option<Duration>,
         look: impl Fn() -> Result<T, Refusal>,
@@ -177,7 +177,7 @@ impl Named {
             self.origin
         );
         // A read may have been answered before this host has published the commit index.
-        let index = self.group.positions.commit.get().max(self.group.applied_ahead());
+        let index = self.group.positions.commit.get().max(self.group.newest_applied_index());
         Refusal::new(Cause::OtherOrigin, message)
             .with_metadata(ORIGIN_KEY, &self.origin)
             .with_metadata(INDEX_KEY, index)
@@ -217,7 +217,7 @@ impl Named {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
+        self.check_call(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_route(&call.method, caller.as_ref())?;
         // `check_route` cannot judge a direct call of a method that the active module lacks. That check is repeated
         // after the read.
@@ -227,10 +227,10 @@ impl Named {
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
-        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_ahead();
+        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.newest_applied_index();
         let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
         let admitted = is_queued.then(admit).transpose()?;
-        let recording = Recording::begin(self, Kind::Read, &call.method);
+        let recording = CallRecorder::begin(self, CallKind::Read, &call.method);
         let read = ModuleRead {
             method: call.method,
             payload: call.payload,
@@ -265,17 +265,17 @@ impl Named {
 
     /// Refuses a call that this host would answer from a halted machine.
     pub fn check_not_halted(&self) -> Result<(), Refusal> {
-        self.group.status.halted().map_or(Ok(()), |why| Err(self.halted(&why)))
+        self.group.status.halted().map_or(Ok(()), |why| Err(self.halted_refusal(&why)))
     }
 
     /// The refusal for calls to a halted machine; `why` is the reason for the halt.
-    pub fn halted(&self, why: &str) -> Refusal {
+    pub fn halted_refusal(&self, why: &str) -> Refusal {
         Refusal::halted(why).with_leader(&self.host.client_address(self.group.leader()))
     }
 
     /// Refuses a malformed call to the machine `name`, and one whose index belongs to another log. Waits until a new
     /// machine has the module of its template.
-    async fn check(
+    async fn check_call(
         &self,
         name: &str,
         origin: &str,
@@ -339,6 +339,6 @@ fn lacks_method(refusal: &Refusal) -> bool {
 }
 
 /// The refusal of a call that was checked against a module which is no longer active.
-pub fn other_module() -> Refusal {
+pub fn module_changed() -> Refusal {
     Refusal::new(Cause::Resume, "another module was activated during the call: try again")
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
 use telegraft_server_replica::group::checks::Check;
 
-use super::{Logs, Machines, startup::Startup};
+use super::{Logs, Machines, startup::StartupPhase};
 
 impl Machines {
     /// The checks of a machine on this host; `None` if no machine has this name.
@@ -29,14 +29,14 @@ impl Machines {
     /// The checks of this host as a whole: those of `main`, and after a start those of its other machines.
     pub fn checks_of_host(&self) -> Vec<Check> {
         let mut checks = self.checks(MAIN_NAME).unwrap_or_default();
-        if let Startup::Starting(why) = &*self.startup.borrow() {
+        if let StartupPhase::Starting(why) = &*self.startup.borrow() {
             checks.push(("machines", Some(why.clone())));
         }
         checks
     }
 
     /// Why this host should not get requests now; `None` if it is ready.
-    pub fn not_ready(&self) -> Option<String> {
+    pub fn not_ready_reason(&self) -> Option<String> {
         self.checks_of_host().into_iter().find_map(|(_, why)| why)
     }
 
@@ -48,12 +48,13 @@ impl Machines {
             return (name == MAIN_NAME)
                 .then(|| vec![("started", Some("the machine main is being started".to_owned()))]);
         };
-        if let Some(machine) = self.of_group(record.group) {
+        if let Some(machine) = self.by_group(record.group) {
             return Some([("started", None)].into_iter().chain(machine.group.checks(host)).collect());
         }
         if has_replica(&record, host.id()) {
-            let why =
-                self.failed(record.group).unwrap_or_else(|| format!("the machine {} is being started", record.name));
+            let why = self
+                .start_failure(record.group)
+                .unwrap_or_else(|| format!("the machine {} is being started", record.name));
             return Some(vec![("started", Some(why))]);
         }
         let reached = record.voters.iter().filter(|id| !host.is_down(**id)).count();
@@ -73,7 +74,7 @@ impl Machines {
     /// whose entries the damaged block has.
     pub async fn check_logs_after_damage(self: Arc<Self>) {
         let host = &self.shared.host;
-        self.shared.damage.until_in_log_table().await;
+        self.shared.damage.until_log_table_is_damaged().await;
         let directory = host.directory.current();
         let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
         replicas.for_each(|replica| replica.check_log(&self.shared));

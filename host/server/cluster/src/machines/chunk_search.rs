@@ -11,11 +11,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use telegraft_directory::ClusterFeature;
 use telegraft_machine::{ChunkCopy, ChunkId};
-use telegraft_ports::{MachineFault, WaitsFor, chain};
+use telegraft_ports::{MachineFault, WaitReason, chain};
 use telegraft_proto::internal::{SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_member::calling::client::Call;
-use telegraft_server_replica::group::damage::Damage;
+use telegraft_server_replica::group::damage::DamageTracker;
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -55,7 +55,7 @@ impl ChunkSearch {
     }
 
     /// Searches while the replica waits for its data. Has it rebuilt as soon as one of its snapshots is sound.
-    pub(super) async fn run(mut self, sources: Vec<Arc<dyn ChunkSource>>, damage: Arc<Damage>) {
+    pub(super) async fn run(mut self, sources: Vec<Arc<dyn ChunkSource>>, damage: Arc<DamageTracker>) {
         let group = self.machine.group.id;
         self.machine.group.status.until_halted().await;
         let mut pause = PAUSE_MIN;
@@ -65,7 +65,7 @@ impl ChunkSearch {
                 Ok(true) if self.waits_for_data() => {
                     tracing::warn!(group, "a damaged snapshot was mended with chunks from other hosts or backups");
                     // The snapshots that must not be used were set aside when the rebuild began.
-                    damage.ask(group, Index::MAX);
+                    damage.request_rebuild(group, Index::MAX);
                     return;
                 }
                 Ok(_) => {}
@@ -115,7 +115,7 @@ impl ChunkSearch {
     /// Whether the replica still waits for its data, and has not ended.
     fn waits_for_data(&self) -> bool {
         let status = &self.machine.group.status;
-        status.waits_for() == Some(WaitsFor::Data) && !status.has_ended()
+        status.waits_for() == Some(WaitReason::Data) && !status.is_halted_by_host()
     }
 
     /// One round. Returns whether the replica can now be rebuilt from one of its snapshots.
@@ -181,7 +181,7 @@ impl ChunkSearch {
         };
         let chunks = ids.iter().map(to_message).collect();
         let request = SnapshotRequest { group: self.machine.group.id, chunks, ..Default::default() };
-        let mut answers = Call::to(&self.machine.host, peer_id).within(PEER_TIMEOUT).snapshot(request).await?;
+        let mut answers = Call::to(&self.machine.host, peer_id).with_timeout(PEER_TIMEOUT).snapshot(request).await?;
         let mut copies = Vec::new();
         for id in ids {
             let Some(answer) = answers.message().await? else { break };

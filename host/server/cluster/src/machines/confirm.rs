@@ -46,6 +46,6 @@ impl Machines {
     /// Makes one linearizable read of the directory. Returns whether the copy that calls see is current afterwards.
     async fn is_directory_current(&self, deadline: Instant) -> bool {
         // While states are withheld, calls see an older one than the replica has.
-        self.current_directory(deadline).await.is_ok() && self.withheld.until().is_none()
+        self.current_directory(deadline).await.is_ok() && self.withheld.release_condition().is_none()
     }
 }

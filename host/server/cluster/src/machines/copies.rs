@@ -7,7 +7,7 @@ use std::{
 };
 
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{State, after_report, command};
+use telegraft_directory::{State, command, record_after_voters_report};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{MachineRecord, ReportVoters, directory_command::Body};
 
@@ -41,7 +41,7 @@ pub async fn report_voters(machines: Arc<Machines>) {
         let records: Vec<_> = lacking.keys().filter_map(|group| known.machines.get(group)).collect();
         for record in &records {
             if let Some(progressed_at) = lacking.get_mut(&record.group)
-                && let Some(report) = news(&machines, record, progressed_at)
+                && let Some(report) = pending_report(&machines, record, progressed_at)
                 && let Err(refusal) =
                     directory.submit(command(Body::ReportVoters(report)), directory.deadline(None)).await
             {
@@ -58,7 +58,7 @@ pub async fn report_voters(machines: Arc<Machines>) {
 
 /// The report about a machine, if this host leads it and the report would change its record. Advances `progressed_at`
 /// while a missing voter is sent a snapshot, and while this host cannot tell because it does not lead.
-fn news(machines: &Machines, record: &MachineRecord, progressed_at: &mut Instant) -> Option<ReportVoters> {
+fn pending_report(machines: &Machines, record: &MachineRecord, progressed_at: &mut Instant) -> Option<ReportVoters> {
     let Some(replica) = machines.replica(record.group).filter(|replica| replica.group.leads()) else {
         *progressed_at = Instant::now();
         return None;
@@ -70,5 +70,5 @@ fn news(machines: &Machines, record: &MachineRecord, progressed_at: &mut Instant
         awaited().filter_map(|id| replica.group.snapshots.last_sent(*id)).fold(*progressed_at, Instant::max);
     let others_are_down = awaited().next().is_none() || progressed_at.elapsed() > STALL_TIME_MAX;
     let report = ReportVoters { group: record.group, voters: members.voters, others_are_down };
-    (members.voters_outgoing.is_empty() && after_report(record, &report).is_some()).then_some(report)
+    (members.voters_outgoing.is_empty() && record_after_voters_report(record, &report).is_some()).then_some(report)
 }

@@ -15,27 +15,27 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use prost::Message as _;
 use telegraft_directory::{DIRECTORY_GROUP, Directory};
-use telegraft_ports::{FaultKind, Machine as _, WaitsFor, anchor, chain, conf_state};
+use telegraft_ports::{FaultKind, Machine as _, WaitReason, anchor, chain, conf_state};
 use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest};
 use telegraft_raft::{Index, NodeId, Snapshot, SnapshotMeta, Storage};
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
-use telegraft_server_replica::{Shared, group::state::GroupState, start::DIRECTORY_FOLDER};
+use telegraft_server_replica::{ReplicaServices, group::state::GroupState, start::DIRECTORY_FOLDER};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     Machines,
-    withheld::{Until, Withheld},
+    withheld::{DirectoryPublisher, ReleaseCondition},
 };
 
 /// The name under which other hosts send the directory's state, like a file of a snapshot.
 pub const STATE_NAME: &str = "state";
 /// The file that exists until a rebuilt directory is up to date, in the directory's folder.
-pub const REBUILDING: &str = "rebuilding";
+pub const REBUILDING_FILE: &str = "rebuilding";
 
 /// Interval at which the progress is checked.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for a majority's confirmation, and for the next part of another host's state.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REBUILD_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of another host's state, in bytes. The largest directory is much smaller.
 const STATE_BYTES_MAX: usize = 1 << 30;
 
@@ -45,8 +45,8 @@ impl Machines {
     /// The directory's states are withheld from the rest of the host until they are known to be recent. That ends here
     /// if the file has all committed entries, and otherwise in [`catch_up`].
     pub(super) fn open_directory(
-        Shared { host, damage, .. }: &Shared,
-        withheld: &Arc<Withheld>,
+        ReplicaServices { host, damage, .. }: &ReplicaServices,
+        withheld: &Arc<DirectoryPublisher>,
         log: &dyn Storage,
     ) -> anyhow::Result<Directory> {
         let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
@@ -54,11 +54,11 @@ impl Machines {
         let open = || {
             let host = host.clone();
             let withheld = withheld.clone();
-            Directory::open(&folder, move |state| withheld.take_in(&host, state))
+            Directory::open(&folder, move |state| withheld.offer(&host, state))
         };
-        withheld.begin(Until::Confirmed);
+        withheld.withhold(ReleaseCondition::Confirmed);
         let is_compacted = log.first_index() > 1;
-        let is_rebuilding = folder.join(REBUILDING).exists();
+        let is_rebuilding = folder.join(REBUILDING_FILE).exists();
         let is_behind = |directory: &Directory| directory.applied_index() + 1 < log.first_index();
         let path = Directory::file(&folder);
         let metadata = fs::metadata(&path);
@@ -97,7 +97,7 @@ impl Machines {
                      docs/operating/repair/damaged-directory.md"
                 );
                 damage.repaired(DIRECTORY_GROUP);
-                mark(&folder).with_context(|| format!("cannot write a file in {}", folder.display()))?;
+                mark_rebuilding(&folder).with_context(|| format!("cannot write a file in {}", folder.display()))?;
                 Directory::set_aside(&folder)?;
                 open()?
             }
@@ -108,11 +108,11 @@ impl Machines {
         let applied = directory.applied_index();
         let commit = hard_state.commit;
         // A directory that begins from nothing stays withheld until a majority has confirmed that it is up to date.
-        if folder.join(REBUILDING).exists() || (applied == 0 && commit > 0) {
+        if folder.join(REBUILDING_FILE).exists() || (applied == 0 && commit > 0) {
             return Ok(directory);
         }
         if applied < commit {
-            withheld.begin(Until::Applied(commit));
+            withheld.withhold(ReleaseCondition::Applied(commit));
         } else {
             directory.remove_unused_modules();
             withheld.release(host);
@@ -121,15 +121,15 @@ impl Machines {
     }
 
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
-    pub fn rebuilds_directory(&self) -> Option<String> {
-        if self.withheld.until() != Some(Until::Confirmed) {
+    pub fn directory_rebuild_message(&self) -> Option<String> {
+        if self.withheld.release_condition() != Some(ReleaseCondition::Confirmed) {
             return None;
         }
         let status = &self.directory.group.status;
         let why = if status.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
              folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
-        } else if status.waits_for() == Some(WaitsFor::Data) {
+        } else if status.waits_for() == Some(WaitReason::Data) {
             "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
              majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \
              start a new cluster in other folders from your backups, with `telegraft cluster init --from FILE`"
@@ -142,31 +142,33 @@ impl Machines {
 
     /// Waits until the directory is no longer withheld.
     pub async fn until_directory_is_published(&self) {
-        while self.withheld.until().is_some() {
+        while self.withheld.release_condition().is_some() {
             tokio::time::sleep(INTERVAL).await;
         }
     }
 }
 
 /// Records durably that the directory is being rebuilt.
-fn mark(folder: &Path) -> std::io::Result<()> {
-    File::create(folder.join(REBUILDING))?.sync_all()?;
+fn mark_rebuilding(folder: &Path) -> std::io::Result<()> {
+    File::create(folder.join(REBUILDING_FILE))?.sync_all()?;
     File::open(folder)?.sync_all()
 }
 
 /// Brings a directory that is withheld up to date, and then publishes it.
 pub async fn catch_up(machines: Arc<Machines>) {
-    let Some(until) = machines.withheld.until() else { return };
+    let Some(until) = machines.withheld.release_condition() else { return };
     let host = &machines.shared.host;
     let group = &machines.directory.group;
     loop {
         let is_done = match until {
-            Until::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
-            Until::Confirmed if group.status.waits_for() == Some(WaitsFor::Data) => {
+            ReleaseCondition::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
+            ReleaseCondition::Confirmed if group.status.waits_for() == Some(WaitReason::Data) => {
                 seek_state(host, group).await;
                 false
             }
-            Until::Confirmed => machines.current_directory(Instant::now() + PATIENCE).await.is_ok(),
+            ReleaseCondition::Confirmed => {
+                machines.current_directory(Instant::now() + REBUILD_STEP_TIMEOUT).await.is_ok()
+            }
         };
         if is_done {
             break;
@@ -179,7 +181,7 @@ pub async fn catch_up(machines: Arc<Machines>) {
         let _ = machines.clear_dropped(&machines.withheld.newest());
         machines.withheld.release(host);
         let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
-        if fs::remove_file(folder.join(REBUILDING)).is_ok() {
+        if fs::remove_file(folder.join(REBUILDING_FILE)).is_ok() {
             tracing::info!("the cluster's directory is rebuilt");
             // Otherwise a power loss would make the next start wait for a majority.
             let _ = File::open(folder).and_then(|folder| folder.sync_all());
@@ -198,7 +200,7 @@ async fn seek_state(host: &HostState, group: &GroupState) {
         let index = state.meta.index;
         if (first.saturating_sub(1)..=positions.commit.get()).contains(&index) {
             tracing::info!(index, from = id, "a state of the directory has arrived");
-            group.replacement.give(state);
+            group.replacement.put(state);
             let _ = group.watch_applied().wait_for(|applied| *applied >= index).await;
             return;
         }
@@ -213,7 +215,7 @@ async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Resu
     let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, ..Default::default() };
     let mut parts = Call::to(host, id).snapshot(request).await?;
     let mut bytes = Vec::new();
-    while let Some(part) = timeout(PATIENCE, parts.message()).await?? {
+    while let Some(part) = timeout(REBUILD_STEP_TIMEOUT, parts.message()).await?? {
         ensure!(bytes.len() + part.data.len() <= STATE_BYTES_MAX, "the state is too large");
         bytes.extend_from_slice(&part.data);
     }
@@ -226,6 +228,6 @@ async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Resu
 /// The directory's state for a host whose log begins at `first`, as `fetch_state` reads it. If there is none, one is
 /// prepared soon.
 pub fn state_for(group: &GroupState, first: Index) -> Option<Vec<u8>> {
-    let Snapshot { meta: SnapshotMeta { conf_state, index, term }, data } = group.snapshots.before(first)?;
+    let Snapshot { meta: SnapshotMeta { conf_state, index, term }, data } = group.snapshots.newest_for_log(first)?;
     Some(RaftSnapshot { index, term, conf_state: Some(conf_state::to_proto(conf_state)), data }.encode_to_vec())
 }

@@ -8,7 +8,7 @@ use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_proto::internal::DirectoryState;
 use telegraft_raft::Snapshot;
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use tokio::task::spawn_blocking;
 
 use super::Machines;
@@ -21,9 +21,9 @@ const ENTRIES_MAX: u64 = 2_000;
 const BYTES_MAX: u64 = 32 << 20;
 
 /// Compacts the directory's log, as long as the host runs.
-pub async fn keep_short(machines: Arc<Machines>) {
+pub async fn run_directory_compaction(machines: Arc<Machines>) {
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
         compact(&machines).await;
     }
 }

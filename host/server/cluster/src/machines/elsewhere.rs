@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
+use telegraft_directory::{GroupMembers, State, has_replica, is_on_all_hosts};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -14,7 +14,7 @@ use telegraft_server_member::peers::{liveness::Verdict, peer::PeerState};
 use telegraft_server_replica::{Replica, integrity::forks};
 use tokio::task::spawn_blocking;
 
-use super::{Machines, group_members::members_elsewhere};
+use super::{Machines, group_members::ask_peers_for_members};
 
 /// Time limit for learning whether a group still counts on this host's replica.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 impl Machines {
     /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the
     /// machine may have been created through another host just now.
-    pub async fn directory_with(&self, name: &str) -> Arc<State> {
+    pub async fn directory_after_lookup(&self, name: &str) -> Arc<State> {
         let state = self.shared.host.directory.current();
         if state.machine(name).is_some() {
             return state;
@@ -54,7 +54,7 @@ impl Machines {
     /// Whether some machines have no replica on this host.
     pub fn some_are_elsewhere(&self) -> bool {
         let host = &self.shared.host;
-        let noted = self.last_noted.load(SeqCst);
+        let noted = self.last_examined_group.load(SeqCst);
         // The first call of a new machine may come before `follow` has seen it.
         let is_new_one = |state: Arc<State>| {
             state.last_group > noted && state.machines.range(noted + 1..).any(|(_, one)| !has_replica(one, host.id()))
@@ -65,7 +65,7 @@ impl Machines {
     /// Whether this host may have to forward a call: it lacks a replica of some machine, cannot start one, or has
     /// halted one.
     pub fn may_forward(&self) -> bool {
-        self.some_are_elsewhere() || !self.failed.lock().is_empty() || self.shared.host.hints.has_own_halt()
+        self.some_are_elsewhere() || !self.start_failures.lock().is_empty() || self.shared.host.hints.has_own_halt()
     }
 
     /// The host to which a call of the machine `name` is forwarded first. An empty name stands for `main`.
@@ -73,16 +73,16 @@ impl Machines {
     /// Returns `None` if this host should answer the call itself: it leads the machine or is one of its voters, the
     /// machine is on all hosts, or it does not exist. A call that `comes_from_host` was forwarded once already, and
     /// goes on only to a known leader.
-    pub fn elsewhere(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
+    pub fn forwarding_target(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
         let directory = host.directory.current();
         let record = directory.machine(name)?;
         let replica = self.replica(record.group);
-        if is_everywhere(record) && replica.is_some() {
+        if is_on_all_hosts(record) && replica.is_some() {
             return None;
         }
         let leader = replica.as_ref().map_or(0, |replica| replica.group.leader());
-        let is_voter = replica.as_ref().is_some_and(|replica| replica.votes(host.id()));
+        let is_voter = replica.as_ref().is_some_and(|replica| replica.is_voter(host.id()));
         if leader == host.id() || (is_voter && has_replica(record, host.id())) {
             return None;
         }
@@ -122,7 +122,7 @@ impl Machines {
             let id = peer.address.id;
             let verdict = host.verdict(id);
             (
-                host.is_missed(id),
+                host.is_down_or_stalled(id),
                 verdict >= Verdict::Suspect,
                 host.is_stopping(id),
                 host.hints.failed_at(group, id),
@@ -133,19 +133,20 @@ impl Machines {
 
     /// Another host to forward a call to, if this host's replica of the machine cannot be started, or has halted.
     /// `None` if this host's replica works, or no other one is up.
-    pub fn around_broken_replica(&self, name: &str) -> Option<Arc<PeerState>> {
+    pub fn target_if_replica_broken(&self, name: &str) -> Option<Arc<PeerState>> {
         let directory = self.shared.host.directory.current();
         let record = directory.machine(name)?;
         // A replica that only waits, as for another engine, is not broken: it has other hosts answer its reads.
         let has_halted = |replica: Arc<Replica>| {
             replica.group.status.halted().is_some() && replica.group.status.waits_for().is_none()
         };
-        let is_broken = self.failed(record.group).is_some() || self.replica(record.group).is_some_and(has_halted);
+        let is_broken =
+            self.start_failure(record.group).is_some() || self.replica(record.group).is_some_and(has_halted);
         if is_broken { self.other_replica(name, &[]) } else { None }
     }
 
     /// The leader of a machine that has halted on this host, if that is another host.
-    pub fn around_halt(&self, name: &str) -> Option<Arc<PeerState>> {
+    pub fn leader_if_halted(&self, name: &str) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
         let replica = self.replica(host.directory.current().machine(name)?.group)?;
         let leader = replica.group.leader();
@@ -153,10 +154,10 @@ impl Machines {
         if leader != host.id() && replica.group.status.halted().is_some() { Some(peer) } else { None }
     }
 
-    /// Like [`Self::elsewhere`], for a call that may be a write: it goes straight to the host that probably leads.
-    pub fn toward_leader(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
+    /// Like [`Self::forwarding_target`], for a call that may be a write: it goes straight to the host that probably leads.
+    pub fn forwarding_target_for_write(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
-        let any = self.elsewhere(name, comes_from_host)?;
+        let any = self.forwarding_target(name, comes_from_host)?;
         let directory = host.directory.current();
         // The hints are used only without a replica here. With one, `elsewhere` has already returned the leader if it
         // is known.
@@ -167,24 +168,28 @@ impl Machines {
         leader.and_then(|id| host.peer(id)).or(Some(any))
     }
 
-    /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has
+    /// Like [`Self::forwarding_target`], for a call that hosts have forwarded `hops` times. A call that another host has
     /// forwarded is forwarded at most once more, to the leader.
     pub async fn next_hop(&self, name: &str, hops: u8, may_write: bool) -> Option<Arc<PeerState>> {
         if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
             return None;
         }
-        self.directory_with(name).await;
-        if may_write { self.toward_leader(name, hops > 0) } else { self.elsewhere(name, hops > 0) }
+        self.directory_after_lookup(name).await;
+        if may_write {
+            self.forwarding_target_for_write(name, hops > 0)
+        } else {
+            self.forwarding_target(name, hops > 0)
+        }
     }
 
     /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status
     /// then.
-    pub fn out_of_reach(&self) -> Option<String> {
+    pub fn unreachable_machines_warning(&self) -> Option<String> {
         let host = &self.shared.host;
         let directory = self.shared.host.directory.current();
         let is_down = |id: &u64| host.is_down(*id);
         let mut down =
-            directory.machines.values().filter(|record| !is_everywhere(record) && record.voters.iter().all(is_down));
+            directory.machines.values().filter(|record| !is_on_all_hosts(record) && record.voters.iter().all(is_down));
         let first = down.next()?;
         let more = match down.count() {
             0 => String::new(),
@@ -204,7 +209,7 @@ impl Machines {
             addresses.join(" or "),
             telegraft_proto::MACHINE_METADATA
         );
-        Refusal::new(Cause::Stopping, message)
+        Refusal::new(Cause::StartingOrStopping, message)
     }
 
     /// The members of all groups of the cluster, as far as this host knows. Of those that do not run here, it only
@@ -224,12 +229,12 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the directory or one of these groups has no majority.
-    pub async fn members_now(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
-        self.members_of(&|record| voter.is_none_or(|id| record.voters.contains(&id)), deadline).await
+    pub async fn confirmed_members(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.confirmed_members_where(&|record| voter.is_none_or(|id| record.voters.contains(&id)), deadline).await
     }
 
-    /// Like [`Self::members_now`], for any choice of groups. The others are not woken.
-    pub(crate) async fn members_of(
+    /// Like [`Self::confirmed_members`], for any choice of groups. The others are not woken.
+    pub(crate) async fn confirmed_members_where(
         &self,
         is_selected: &(dyn Fn(&MachineRecord) -> bool + Sync),
         deadline: Instant,
@@ -242,7 +247,9 @@ impl Machines {
             // Only a replica that keeps up with its group can confirm the members here. One that is still catching up,
             // or that was replaced, would not learn them in time.
             let is_informed = |one: &Arc<Replica>| {
-                is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())
+                is_on_all_hosts(record)
+                    || one.group.leads()
+                    || has_replica(record, host.id()) && one.is_voter(host.id())
             };
             // A replica that has halted before the end of its log, as during an upgrade, would not learn them either.
             let is_stuck = |one: &Replica| {
@@ -258,7 +265,7 @@ impl Machines {
             replicas.iter().map(|one| GroupMembers { group: one.group.id, members: one.group.members() });
         let mut all: Vec<GroupMembers> = local_members.collect();
         let groups: Vec<u64> = elsewhere.iter().map(|record| record.group).collect();
-        let others = members_elsewhere(host, &groups, deadline).await;
+        let others = ask_peers_for_members(host, &groups, deadline).await;
         let is_found = |group| others.binary_search_by_key(&group, |one| one.group).is_ok();
         if let Some(record) = elsewhere.iter().find(|record| !is_found(record.group)) {
             let message = format!(
@@ -278,7 +285,7 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the replica's promises cannot be written, or its data cannot be removed.
-    pub(super) async fn leave(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
+    pub(super) async fn remove_replaced_replica(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         // The log of a replica that has forked may have writes that the others lack.
         let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
         if has_forked || self.is_needed(group).await {
@@ -295,12 +302,12 @@ impl Machines {
         Ok(true)
     }
 
-    /// Like [`Self::leave`], for a replica whose start has failed. That is reported until it is removed.
-    pub(super) async fn leave_unstarted(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
+    /// Like [`Self::remove_replaced_replica`], for a replica whose start has failed. That is reported until it is removed.
+    pub(super) async fn remove_replaced_unstarted_replica(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         if self.is_needed(group).await {
             return Ok(false);
         }
-        let remove = move || match forks::recorded(&self.shared.host.settings.data_dir, group)? {
+        let remove = move || match forks::recorded_fork(&self.shared.host.settings.data_dir, group)? {
             Some(_) => Ok(false),
             None => self.give_up(group).map(|()| true),
         };
@@ -310,7 +317,7 @@ impl Machines {
     /// Whether the other members of a group may count on this host, or will.
     async fn is_needed(&self, group: u64) -> bool {
         let host = &self.shared.host;
-        let members = members_elsewhere(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
+        let members = ask_peers_for_members(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
         host.directory.current().needs_replica(host.id(), group, members.first())
     }
 }

@@ -13,18 +13,18 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
-use telegraft_machine::{engine_name, files_of, is_first_engine};
-use telegraft_node::engines::Standing;
-use telegraft_ports::{WaitsFor, chain};
+use telegraft_machine::{decode_snapshot_info, engine_name, is_first_engine};
+use telegraft_node::engines::ReplicaEngineState;
+use telegraft_ports::{WaitReason, chain};
 use telegraft_proto::internal::{SnapshotInfo, StateForRequest};
 use telegraft_raft::Index;
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use telegraft_server_member::calling::client::Call;
-use telegraft_server_replica::{group::engines::engine_of_most, snapshots::fetch::Fetches};
+use telegraft_server_replica::{group::engines::engine_of_majority, snapshots::fetch::SnapshotFetcher};
 
 use super::{
     Machine, Machines,
-    resume::{Way, resume},
+    resume::{ResumeMode, resume},
 };
 
 /// Interval at which the machines are checked.
@@ -33,9 +33,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const JOBS_MAX: usize = 16;
 
 /// Moves the machines of this host, as long as the host runs.
-pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
+pub async fn run_engine_changes(machines: Arc<Machines>, fetches: SnapshotFetcher) {
     loop {
-        beat::wait(machines.scan_interval(INTERVAL)).await;
+        periodic::wait(machines.scan_interval(INTERVAL)).await;
         let is_another = |engine: Arc<str>| *engine != *engine_name();
         let engines_differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
         // There may be thousands, and almost always there is nothing to do.
@@ -46,11 +46,11 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
                 let fetches = fetches.clone();
                 let machines = machines.clone();
                 async move {
-                    if decide(&machine, |replica| replica.seeks_state()) {
+                    if with_standing(&machine, |replica| replica.seeks_state()) {
                         seek_state(&machine, &fetches).await;
                         Box::pin(leave_first_engine(&machines, &machine)).await;
                     } else {
-                        set_engine(&machine).await;
+                        propose_engine_change(&machine).await;
                     }
                 }
             })
@@ -59,21 +59,21 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
 }
 
 /// Makes a decision that depends on the standing of this host's replica.
-fn decide<T>(Machine { group, reader, .. }: &Machine, decide: impl FnOnce(&Standing<'_>) -> T) -> T {
+fn with_standing<T>(Machine { group, reader, .. }: &Machine, decide: impl FnOnce(&ReplicaEngineState<'_>) -> T) -> T {
     let active = reader.active();
-    decide(&Standing {
+    decide(&ReplicaEngineState {
         active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
         waits_for: group.status.waits_for(),
         is_halted: group.status.halted().is_some(),
         applied: group.applied_index(),
-        first: group.positions.first.get(),
+        first_index: group.positions.first.get(),
         commit: group.positions.commit.get(),
-        last: group.positions.last.get(),
+        last_index: group.positions.last.get(),
     })
 }
 
 /// Proposes the entry that names another engine, if this host leads and it is time.
-async fn set_engine(machine: &Machine) {
+async fn propose_engine_change(machine: &Machine) {
     let host = &machine.host;
     let group = &machine.group;
     // While replicas differ, it is unknown whose state is right.
@@ -85,9 +85,9 @@ async fn set_engine(machine: &Machine) {
     // engine.
     let voters = group.members().voters;
     let staying = group.wanted_voters(host).filter(|wanted| wanted.iter().all(|id| voters.contains(id)));
-    let majority_engine = engine_of_most(host, &staying.unwrap_or(voters));
-    let Some(engine) =
-        majority_engine.filter(|majority_engine| decide(machine, |replica| replica.proposes(majority_engine)))
+    let majority_engine = engine_of_majority(host, &staying.unwrap_or(voters));
+    let Some(engine) = majority_engine
+        .filter(|majority_engine| with_standing(machine, |replica| replica.should_propose_engine(majority_engine)))
     else {
         return;
     };
@@ -105,13 +105,13 @@ async fn set_engine(machine: &Machine) {
 /// continue. No host of that release can do it, so there is nothing for an operator to decide.
 async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
     let needs_it = match group.status.waits_for() {
-        Some(WaitsFor::Named(engine)) => is_first_engine(&engine),
-        Some(WaitsFor::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
+        Some(WaitReason::Named(engine)) => is_first_engine(&engine),
+        Some(WaitReason::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
         _ => false,
     };
     if needs_it && group.leads() {
         let name = host.machine_name(group.id);
-        match resume(machines, &name, Way::NewEngine, None, writes.deadline(None)).await {
+        match resume(machines, &name, ResumeMode::NewEngine, None, writes.deadline(None)).await {
             Ok(order) => {
                 tracing::warn!(group = group.id, by = ?order.stand_in, "no host of the release 21d23c1 has applied these entries: one replica applies them with its own engine")
             }
@@ -121,14 +121,14 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
 }
 
 /// Asks the other hosts for a state with which this host's machine can continue, and continues from the first one.
-async fn seek_state(machine: &Machine, fetches: &Fetches) {
+async fn seek_state(machine: &Machine, fetches: &SnapshotFetcher) {
     let group = &machine.group;
     for id in machine.host.peer_ids() {
         let engine = engine_name().to_owned();
         let first_index = group.positions.first.get();
         let request = StateForRequest { group: group.id, engine, first_index };
         let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
-        if !decide(machine, |replica| replica.can_use(info.index)) {
+        if !with_standing(machine, |replica| replica.can_use(info.index)) {
             continue;
         }
         match fetches.continue_from(group.id, id, info).await {
@@ -144,6 +144,6 @@ async fn seek_state(machine: &Machine, fetches: &Fetches) {
 /// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one
 /// is taken soon.
 pub fn state_for(machine: &Machine, engine: &str, first_index: Index) -> Option<SnapshotInfo> {
-    let oldest = decide(machine, |replica| replica.oldest_state_for(engine))?;
-    files_of(&machine.group.snapshots.before(first_index.max(oldest + 1))?.data)
+    let oldest = with_standing(machine, |replica| replica.oldest_state_for(engine))?;
+    decode_snapshot_info(&machine.group.snapshots.newest_for_log(first_index.max(oldest + 1))?.data)
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use telegraft_raft::NodeId;
-use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_server_member::{
     calling::refusals,
     host::{hints::ReplicaFailure, state::HostState},
@@ -28,7 +28,7 @@ const SILENCE_MIN: Duration = Duration::from_millis(250);
 /// The longest silence before a read is sent to a second replica. Few reads run for so long, so few run twice.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// The part of its time for which a read waits for the first replica alone: a third.
-const SILENCE_PART: u32 = 3;
+const SILENCE_DIVISOR: u32 = 3;
 
 /// What a call may do to its machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl<B> Answer for http::Response<B> {
 /// How a refusal reflects on the replica that was asked. `None` if any other replica would say the same.
 fn failure_of(cause: &Cause) -> Option<ReplicaFailure> {
     match cause {
-        Cause::Stopping
+        Cause::StartingOrStopping
         | Cause::Fault
         | Cause::Halted
         | Cause::ReadFailed
@@ -125,7 +125,7 @@ impl<'a> Failover<'a> {
         loop {
             tried.push(peer.address.id);
             let hedged_read = async {
-                tokio::time::sleep(self.silence_allowed()).await;
+                tokio::time::sleep(self.hedge_delay()).await;
                 Box::pin(self.read_from_others(tried.clone(), &send)).await
             };
             let (answer, refusal) = tokio::select! {
@@ -139,7 +139,7 @@ impl<'a> Failover<'a> {
                 return answer;
             }
             // The replica may have carried out the call, so only a read may be repeated.
-            if refusal.applied != Applied::No {
+            if refusal.applied != AppliedStatus::No {
                 if !may_run_twice {
                     return answer;
                 }
@@ -202,9 +202,9 @@ impl<'a> Failover<'a> {
     }
 
     /// How long a read waits for one host before it is also sent to others.
-    fn silence_allowed(&self) -> Duration {
+    fn hedge_delay(&self) -> Duration {
         let time_left = self.deadline.saturating_duration_since(Instant::now());
-        (time_left / SILENCE_PART).clamp(SILENCE_MIN, SILENCE_MAX)
+        (time_left / SILENCE_DIVISOR).clamp(SILENCE_MIN, SILENCE_MAX)
     }
 }
 

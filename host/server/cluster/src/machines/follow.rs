@@ -8,7 +8,7 @@ use std::{
 
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, Duty, State, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, ReplicaAction, State, has_replica};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use tokio::{task::spawn_blocking, time::Instant};
@@ -21,13 +21,13 @@ const JOBS_MAX: usize = 8;
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// How long a host that starts waits for the directory's newest state before it starts its machines. Shorter than calls
 /// wait.
-const DIRECTORY_PATIENCE: Duration = Duration::from_millis(1_500);
+const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// What is to be done with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Job {
     /// What the directory requires.
-    Duty(Duty),
+    Duty(ReplicaAction),
     /// Stop it, and start it with rebuilt data: the data was found to be damaged.
     Rebuild,
     /// Stop it, and start it with the directory's newest order to resume, or with the disk space that it lacked.
@@ -36,7 +36,7 @@ enum Job {
 
 /// Starts and stops the machines of this host as the directory changes, forever.
 pub async fn follow_directory(machines: Arc<Machines>) {
-    let follower = Follower {
+    let follower = ReplicaReconciler {
         machines,
         known: Arc::default(),
         waiting: BTreeMap::new(),
@@ -46,13 +46,13 @@ pub async fn follow_directory(machines: Arc<Machines>) {
         busy: BTreeSet::new(),
         elsewhere: BTreeSet::new(),
         dropped: BTreeMap::new(),
-        leftovers: true,
+        may_have_leftover_code: true,
     };
     follower.run().await;
 }
 
 /// Compares the replicas that run on this host with those that the directory wants, and runs a job for each difference.
-struct Follower {
+struct ReplicaReconciler {
     machines: Arc<Machines>,
     /// The directory's state when `waiting` was last updated.
     known: Arc<State>,
@@ -70,50 +70,50 @@ struct Follower {
     /// The last records of dropped machines that still run on this host.
     dropped: BTreeMap<u64, Arc<MachineRecord>>,
     /// Whether compiled modules may be left that no machine has any more.
-    leftovers: bool,
+    may_have_leftover_code: bool,
 }
 
-impl Follower {
+impl ReplicaReconciler {
     /// Starts jobs whenever the directory changes, damage is found, disk space returns, a job ends, or a retry is due.
     async fn run(mut self) {
         let host = self.machines.shared.host.clone();
         let damage = self.machines.shared.damage.clone();
         let mut directory = host.directory.subscribe();
-        self.note(host.directory.current());
+        self.apply_directory_changes(host.directory.current());
         // The directory's newest state is awaited first, because this host's may be old. Otherwise hosts that come back
         // together could revive a machine that was replaced while they were down.
         if !self.waiting.is_empty() {
-            let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_PATIENCE).await;
+            let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_TIMEOUT).await;
         }
-        let mut space_available = Box::pin(self.machines.clone().until_room());
+        let mut space_available = Box::pin(self.machines.clone().until_space_is_available());
         loop {
             let newest = directory.borrow_and_update().clone();
-            self.note(newest);
-            self.begin();
+            self.apply_directory_changes(newest);
+            self.start_jobs();
             let all_run = self.waiting.is_empty() && self.running.is_empty() && self.failed.is_empty();
-            self.machines.trial_room.set_all_run(all_run);
+            self.machines.trial_workspace.set_all_machines_run(all_run);
             // A host whose directory is still empty does not know its machines yet.
-            if all_run && !self.known.machines.is_empty() && std::mem::take(&mut self.leftovers) {
-                let space_available = self.machines.trial_room.clone();
+            if all_run && !self.known.machines.is_empty() && std::mem::take(&mut self.may_have_leftover_code) {
+                let space_available = self.machines.trial_workspace.clone();
                 spawn_blocking(move || space_available.clear_compiled());
             }
             tokio::select! {
                 changed = directory.changed() => if changed.is_err() { return },
-                damaged = damage.found() => damaged.into_iter().for_each(|group| self.consider(group)),
+                damaged = damage.wait_for_rebuilds() => damaged.into_iter().for_each(|group| self.update_job(group)),
                 groups = &mut space_available => {
-                    groups.into_iter().for_each(|group| self.resume(group));
-                    space_available.set(self.machines.clone().until_room());
+                    groups.into_iter().for_each(|group| self.queue_restart_for_space(group));
+                    space_available.set(self.machines.clone().until_space_is_available());
                 }
-                Some((group, done)) = self.running.next() => self.end(group, done),
+                Some((group, done)) = self.running.next() => self.finish_job(group, done),
                 () = tokio::time::sleep_until(self.retry_at), if !self.failed.is_empty() => {
-                    std::mem::take(&mut self.failed).into_iter().for_each(|group| self.consider(group));
+                    std::mem::take(&mut self.failed).into_iter().for_each(|group| self.update_job(group));
                 }
             }
         }
     }
 
     /// Updates the jobs of all groups whose records differ between the known state of the directory and this newer one.
-    fn note(&mut self, newest: Arc<State>) {
+    fn apply_directory_changes(&mut self, newest: Arc<State>) {
         let before = std::mem::replace(&mut self.known, newest.clone());
         for change in before.machines.diff(&newest.machines) {
             let (DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _)) =
@@ -123,14 +123,14 @@ impl Follower {
             {
                 self.dropped.insert(*group, record.clone());
             }
-            self.consider(*group);
+            self.update_job(*group);
         }
         self.machines.some_are_elsewhere.store(!self.elsewhere.is_empty(), SeqCst);
-        self.machines.last_noted.store(newest.last_group, SeqCst);
+        self.machines.last_examined_group.store(newest.last_group, SeqCst);
     }
 
     /// Determines the job that a group needs now, and queues it in the place of any earlier one.
-    fn consider(&mut self, group: u64) {
+    fn update_job(&mut self, group: u64) {
         self.failed.remove(&group);
         self.elsewhere.remove(&group);
         let host = &self.machines.shared.host;
@@ -138,18 +138,20 @@ impl Follower {
         // The directory's own replica runs as long as the host, and is neither rebuilt nor resumed here.
         let record = if group == DIRECTORY_GROUP { None } else { self.known.machines.get(&group) };
         let job = match record {
-            Some(_) if self.machines.shared.damage.concerns(group) => Some(Job::Rebuild),
-            Some(record) if has_replica(record, host.id()) && self.machines.is_to_resume(record) => Some(Job::Resume),
+            Some(_) if self.machines.shared.damage.needs_rebuild(group) => Some(Job::Rebuild),
+            Some(record) if has_replica(record, host.id()) && self.machines.needs_restart_to_resume(record) => {
+                Some(Job::Resume)
+            }
             record => {
                 if record.is_some_and(|record| !has_replica(record, host.id())) {
                     self.elsewhere.insert(group);
                 }
-                self.known.duty(host.id(), group, runs, || self.machines.stored(group)).map(Job::Duty)
+                self.known.replica_action(host.id(), group, runs, || self.machines.stored_on_host(group)).map(Job::Duty)
             }
         };
         if job.is_none() && !runs {
             // A replica that could not be started has gone to another host.
-            self.machines.failed.lock().remove(&group);
+            self.machines.start_failures.lock().remove(&group);
         }
         match job {
             Some(job) => self.waiting.insert(group, job),
@@ -158,15 +160,15 @@ impl Follower {
     }
 
     /// Queues the restart of a replica that has halted for lack of disk space, unless its group has another job.
-    fn resume(&mut self, group: u64) {
-        let is_halted = self.machines.of_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
+    fn queue_restart_for_space(&mut self, group: u64) {
+        let is_halted = self.machines.by_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
         if is_halted && !self.busy.contains(&group) {
             self.waiting.entry(group).or_insert(Job::Resume);
         }
     }
 
     /// Begins as many jobs as may run: first those that calls are waiting for.
-    fn begin(&mut self) {
+    fn start_jobs(&mut self) {
         let groups = &self.machines.shared.groups;
         let mut next = Vec::new();
         for group in groups.wanted() {
@@ -189,12 +191,12 @@ impl Follower {
             let machines = self.machines.clone();
             let record = self.known.machines.get(&group).cloned().or_else(|| self.dropped.remove(&group));
             self.busy.insert(group);
-            self.running.push(Box::pin(async move { (group, run(machines, job, group, record).await) }));
+            self.running.push(Box::pin(async move { (group, run_job(machines, job, group, record).await) }));
         }
     }
 
     /// Handles the end of a group's job. If it is not `done`, it is tried again after a pause.
-    fn end(&mut self, group: u64, done: bool) {
+    fn finish_job(&mut self, group: u64, done: bool) {
         self.busy.remove(&group);
         if !self.known.machines.contains_key(&group) {
             return;
@@ -202,7 +204,7 @@ impl Follower {
         if done {
             // The directory may have changed meanwhile. And a replica that was started only because the other members
             // still count on it must now get the job to leave.
-            self.consider(group);
+            self.update_job(group);
         } else {
             self.failed.insert(group);
             self.retry_at = Instant::now() + RETRY_PAUSE;
@@ -211,25 +213,27 @@ impl Follower {
 }
 
 /// Does a job. Returns whether it is done.
-async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
+async fn run_job(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
     let not_removed = |error: anyhow::Error| {
         tracing::warn!(group, error = chain(&*error), "a replica that is not needed any more cannot be removed yet");
         false
     };
     match (job, record) {
-        (Job::Duty(Duty::Start), Some(record)) => {
+        (Job::Duty(ReplicaAction::Start), Some(record)) => {
             let is_elsewhere = !has_replica(&record, machines.shared.host.id());
-            if machines.start_after(record, |_, _| Ok(())).await {
+            if machines.prepare_and_start(record, |_, _| Ok(())).await {
                 return true;
             }
             // A replica that cannot be started, and that the directory has placed elsewhere, may be removed instead.
-            is_elsewhere && machines.leave_unstarted(group).await.unwrap_or_else(not_removed)
+            is_elsewhere && machines.remove_replaced_unstarted_replica(group).await.unwrap_or_else(not_removed)
         }
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
-        (Job::Resume, Some(record)) => machines.start_again(record).await,
-        (Job::Duty(Duty::Start) | Job::Rebuild | Job::Resume, None) => true,
-        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(not_removed),
-        (Job::Duty(Duty::Drop), record) => {
+        (Job::Resume, Some(record)) => machines.restart(record).await,
+        (Job::Duty(ReplicaAction::Start) | Job::Rebuild | Job::Resume, None) => true,
+        (Job::Duty(ReplicaAction::Leave), _) => {
+            machines.remove_replaced_replica(group).await.unwrap_or_else(not_removed)
+        }
+        (Job::Duty(ReplicaAction::Drop), record) => {
             machines.before_removal(record).await;
             spawn_blocking(move || machines.drop_one(group)).await.is_ok()
         }

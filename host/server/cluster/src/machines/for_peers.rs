@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::{Digest, WaitsFor, conf_state};
+use telegraft_ports::{Digest, WaitReason, conf_state};
 use telegraft_proto::{
     internal::{ConditionReply, ConditionRequest, GroupMembers, LogEndsReply, ReadReply, ReadRequest},
     v1::Consistency,
@@ -30,7 +30,7 @@ pub async fn condition(
     compiler: &Compiler,
     request: ConditionRequest,
 ) -> Result<ConditionReply, Refusal> {
-    let prepared = match machines.of_group(request.group) {
+    let prepared = match machines.by_group(request.group) {
         Some(machine) => machine.readiness.prepare(&machine.reader, &request).await,
         None => ConditionReply::default(),
     };
@@ -49,11 +49,11 @@ pub async fn condition(
     // another engine: it would hand a leadership straight back.
     let halted = replica.group.status.halted().is_some() || machines.shared().host.leading.is_stopping();
     // Read this first: a module's compilation begins before its entry counts as applied.
-    let applied_index = replica.group.applied_ahead();
+    let applied_index = replica.group.newest_applied_index();
     let digest = Digest::try_from(&*module);
     let module_ready = digest.is_ok_and(|digest| !compiler.is_compiling(&digest));
     let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
-    let awaits_engine = replica.group.status.waits_for() == Some(WaitsFor::Entry);
+    let awaits_engine = replica.group.status.waits_for() == Some(WaitReason::Entry);
     Ok(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine, standing, ..prepared })
 }
 
@@ -62,7 +62,7 @@ pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Insta
     let host = &machines.shared().host;
     let replicas = groups.into_iter().filter_map(|group| machines.replica(group));
     // Learners are left out, because a replica that is still catching up would delay the answer.
-    let confirmations = replicas.filter(|replica| replica.votes(host.id())).map(|replica| async move {
+    let confirmations = replicas.filter(|replica| replica.is_voter(host.id())).map(|replica| async move {
         replica.until_current(host, deadline).await.ok()?;
         let members = Some(conf_state::to_proto(replica.group.members()));
         Some(GroupMembers { group: replica.group.id, members })
@@ -74,7 +74,7 @@ pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Insta
 /// where this host does not vote, or its log has forked.
 pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
     let own = machines.shared().host.id();
-    let voter = |group| machines.replica(group).filter(|one| one.votes(own) && !one.group.status.has_forked());
+    let voter = |group| machines.replica(group).filter(|one| one.is_voter(own) && !one.group.status.has_forked());
     let ends = groups.iter().map(|group| voter(*group).map_or(0, |replica| replica.group.positions.last.get()));
     LogEndsReply { last_indexes: ends.collect() }
 }
@@ -84,7 +84,7 @@ pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
 pub async fn read(machines: &Machines, request: ReadRequest) -> Result<ReadReply, Refusal> {
     let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = request;
     let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
-    let machine = machines.of_group(group).ok_or_else(missing)?;
+    let machine = machines.by_group(group).ok_or_else(missing)?;
     if let Some(why) = machine.group.status.halted() {
         return Err(Refusal::halted(&why));
     }

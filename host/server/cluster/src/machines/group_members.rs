@@ -2,21 +2,21 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use telegraft_directory::{GroupMembers, State, is_everywhere};
+use telegraft_directory::{GroupMembers, State, is_on_all_hosts};
 use telegraft_ports::conf_state;
 use telegraft_proto::internal::MembersRequest;
 use telegraft_raft::NodeId;
 use telegraft_server_member::{
-    calling::client::{Call, SOON},
+    calling::client::{Call, SHORT_TIMEOUT},
     host::state::HostState,
 };
 
 /// Asks the other hosts for the current members of `groups`. The result is sorted by group, and lacks those of which no
 /// host knows them for certain.
-pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
+pub async fn ask_peers_for_members(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
     let directory = host.directory.current();
     let mut members_by_group = BTreeMap::new();
-    let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_missed(*id)).collect();
+    let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_down_or_stalled(*id)).collect();
     // First the hosts that should vote, and then the others: a machine may still be on those.
     let attempts: Vec<_> = [true, false].iter().flat_map(|which| connected.iter().map(|id| (*which, *id))).collect();
     for (should_vote, id) in attempts {
@@ -28,10 +28,11 @@ pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Insta
             continue;
         }
         // There must be time left to ask another host.
-        let timeout = deadline.saturating_duration_since(Instant::now()).min(SOON);
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(SHORT_TIMEOUT);
         // The host answers before this one stops waiting, also if it does not learn the members of some groups.
         let timeout_ms = u64::try_from((timeout * 3 / 4).as_millis()).unwrap_or(u64::MAX);
-        if let Ok(reply) = Call::to(host, id).within(timeout).members(MembersRequest { groups, timeout_ms }).await {
+        if let Ok(reply) = Call::to(host, id).with_timeout(timeout).members(MembersRequest { groups, timeout_ms }).await
+        {
             let members = reply.groups.into_iter();
             members_by_group
                 .extend(members.map(|one| (one.group, conf_state::from_proto(one.members.unwrap_or_default()))));
@@ -43,7 +44,7 @@ pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Insta
 /// Whether a host still lacks its replica, or its vote, in one of the `groups` that all hosts have.
 pub fn is_joining(directory: &State, groups: &[GroupMembers], id: NodeId) -> bool {
     groups.iter().any(|group| {
-        let record = directory.machines.get(&group.group).filter(|record| is_everywhere(record));
+        let record = directory.machines.get(&group.group).filter(|record| is_on_all_hosts(record));
         record.is_some_and(|record| !group.has_replica(id) || record.voters.contains(&id) && !group.has_vote(id))
     })
 }

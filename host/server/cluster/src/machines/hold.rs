@@ -13,7 +13,7 @@
 use telegraft_directory::State;
 use telegraft_machine::{CallTotals, origin_id};
 use telegraft_proto::internal::{MachineRecord, WebhookRecord};
-use telegraft_server_member::host::state::{HostState, number_of};
+use telegraft_server_member::host::state::{HostState, origin_to_number};
 
 /// The base of the marks that name the cluster into which a machine was restored.
 const RESTORED: u64 = 1 << 32;
@@ -26,20 +26,21 @@ fn is_mark(released_origin: u64) -> bool {
 }
 
 /// The mark of a machine that was restored into this cluster.
-fn restored_here(host: &HostState) -> u64 {
+fn mark_of_this_cluster(host: &HostState) -> u64 {
     RESTORED | origin_id(&host.origin(0)) >> 32
 }
 
 /// The mark for a state that is being restored. `held_as` is its origin if its backup says that it was held: a machine
 /// has no mark if it was recovered, created in a copy, or restored by an earlier release.
-pub(super) fn mark(host: &HostState, released_origin: u64, held_as: Option<&str>) -> u64 {
-    let was_held = is_mark(released_origin) || held_as.is_some_and(|origin| number_of(origin) != released_origin);
-    if was_held { HELD_BEFORE } else { restored_here(host) }
+pub(super) fn mark_for_restore(host: &HostState, released_origin: u64, held_as: Option<&str>) -> u64 {
+    let was_held =
+        is_mark(released_origin) || held_as.is_some_and(|origin| origin_to_number(origin) != released_origin);
+    if was_held { HELD_BEFORE } else { mark_of_this_cluster(host) }
 }
 
 /// Whether a machine whose calls have these totals was held before, and still is.
 pub fn is_held_before(host: &HostState, totals: &CallTotals) -> bool {
-    is_mark(totals.released_origin) && totals.released_origin != restored_here(host)
+    is_mark(totals.released_origin) && totals.released_origin != mark_of_this_cluster(host)
 }
 
 /// What a machine does without a client's call.
@@ -69,7 +70,7 @@ pub struct Hold {
 }
 
 impl Hold {
-    pub(super) fn of(host: &HostState, record: &MachineRecord) -> Self {
+    pub(super) fn from_record(host: &HostState, record: &MachineRecord) -> Self {
         Self {
             origin: host.origin_number(record.group),
             needs_release: record.needs_release,
@@ -80,7 +81,7 @@ impl Hold {
     }
 
     /// Whether an activity waits for a release, in a machine whose calls have these totals.
-    pub fn stops(&self, activity: Activity<'_>, totals: &CallTotals) -> bool {
+    pub fn holds_back(&self, activity: Activity<'_>, totals: &CallTotals) -> bool {
         // Below feature level 11, the directory has marked no copies. Those of that time keep sending what they have
         // sent so far.
         let is_earlier_copy = self.is_restored || ![0, self.origin].contains(&totals.first_origin);

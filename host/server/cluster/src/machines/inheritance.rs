@@ -8,7 +8,7 @@ use std::{
 };
 
 use telegraft_directory::{ClusterFeature, State};
-use telegraft_machine::{Inherited, MachineReader};
+use telegraft_machine::{InheritedVersion, MachineReader};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, InheritSettings, InheritedLimits, Setting, command::Body};
 use telegraft_server_base::{
@@ -18,7 +18,7 @@ use telegraft_server_base::{
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     group::{inbox::NodeHandle, state::GroupState},
-    routing::{reads::until_linearizable, writes::Writes},
+    routing::{reads::until_linearizable, writes::WriteRouter},
 };
 use tokio::sync::Semaphore;
 
@@ -27,13 +27,18 @@ use crate::modules::readiness::Readiness;
 
 /// Maximum number of this host's machines that take settings at once. A prefix may have thousands, whose files are
 /// closed.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENT_SYNCS_MAX: usize = 16;
 /// Shortest and longest pause after a failed attempt.
-const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// The entry that gives a machine the settings and limits that its prefixes have in this state of the directory. `None`
 /// if the machine has them already, is gone, or if the cluster does not know such rules yet.
-fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
+fn missing_settings_entry(
+    host: &HostState,
+    directory: &State,
+    group: u64,
+    machine: &MachineReader,
+) -> Option<InheritSettings> {
     if !directory.supports(ClusterFeature::Rules) {
         return None;
     }
@@ -53,7 +58,7 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
     let inherited = machine.inherited();
     let has_version_of_name = record.named_at == 0
         || inherited.as_ref().is_some_and(|inherited| inherited.has_version(&entry.origin, record.named_at));
-    (!has_version_of_name || !Inherited::covers(inherited.as_deref(), &entry)).then_some(entry)
+    (!has_version_of_name || !InheritedVersion::covers(inherited.as_deref(), &entry)).then_some(entry)
 }
 
 /// Has the entry that a machine lacks applied and made visible, whichever host leads. `None` if that has failed.
@@ -61,11 +66,13 @@ pub(super) async fn propose(
     host: &HostState,
     group: &GroupState,
     machine: &MachineReader,
-    writes: &Writes,
+    writes: &WriteRouter,
     deadline: Instant,
 ) -> Option<()> {
     host.confirmations.confirm().await?;
-    let Some(entry) = lacking(host, &host.directory.current(), group.id, machine) else { return Some(()) };
+    let Some(entry) = missing_settings_entry(host, &host.directory.current(), group.id, machine) else {
+        return Some(());
+    };
     let command = Command { body: Some(Body::InheritSettings(entry)), ..Command::default() };
     let (index, _) = writes.submit(command, deadline).await.ok()?;
     group.until_visible(index, deadline).await.then_some(())
@@ -73,7 +80,7 @@ pub(super) async fn propose(
 
 /// Whether this host's replica has what prefixes give it in this host's directory.
 pub(super) fn has_inherited(host: &HostState, group: &GroupState, machine: &MachineReader) -> bool {
-    lacking(host, &host.directory.current(), group.id, machine).is_none()
+    missing_settings_entry(host, &host.directory.current(), group.id, machine).is_none()
 }
 
 /// Waits until this host's replica has the settings that prefixes give it in this host's directory.
@@ -107,22 +114,22 @@ pub async fn until_inherited(
 
 /// The task that keeps one machine's inherited settings and limits equal to those in the directory, while this host
 /// leads the machine.
-pub struct Heir {
+pub struct SettingsSync {
     /// This host.
     pub host: Arc<HostState>,
     /// The state of the machine's group.
     pub group: Arc<GroupState>,
     /// Reads what the machine has applied.
-    pub machine: MachineReader,
+    pub reader: MachineReader,
     /// Sends inputs to the group's node.
     pub node: NodeHandle,
     /// Proposes the entries.
-    pub writes: Writes,
+    pub writes: WriteRouter,
     /// Checks whether all hosts have compiled a module.
     pub readiness: Readiness,
 }
 
-impl Heir {
+impl SettingsSync {
     /// Synchronizes the settings whenever they or the leader have changed. Runs as long as the machine's replica.
     pub async fn run(self) {
         let mut leadership = self.group.watch_leadership();
@@ -130,13 +137,13 @@ impl Heir {
         let mut current_in_term = None;
         loop {
             let term = self.group.leadership().term;
-            let mut backoff = PAUSES;
+            let mut backoff = RETRY_BACKOFF;
             // The future is boxed, so that the tasks of the many machines without such settings stay small.
             while self.group.leads()
-                && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in_term)).await
+                && let Err(refusal) = Box::pin(self.sync(term, &mut current_in_term)).await
             {
                 tracing::debug!(group = self.group.id, refusal = %chain(&refusal), "the settings of prefixes have to wait");
-                tokio::time::sleep(backoff.pause()).await;
+                tokio::time::sleep(backoff.next_pause()).await;
             }
             if self.group.leadership().term != term {
                 continue;
@@ -150,9 +157,9 @@ impl Heir {
 
     /// Gives the machine its inherited settings, and then its template's module if it is owed one. The module comes
     /// last, because its `init` may read the settings.
-    async fn take_all(&self, term: u64, current_in_term: &mut Option<u64>) -> Result<(), Refusal> {
+    async fn sync(&self, term: u64, current_in_term: &mut Option<u64>) -> Result<(), Refusal> {
         self.inherit(term, current_in_term).await?;
-        setup::activate_owed(&self.host, &self.group, &self.machine, &self.writes, &self.readiness).await
+        setup::activate_owed(&self.host, &self.group, &self.reader, &self.writes, &self.readiness).await
     }
 
     /// Proposes the entry that the machine lacks, if any.
@@ -161,9 +168,9 @@ impl Heir {
     /// term, it first catches up: an entry of an earlier leader may still be on its way, and change the settings after
     /// they were compared.
     async fn inherit(&self, term: u64, current_in_term: &mut Option<u64>) -> Result<(), Refusal> {
-        static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
-        let Self { host, group, machine, node, writes, .. } = self;
-        let missing_entry = || lacking(host, &host.directory.current(), group.id, machine);
+        static SYNC_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_SYNCS_MAX);
+        let Self { host, group, reader: machine, node, writes, .. } = self;
+        let missing_entry = || missing_settings_entry(host, &host.directory.current(), group.id, machine);
         if *current_in_term != Some(term) && host.directory.current().settings_version() > 0 {
             until_linearizable(host, group, node, writes.deadline(None)).await?;
             *current_in_term = Some(term);
@@ -171,7 +178,7 @@ impl Heir {
         if missing_entry().is_none() {
             return Ok(());
         }
-        let _permit = TURNS.acquire().await;
+        let _permit = SYNC_PERMITS.acquire().await;
         let not_now = |why| Refusal::new(Cause::NotCaughtUp, why);
         // A directory that is behind would bring back values that an operator has seen go.
         host.confirmations.confirm().await.ok_or_else(|| not_now("the directory is not confirmed"))?;
@@ -182,7 +189,7 @@ impl Heir {
         let before = current_in_term.take();
         let deadline = writes.deadline(None);
         let (index, _) =
-            writes.submit_here(command, deadline).await.ok_or_else(|| not_now("this host does not lead"))??;
+            writes.submit_if_leader(command, deadline).await.ok_or_else(|| not_now("this host does not lead"))??;
         if !group.until_visible(index, deadline).await {
             return Err(not_now("the entry is not visible"));
         }

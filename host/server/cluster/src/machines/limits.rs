@@ -12,7 +12,7 @@ use telegraft_server_base::refusal::Refusal;
 /// # Errors
 ///
 /// Refuses a request that sets no limit, or a limit outside its range: the machine would silently correct the value.
-pub fn checked(requested: Option<v1::Limits>) -> Result<internal::Limits, Refusal> {
+pub fn validate_requested(requested: Option<v1::Limits>) -> Result<internal::Limits, Refusal> {
     let requested = to_internal(&requested.unwrap_or_default());
     if requested == internal::Limits::default() {
         return Err(Refusal::bad_call("the request sets no limit: set at least one to a value greater than 0"));
@@ -39,7 +39,7 @@ pub fn checked(requested: Option<v1::Limits>) -> Result<internal::Limits, Refusa
 }
 
 /// The answer with the `limits` that hold at a log index. `used` is the logical size of the data.
-pub fn answer(index: u64, limits: Limits, default: Limits, used: u64) -> MachineLimits {
+pub fn to_reply(index: u64, limits: Limits, default: Limits, used: u64) -> MachineLimits {
     MachineLimits {
         limits: Some(to_client(limits)),
         max: Some(to_client(Limits::MAX)),
@@ -86,14 +86,14 @@ mod tests {
     #[test]
     fn a_limit_above_the_maximum_is_named_with_both_figures() {
         let asked = v1::Limits { fuel: Limits::MAX.fuel + 1, rows: 1, ..v1::Limits::default() };
-        let refused = checked(Some(asked)).unwrap_err();
+        let refused = validate_requested(Some(asked)).unwrap_err();
         assert_eq!(refused.cause, Cause::BadCall);
         let most = Limits::MAX.fuel;
         let expected = format!("fuel can be at most {most}, but {} was requested", most + 1);
         assert!(refused.message.contains(&expected) && !refused.message.contains("rows"), "{refused:?}");
-        assert!(checked(Some(to_client(Limits::MAX))).is_ok());
-        assert!(checked(Some(v1::Limits::default())).is_err(), "nothing to change");
-        let refused = checked(Some(v1::Limits { value_bytes: 1000, ..v1::Limits::default() })).unwrap_err();
+        assert!(validate_requested(Some(to_client(Limits::MAX))).is_ok());
+        assert!(validate_requested(Some(v1::Limits::default())).is_err(), "nothing to change");
+        let refused = validate_requested(Some(v1::Limits { value_bytes: 1000, ..v1::Limits::default() })).unwrap_err();
         assert!(refused.message.contains("value_bytes must be at least 262144"), "{refused:?}");
     }
 

@@ -14,7 +14,7 @@ use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     Replica,
     group::{inbox::NodeHandle, state::GroupState},
-    routing::{reads::Reads, writes::Writes},
+    routing::{reads::ReadRouter, writes::WriteRouter},
 };
 
 use super::{
@@ -36,9 +36,9 @@ pub struct Machine {
     /// The machine's log on this host, with the skipped entries marked.
     pub log: Arc<dyn Storage + Send + Sync>,
     /// Submits writes.
-    pub writes: Writes,
+    pub writes: WriteRouter,
     /// Answers reads.
-    pub reads: Reads,
+    pub reads: ReadRouter,
     /// The machine's snapshots on this host.
     pub snapshots: SnapshotFolder,
     /// Sends inputs to the group's node.
@@ -64,7 +64,7 @@ impl Machine {
     pub fn call_summary(&self) -> CallSummary {
         let totals @ CallTotals { pending, oldest_us, results, parked, .. } = self.reader.call_totals();
         let [held, alarms_held] =
-            [Activity::Calls, Activity::Alarms].map(|activity| self.hold.stops(activity, &totals));
+            [Activity::Calls, Activity::Alarms].map(|activity| self.hold.holds_back(activity, &totals));
         let handling = results.saturating_sub(parked);
         CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held, alarms_held }
     }

@@ -7,33 +7,33 @@ use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::group::status::ReplicaStatus;
 
-use super::named::Named;
+use super::resolved::ResolvedMachine;
 
-impl Named {
+impl ResolvedMachine {
     /// Whether a method of the active module is a read.
     ///
     /// # Errors
     ///
     /// Fails if there is no such method, or if this host cannot tell within `timeout`.
     pub async fn is_query(&self, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
-        if let Ok(is_query) = self.is_query_here(method) {
+        if let Ok(is_query) = self.is_query_locally(method) {
             return Ok(is_query);
         }
         self.until_set_up(self.writes.deadline(timeout)).await?;
-        self.find(timeout, || self.is_query_here(method)).await
+        self.find_or_catch_up(timeout, || self.is_query_locally(method)).await
     }
 
     /// Like [`Self::is_query`], from what this replica has applied so far.
-    fn is_query_here(&self, method: &str) -> Result<bool, Refusal> {
+    fn is_query_locally(&self, method: &str) -> Result<bool, Refusal> {
         // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the
         // engine. But its module may be outdated, so this host cannot tell which methods exist and which are reads.
         let is_query = || self.reader.active().and_then(|active| active.is_query(method));
-        match self.group.status.now() {
-            ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(self.halted(&why)),
+        match self.group.status.current() {
+            ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(self.halted_refusal(&why)),
             ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why)
                 if is_query() != Some(false) =>
             {
-                return Err(self.halted(&why));
+                return Err(self.halted_refusal(&why));
             }
             _ => {}
         }

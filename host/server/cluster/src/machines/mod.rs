@@ -24,7 +24,7 @@
 //! | `for_peers` | what other hosts ask about replicas |
 
 mod applied_log;
-pub mod beginning;
+mod call_recorder;
 pub mod calls;
 mod checks;
 pub mod chunk_search;
@@ -37,25 +37,25 @@ pub mod engines;
 pub mod failover;
 pub mod follow;
 pub mod for_peers;
-mod frozen;
 pub mod group_members;
 pub mod hold;
 pub mod inheritance;
+pub mod initial_config;
 pub mod limits;
 mod machine;
 mod methods;
-pub mod named;
 mod orders;
 pub mod per_machine;
 pub mod problems;
+mod quarantine;
 pub mod rebuild;
-mod record;
+pub mod resolved;
 pub mod restores;
 pub mod resume;
-mod room;
 pub mod sealing;
 pub mod settings;
 mod setup;
+mod space_recovery;
 pub mod startup;
 mod template_services;
 mod withheld;
@@ -74,10 +74,10 @@ use std::{
 use anyhow::{Context as _, ensure};
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, StoredReplica, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, SnapshotFolder};
-use telegraft_ports::{FaultKind, LogReader, Machine as _, MachineFault, WaitsFor, chain};
+use telegraft_ports::{FaultKind, LogReader, Machine as _, MachineFault, WaitReason, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_raft::Index;
 use telegraft_server_base::{
@@ -89,12 +89,12 @@ use telegraft_server_base::{
     telemetry::page::{Page, Row},
 };
 use telegraft_server_replica::{
-    Replica, ReplicaSetup, Shared,
-    given_up::{self, GivenUp},
+    Replica, ReplicaServices, ReplicaSetup,
+    given_up::{self, RemovedReplica},
     integrity::{checkpoints, exchange},
     machine_time,
     process::{blame::Blame, crashes::Work},
-    routing::reads::{ReadThreads, Reads},
+    routing::reads::{ReadRouter, ReadThreads},
     start::{self, MACHINES_FOLDER},
 };
 use telegraft_wasm::Compiler;
@@ -104,25 +104,25 @@ pub use self::machine::Machine;
 use self::{
     chunk_search::{ChunkSearch, ChunkSource},
     hold::Hold,
-    inheritance::Heir,
+    inheritance::SettingsSync,
     problems::{Problems, Subject},
     template_services::TemplateServices,
-    withheld::Withheld,
+    withheld::DirectoryPublisher,
 };
 use crate::modules::{
     readiness::Readiness,
     stored::DirectoryModules,
-    trials::{TrialRoom, Trials},
+    trials::{TrialWorkspace, Trials},
 };
 
 /// Maximum time for which a call waits until its machine runs.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which such a call checks whether the machine runs.
 const START_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Maximum time for which a replica that stops waits for the work in its folder. That may hang, and other machines wait
 /// meanwhile.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of machines that a periodic task looks at in its usual interval.
 const SCANNED_PER_INTERVAL: usize = 1_250;
@@ -178,35 +178,35 @@ pub trait Feature: Send + Sync {
 
 /// All machines that run on this host, and what they share.
 pub struct Machines {
-    pub(crate) shared: Shared,
+    pub(crate) shared: ReplicaServices,
     logs: Logs,
     compiler: Compiler,
     pub(crate) modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
     /// The slot and the folder for trials, in which backups are prepared too.
-    pub trial_room: Arc<TrialRoom>,
+    pub trial_workspace: Arc<TrialWorkspace>,
     /// Lets only one task at a time take or remove snapshots, or compact a log.
-    snapshot_turn: Arc<tokio::sync::Mutex<()>>,
-    checkpoint_turn: checkpoints::Turn,
+    snapshot_lock: Arc<tokio::sync::Mutex<()>>,
+    checkpoint_turn: checkpoints::CheckpointThrottle,
     /// The directory's replica, which runs as long as the host.
     pub(crate) directory: Arc<Replica>,
     running: RwLock<BTreeMap<u64, Arc<Machine>>>,
-    /// Whether some machines up to the group `last_noted` have no replica on this host.
+    /// Whether some machines up to the group `last_examined_group` have no replica on this host.
     some_are_elsewhere: AtomicBool,
     /// The directory's newest group that `follow` has examined.
-    last_noted: AtomicU64,
+    last_examined_group: AtomicU64,
     /// Why machines could not be started on this host, by group.
-    failed: Mutex<BTreeMap<u64, String>>,
-    withheld: Arc<Withheld>,
+    start_failures: Mutex<BTreeMap<u64, String>>,
+    withheld: Arc<DirectoryPublisher>,
     /// How far the replicas have come since this host's start.
-    pub startup: tokio::sync::watch::Sender<startup::Startup>,
+    pub startup: tokio::sync::watch::Sender<startup::StartupPhase>,
     pub(crate) template_services: TemplateServices,
     features: Vec<Arc<dyn Feature>>,
 }
 
 thread_safe!(
-    Machines: shared, logs, compiler, modules, read_threads, trial_room, snapshot_turn,
-    checkpoint_turn, directory, running, some_are_elsewhere, last_noted, failed, withheld, startup, template_services, features
+    Machines: shared, logs, compiler, modules, read_threads, trial_workspace, snapshot_lock,
+    checkpoint_turn, directory, running, some_are_elsewhere, last_examined_group, start_failures, withheld, startup, template_services, features
 );
 
 impl Machines {
@@ -217,13 +217,13 @@ impl Machines {
     ///
     /// Fails if data is damaged, or if the system lacks a resource.
     pub fn start(
-        shared: Shared,
+        shared: ReplicaServices,
         logs: Logs,
         compiler: Compiler,
         features: Vec<Arc<dyn Feature>>,
     ) -> anyhow::Result<Arc<Self>> {
         let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
-        let trial_room = Arc::new(TrialRoom::new(&shared.host, compiler.clone())?);
+        let trial_room = Arc::new(TrialWorkspace::new(&shared.host, compiler.clone())?);
         compiler.clear_leftovers();
         let files = start::module_files(&shared.host.settings.data_dir);
         let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
@@ -235,14 +235,14 @@ impl Machines {
             compiler,
             modules: Arc::new(modules),
             read_threads,
-            trial_room,
-            snapshot_turn: Arc::default(),
-            checkpoint_turn: checkpoints::Turn::default(),
+            trial_workspace: trial_room,
+            snapshot_lock: Arc::default(),
+            checkpoint_turn: checkpoints::CheckpointThrottle::default(),
             directory,
             running: RwLock::default(),
             some_are_elsewhere: AtomicBool::new(false),
-            last_noted: AtomicU64::new(0),
-            failed: Mutex::default(),
+            last_examined_group: AtomicU64::new(0),
+            start_failures: Mutex::default(),
             withheld,
             startup: Default::default(),
             template_services: TemplateServices::default(),
@@ -270,7 +270,7 @@ impl Machines {
     }
 
     /// Runs `prepare`, and then starts a machine, both on a thread that may block. Returns whether the machine runs.
-    async fn start_after(
+    async fn prepare_and_start(
         self: &Arc<Self>,
         record: Arc<MachineRecord>,
         prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
@@ -286,7 +286,7 @@ impl Machines {
 
     /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
     fn start_one(&self, record: &MachineRecord) -> anyhow::Result<()> {
-        let given_up = GivenUp::read(&self.shared.host.settings.data_dir, record.group)?;
+        let given_up = RemovedReplica::read(&self.shared.host.settings.data_dir, record.group)?;
         if let Some(given_up) = given_up.filter(|given_up| !given_up.is_removed) {
             self.remove_given_up(record.group, given_up)?;
         }
@@ -304,7 +304,7 @@ impl Machines {
     fn set_failed(&self, record: &MachineRecord, why: String) {
         let group = record.group;
         self.shared.groups.forget(group);
-        let mut failed = self.failed.lock();
+        let mut failed = self.start_failures.lock();
         if failed.get(&group) != Some(&why) {
             tracing::error!("a machine cannot be started on this host, which will try again: {why}");
         }
@@ -316,7 +316,7 @@ impl Machines {
     fn start_machine<S: LogReader>(
         &self,
         record: &MachineRecord,
-        given_up: Option<GivenUp>,
+        given_up: Option<RemovedReplica>,
         log: S,
     ) -> anyhow::Result<()> {
         let host = &self.shared.host;
@@ -331,13 +331,13 @@ impl Machines {
             }
         } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
             // This is the first start of a machine that was restored from a backup on this host.
-            restores::place(host, record, &folder)?;
+            restores::move_into_place(host, record, &folder)?;
         }
         let blame = Blame::begin(record.group, record.resumed(), Work::Open);
         let options = self.options_for(record, log.last_index())?;
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
-        let lacks_data = machine.waits_for() == Some(WaitsFor::Data);
+        let lacks_data = machine.waits_for() == Some(WaitReason::Data);
         let setup = ReplicaSetup {
             group_id: record.group,
             first_voters: &record.first_voters,
@@ -349,13 +349,14 @@ impl Machines {
         let group = replica.group.clone();
         let node = replica.node.clone();
         let writes = replica.writes.clone();
-        let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
+        let reads =
+            ReadRouter::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
         let log = Arc::new(applied_log::AppliedLog { storage: log, group: group.clone() });
         let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
-        let settings_sync = Heir {
+        let settings_sync = SettingsSync {
             host: host.clone(),
             group: group.clone(),
-            machine: reader.clone(),
+            reader: reader.clone(),
             node: node.clone(),
             writes: writes.clone(),
             readiness: readiness.clone(),
@@ -366,13 +367,13 @@ impl Machines {
             group: group.clone(),
             origin: host.origin(record.group),
             reads,
-            hold: Hold::of(host, record),
+            hold: Hold::from_record(host, record),
             renaming: tokio::sync::Mutex::default(),
-            snapshots: SnapshotFolder::of(&folder),
+            snapshots: SnapshotFolder::new(&folder),
             node,
             log: log.clone(),
             replica: replica.clone(),
-            trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, record.group),
+            trials: Trials::new(self.trial_workspace.clone(), host.clone(), reader.clone(), log, record.group),
             readiness,
             writes: writes.clone(),
             reader: reader.clone(),
@@ -385,7 +386,7 @@ impl Machines {
         let turn = self.checkpoint_turn.clone();
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, reader, writes, turn);
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
-        self.failed.lock().remove(&record.group);
+        self.start_failures.lock().remove(&record.group);
         let machine = Arc::new(machine);
         self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
         if lacks_data {
@@ -416,15 +417,15 @@ impl Machines {
     fn stop_one(&self, group: u64) {
         self.shared.groups.forget(group);
         let running = self.running.write().remove(&group);
-        self.failed.lock().remove(&group);
+        self.start_failures.lock().remove(&group);
         if let Some(machine) = running {
             self.features.iter().for_each(|feature| feature.replica_stops(&machine));
             self.shared.groups.remove(group);
-            self.trial_room.forget(group);
+            self.trial_workspace.forget(group);
             machine.group.folder.close();
             machine.reader.retire();
             machine.replica.stop();
-            machine.group.folder.wait_until_unused(STOP_PATIENCE);
+            machine.group.folder.wait_until_unused(STOP_TIMEOUT);
             // Its last writes may still be queued, and a replica that starts again must not read its log before them.
             self.shared.log.flush();
         }
@@ -433,10 +434,10 @@ impl Machines {
     /// Removes the data of a stopped replica whose machine is now on other hosts. Its promises are kept.
     fn give_up(&self, group: u64) -> anyhow::Result<()> {
         let data_dir = &self.shared.host.settings.data_dir;
-        let earlier = GivenUp::read(data_dir, group)?;
+        let earlier = RemovedReplica::read(data_dir, group)?;
         let given_up = match &self.logs {
-            Logs::Durable(logs) => GivenUp::of(&logs.group(group)?, earlier)?,
-            Logs::Memory(logs) => GivenUp::of(&logs.group(group), earlier)?,
+            Logs::Durable(logs) => RemovedReplica::from_log(&logs.group(group)?, earlier)?,
+            Logs::Memory(logs) => RemovedReplica::from_log(&logs.group(group), earlier)?,
         };
         given_up.write(data_dir, group)?;
         self.remove_given_up(group, given_up)?;
@@ -446,23 +447,23 @@ impl Machines {
 
     /// Removes the log and the folder of a replica whose promises are recorded in `given_up`, and then records that
     /// they are gone.
-    fn remove_given_up(&self, group: u64, given_up: GivenUp) -> anyhow::Result<()> {
+    fn remove_given_up(&self, group: u64, given_up: RemovedReplica) -> anyhow::Result<()> {
         ensure!(self.shared.log.remove(group), "the host is stopping");
         remove_folder(&self.machine_folder(group))?;
-        GivenUp { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
+        RemovedReplica { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
     }
 
     /// What this host has of a machine, which may be on other hosts now.
-    pub fn stored(&self, group: u64) -> Stored {
+    pub fn stored_on_host(&self, group: u64) -> StoredReplica {
         tokio::task::block_in_place(|| {
-            let given_up = GivenUp::read(&self.shared.host.settings.data_dir, group);
+            let given_up = RemovedReplica::read(&self.shared.host.settings.data_dir, group);
             if self.machine_folder(group).is_dir() {
-                return Stored::Data;
+                return StoredReplica::Data;
             }
             match given_up {
-                Ok(None) => Stored::Nothing,
+                Ok(None) => StoredReplica::Nothing,
                 // A record that cannot be read may have promises too.
-                Ok(Some(_)) | Err(_) => Stored::Promises,
+                Ok(Some(_)) | Err(_) => StoredReplica::Promises,
             }
         })
     }
@@ -472,12 +473,12 @@ impl Machines {
         start::database_bytes(&self.shared.host.settings, group)
     }
 
-    fn folder(&self) -> PathBuf {
+    fn machines_folder(&self) -> PathBuf {
         telegraft_ports::anchor::resolve(&self.shared.host.settings.data_dir.join(MACHINES_FOLDER))
     }
 
     fn machine_folder(&self, group: u64) -> PathBuf {
-        self.folder().join(group.to_string())
+        self.machines_folder().join(group.to_string())
     }
 
     /// Removes the data of a dropped machine that has been stopped.
@@ -498,7 +499,7 @@ impl Machines {
             Logs::Durable(logs) => logs.groups()?,
             Logs::Memory(_) => Vec::new(),
         };
-        if let Ok(folders) = fs::read_dir(self.folder()) {
+        if let Ok(folders) = fs::read_dir(self.machines_folder()) {
             groups.extend(folders.flatten().filter_map(|folder| folder.file_name().to_str()?.parse::<u64>().ok()));
         }
         groups.extend(given_up::groups(&self.shared.host.settings.data_dir));
@@ -510,8 +511,8 @@ impl Machines {
 
     /// Waits for the lock on snapshots. Until the result is dropped, no other task takes or removes a snapshot, or
     /// compacts a log.
-    pub async fn snapshot_turn(&self) -> OwnedMutexGuard<()> {
-        self.snapshot_turn.clone().lock_owned().await
+    pub async fn lock_snapshots(&self) -> OwnedMutexGuard<()> {
+        self.snapshot_lock.clone().lock_owned().await
     }
 
     /// All machines that run on this host, without the directory.
@@ -555,7 +556,7 @@ impl Machines {
 
     /// The machine `main`, which every cluster has. `None` until this host has learned of it.
     pub fn main(&self) -> Option<Arc<Machine>> {
-        self.running_as(MAIN_NAME)
+        self.by_name(MAIN_NAME)
     }
 
     /// The group of the machine `main`.
@@ -564,12 +565,12 @@ impl Machines {
     }
 
     /// The machine with this name, if it runs on this host now.
-    pub fn running_as(&self, name: &str) -> Option<Arc<Machine>> {
-        self.of_group(self.shared.host.directory.current().machine(name)?.group)
+    pub fn by_name(&self, name: &str) -> Option<Arc<Machine>> {
+        self.by_group(self.shared.host.directory.current().machine(name)?.group)
     }
 
     /// The machine of a group, if it runs on this host.
-    pub fn of_group(&self, group: u64) -> Option<Arc<Machine>> {
+    pub fn by_group(&self, group: u64) -> Option<Arc<Machine>> {
         self.running.read().get(&group).cloned()
     }
 
@@ -578,27 +579,27 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the machine does not run here, or cannot continue with this state.
-    pub fn accept(&self, group: u64, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
-        let machine = self.of_group(group).ok_or_else(|| MachineFault::new("the machine has stopped"))?;
+    pub fn accept_snapshot(&self, group: u64, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
+        let machine = self.by_group(group).ok_or_else(|| MachineFault::new("the machine has stopped"))?;
         machine.snapshots.accept(&machine.reader, info, files)
     }
 
     /// The machine of a record. After a start of the host, waits until it runs here.
-    async fn of_record(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
+    async fn wait_for_machine(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));
         }
         self.until_running(record.group).await.ok_or_else(|| {
-            let message = match self.failed(record.group) {
+            let message = match self.start_failure(record.group) {
                 Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
                 None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
             };
-            Refusal::new(Cause::Stopping, message)
+            Refusal::new(Cause::StartingOrStopping, message)
         })
     }
 
     /// The replica of a group. After a start of the host, waits until it runs.
-    pub async fn replica_soon(&self, group: u64) -> Option<Arc<Replica>> {
+    pub async fn wait_for_replica(&self, group: u64) -> Option<Arc<Replica>> {
         match group {
             DIRECTORY_GROUP => Some(self.directory.clone()),
             _ => self.until_running(group).await.map(|machine| machine.replica.clone()),
@@ -609,21 +610,21 @@ impl Machines {
     async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
         let started_at = Instant::now();
         loop {
-            if let Some(machine) = self.of_group(group) {
+            if let Some(machine) = self.by_group(group) {
                 return Some(machine);
             }
-            if !self.will_run(group) || started_at.elapsed() > START_PATIENCE {
+            if !self.will_run(group) || started_at.elapsed() > START_TIMEOUT {
                 return None;
             }
             // This puts the group's start ahead of the other machines that wait for theirs.
-            self.shared.groups.want(group, None);
+            self.shared.groups.request_start(group, None);
             tokio::time::sleep(START_INTERVAL).await;
         }
     }
 
     /// Why the machine `main` could not be started on this host.
-    pub fn main_failed(&self) -> Option<String> {
-        self.failed(self.main_group()?)
+    pub fn main_start_failure(&self) -> Option<String> {
+        self.start_failure(self.main_group()?)
     }
 
     /// Whether this host has a replica of another machine than `main`.
@@ -635,8 +636,8 @@ impl Machines {
     }
 
     /// Describes the machines that could not be started on this host. `None` if there are none.
-    pub fn not_started(&self) -> Option<String> {
-        let failed = self.failed.lock();
+    pub fn start_failures_summary(&self) -> Option<String> {
+        let failed = self.start_failures.lock();
         let why = failed.values().next()?;
         Some(format!(
             "{} of this host's machines cannot be started, among them {why}; see docs/operating/repair/halted-machine.md",
@@ -645,25 +646,25 @@ impl Machines {
     }
 
     /// The machines that could not be started on this host: their groups, and why.
-    pub fn all_failed(&self) -> BTreeMap<u64, String> {
-        self.failed.lock().clone()
+    pub fn start_failures(&self) -> BTreeMap<u64, String> {
+        self.start_failures.lock().clone()
     }
 
     /// Why a machine could not be started on this host.
-    pub fn failed(&self, group: u64) -> Option<String> {
-        self.failed.lock().get(&group).cloned()
+    pub fn start_failure(&self, group: u64) -> Option<String> {
+        self.start_failures.lock().get(&group).cloned()
     }
 
     /// Whether a group runs on this host, or is about to.
     pub fn will_run(&self, group: u64) -> bool {
-        let has_failed = self.failed.lock().contains_key(&group);
+        let has_failed = self.start_failures.lock().contains_key(&group);
         let directory = self.shared.host.directory.current();
         let own = self.shared.host.id();
         !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
     }
 
     /// The parts that all groups of this host share.
-    pub fn shared(&self) -> &Shared {
+    pub fn shared(&self) -> &ReplicaServices {
         &self.shared
     }
 
@@ -691,13 +692,17 @@ impl Machines {
 }
 
 /// Opens the directory, and starts its replica. The first voter of its group is the host that has founded the cluster.
-fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> anyhow::Result<Replica> {
+fn start_directory(
+    shared: &ReplicaServices,
+    logs: &Logs,
+    withheld: &Arc<DirectoryPublisher>,
+) -> anyhow::Result<Replica> {
     let founder = [shared.host.member.founder];
     match logs {
         Logs::Durable(logs) => {
             let log = logs.group(DIRECTORY_GROUP)?;
             let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
-            directory.take_modules_from(&log)?;
+            directory.recover_modules_from_log(&log)?;
             Replica::start(shared, ReplicaSetup::for_directory(&founder), log, directory)
         }
         Logs::Memory(logs) => {

@@ -5,30 +5,30 @@ use std::{fmt, sync::Arc};
 
 use anyhow::bail;
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, Surroundings, engine_name};
+use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, HostEnvironment, MachineOptions, SESSION_ENTRIES, engine_name};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
-use telegraft_server_base::{disk::space::Space, process::simulated::Simulated};
+use telegraft_server_base::{disk::space::Space, process::simulated::SimulatedConditions};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::process::crashes::Work;
 use telegraft_server_transport::connections;
 
-use super::{Machines, room};
+use super::{Machines, space_recovery};
 
 /// What a machine needs to know of this host.
-struct ThisHost(Arc<HostState>);
+struct HostSurroundings(Arc<HostState>);
 
-impl Surroundings for ThisHost {
+impl HostEnvironment for HostSurroundings {
     fn shares_chunks(&self) -> bool {
         self.0.directory.current().supports(ClusterFeature::ChunkedStates)
     }
 
-    fn left_by_trials(&self) -> u64 {
-        self.0.left_by_copies()
+    fn trial_reserve_bytes(&self) -> u64 {
+        self.0.reserve_bytes_for_copies()
     }
 }
 
-impl fmt::Debug for ThisHost {
+impl fmt::Debug for HostSurroundings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ThisHost")
     }
@@ -39,7 +39,7 @@ impl Machines {
     /// crashed the host repeatedly.
     pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
         let host = &self.shared.host;
-        let crash = self.shared.crashes.repeated(record.group, record.resumed());
+        let crash = self.shared.crashes.halting_crash(record.group, record.resumed());
         if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
             bail!(crash.stop(&record.name).why);
         }
@@ -48,17 +48,17 @@ impl Machines {
         let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
         Ok(MachineOptions {
             idle_readers_max: connections::idle_readers(&host.settings.machine),
-            checkpoint_bytes: Some(Simulated::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
+            checkpoint_bytes: Some(SimulatedConditions::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
             modules: Some(self.modules.clone()),
-            host: Some(Arc::new(ThisHost(host.clone()))),
-            stop: crash.map(|crash| crash.stop(&record.name)),
+            host: Some(Arc::new(HostSurroundings(host.clone()))),
+            crash_halt: crash.map(|crash| crash.stop(&record.name)),
             stands_in: stand_in.map(|by| by.after + 1..=by.through),
             commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
-            session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
+            session_entries: SimulatedConditions::at_start().session_entries.unwrap_or(SESSION_ENTRIES),
             failpoint: failpoint(),
-            free_bytes: room::free_bytes,
-            reserve_bytes: Space::left_by_machines(&host.settings.disk),
-            writable_bytes: Space::needed_by_writes(&host.settings.disk),
+            free_bytes: space_recovery::free_bytes,
+            reserve_bytes: Space::reserve_bytes_for_transactions(&host.settings.disk),
+            writable_bytes: Space::bytes_needed_for_writes(&host.settings.disk),
             ..MachineOptions::default()
         })
     }
@@ -66,28 +66,29 @@ impl Machines {
     /// Whether the replica of a machine must be restarted for the newest order to resume. That is so if it was started
     /// before the order, and has halted, is going to halt at an entry that has crashed the host, or would treat entries
     /// differently.
-    pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
+    pub(super) fn needs_restart_to_resume(&self, record: &MachineRecord) -> bool {
         let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
         let group = &replica.group;
         let own = &replica.group.resumption;
-        let may_halt = group.status.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
+        let may_halt =
+            group.status.halted().is_some() || self.shared.crashes.halting_crash(group.id, own.count).is_some();
         own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
     }
 
     /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
-    pub(super) async fn start_again(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
-        let _snapshot_lock = self.snapshot_turn().await;
+    pub(super) async fn restart(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
+        let _snapshot_lock = self.lock_snapshots().await;
         tracing::info!(group = record.group, "the machine starts again, because it was resumed");
         let stop = |machines: &Self, record: &MachineRecord| {
             machines.stop_one(record.group);
             Ok(())
         };
-        self.start_after(record, stop).await
+        self.prepare_and_start(record, stop).await
     }
 }
 
 /// The failpoint that tests simulate for a machine that starts now.
 fn failpoint() -> Option<Failpoint> {
-    let Simulated { crash_on, crash_by, .. } = Simulated::now();
+    let SimulatedConditions { crash_on, crash_by, .. } = SimulatedConditions::now();
     Some(Failpoint { text: crash_on?, how: crash_by })
 }

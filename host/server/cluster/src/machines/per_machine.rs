@@ -31,12 +31,12 @@ impl<T> PerMachine<T> {
     }
 
     /// The value of this replica; `None` if it has stopped.
-    pub fn of(&self, machine: &Machine) -> Option<Arc<T>> {
-        self.of_group(machine.group.id).filter(|(now, _)| std::ptr::eq(&**now, machine)).map(|(_, value)| value)
+    pub fn get(&self, machine: &Machine) -> Option<Arc<T>> {
+        self.get_by_group(machine.group.id).filter(|(now, _)| std::ptr::eq(&**now, machine)).map(|(_, value)| value)
     }
 
     /// The replica that a group has now, and its value.
-    pub fn of_group(&self, group: u64) -> Option<Entry<T>> {
+    pub fn get_by_group(&self, group: u64) -> Option<Entry<T>> {
         self.0.read().get(&group).cloned()
     }
 

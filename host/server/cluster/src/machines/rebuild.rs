@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use telegraft_directory::{DIRECTORY_GROUP, has_replica};
 use telegraft_log::OpenError;
 use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
-use telegraft_ports::WaitsFor;
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
 use telegraft_server_base::{
@@ -40,7 +40,7 @@ impl Machines {
     ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
         // A database that is missing because it was set aside as damaged has been reported already.
         let is_lost =
-            log.last_index() > 0 && !SnapshotFolder::of(folder).has_database() && !folder.join("damaged").exists();
+            log.last_index() > 0 && !SnapshotFolder::new(folder).has_database() && !folder.join("damaged").exists();
         if is_lost {
             tracing::error!(folder = %folder.display(), "the machine's database is missing or empty, and is rebuilt");
         }
@@ -56,30 +56,30 @@ impl Machines {
     /// whether the machine runs again.
     pub(super) async fn rebuild(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
         let group = record.group;
-        let Some(trusted) = self.shared.damage.begin(group) else { return true };
+        let Some(trusted) = self.shared.damage.begin_rebuild(group) else { return true };
         if let Some(replica) = self.replica(group) {
             // Reads that have begun must not be answered from older data.
             replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
-            replica.transfers.before_stop().await;
+            replica.transfers.transfer_before_stop().await;
         }
-        let _snapshot_lock = self.snapshot_turn().await;
+        let _snapshot_lock = self.lock_snapshots().await;
         let replace = move |machines: &Self, record: &MachineRecord| {
             // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again
             // and again.
-            if machines.replica(group).is_some() || machines.failed(group).is_none() {
+            if machines.replica(group).is_some() || machines.start_failure(group).is_none() {
                 machines.stop_one(group);
             }
-            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.again(group, trusted))
+            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.retry_rebuild(group, trusted))
         };
-        self.start_after(record, replace).await
+        self.prepare_and_start(record, replace).await
     }
 
     /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one,
     /// the machine begins empty. The old data and the other snapshots are kept until the machine's next snapshot: they
     /// may have the only sound copy of a chunk, and the other hosts may have the same problem.
     fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
-        let reserve_bytes = Space::left_by_machines(&self.shared.host.settings.disk);
-        let snapshots = SnapshotFolder::of(&self.machine_folder(record.group)).with_reserve(reserve_bytes);
+        let reserve_bytes = Space::reserve_bytes_for_transactions(&self.shared.host.settings.disk);
+        let snapshots = SnapshotFolder::new(&self.machine_folder(record.group)).with_reserve(reserve_bytes);
         // The only replica has no better source than its own snapshots, so it may use any of them.
         snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
@@ -87,13 +87,13 @@ impl Machines {
     }
 
     /// Describes damage to this host's log, which cannot be rebuilt; `None` if none is known.
-    pub(crate) async fn damage_to_log(self: &Arc<Self>) -> Option<String> {
-        if self.shared.damage.of_log_table().is_some() {
+    pub(crate) async fn describe_log_damage(self: &Arc<Self>) -> Option<String> {
+        if self.shared.damage.log_table_damage().is_some() {
             return Some("a table of its log is damaged".to_owned());
         }
         let quarantined = self.replicas().into_iter().filter(|replica| replica.group.status.has_forked());
         let quarantined: Vec<u64> = quarantined.map(|it| it.group.id).collect();
-        let failed = self.all_failed();
+        let failed = self.start_failures();
         if quarantined.is_empty() && failed.is_empty() {
             return None;
         }
@@ -101,7 +101,7 @@ impl Machines {
         let search = spawn_blocking(move || {
             let Logs::Durable(logs) = &machines.logs else { return None };
             let data_dir = &machines.shared.host.settings.data_dir;
-            let is_recorded = |group: &u64| data_dir.join(format!("{}{group}", damaged_log::RECORD)).exists();
+            let is_recorded = |group: &u64| data_dir.join(format!("{}{group}", damaged_log::RECORD_PREFIX)).exists();
             let is_corrupt = |group: &u64| matches!(logs.group_lazily(*group), Err(OpenError::Corrupt { .. }));
             quarantined.into_iter().find(is_recorded).or_else(|| failed.into_keys().find(is_corrupt))
         });
@@ -126,7 +126,11 @@ impl Machines {
 /// # Errors
 ///
 /// Fails if the machine has no replica on this host, if it cannot be rebuilt, or if that is not done in time.
-pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<Duration>) -> Result<Index, Refusal> {
+pub async fn rebuild_on_request(
+    machines: &Arc<Machines>,
+    name: &str,
+    timeout: Option<Duration>,
+) -> Result<Index, Refusal> {
     let host = &machines.shared.host;
     // Copying takes longer than the calls that the settings limit.
     let deadline = Instant::now() + timeout.unwrap_or(host.settings.requests.timeout).min(COPY_TIME_MAX);
@@ -136,27 +140,27 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
     if !has_replica(record, host.id()) {
         return Err(machines.refuse_elsewhere(record));
     }
-    let before = machines.of_group(group).map(|machine| machine.group.clone());
+    let before = machines.by_group(group).map(|machine| machine.group.clone());
     let checking = machines.clone();
     let own_record = record.clone();
-    let trusted = spawn_blocking(move || check(&checking, &own_record)).await;
+    let trusted = spawn_blocking(move || check_rebuild(&checking, &own_record)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
-    if let Some(machine) = machines.of_group(group)
-        && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))
+    if let Some(machine) = machines.by_group(group)
+        && matches!(machine.group.status.current(), ReplicaStatus::Halted(_))
         && record.voters.len() > 1
         && machine.replica.transfers.runs_elsewhere().await != Some(true)
     {
         let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
                        that are down, or see docs/operating/repair/halted-machine.md";
-        return Err(Refusal::new(Cause::NotChanged, message));
+        return Err(Refusal::new(Cause::PreconditionFailed, message));
     }
-    machines.shared.damage.ask(group, trusted);
+    machines.shared.damage.request_rebuild(group, trusted);
     loop {
-        let rebuilt = machines.of_group(group).filter(|machine| {
+        let rebuilt = machines.by_group(group).filter(|machine| {
             let is_new = before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &machine.group));
             is_new
-                && !machines.shared.damage.concerns(group)
-                && machine.group.status.waits_for() != Some(WaitsFor::Data)
+                && !machines.shared.damage.needs_rebuild(group)
+                && machine.group.status.waits_for() != Some(WaitReason::Data)
         });
         if let Some(machine) = rebuilt {
             return Ok(machine.group.applied_index());
@@ -165,7 +169,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
             return Err(Refusal::new(Cause::NoSuchTarget, format!("the machine {name} was dropped meanwhile")));
         }
         if Instant::now() >= deadline {
-            let why = machines.failed(group).unwrap_or_else(|| "see `telegraft status`".to_owned());
+            let why = machines.start_failure(group).unwrap_or_else(|| "see `telegraft status`".to_owned());
             return Err(Refusal::new(Cause::Deadline, format!("the data is not rebuilt yet: {why}")));
         }
         tokio::time::sleep(INTERVAL).await;
@@ -174,32 +178,32 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
 
 /// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used, which is
 /// `Index::MAX` if all are trusted.
-fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
-    let refuse = |message: String| Err(Refusal::new(Cause::NotChanged, message));
+fn check_rebuild(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
+    let refuse = |message: String| Err(Refusal::new(Cause::PreconditionFailed, message));
     let failed = |error: anyhow::Error| {
         Refusal::new(Cause::ReadFailed, "the log and the snapshots cannot be read").caused_by(error)
     };
-    let reserve_bytes = Space::left_by_machines(&machines.shared.host.settings.disk);
-    let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group)).with_reserve(reserve_bytes);
+    let reserve_bytes = Space::reserve_bytes_for_transactions(&machines.shared.host.settings.disk);
+    let snapshots = SnapshotFolder::new(&machines.machine_folder(record.group)).with_reserve(reserve_bytes);
     let first_index = machines.first_index(record.group).map_err(failed)?;
     // The replica would be stopped, and could not start again.
-    if let Some(needed_bytes) = snapshots.unmet_need_of_rebuild(first_index).map_err(|e| failed(e.into()))? {
+    if let Some(needed_bytes) = snapshots.space_needed_for_rebuild(first_index).map_err(|e| failed(e.into()))? {
         return refuse(format!(
             "rebuilding the machine's data needs {} MiB of free disk space, because the old data is kept: free some, and try \
              again (docs/operating/repair/full-disk.md)",
             needed_bytes.div_ceil(1 << 20)
         ));
     }
-    let machine = machines.of_group(record.group);
+    let machine = machines.by_group(record.group);
     let live = machine.as_ref().map(|machine| &machine.reader);
     let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));
     if record.voters == [machines.shared.host.id()] && first_index > 1 && !has_snapshot()? {
         return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
     }
     let Some(machine) = &machine else { return Ok(Index::MAX) };
-    match machine.group.status.now() {
+    match machine.group.status.current() {
         // An earlier rebuild has failed, and the missing chunks have turned up since.
-        ReplicaStatus::Waits(WaitsFor::Data, _) if !machine.group.status.has_forked() && has_snapshot()? => {
+        ReplicaStatus::Waits(WaitReason::Data, _) if !machine.group.status.has_forked() && has_snapshot()? => {
             Ok(Index::MAX)
         }
         ReplicaStatus::Waits(wait, _) => refuse(format!("new data would not help: {wait}")),

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use telegraft_machine::{calls_in_folder, check_space, found, mark_unreleased, read_backup};
+use telegraft_machine::{bootstrap_from_backup, calls_in_folder, check_space, mark_unreleased, read_backup};
 use telegraft_ports::{Digest, anchor};
 use telegraft_proto::{
     internal::{MachineRecord, Source},
@@ -27,13 +27,13 @@ use super::hold;
 /// The folder for their files.
 pub const RESTORES_FOLDER: &str = "restores";
 /// How long to wait for the directory before the next attempt.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for entries that were proposed before this host's start.
-const GRACE: Duration = Duration::from_secs(5);
+const IN_FLIGHT_GRACE: Duration = Duration::from_secs(5);
 
 /// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that
 /// machine still applies meanwhile, and make the writes that are in doubt there expire.
-const SKIPPED_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
+const SKIPPED_ENTRIES: u64 = telegraft_machine::SESSION_ENTRIES / 2;
 /// Maximum index of a machine that is replaced. No log gets so far, and JSON's numbers hold twice as much.
 const REPLACED_INDEX_MAX: u64 = 1 << 52;
 
@@ -42,13 +42,13 @@ const REPLACED_INDEX_MAX: u64 = 1 << 52;
 /// # Errors
 ///
 /// If they are missing or cannot be moved.
-pub fn place(host: &HostState, record: &MachineRecord, folder: &Path) -> anyhow::Result<()> {
+pub fn move_into_place(host: &HostState, record: &MachineRecord, folder: &Path) -> anyhow::Result<()> {
     let machines = folder.parent().unwrap_or(folder);
     let from = host.settings.data_dir.join(RESTORES_FOLDER).join(&record.restored);
     if !folder.exists() && from.exists() {
         fs::create_dir_all(machines)?;
         let draft = drafts_folder(host).join(&record.restored);
-        move_folder(&from, folder, &draft, host.left_by_copies())
+        move_folder(&from, folder, &draft, host.reserve_bytes_for_copies())
             .with_context(|| format!("cannot move {} to {}", from.display(), folder.display()))?;
     }
     let name = &record.name;
@@ -117,14 +117,14 @@ pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Futu
         }
         // A machine may have been created of which this host has not heard yet.
         loop {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + DIRECTORY_TIMEOUT;
             if directory.until_current(&host, deadline.into()).await.is_ok() {
                 break;
             }
             tokio::time::sleep_until(deadline).await;
         }
         // Its creation may also have been on its way to the leader when this host stopped.
-        tokio::time::sleep(GRACE).await;
+        tokio::time::sleep(IN_FLIGHT_GRACE).await;
         let state = host.directory.current();
         if state.machines.is_empty() {
             // The directory is being rebuilt.
@@ -143,7 +143,7 @@ pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Futu
 
 /// The files of a machine that is to be restored from a backup. They are removed on drop, unless the machine was
 /// created.
-pub struct Restored {
+pub struct StagedRestore {
     folder: PathBuf,
     /// The modules that the cluster must get first, with their files.
     pub modules: Vec<(Digest, PathBuf)>,
@@ -155,7 +155,7 @@ pub struct Restored {
     was_held: bool,
 }
 
-impl Restored {
+impl StagedRestore {
     /// Receives a backup, whose first part is in `first`, and checks it. `replaced_index` is the newest index of the
     /// machine that the restore replaces, or 0. Each further part of the stream may raise it.
     ///
@@ -182,7 +182,7 @@ impl Restored {
         let path = restored.folder.join("backup.tar");
         let mut file = tokio::fs::File::create(&path).await.map_err(not_stored)?;
         let mut part = first;
-        let reserve_bytes = host.left_by_copies();
+        let reserve_bytes = host.reserve_bytes_for_copies();
         loop {
             let folder = restored.folder.clone();
             let bytes = part.len() as u64;
@@ -216,7 +216,7 @@ impl Restored {
         let folder = self.folder.clone();
         let held_as = self.was_held.then(|| self.source.origin.clone());
         let marking = spawn_blocking(move || {
-            let mark = hold::mark(&host, calls_in_folder(&folder)?.released_origin, held_as.as_deref());
+            let mark = hold::mark_for_restore(&host, calls_in_folder(&folder)?.released_origin, held_as.as_deref());
             mark_unreleased(&folder, mark).map(|()| mark)
         });
         let marked = marking.await.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
@@ -234,7 +234,7 @@ impl Restored {
     }
 }
 
-impl Drop for Restored {
+impl Drop for StagedRestore {
     fn drop(&mut self) {
         if self.folder.as_os_str().is_empty() {
             return;
@@ -255,19 +255,20 @@ fn not_stored(error: impl std::error::Error + Send + Sync + 'static) -> Refusal 
 /// Checks and unpacks the archive at `backup`, removes the archive, and turns its state into that of a new machine
 /// whose first voter is `founder`. Leaves `reserve_bytes` of the disk free.
 fn unpack(
-    mut restored: Restored,
+    mut restored: StagedRestore,
     backup: &Path,
     reserve_bytes: u64,
     founder: u64,
     replaced_index: u64,
-) -> Result<Restored, Refusal> {
+) -> Result<StagedRestore, Refusal> {
     let bad = || Refusal::bad_call("the backup is refused");
     let file = fs::File::open(backup).map_err(|e| bad().caused_by(e))?;
     let info = read_backup(file, Some((&restored.folder, reserve_bytes))).map_err(|e| bad().caused_by(e))?;
     fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
     // Indexes under one name must not go back, so the new log begins beyond that of the machine that it replaces.
     let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
-    restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
+    restored.modules =
+        bootstrap_from_backup(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
     restored.was_held = info.held;
     restored.source = Source { origin: info.origin, index: after.max(info.index), ..Source::default() };
     restored.former_name = info.machine;

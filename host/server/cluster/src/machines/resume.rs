@@ -15,15 +15,15 @@ use std::{
 use futures::future::join_all;
 use telegraft_directory::{ClusterFeature, command_by};
 use telegraft_machine::engine_name;
-use telegraft_ports::WaitsFor;
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::{
     Actor, ConditionRequest, MachineRecord, ReplicaStanding, ResumeMachine, StandIn, directory_command::Body,
     replica_standing::Halt,
 };
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::calling::client::{Call, SOON};
-use telegraft_server_replica::{Shared, group::status::ReplicaStatus, process::crashes::Work};
+use telegraft_server_member::calling::client::{Call, SHORT_TIMEOUT};
+use telegraft_server_replica::{ReplicaServices, group::status::ReplicaStatus, process::crashes::Work};
 
 use super::Machines;
 
@@ -32,7 +32,7 @@ const INTERVAL: Duration = Duration::from_millis(50);
 
 /// How a machine is to continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum ResumeMode {
     /// The replicas that crashes have halted try again.
     Again,
     /// All replicas record this entry as failed.
@@ -48,23 +48,24 @@ impl Machines {
     /// The *standing* of this host's replica of a group: whether and why it has halted, and how far it has applied.
     /// `None` if the replica does not run, unless the reason is that opening it has crashed the host repeatedly.
     pub fn standing(&self, group: u64) -> Option<ReplicaStanding> {
-        let Shared { host, crashes, .. } = &self.shared;
+        let ReplicaServices { host, crashes, .. } = &self.shared;
         let base = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
         let Some(replica) = self.replica(group) else {
             let resumed = host.directory.current().machines.get(&group)?.resumed();
-            crashes.repeated(group, resumed).filter(|crash| crash.work == Work::Open)?;
+            crashes.halting_crash(group, resumed).filter(|crash| crash.work == Work::Open)?;
             return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..base });
         };
         let group = &replica.group;
         let resumed = group.resumption.count;
-        let applied_index = group.applied_ahead();
+        let applied_index = group.newest_applied_index();
         // A crash counts only if it would happen again: it was not at an entry, or at the next one to apply.
-        let crash = crashes.repeated(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
-        let halt = match group.status.now() {
+        let crash =
+            crashes.halting_crash(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
+        let halt = match group.status.current() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => Halt::None,
-            ReplicaStatus::Waits(WaitsFor::State | WaitsFor::Named(_), _) => Halt::Engine,
-            ReplicaStatus::Waits(WaitsFor::Data, _) => Halt::Data,
-            ReplicaStatus::Waits(WaitsFor::Entry, _) => Halt::Other,
+            ReplicaStatus::Waits(WaitReason::State | WaitReason::Named(_), _) => Halt::Engine,
+            ReplicaStatus::Waits(WaitReason::Data, _) => Halt::Data,
+            ReplicaStatus::Waits(WaitReason::Entry, _) => Halt::Other,
             _ if crash.is_some() => Halt::Crashes,
             _ => Halt::Other,
         };
@@ -113,22 +114,22 @@ impl Machines {
 pub async fn resume(
     machines: &Arc<Machines>,
     name: &str,
-    mode: Way,
+    mode: ResumeMode,
     actor: Option<Actor>,
     deadline: Instant,
 ) -> Result<ResumeMachine, Refusal> {
     let host = &machines.shared.host;
-    let refuse = |message: String| Refusal::new(Cause::NotChanged, message);
+    let refuse = |message: String| Refusal::new(Cause::PreconditionFailed, message);
     let state = machines.current_directory(deadline).await?;
     let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
     if !state.supports(ClusterFeature::Resumption) {
         return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
     }
-    let order = order(record, mode, &machines.standings(record).await).map_err(refuse)?;
+    let order = plan_order(record, mode, &machines.standings(record).await).map_err(refuse)?;
     machines.directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
     let has_followed =
-        |it: &ReplicaStanding| it.resumed > order.count || (mode == Way::Again && it.halt() == Halt::None);
-    while Instant::now() + SOON < deadline {
+        |it: &ReplicaStanding| it.resumed > order.count || (mode == ResumeMode::Again && it.halt() == Halt::None);
+    while Instant::now() + SHORT_TIMEOUT < deadline {
         tokio::time::sleep(INTERVAL).await;
         if machines.standings(record).await.values().flatten().all(has_followed) {
             break;
@@ -138,7 +139,7 @@ pub async fn resume(
 }
 
 /// Builds the order to resume a machine. The error says why the standings of its replicas do not allow that.
-fn order(record: &MachineRecord, mode: Way, standings: &Standings) -> Result<ResumeMachine, String> {
+fn plan_order(record: &MachineRecord, mode: ResumeMode, standings: &Standings) -> Result<ResumeMachine, String> {
     let group = record.group;
     let count = record.resumed();
     let name = &record.name;
@@ -150,12 +151,14 @@ fn order(record: &MachineRecord, mode: Way, standings: &Standings) -> Result<Res
         return Err(format!("the machine {name} runs on all of its hosts: there is nothing to resume"));
     }
     match mode {
-        Way::Again if answered().any(|standing| matches!(standing.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
-        Way::Again if answered().any(|standing| standing.halt() == Halt::Engine) => Err(format!(
+        ResumeMode::Again if answered().any(|standing| matches!(standing.halt(), Halt::Crashes | Halt::Unopened)) => {
+            Ok(order)
+        }
+        ResumeMode::Again if answered().any(|standing| standing.halt() == Halt::Engine) => Err(format!(
             "no crash has halted {name}, but it waits for another engine: see `telegraft status --machine {name}`"
         )),
-        Way::Again => Err(format!("no crash has halted {name} on a host that answers: nothing was changed")),
-        Way::Skip(skip) => {
+        ResumeMode::Again => Err(format!("no crash has halted {name} on a host that answers: nothing was changed")),
+        ResumeMode::Skip(skip) => {
             if let Some((id, _)) = standings
                 .iter()
                 .find(|(_, standing)| standing.as_ref().is_some_and(|standing| standing.applied_index >= skip))
@@ -174,7 +177,7 @@ fn order(record: &MachineRecord, mode: Way, standings: &Standings) -> Result<Res
             all_halted(standings, record, &[Halt::Crashes, Halt::Engine, Halt::Data])?;
             Ok(ResumeMachine { skip, ..order })
         }
-        Way::NewEngine => {
+        ResumeMode::NewEngine => {
             // A new replica without a log waits for the others, and cannot apply the old entries either.
             let mut with_log = standings.clone();
             with_log.retain(|_, standing| {
@@ -229,15 +232,15 @@ mod tests {
         Some(ReplicaStanding { halt: halt.into(), crashed_at, applied_index, last_index, resumed: 0, engine })
     }
 
-    fn ordered(way: Way, replicas: [Option<ReplicaStanding>; 3]) -> Result<ResumeMachine, String> {
+    fn ordered(way: ResumeMode, replicas: [Option<ReplicaStanding>; 3]) -> Result<ResumeMachine, String> {
         let record = MachineRecord { group: 2, voters: vec![1, 2, 3], ..MachineRecord::default() };
-        order(&record, way, &(1..).zip(replicas).collect())
+        plan_order(&record, way, &(1..).zip(replicas).collect())
     }
 
     #[test]
     fn an_entry_is_skipped_only_if_no_replica_has_applied_it_or_still_can() {
         let crashed = || replica(Halt::Crashes, 6);
-        let skip = |third| ordered(Way::Skip(7), [crashed(), crashed(), third]).map(|order| order.skip);
+        let skip = |third| ordered(ResumeMode::Skip(7), [crashed(), crashed(), third]).map(|order| order.skip);
         assert_eq!(skip(crashed()), Ok(7));
         assert_eq!(skip(replica(Halt::Data, 0)), Ok(7));
         let outdated = crashed().map(|it| ReplicaStanding { resumed: 1, ..it });
@@ -252,12 +255,14 @@ mod tests {
         ] {
             assert!(skip(third).unwrap_err().contains(why), "{why}");
         }
-        assert!(ordered(Way::Skip(8), [crashed(), crashed(), crashed()]).unwrap_err().contains("no host has halted"));
+        assert!(
+            ordered(ResumeMode::Skip(8), [crashed(), crashed(), crashed()]).unwrap_err().contains("no host has halted")
+        );
     }
 
     #[test]
     fn the_replica_that_has_applied_most_stands_in_for_a_lost_engine() {
-        let by = |third| ordered(Way::NewEngine, [replica(Halt::Engine, 4), replica(Halt::Engine, 6), third]);
+        let by = |third| ordered(ResumeMode::NewEngine, [replica(Halt::Engine, 4), replica(Halt::Engine, 6), third]);
         let StandIn { host, after, through, .. } = by(replica(Halt::Data, 0)).unwrap().stand_in.unwrap();
         assert_eq!((host, after, through), (2, 6, 16));
         let old = replica(Halt::Engine, 5).map(|it| ReplicaStanding { engine: "old".to_owned(), ..it });

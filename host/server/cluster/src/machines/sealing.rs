@@ -18,7 +18,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::routing::{forward::Forwarded, writes::Writes};
+use telegraft_server_replica::routing::{forward::ForwardResult, writes::WriteRouter};
 
 use super::Machines;
 
@@ -32,12 +32,12 @@ const PAUSE: Duration = Duration::from_millis(25);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The risk of a change without a fence, for messages.
-const COST: &str = "hosts that are cut off may still serve it by that name until they hear of the change, and writes that they \
+const UNSEALED_RISK: &str = "hosts that are cut off may still serve it by that name until they hear of the change, and writes that they \
                     acknowledge are lost if it is dropped or replaced";
 
 /// The machines that a change concerns, after they were sealed.
 #[derive(Default)]
-pub struct Sealed {
+pub struct SealResult {
     /// The fences, for the directory's command. `None` if not all hosts know fences.
     pub fences: Option<Fences>,
     /// A warning for people, if the change was forced.
@@ -51,12 +51,12 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
-    pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
+    pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<SealResult, Refusal> {
         let host = &self.shared.host;
         let started_at = Instant::now();
         let knows_fences = |state: Arc<State>| state.supports(ClusterFeature::Sealing);
         if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
-            return Ok(Sealed::default());
+            return Ok(SealResult::default());
         }
         let intent = directory_command::Body::BeginSealing(BeginSealing { change: Some(change) });
         let fences: Fences = self.ask_directory(None, intent, deadline).await?;
@@ -65,26 +65,28 @@ impl Machines {
         let mut unsealed = Vec::new();
         if force {
             let sealed =
-                futures::future::join_all(fences.fences.iter().map(|fence| self.fence(*fence, seal_deadline))).await;
+                futures::future::join_all(fences.fences.iter().map(|fence| self.apply_fence(*fence, seal_deadline)))
+                    .await;
             let missed = fences.fences.iter().zip(sealed).filter(|(_, is_sealed)| !is_sealed);
             unsealed.extend(missed.map(|(fence, _)| host.machine_name(fence.group)));
         } else {
             // One after the other, so that a machine keeps serving if the one that it is to replace does not answer.
             for fence in &fences.fences {
-                if !self.fence(*fence, seal_deadline).await {
+                if !self.apply_fence(*fence, seal_deadline).await {
                     let refusal = not_sealed(&host.machine_name(fence.group));
                     undo(&self.directory.writes, fences.fences.clone()).await;
                     return Err(refusal);
                 }
             }
         }
-        let warning = (!unsealed.is_empty())
-            .then(|| format!("the machine {} has not recorded that it loses its name: {COST}", unsealed.join(" and ")));
-        Ok(Sealed { fences: Some(fences), warning })
+        let warning = (!unsealed.is_empty()).then(|| {
+            format!("the machine {} has not recorded that it loses its name: {UNSEALED_RISK}", unsealed.join(" and "))
+        });
+        Ok(SealResult { fences: Some(fences), warning })
     }
 
     /// Gets a fence applied in its machine. Returns whether that has happened before `end`.
-    async fn fence(&self, Fence { group, epoch }: Fence, end: Instant) -> bool {
+    async fn apply_fence(&self, Fence { group, epoch }: Fence, end: Instant) -> bool {
         let seal = Command { body: Some(Body::Seal(Seal { epoch })), ..Command::default() };
         // This host may have no replica, and then does not know the leader. So all hosts are asked at once, which is
         // harmless because a fence may be applied more than once.
@@ -99,9 +101,9 @@ impl Machines {
         let host = &self.shared.host;
         loop {
             let is_applied = if id != host.id() {
-                matches!(self.shared.forward.call(group, id, command, end).await, Forwarded::Answered(Ok(_)))
-            } else if let Some(replica) = self.replica_soon(group).await {
-                matches!(replica.writes.submit_here(command.clone(), end).await, Some(Ok(_)))
+                matches!(self.shared.forward.call(group, id, command, end).await, ForwardResult::Answered(Ok(_)))
+            } else if let Some(replica) = self.wait_for_replica(group).await {
+                matches!(replica.writes.submit_if_leader(command.clone(), end).await, Some(Ok(_)))
             } else {
                 false
             };
@@ -119,13 +121,13 @@ impl Machines {
 fn not_sealed(name: &str) -> Refusal {
     let message = format!(
         "nothing was changed: the machine {name} cannot record that it loses its name, because it has no majority, is halted, or \
-         is too busy. See `telegraft status --machine {name}`, and try again. If it cannot be repaired, add --force: then {COST}"
+         is too busy. See `telegraft status --machine {name}`, and try again. If it cannot be repaired, add --force: then {UNSEALED_RISK}"
     );
-    Refusal::new(Cause::NotChanged, message)
+    Refusal::new(Cause::PreconditionFailed, message)
 }
 
 /// Ends intents without a change of names. If that fails, [`undo_abandoned`] tries again.
-pub async fn undo(directory: &Writes, fences: Vec<Fence>) {
+pub async fn undo(directory: &WriteRouter, fences: Vec<Fence>) {
     let end = command(directory_command::Body::EndSealing(Fences { fences }));
     if let Err(refusal) = directory.submit(end, directory.deadline(None)).await {
         tracing::warn!(refusal = %chain(&refusal), "a machine that keeps its name may refuse calls until the directory answers");
@@ -134,7 +136,7 @@ pub async fn undo(directory: &Writes, fences: Vec<Fence>) {
 
 /// Undoes the intents that have lasted longer than [`INTENT_TIME_MAX`], because the host that began them has probably
 /// died. Runs on every host, as long as the host runs.
-pub async fn undo_abandoned(host: Arc<HostState>, directory: Writes) {
+pub async fn undo_abandoned(host: Arc<HostState>, directory: WriteRouter) {
     let mut states = host.directory.subscribe();
     let mut known = Arc::<State>::default();
     // By group: the epoch of the fence, and when this host has first seen the intent.

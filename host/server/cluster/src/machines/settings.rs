@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use prost::Message as _;
 use telegraft_directory::{Permission, State, check_machines};
-use telegraft_ports::settings::{check, fit, too_many};
+use telegraft_ports::settings::{check, fit_limits, too_many_message};
 use telegraft_proto::{
     Selector,
     internal::{self, ChangeRules, ChangedSettings, Rule, RuleKind, command::Body},
@@ -14,11 +14,11 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::Code;
 
-use super::{Machines, inheritance::until_inherited, named::Named};
+use super::{Machines, inheritance::until_inherited, resolved::ResolvedMachine};
 use crate::requester::Requester;
 
 /// The settings that a machine's module sees on this host.
-pub fn of_machine(machine: &Named) -> Result<SettingList, Refusal> {
+pub fn machine_settings(machine: &ResolvedMachine) -> Result<SettingList, Refusal> {
     machine.check_not_halted()?;
     let (index, settings) = read_blocking(|| machine.reader.settings())?;
     machine.check_name()?;
@@ -29,44 +29,55 @@ pub fn of_machine(machine: &Named) -> Result<SettingList, Refusal> {
 
 /// Changes a machine's own settings. Returns all that its module sees afterwards.
 pub async fn change(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ChangeSettings,
 ) -> Result<SettingList, Refusal> {
     let ChangeSettings { machine: name, set, unset } = request;
-    let machine = &machine.in_turn(&requester.who).await?;
+    let machine = &machine.fenced_for(&requester.who).await?;
     // A revision's empty change only raises the fence, so the audit log does not get it.
     if requester.who.fence().is_some() && set.is_empty() && unset.is_empty() {
         submit(machine, internal::ChangeSettings::default(), requester.deadline()).await?;
-        return of_machine(machine);
+        return machine_settings(machine);
     }
     check_change(&set, &unset)?;
     machine.check_not_halted()?;
-    requester.check_rules_level().await?;
+    requester.require_rules().await?;
     let names = set.iter().map(|setting| setting.name.clone()).chain(unset.iter().map(|name| format!("unset {name}")));
     let detail = names.collect::<Vec<_>>().join(", ");
     let set = set.into_iter().map(|Setting { name, value, .. }| internal::Setting { name, value }).collect();
     let changed = submit(machine, internal::ChangeSettings { set, unset }, requester.deadline());
     let index = requester.audited("setting.change", &name, &detail, changed).await?;
-    let list = of_machine(machine).map_err(Refusal::in_doubt)?;
+    let list = machine_settings(machine).map_err(Refusal::with_unknown_outcome)?;
     Ok(SettingList { index: list.index.min(index), ..list })
 }
 
 /// Has a change of a machine's own settings applied. Returns its log index.
 pub(super) async fn submit(
-    machine: &Named,
+    machine: &ResolvedMachine,
     change: internal::ChangeSettings,
     deadline: Instant,
 ) -> Result<u64, Refusal> {
     let (index, reply) = machine.change(Body::ChangeSettings(change), deadline).await?;
     let reply = ChangedSettings::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-    if reply.are_too_many { Err(Refusal::new(Cause::Rejected(Code::ResourceExhausted), too_many())) } else { Ok(index) }
+    if reply.are_too_many {
+        Err(Refusal::new(Cause::Rejected(Code::ResourceExhausted), too_many_message()))
+    } else {
+        Ok(index)
+    }
 }
 
 /// The settings that a prefix and the shorter ones give machines.
-pub async fn of_prefix(machines: &Machines, requester: &Requester<'_>, pattern: &str) -> Result<SettingList, Refusal> {
+pub async fn prefix_settings(
+    machines: &Machines,
+    requester: &Requester<'_>,
+    pattern: &str,
+) -> Result<SettingList, Refusal> {
     permit_prefix(requester, Permission::Inspect, pattern)?;
-    Ok(SettingList { settings: given(&*machines.current_directory(requester.deadline()).await?, pattern), index: 0 })
+    Ok(SettingList {
+        settings: settings_for_pattern(&*machines.current_directory(requester.deadline()).await?, pattern),
+        index: 0,
+    })
 }
 
 /// Changes the settings of a prefix. Its machines take them afterwards.
@@ -83,12 +94,11 @@ pub async fn change_prefix(
     let version = requester.change_rules(change).await?;
     let directory = requester.host.directory.current();
     if directory.index < version {
-        return Err(
-            Refusal::new(Cause::NotCaughtUp, "the change is made, but this host has not applied it yet").in_doubt()
-        );
+        return Err(Refusal::new(Cause::NotCaughtUp, "the change is made, but this host has not applied it yet")
+            .with_unknown_outcome());
     }
-    let machines = directory.named(prefix, None).map(|machine| machine.name.clone()).collect();
-    Ok(ChangedPrefixSettings { settings: given(&directory, &pattern), machines, version })
+    let machines = directory.machines_with_prefix(prefix, None).map(|machine| machine.name.clone()).collect();
+    Ok(ChangedPrefixSettings { settings: settings_for_pattern(&directory, &pattern), machines, version })
 }
 
 /// Waits until a machine has taken a change of a prefix.
@@ -98,10 +108,10 @@ pub async fn until_taken(
     request: AwaitSettings,
 ) -> Result<(), Refusal> {
     let deadline = requester.deadline();
-    if !requester.host.directory.until(deadline, |state| state.index >= request.version).await {
+    if !requester.host.directory.wait_until(deadline, |state| state.index >= request.version).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know that change: ask another host"));
     }
-    let machine = machines.named_for_calls(&request.machine).await?;
+    let machine = machines.resolve_for_calls(&request.machine).await?;
     machine.check_not_halted()?;
     // A replica that is behind may have the new values from before the previous change.
     machine.until_current(deadline).await?;
@@ -122,7 +132,7 @@ pub fn permit_prefix<'p>(
 }
 
 /// The settings that the machines of a pattern get from prefixes, each with the prefix that it comes from.
-fn given(directory: &State, pattern: &str) -> Vec<Setting> {
+fn settings_for_pattern(directory: &State, pattern: &str) -> Vec<Setting> {
     let setting =
         |rule: &Rule| Setting { name: rule.name.clone(), value: rule.value.clone(), source: rule.machines.clone() };
     directory.settings(pattern).into_iter().map(setting).collect()
@@ -142,5 +152,5 @@ fn check_change(set: &[Setting], unset: &[String]) -> Result<(), Refusal> {
     if names.is_empty() {
         return Err(Refusal::bad_call("the request changes no setting"));
     }
-    if fit(set()) && fit(unset()) { Ok(()) } else { Err(Refusal::bad_call(too_many())) }
+    if fit_limits(set()) && fit_limits(unset()) { Ok(()) } else { Err(Refusal::bad_call(too_many_message())) }
 }

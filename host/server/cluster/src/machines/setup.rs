@@ -12,14 +12,14 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     group::state::GroupState,
-    routing::{reads::read_blocking, writes::Writes},
+    routing::{reads::read_blocking, writes::WriteRouter},
 };
 
 use crate::modules::readiness::Readiness;
 
 /// The module that a new machine has yet to get from its template, and the epoch of the machine's name. `None` if the
 /// machine takes no such module, or has an active one.
-fn owed<'d>(directory: &'d State, group: u64, machine: &MachineReader) -> Option<(&'d ClusterModule, u64)> {
+fn owed_module<'d>(directory: &'d State, group: u64, machine: &MachineReader) -> Option<(&'d ClusterModule, u64)> {
     let record = directory.machines.get(&group).filter(|record| record.takes_module && machine.active().is_none())?;
     Some((directory.template_module(&record.name)?, record.epoch))
 }
@@ -30,16 +30,16 @@ pub(super) async fn activate_owed(
     host: &HostState,
     group: &GroupState,
     machine: &MachineReader,
-    writes: &Writes,
+    writes: &WriteRouter,
     readiness: &Readiness,
 ) -> Result<(), Refusal> {
     let directory = host.directory.current();
-    let Some((module, epoch)) = owed(&directory, group.id, machine) else { return Ok(()) };
+    let Some((module, epoch)) = owed_module(&directory, group.id, machine) else { return Ok(()) };
     let ClusterModule { digest, size, name, version, schema, reuse } = module.clone();
     let propose = async |body| {
         let command = Command { body: Some(body), epoch, ..Command::default() };
         let lost = || Refusal::new(Cause::LeaderChanged, "this host does not lead");
-        writes.submit_here(command, writes.deadline(None)).await.ok_or_else(lost)?
+        writes.submit_if_leader(command, writes.deadline(None)).await.ok_or_else(lost)?
     };
     let limits = Some(host.initial_limits().into());
     let activated = async {
@@ -50,7 +50,7 @@ pub(super) async fn activate_owed(
         let head = ModuleChunk { digest: digest.clone(), size, name, version, schema, ..ModuleChunk::default() };
         propose(Body::ModuleChunk(ModuleChunk { stored: true, ..head })).await?;
         if let Ok(digest) = Digest::try_from(&*digest) {
-            readiness.wait(digest, None).await;
+            readiness.wait_until_compiled(digest, None).await;
         }
         let engine = engine_name().to_owned();
         propose(Body::Activate(Activate { digest, reuse, limits, engine, only_first: true, ..Activate::default() }))
@@ -83,13 +83,13 @@ pub async fn until_set_up(
     let mut templates = host.directory.watch_settings();
     loop {
         let directory = host.directory.current();
-        let Some((module, _)) = owed(&directory, group.id, machine) else { return Ok(()) };
+        let Some((module, _)) = owed_module(&directory, group.id, machine) else { return Ok(()) };
         // A halted replica would never apply the activation, but it can still pass writes to the leader.
         if group.status.halted().is_some() {
             return Ok(());
         }
         let name = host.machine_name(group.id);
-        if let Some(why) = refusal_of(module, machine, has_inherited())? {
+        if let Some(why) = reason_for_refusal(module, machine, has_inherited())? {
             let message = format!(
                 "the machine {name} has refused the module of its template: {why}. It tries again after each `telegraft \
                  template set`"
@@ -112,7 +112,11 @@ pub async fn until_set_up(
 
 /// Why the machine has refused its template's module: the module exceeds the machine's size limit, or the newest line
 /// of the history is the refusal of its activation. `None` if neither is so.
-fn refusal_of(module: &ClusterModule, machine: &MachineReader, has_inherited: bool) -> Result<Option<String>, Refusal> {
+fn reason_for_refusal(
+    module: &ClusterModule,
+    machine: &MachineReader,
+    has_inherited: bool,
+) -> Result<Option<String>, Refusal> {
     // A refused upload has no line in the history.
     if has_inherited && read_blocking(|| machine.has_limits())? {
         let size = module.size;

@@ -3,7 +3,7 @@
 /// How far a host's replicas have come since its start, and what they wait for. It never goes back, so a machine that
 /// breaks later does not take its hosts out of service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Startup {
+pub enum StartupPhase {
     /// Calls of some machines would wait or fail on this host.
     Starting(String),
     /// The host can answer calls, but the next host of a rolling restart must not stop yet.
@@ -12,7 +12,7 @@ pub enum Startup {
     Done,
 }
 
-impl Default for Startup {
+impl Default for StartupPhase {
     fn default() -> Self {
         Self::Starting("this host is starting its machines".to_owned())
     }

@@ -9,24 +9,29 @@ use telegraft_wasm::{Compiler, InstanceLimits, Service, describe};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 /// Maximum number of modules whose services are kept.
-const KEPT_MAX: usize = 64;
+const CACHED_MODULES_MAX: usize = 64;
 
 /// The services, by digest.
 #[derive(Default)]
 pub struct TemplateServices {
-    kept: parking_lot::Mutex<BTreeMap<Digest, Arc<Service>>>,
+    cache: parking_lot::Mutex<BTreeMap<Digest, Arc<Service>>>,
     /// Held while a module is described, which may need its compilation.
-    turn: Mutex<()>,
+    describe_lock: Mutex<()>,
 }
 
 impl TemplateServices {
     /// The services of a module that the directory has.
-    pub async fn of(&self, digest: Digest, compiler: &Compiler, files: &ModuleFiles) -> Result<Arc<Service>, Refusal> {
-        let cached = || self.kept.lock().get(&digest).cloned();
+    pub async fn get_or_describe(
+        &self,
+        digest: Digest,
+        compiler: &Compiler,
+        files: &ModuleFiles,
+    ) -> Result<Arc<Service>, Refusal> {
+        let cached = || self.cache.lock().get(&digest).cloned();
         if let Some(service) = cached() {
             return Ok(service);
         }
-        let _describing = self.turn.lock().await;
+        let _describing = self.describe_lock.lock().await;
         if let Some(service) = cached() {
             return Ok(service);
         }
@@ -36,12 +41,12 @@ impl TemplateServices {
             let unusable =
                 |bad| Refusal::new(Cause::ReadFailed, "this host cannot run a template's module").caused_by(bad);
             let prepared =
-                compiler.prepare(&digest, || files.bytes(&digest)).map_err(Refusal::unread)?.map_err(unusable)?;
-            describe(&prepared, InstanceLimits::DEFAULT).map_err(Refusal::unread)?.map_err(unusable)
+                compiler.prepare(&digest, || files.bytes(&digest)).map_err(Refusal::read_failed)?.map_err(unusable)?;
+            describe(&prepared, InstanceLimits::DEFAULT).map_err(Refusal::read_failed)?.map_err(unusable)
         });
         let (_, service) = described.await.map_err(|e| Refusal::panicked("the description of a module", e))??;
-        let mut cache = self.kept.lock();
-        if cache.len() >= KEPT_MAX {
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHED_MODULES_MAX {
             cache.clear();
         }
         cache.insert(digest, service.clone());

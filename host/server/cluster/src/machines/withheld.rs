@@ -11,20 +11,20 @@ use telegraft_server_member::host::state::HostState;
 /// Passes the directory's states on to the rest of the host. While it withholds them, it has the newest one, and the
 /// condition that ends the withholding.
 #[derive(Default)]
-pub struct Withheld(Mutex<Option<(Until, Arc<State>)>>);
+pub struct DirectoryPublisher(Mutex<Option<(ReleaseCondition, Arc<State>)>>);
 
 /// How long the directory's states are withheld.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Until {
+pub enum ReleaseCondition {
     /// Until it has applied this entry, which its log knows to be committed.
     Applied(Index),
     /// Until a majority has confirmed that it is up to date. The log alone does not say how far the lost file had come.
     Confirmed,
 }
 
-impl Withheld {
+impl DirectoryPublisher {
     /// Publishes a new state, or keeps it.
-    pub fn take_in(&self, host: &HostState, state: &State) {
+    pub fn offer(&self, host: &HostState, state: &State) {
         match &mut *self.0.lock() {
             Some((_, newest)) => *newest = Arc::new(state.clone()),
             None => publish(host, Arc::new(state.clone())),
@@ -40,7 +40,7 @@ impl Withheld {
     }
 
     /// Withholds all states from now on.
-    pub fn begin(&self, until: Until) {
+    pub fn withhold(&self, until: ReleaseCondition) {
         let newest = self.newest();
         *self.0.lock() = Some((until, newest));
     }
@@ -51,7 +51,7 @@ impl Withheld {
     }
 
     /// How long the states are withheld; `None` if they are published.
-    pub fn until(&self) -> Option<Until> {
+    pub fn release_condition(&self) -> Option<ReleaseCondition> {
         self.0.lock().as_ref().map(|(until, _)| *until)
     }
 }

@@ -14,7 +14,7 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_config::settings::format_duration;
 use telegraft_directory::{ClusterFeature, GroupMembers, State, command, may_vote};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::internal::{
     HostClaim, HostRecord, HostState as Standing, JoinReply, LogEndsRequest, SetHostState, directory_command::Body,
     join_reply::Verdict,
@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// How long a claim lasts if it is not repeated.
-const CLAIM_LASTS: Duration = Duration::from_secs(30);
+const CLAIM_TTL: Duration = Duration::from_secs(30);
 /// How long a claim lasts after its host was told to stop and start again.
 const RESTART_MAX: Duration = Duration::from_secs(300);
 /// Time limit for the member's groups to confirm their members, and for the removal.
@@ -43,20 +43,20 @@ const REASON_BYTES_MAX: usize = 256;
 const PAUSED: &str = "healing is paused until `telegraft cluster healing resume`";
 
 /// The claims that this host hears, by member.
-static CLAIMS: Mutex<BTreeMap<NodeId, Heard>> = Mutex::new(BTreeMap::new());
+static CLAIMS: Mutex<BTreeMap<NodeId, PendingClaim>> = Mutex::new(BTreeMap::new());
 
 /// A claim that is being repeated.
-struct Heard {
+struct PendingClaim {
     folder_id: String,
     /// When the wait began. It begins again with each check, which wakes the member's groups.
-    since: Instant,
-    last: Instant,
-    stage: Stage,
+    waiting_since: Instant,
+    last_heard_at: Instant,
+    stage: ClaimStage,
 }
 
 /// How far a claim has come.
 #[derive(Clone, PartialEq, Eq)]
-enum Stage {
+enum ClaimStage {
     /// It waits for `heal.after`. Has the reason why the last check has failed, if there was one.
     Waits(Option<String>),
     /// A check is under way. Has the reason why the previous check has failed, if there was one.
@@ -67,7 +67,11 @@ enum Stage {
 }
 
 /// Answers the claim of a member whose log is damaged.
-pub(super) fn of_member(machines: &Arc<Machines>, caller: &HostRecord, claim: HostClaim) -> Result<JoinReply, Refusal> {
+pub(super) fn answer_member_claim(
+    machines: &Arc<Machines>,
+    caller: &HostRecord,
+    claim: HostClaim,
+) -> Result<JoinReply, Refusal> {
     let state = machines.shared().host.directory.current();
     let proof = proven_by_folder(&state, caller);
     let verdict = if state.cluster_id.is_empty() {
@@ -78,12 +82,12 @@ pub(super) fn of_member(machines: &Arc<Machines>, caller: &HostRecord, claim: Ho
             Err(verdict) => Ok(verdict),
         }
     };
-    let verdict = verdict.map_err(|why| Refusal::new(Cause::NotChanged, why))?;
+    let verdict = verdict.map_err(|why| Refusal::new(Cause::PreconditionFailed, why))?;
     Ok(JoinReply { verdict: verdict.into(), ..JoinReply::default() })
 }
 
 /// If a host that asks to join has been a member, takes that as its claim, and refuses it until the member is removed.
-pub(super) fn of_newcomer(machines: &Arc<Machines>, caller: &HostRecord) -> Result<(), Refusal> {
+pub(super) fn check_returning_member(machines: &Arc<Machines>, caller: &HostRecord) -> Result<(), Refusal> {
     let Some(id) = proven_by_certificate(&machines.shared().host.directory.current(), caller) else { return Ok(()) };
     let reason = "it has returned with its certificate and an empty data folder".to_owned();
     hear(machines, id, &caller.folder_id, HostClaim { reason, runs: false }).map(drop).map_err(|why| {
@@ -91,7 +95,7 @@ pub(super) fn of_newcomer(machines: &Arc<Machines>, caller: &HostRecord) -> Resu
             "this is host {id} without its data folder, and {why}. Is the disk mounted? If the data is lost, you can also run \
              `telegraft cluster replace {id}`"
         );
-        Refusal::new(Cause::NotChanged, message)
+        Refusal::new(Cause::PreconditionFailed, message)
     })
 }
 
@@ -100,7 +104,8 @@ pub(super) fn of_newcomer(machines: &Arc<Machines>, caller: &HostRecord) -> Resu
 fn proven_by_certificate(state: &State, new: &HostRecord) -> Option<NodeId> {
     let old = state.host(state.holder_of_certificate(&new.certificate_name)?)?;
     // A member whose certificate name is not recorded may have the same certificate, which would then prove nothing.
-    let is_its_own = state.present().all(|host| !host.certificate_name.is_empty() || host.state() == Standing::Invited);
+    let is_its_own =
+        state.present_hosts().all(|host| !host.certificate_name.is_empty() || host.state() == Standing::Invited);
     let can_join = state.hosts.values().all(|host| host.folder_id != new.folder_id)
         && state.host(new.id).is_none_or(|named| named.id == old.id);
     (is_its_own && can_join && is_replaceable(state, old, new)).then_some(old.id)
@@ -150,33 +155,41 @@ fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim)
     // The caller says that it does not run as the member, but some process does.
     let is_up_elsewhere = !claim.runs && !host.is_down(id);
     let mut claims = CLAIMS.lock();
-    let ttl = |pending: &Heard| if pending.stage == Stage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_LASTS };
+    let ttl = |pending: &PendingClaim| {
+        if pending.stage == ClaimStage::Passed && !claim.runs { RESTART_MAX } else { CLAIM_TTL }
+    };
     // A claim for the same member from another data folder begins its wait anew.
-    claims
-        .retain(|other, pending| now - pending.last < ttl(pending) && (*other != id || pending.folder_id == folder_id));
-    let new_claim = || Heard { folder_id: folder_id.to_owned(), since: now, last: now, stage: Stage::Waits(None) };
+    claims.retain(|other, pending| {
+        now - pending.last_heard_at < ttl(pending) && (*other != id || pending.folder_id == folder_id)
+    });
+    let new_claim = || PendingClaim {
+        folder_id: folder_id.to_owned(),
+        waiting_since: now,
+        last_heard_at: now,
+        stage: ClaimStage::Waits(None),
+    };
     let pending = claims.entry(id).or_insert_with(new_claim);
-    pending.last = now;
+    pending.last_heard_at = now;
     if is_up_elsewhere {
-        pending.since = now;
+        pending.waiting_since = now;
         return Err(format!("host {id} is still connected"));
     }
     if is_paused {
         return Err(PAUSED.to_owned());
     }
     let last_failure = match &pending.stage {
-        Stage::Waits(failure) | Stage::Checking(failure) => failure.clone(),
-        Stage::Passed => None,
+        ClaimStage::Waits(failure) | ClaimStage::Checking(failure) => failure.clone(),
+        ClaimStage::Passed => None,
     };
     match &pending.stage {
-        Stage::Passed if claim.runs => return Ok(Verdict::Stop),
-        Stage::Waits(_) if now - pending.since < heal_after => {
+        ClaimStage::Passed if claim.runs => return Ok(Verdict::Stop),
+        ClaimStage::Waits(_) if now - pending.waiting_since < heal_after => {
             let waits = || format!("the cluster replaces it after {} (`heal.after`)", format_duration(heal_after));
             return Err(last_failure.unwrap_or_else(waits));
         }
-        Stage::Checking(_) => {}
-        Stage::Waits(_) | Stage::Passed => {
-            pending.stage = Stage::Checking(last_failure.clone());
+        ClaimStage::Checking(_) => {}
+        ClaimStage::Waits(_) | ClaimStage::Passed => {
+            pending.stage = ClaimStage::Checking(last_failure.clone());
             let faults = machines.shared().faults.clone();
             spawn_task("claim", faults, decide_claim(machines.clone(), id, claim, now + CHECK_TIMEOUT));
         }
@@ -187,14 +200,14 @@ fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim)
 /// Checks whether the cluster can do without member `id`, and removes the member if it has stopped. Records the result
 /// in the claim, where the member's next call finds it.
 async fn decide_claim(machines: Arc<Machines>, id: NodeId, claim: HostClaim, deadline: Instant) {
-    let next_stage = match check(&machines, id, claim.runs, deadline).await {
-        Ok(_) if claim.runs => Ok(Stage::Passed),
-        Ok(state) => remove(&machines, id, &claim, &state, deadline).await.map(|()| Stage::Waits(None)),
+    let next_stage = match check_replaceable(&machines, id, claim.runs, deadline).await {
+        Ok(_) if claim.runs => Ok(ClaimStage::Passed),
+        Ok(state) => remove(&machines, id, &claim, &state, deadline).await.map(|()| ClaimStage::Waits(None)),
         Err(refusal) => Err(refusal),
     };
-    let failed = |why: Refusal| Stage::Waits(Some(format!("it cannot be replaced yet: {}", why.message)));
+    let failed = |why: Refusal| ClaimStage::Waits(Some(format!("it cannot be replaced yet: {}", why.message)));
     if let Some(pending) = CLAIMS.lock().get_mut(&id) {
-        pending.since = Instant::now();
+        pending.waiting_since = Instant::now();
         pending.stage = next_stage.unwrap_or_else(failed);
     }
 }
@@ -202,11 +215,16 @@ async fn decide_claim(machines: Arc<Machines>, id: NodeId, claim: HostClaim, dea
 /// Checks that the cluster can do without member `id` now, and returns the state of the directory in which it can.
 /// `runs` says whether the member still runs. Machines in which it has never had a vote lose nothing with it, so they
 /// are not asked.
-async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -> Result<Arc<State>, Refusal> {
+async fn check_replaceable(
+    machines: &Machines,
+    id: NodeId,
+    runs: bool,
+    deadline: Instant,
+) -> Result<Arc<State>, Refusal> {
     let host = &machines.shared().host;
-    let refuse = |why: String| Refusal::new(Cause::NotChanged, why);
+    let refuse = |why: String| Refusal::new(Cause::PreconditionFailed, why);
     // A damaged host may be connected, and still not vote.
-    let is_damaged = |other| CLAIMS.lock().get(&other).is_some_and(|heard| heard.last.elapsed() < CLAIM_LASTS);
+    let is_damaged = |other| CLAIMS.lock().get(&other).is_some_and(|heard| heard.last_heard_at.elapsed() < CLAIM_TTL);
     let is_up = |other| {
         if host.is_down(other) {
             false
@@ -223,10 +241,10 @@ async fn check(machines: &Machines, id: NodeId, runs: bool, deadline: Instant) -
     // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not say
     // why.
     has_majorities(&host.directory.current(), &machines.members())?;
-    let groups = machines.members_of(&|record| may_vote(record, id), deadline).await?;
+    let groups = machines.confirmed_members_where(&|record| may_vote(record, id), deadline).await?;
     let state = host.directory.current();
     has_majorities(&state, &groups)?;
-    if runs && let Some(group) = relying_on(machines, id, &groups).await {
+    if runs && let Some(group) = find_group_relying_on(machines, id, &groups).await {
         return Err(refuse(format!("too few other replicas of group {group} run: see `telegraft status`")));
     }
     let is_changing = |group: &GroupMembers| {
@@ -257,8 +275,8 @@ async fn remove(
         state: Standing::Removed.into(),
         active: checked.active_ids(),
         replaces: true,
-        reason: format!("to be replaced: {}", cut(&claim.reason, REASON_BYTES_MAX)),
-        plan: healing::requests::vacate(machines, None, id, deadline).await?,
+        reason: format!("to be replaced: {}", truncate_text(&claim.reason, REASON_BYTES_MAX)),
+        plan: healing::requests::plan_vacating(machines, None, id, deadline).await?,
     };
     machines.directory().writes.submit(command(Body::SetHostState(set)), deadline).await.map(drop)
 }
@@ -266,7 +284,7 @@ async fn remove(
 /// Finds a group that relies on the member `id`: its other voters with an intact log are no majority. This is needed
 /// while the member runs, because the member may itself have been part of the majority that has confirmed the group's
 /// members.
-async fn relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
+async fn find_group_relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
     let host = &machines.shared().host;
     let mut intact = BTreeMap::<u64, usize>::new();
     let voting_groups = || groups.iter().filter(|group| group.has_vote(id));

@@ -14,8 +14,8 @@ use telegraft_ports::{
 use telegraft_proto::internal::HostState as Standing;
 use telegraft_raft::NodeId;
 use telegraft_server_base::process::{
-    beat,
     faults::{Fault, Faults},
+    periodic,
 };
 use telegraft_server_member::{
     folder::{
@@ -49,9 +49,10 @@ enum Occupant {
 /// Stops the host when its data folder, or one of the folders in it, is displaced.
 pub async fn stop_when_displaced(host: Arc<HostState>, faults: Faults) {
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
         let host = host.clone();
-        let examined = spawn_blocking(move || anchor::first_displaced().map(|folder| prepare_stop(&host, &folder)));
+        let examined =
+            spawn_blocking(move || anchor::first_displaced().map(|folder| prepare_stop_message(&host, &folder)));
         if let Ok(Some(message)) = examined.await {
             // The host may be stopping already.
             let _ = faults.send(Fault::Displaced(message));
@@ -61,7 +62,7 @@ pub async fn stop_when_displaced(host: Arc<HostState>, faults: Faults) {
 }
 
 /// Keeps the next start from using an outdated copy. Returns what has happened, and what to do. Blocks.
-fn prepare_stop(host: &HostState, folder: &AnchoredFolder) -> String {
+fn prepare_stop_message(host: &HostState, folder: &AnchoredFolder) -> String {
     let id = host.id();
     let name = anchor::name_of(folder.opened_as());
     let replace = replace_command(&host.settings.data_dir, host.other_client_address().as_deref());
@@ -128,11 +129,11 @@ fn occupant(host: &HostState, data_dir: &Path) -> Occupant {
 /// Marks a copy as a duplicate. A supervisor starts the host again within seconds, and only this process knows that the
 /// copy is not the original.
 fn keep_copy_out(host: &HostState, data_dir: &Path) {
-    match FolderLock::of(data_dir) {
+    match FolderLock::acquire(data_dir) {
         Ok(lock) => {
             let is_copy = |identity: Identity| identity.folder_id == host.folder_id;
             if Identity::read(lock.path()).ok().flatten().is_some_and(is_copy) {
-                duplicates::mark(lock.path(), &host.address.peer);
+                duplicates::mark_as_duplicate(lock.path(), &host.address.peer);
             }
         }
         Err(error) => tracing::error!(error = chain(&*error), "the copy of the data folder cannot be marked"),

@@ -27,7 +27,7 @@ use telegraft_server_member::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{joining::keep, newcomer::Newcomer};
+use super::{joining::save_identity, newcomer::Newcomer};
 
 /// The file's name in the data folder. It has the original's peer address, as a string in JSON.
 pub const FILE: &str = "duplicate";
@@ -51,12 +51,12 @@ pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Res
     let former = identity.last_address.iter().filter(|last| *last != own);
     for address in former.chain([own]).filter(|at| identity.has_log && **at != settings.peer_listen.to_string()) {
         if runs_at(host, address).await {
-            mark(&settings.data_dir, address);
+            mark_as_duplicate(&settings.data_dir, address);
             return Ok(Some(address.clone()));
         }
     }
     if identity.last_address.as_ref() != Some(own)
-        && let Err(error) = keep(settings, &Identity { last_address: Some(own.clone()), ..identity.clone() })
+        && let Err(error) = save_identity(settings, &Identity { last_address: Some(own.clone()), ..identity.clone() })
     {
         // The next start tries again.
         tracing::warn!(error = chain(&*error), "this host's address cannot be recorded");
@@ -68,15 +68,15 @@ pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Res
 async fn runs_at(host: &HostState, address: &str) -> bool {
     let Ok(channel) = channel(address, Callee::any_host(&host.ports.peer)) else { return false };
     // This call has no effect on a host that does not know the metadata.
-    let answer = Call::over(host, channel).before_start().members(MembersRequest::default()).await;
-    matches!(answer, Err(Failure::Status(status)) if refusals::of_status(&status).metadata.contains_key(ORIGINAL_KEY))
+    let answer = Call::over_channel(host, channel).before_start().members(MembersRequest::default()).await;
+    matches!(answer, Err(Failure::Status(status)) if refusals::from_status(&status).metadata.contains_key(ORIGINAL_KEY))
 }
 
 /// Says why this duplicate does not serve, and lets the original know, again and again, that it still runs.
 pub async fn stay_out(host: &HostState, original: &str, newcomer: &Newcomer) {
     let advice = advice(host, original);
     tracing::error!("{advice}");
-    newcomer.waits_because(advice);
+    newcomer.set_wait_reason(advice);
     let remind = async {
         loop {
             runs_at(host, original).await;
@@ -91,9 +91,9 @@ pub async fn stay_out(host: &HostState, original: &str, newcomer: &Newcomer) {
 
 /// Stops the host, for good, when another one refuses it as a duplicate.
 pub async fn stop_when_refused(host: Arc<HostState>, faults: Faults) {
-    let Some(original) = host.outsiders.until_refused().await else { return };
+    let Some(original) = host.outsiders.until_refused_as_duplicate().await else { return };
     let why = advice(&host, &original);
-    let _ = spawn_blocking(move || mark(&host.settings.data_dir, &original)).await;
+    let _ = spawn_blocking(move || mark_as_duplicate(&host.settings.data_dir, &original)).await;
     // The host may be stopping already.
     let _ = faults.send(Fault::Duplicate(why));
 }
@@ -112,7 +112,7 @@ fn advice(host: &HostState, original: &str) -> String {
 }
 
 /// Keeps a data folder from serving, because its member was running at the peer address `original` with another one.
-pub(super) fn mark(data_dir: &Path, original: &str) {
+pub(super) fn mark_as_duplicate(data_dir: &Path, original: &str) {
     if let Err(error) = replace_file(data_dir, FILE, &original) {
         tracing::error!(%error, "the file `{FILE}` cannot be written: do not start this process again");
     }
@@ -123,6 +123,6 @@ pub(super) fn mark(data_dir: &Path, original: &str) {
 /// # Errors
 ///
 /// Fails if the file exists, and cannot be removed.
-pub fn forget(data_dir: &Path) -> io::Result<()> {
+pub fn clear_duplicate_mark(data_dir: &Path) -> io::Result<()> {
     fs::remove_file(data_dir.join(FILE)).or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
 }

@@ -17,7 +17,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{
-    calling::{certificate_names, identity::timing},
+    calling::{certificate_names, identity::timing_settings_text},
     host::state::HostState,
 };
 
@@ -28,11 +28,11 @@ use crate::{healing, machines::Machines};
 const HOSTS_MAX: usize = 64;
 
 /// Time limit for the directory to record this host's addresses.
-const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before the next attempt at that.
-const KNOWN_PAUSE: Duration = Duration::from_secs(1);
+const RECORD_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
-const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
+const CONFIRMATION_TTL: Duration = Duration::from_secs(3);
 
 /// A change to a host's part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,20 +49,20 @@ pub enum Change {
 
 /// What is left to do of a change.
 #[derive(Clone, Debug, Default)]
-pub struct Left {
+pub struct RemainingWork {
     /// Number of groups in which the host still votes.
     pub votes: usize,
     /// Number of groups that lack a member.
-    pub short: usize,
+    pub short_groups: usize,
     /// The other hosts of all these groups that are down.
     pub down: BTreeSet<NodeId>,
     /// Whether a new host has yet to join.
     pub awaits_host: bool,
 }
 
-impl Left {
-    fn is_nothing(&self) -> bool {
-        self.votes == 0 && self.short == 0 && !self.awaits_host
+impl RemainingWork {
+    fn is_done(&self) -> bool {
+        self.votes == 0 && self.short_groups == 0 && !self.awaits_host
     }
 }
 
@@ -74,17 +74,17 @@ pub struct Hosts {
     /// Who requests the changes, for the audit log.
     actor: Option<Actor>,
     /// When all groups have last confirmed their members for a change of a host.
-    confirmed: Arc<Mutex<Option<Instant>>>,
+    confirmed_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Hosts {
     /// Creates the operations of the host that has these machines.
     pub fn new(machines: Arc<Machines>) -> Self {
-        Self { host: machines.shared().host.clone(), machines, actor: None, confirmed: Arc::default() }
+        Self { host: machines.shared().host.clone(), machines, actor: None, confirmed_at: Arc::default() }
     }
 
     /// The same operations, recorded in the audit log as those of `actor`.
-    pub fn by(&self, actor: Option<Actor>) -> Self {
+    pub fn with_actor(&self, actor: Option<Actor>) -> Self {
         Self { actor, ..self.clone() }
     }
 
@@ -101,10 +101,10 @@ impl Hosts {
         let host = HostRecord { certificate_name: name, ..host.unwrap_or_default() };
         self.check_announcement(&host, &cluster_id)?;
         if let Some(claim) = claim {
-            return claims::of_member(&self.machines, &host, claim);
+            return claims::answer_member_claim(&self.machines, &host, claim);
         }
-        self.host.outsiders.applies(&host.folder_id, &host.client_address);
-        let ours = timing(&self.host.settings);
+        self.host.outsiders.record_applicant(&host.folder_id, &host.client_address);
+        let ours = timing_settings_text(&self.host.settings);
         if theirs != ours {
             let message = format!(
                 "the hosts of this cluster run with {ours}, and this one runs with {theirs}: use the same configuration"
@@ -113,16 +113,16 @@ impl Hosts {
         }
         let state = self.host.directory.current();
         if certificate_name.is_some() && state.cluster_id.is_empty() {
-            return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
+            return Err(Refusal::new(Cause::StartingOrStopping, "it is a member and is still starting"));
         }
-        claims::of_newcomer(&self.machines, &host)?;
-        let is_known = state.present().any(|known| known.folder_id == host.folder_id);
-        if !is_known && state.present().count() >= HOSTS_MAX {
-            return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
+        claims::check_returning_member(&self.machines, &host)?;
+        let is_known = state.present_hosts().any(|known| known.folder_id == host.folder_id);
+        if !is_known && state.present_hosts().count() >= HOSTS_MAX {
+            return Err(Refusal::new(Cause::PreconditionFailed, format!("a cluster has at most {HOSTS_MAX} hosts")));
         }
         let host = self.announce(host, deadline).await?;
         let state = self.host.directory.current();
-        let hosts = state.present().map(|host| HostRecord::clone(host)).collect();
+        let hosts = state.present_hosts().map(|host| HostRecord::clone(host)).collect();
         Ok(JoinReply {
             cluster_id: self.host.member.cluster_id.to_string(),
             cluster: self.host.member.cluster.clone(),
@@ -140,7 +140,8 @@ impl Hosts {
             return Err(Refusal::new(Cause::WrongCluster, "the caller is a member of another cluster"));
         }
         let state = self.host.directory.current();
-        let Some(id) = state.present().find(|known| known.folder_id == host.folder_id).map(|known| known.id) else {
+        let Some(id) = state.present_hosts().find(|known| known.folder_id == host.folder_id).map(|known| known.id)
+        else {
             return Ok(());
         };
         let connected = self.host.peer(id).filter(|peer| peer.connected()).map(|peer| peer.address.peer.clone());
@@ -154,12 +155,13 @@ impl Hosts {
 
     /// Keeps the directory's record of this host up to date, forever. `creation` is the directory's first command; only
     /// the host that creates the cluster has it.
-    pub async fn keep_known(self, own: HostRecord, creation: Option<Body>) {
+    pub async fn maintain_own_record(self, own: HostRecord, creation: Option<Body>) {
         let mut directory = self.host.directory.subscribe();
         loop {
             let state = directory.borrow_and_update().clone();
-            let deadline = Instant::now() + KNOWN_TIMEOUT;
-            let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
+            let deadline = Instant::now() + RECORD_TIMEOUT;
+            let own =
+                HostRecord { certificate_name: certificate_names::name_to_record(&self.host, &state), ..own.clone() };
             let done = match (&creation, state.hosts.get(&own.id)) {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
                     self.machines.directory().writes.submit(command(creation.clone()), deadline).await.map(drop)
@@ -181,7 +183,7 @@ impl Hosts {
                     "the cluster's directory does not have this host's current record yet"
                 );
                 self.announce_through_others(&own).await;
-                let _ = tokio::time::timeout(KNOWN_PAUSE, changed).await;
+                let _ = tokio::time::timeout(RECORD_RETRY_PAUSE, changed).await;
             } else if changed.await.is_err() {
                 return;
             }
@@ -193,7 +195,8 @@ impl Hosts {
     async fn announce_through_others(&self, own: &HostRecord) {
         let settings = &self.host.settings;
         let cluster_id = self.host.member.cluster_id.to_string();
-        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id, claim: None };
+        let request =
+            JoinRequest { host: Some(own.clone()), timing: timing_settings_text(settings), cluster_id, claim: None };
         let peers = self.host.peers.all();
         if peers.is_empty() {
             // The settings of a recovered host may still name the hosts of its former cluster.
@@ -225,13 +228,18 @@ impl Hosts {
         change: Change,
         continues: bool,
         deadline: Instant,
-    ) -> Result<Left, Refusal> {
+    ) -> Result<RemainingWork, Refusal> {
         let (to, checked) = match change {
             Change::Resume if continues => {
-                let remaining = self.progress(Some(id), deadline, |groups| self.left_to_resume(id, groups)).await?;
+                let remaining =
+                    self.progress(Some(id), deadline, |groups| self.remaining_to_resume(id, groups)).await?;
                 let state = self.host.directory.current();
-                let is_active = state.active().any(|host| host.id == id);
-                return if is_active { Ok(remaining) } else { Err(not_changed(state.changed_by_another(id))) };
+                let is_active = state.active_hosts().any(|host| host.id == id);
+                return if is_active {
+                    Ok(remaining)
+                } else {
+                    Err(precondition_failed(state.concurrent_change_message(id)))
+                };
             }
             Change::Resume => (Standing::Active, None),
             Change::Replace => return self.replace(id, continues, deadline).await,
@@ -247,24 +255,30 @@ impl Hosts {
                 (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
             }
         };
-        self.set(id, to, false, checked.as_deref(), deadline).await.map(|()| Left::default())
+        self.set_host_state(id, to, false, checked.as_deref(), deadline).await.map(|()| RemainingWork::default())
     }
 
     /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its
     /// place.
-    async fn replace(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<Left, Refusal> {
+    async fn replace(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<RemainingWork, Refusal> {
         if continues {
-            return self.progress(None, deadline, |groups| self.left_to_replace(id, groups)).await;
+            return self.progress(None, deadline, |groups| self.remaining_to_replace(id, groups)).await;
         }
         // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not
         // say why.
         self.check_lost(id, &self.machines.members())?;
-        let groups = self.confirm(None, deadline).await?;
+        let groups = self.confirm_members(None, deadline).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
-        self.set(id, Standing::Removed, checked.supports(ClusterFeature::HostVacancies), Some(&checked), deadline)
-            .await?;
-        Ok(self.left_to_replace(id, &groups))
+        self.set_host_state(
+            id,
+            Standing::Removed,
+            checked.supports(ClusterFeature::HostVacancies),
+            Some(&checked),
+            deadline,
+        )
+        .await?;
+        Ok(self.remaining_to_replace(id, &groups))
     }
 
     /// What is left of a change that has begun, as `remaining_in` computes it from the members of the groups.
@@ -275,100 +289,109 @@ impl Hosts {
         &self,
         voter: Option<NodeId>,
         deadline: Instant,
-        remaining_in: impl Fn(&[GroupMembers]) -> Left,
-    ) -> Result<Left, Refusal> {
-        if let Some(remaining) = self.lately(remaining_in(&self.machines.members())) {
+        remaining_in: impl Fn(&[GroupMembers]) -> RemainingWork,
+    ) -> Result<RemainingWork, Refusal> {
+        if let Some(remaining) = self.usable_estimate(remaining_in(&self.machines.members())) {
             return Ok(remaining);
         }
-        Ok(remaining_in(&self.confirm(voter, deadline).await?))
+        Ok(remaining_in(&self.confirm_members(voter, deadline).await?))
     }
 
     /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which
     /// it was draining.
-    async fn drain(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<(Left, Arc<State>), Refusal> {
-        let is_active = |state: &State| state.active().any(|host| host.id == id);
+    async fn drain(
+        &self,
+        id: NodeId,
+        continues: bool,
+        deadline: Instant,
+    ) -> Result<(RemainingWork, Arc<State>), Refusal> {
+        let is_active = |state: &State| state.active_hosts().any(|host| host.id == id);
         let state = self.host.directory.current();
         if !continues {
             // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would
             // not say why.
-            state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
-        } else if let Some(left) = self.lately(self.left(id, &self.machines.members()))
+            state.check_drain(id, |id| !self.host.is_down_or_stalled(id)).map_err(precondition_failed)?;
+        } else if let Some(left) = self.usable_estimate(self.remaining_votes(id, &self.machines.members()))
             && !is_active(&state)
         {
             return Ok((left, state));
         }
-        let mut groups = self.confirm(None, deadline).await?;
+        let mut groups = self.confirm_members(None, deadline).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
-            state.check_drain(id, |id| !self.host.is_missed(id)).map_err(not_changed)?;
-            self.set(id, Standing::Draining, false, Some(&state), deadline).await?;
+            state.check_drain(id, |id| !self.host.is_down_or_stalled(id)).map_err(precondition_failed)?;
+            self.set_host_state(id, Standing::Draining, false, Some(&state), deadline).await?;
             // From here on the host gets no new votes.
-            groups = self.machines.members_now(None, deadline).await?;
+            groups = self.machines.confirmed_members(None, deadline).await?;
             state = self.host.directory.current();
         }
         if is_active(&state) {
-            return Err(not_changed(state.changed_by_another(id)));
+            return Err(precondition_failed(state.concurrent_change_message(id)));
         }
-        Ok((self.left(id, &groups), state))
+        Ok((self.remaining_votes(id, &groups), state))
     }
 
     /// Waits for the current members of all groups, and records when they were confirmed.
-    async fn confirm(&self, voter: Option<NodeId>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
-        self.machines.members_now(voter, deadline).await.inspect(|_| *self.confirmed.lock() = Some(Instant::now()))
+    async fn confirm_members(&self, voter: Option<NodeId>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.machines
+            .confirmed_members(voter, deadline)
+            .await
+            .inspect(|_| *self.confirmed_at.lock() = Some(Instant::now()))
     }
 
     /// Returns this host's own `estimate` of what is left, if it can be reported without asking the groups: something
     /// is left, and all groups were asked a moment ago. Asking them again and again would keep them awake.
-    fn lately(&self, estimate: Left) -> Option<Left> {
-        let is_recent = self.confirmed.lock().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
-        if is_recent && !estimate.is_nothing() { Some(estimate) } else { None }
+    fn usable_estimate(&self, estimate: RemainingWork) -> Option<RemainingWork> {
+        let is_recent = self.confirmed_at.lock().is_some_and(|at| at.elapsed() < CONFIRMATION_TTL);
+        if is_recent && !estimate.is_done() { Some(estimate) } else { None }
     }
 
     /// What is left of draining the host `id`: the groups in which it still votes, and those of their wanted voters
     /// that are missing.
-    fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+    fn remaining_votes(&self, id: NodeId, groups: &[GroupMembers]) -> RemainingWork {
         let state = self.host.directory.current();
-        let mut remaining = Left::default();
+        let mut remaining = RemainingWork::default();
         for group in groups.iter().filter(|group| group.has_vote(id)) {
             remaining.votes += 1;
             remaining.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
         }
-        remaining.down.retain(|other| self.host.is_missed(*other));
+        remaining.down.retain(|other| self.host.is_down_or_stalled(*other));
         remaining
     }
 
     /// Counts only the groups that still wait for this host's vote.
-    fn left_to_resume(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+    fn remaining_to_resume(&self, id: NodeId, groups: &[GroupMembers]) -> RemainingWork {
         let state = self.host.directory.current();
         let waits = |group: &&GroupMembers| {
             let has_it = group.members.voters.contains(&id) && group.members.voters_outgoing.is_empty();
             !has_it && state.machines.get(&group.group).is_some_and(|record| record.voters.contains(&id))
         };
-        self.with_short(Left::default(), &state, groups.iter().filter(waits))
+        self.add_short_groups(RemainingWork::default(), &state, groups.iter().filter(waits))
     }
 
     /// What is left of replacing the host `id`: its votes, the groups that lack a member, and the arrival of its
     /// successor.
-    fn left_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+    fn remaining_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> RemainingWork {
         // Both questions use the same state. In it, the new host is either still awaited or already wanted by groups,
         // so the replacement cannot look complete in between.
         let state = self.host.directory.current();
         let awaits_host =
             state.vacancies().any(|vacant| vacant == id) || !self.host.outsiders.applicants(&state).is_empty();
-        self.with_short(Left { awaits_host, ..self.left(id, groups) }, &state, groups.iter())
+        self.add_short_groups(RemainingWork { awaits_host, ..self.remaining_votes(id, groups) }, &state, groups.iter())
     }
 
     /// Adds the groups that lack a member.
-    fn with_short<'a>(
+    fn add_short_groups<'a>(
         &self,
-        mut remaining: Left,
+        mut remaining: RemainingWork,
         state: &State,
         groups: impl Iterator<Item = &'a GroupMembers>,
-    ) -> Left {
-        let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
+    ) -> RemainingWork {
+        let short =
+            |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.lacks_members(record));
         for record in groups.filter_map(short) {
-            remaining.short += 1;
-            remaining.down.extend(record.voters.iter().filter(|id| self.host.is_missed(**id)));
+            remaining.short_groups += 1;
+            remaining.down.extend(record.voters.iter().filter(|id| self.host.is_down_or_stalled(**id)));
         }
         remaining
     }
@@ -376,17 +399,17 @@ impl Hosts {
     /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the
     /// members yet that they should have. If there are any, no others are moved before the request is repeated.
     pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
-        let groups = self.machines.members_now(None, deadline).await?;
+        let groups = self.machines.confirmed_members(None, deadline).await?;
         let state = self.host.directory.current();
         if let Some(down) =
-            state.active().find(|host| self.host.is_down(host.id) && !state.lost_hosts.contains(&host.id))
+            state.active_hosts().find(|host| self.host.is_down(host.id) && !state.lost_hosts.contains(&host.id))
         {
             let message = format!(
                 "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
                  replace if its data is lost)",
                 down.id
             );
-            return Err(Refusal::new(Cause::NotChanged, message));
+            return Err(Refusal::new(Cause::PreconditionFailed, message));
         }
         let is_moving = |group: &&GroupMembers| {
             let wanted = state.machines.get(&group.group).map(|record| &record.voters);
@@ -410,9 +433,9 @@ impl Hosts {
         let changes =
             std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
         for (id, to) in changes {
-            while let Err(refusal) = self.set(id, to, false, None, Instant::now() + KNOWN_TIMEOUT).await {
+            while let Err(refusal) = self.set_host_state(id, to, false, None, Instant::now() + RECORD_TIMEOUT).await {
                 tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
-                tokio::time::sleep(KNOWN_PAUSE).await;
+                tokio::time::sleep(RECORD_RETRY_PAUSE).await;
             }
         }
         tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
@@ -421,7 +444,7 @@ impl Hosts {
     /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails
     /// if another operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new
     /// host is to follow.
-    async fn set(
+    async fn set_host_state(
         &self,
         id: NodeId,
         to: Standing,
@@ -431,7 +454,9 @@ impl Hosts {
     ) -> Result<(), Refusal> {
         let active = checked.map(State::active_ids).unwrap_or_default();
         let plan = match checked {
-            Some(_) => Box::pin(healing::requests::vacate(&self.machines, self.actor.clone(), id, deadline)).await?,
+            Some(_) => {
+                Box::pin(healing::requests::plan_vacating(&self.machines, self.actor.clone(), id, deadline)).await?
+            }
             None => None,
         };
         let set = Body::SetHostState(SetHostState {
@@ -444,18 +469,18 @@ impl Hosts {
         });
         let (index, _) = self.machines.directory().writes.submit(command_by(self.actor.clone(), set), deadline).await?;
         // Only then does this host know where the replicas are to be.
-        self.host.directory.until(deadline, |state| state.index >= index).await;
+        self.host.directory.wait_until(deadline, |state| state.index >= index).await;
         Ok(())
     }
 
     /// Refuses to replace the host `id` unless the directory's rules allow that, given these members and the hosts that
     /// are up.
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
-        let is_up = |other| if other == id { !self.host.is_down(id) } else { !self.host.is_missed(other) };
-        self.host.directory.current().check_replace(id, groups, is_up).map_err(not_changed)
+        let is_up = |other| if other == id { !self.host.is_down(id) } else { !self.host.is_down_or_stalled(other) };
+        self.host.directory.current().check_replace(id, groups, is_up).map_err(precondition_failed)
     }
 }
 
-fn not_changed(why: impl ToString) -> Refusal {
-    Refusal::new(Cause::NotChanged, why.to_string())
+fn precondition_failed(why: impl ToString) -> Refusal {
+    Refusal::new(Cause::PreconditionFailed, why.to_string())
 }

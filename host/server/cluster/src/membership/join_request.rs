@@ -15,7 +15,7 @@ use telegraft_server_transport::connections::Port;
 use tonic::{Code, Status, transport::Channel};
 
 /// Why a host did not admit this one.
-pub struct NotAdmitted {
+pub struct JoinFailure {
     /// The reason, as text.
     pub why: String,
     /// Whether the other host may be a member of a cluster: it answered as one, or did not answer. `None` if it cannot
@@ -41,11 +41,11 @@ impl Candidate {
     }
 
     /// Asks the host once to admit this one.
-    pub async fn ask(&self, request: &JoinRequest) -> Result<JoinReply, NotAdmitted> {
+    pub async fn ask(&self, request: &JoinRequest) -> Result<JoinReply, JoinFailure> {
         Call::anonymous(self.channel.clone()).join(request.clone()).await.map_err(|failure| match failure {
-            Failure::Status(status) => refused(&status),
+            Failure::Status(status) => join_failure_from_status(&status),
             Failure::Unknown | Failure::TimedOut => {
-                NotAdmitted { why: "it does not answer".to_owned(), is_member: Some(true) }
+                JoinFailure { why: "it does not answer".to_owned(), is_member: Some(true) }
             }
         })
     }
@@ -53,20 +53,20 @@ impl Candidate {
 
 /// Explains the status with which a request to join has failed, and judges whether the other host may be a member of a
 /// cluster.
-fn refused(status: &Status) -> NotAdmitted {
-    if let Some(error) = status.source().and_then(HandshakeError::within) {
-        return NotAdmitted { why: error.to_string(), is_member: Some(true) };
+fn join_failure_from_status(status: &Status) -> JoinFailure {
+    if let Some(error) = status.source().and_then(HandshakeError::find_in) {
+        return JoinFailure { why: error.to_string(), is_member: Some(true) };
     }
-    match refusals::said_by_host(status) {
-        Some(refusal) => NotAdmitted { is_member: Some(refusal.cause != Cause::NoCluster), why: refusal.message },
+    match refusals::from_status_if_sent_by_host(status) {
+        Some(refusal) => JoinFailure { is_member: Some(refusal.cause != Cause::NoCluster), why: refusal.message },
         None if status.code() == Code::Unimplemented => {
             let why = "this is not the port for other hosts: give the peer address (`peer_listen`)";
-            NotAdmitted { why: why.to_owned(), is_member: Some(true) }
+            JoinFailure { why: why.to_owned(), is_member: Some(true) }
         }
         // A status without a source comes from the other side: its port accepts only TLS.
         None if status.code() == Code::Unavailable && status.source().is_none() => {
-            NotAdmitted { why: status.message().to_owned(), is_member: Some(true) }
+            JoinFailure { why: status.message().to_owned(), is_member: Some(true) }
         }
-        None => NotAdmitted { why: format!("it cannot be reached ({})", status.message()), is_member: None },
+        None => JoinFailure { why: format!("it cannot be reached ({})", status.message()), is_member: None },
     }
 }

@@ -11,9 +11,9 @@ use telegraft_directory::FEATURE_LEVEL;
 use telegraft_ports::anchor;
 use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
-use telegraft_server_base::process::{beat, signals::Stop};
+use telegraft_server_base::process::{periodic, signals::StopSignal};
 use telegraft_server_member::{
-    calling::identity::timing,
+    calling::identity::timing_settings_text,
     folder::{
         advice::RUNBOOK,
         folder_lock::FolderLock,
@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     join_request::Candidate,
-    newcomer::{ALONE, CreateRequest, Newcomer, Requests},
+    newcomer::{CreateRequest, NO_CLUSTER_MESSAGE, Newcomer, Requests},
 };
 
 /// Pause between two rounds of requests to all known hosts.
@@ -74,7 +74,7 @@ pub fn own_address(settings: &Settings, id: NodeId) -> anyhow::Result<HostAddres
 }
 
 /// This host's record for the directory.
-pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> HostRecord {
+pub fn own_record(settings: &Settings, address: &HostAddress, folder_id: Id) -> HostRecord {
     HostRecord {
         id: address.id,
         folder_id: folder_id.to_string(),
@@ -100,7 +100,7 @@ pub struct JoinContext<'a> {
     /// The lock of the data folder, which may not exist yet.
     pub lock: &'a mut FolderLock,
     /// Ends the wait.
-    pub stop: Stop,
+    pub stop: StopSignal,
 }
 
 /// Waits until this host is a member of a cluster and its membership is on disk, and returns its identity. Returns
@@ -127,16 +127,16 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
             settings.data_dir.display()
         );
     }
-    let host = Some(record(settings, &address, unadmitted.folder_id));
-    let request = JoinRequest { host, timing: timing(settings), ..JoinRequest::default() };
+    let host = Some(own_record(settings, &address, unadmitted.folder_id));
+    let request = JoinRequest { host, timing: timing_settings_text(settings), ..JoinRequest::default() };
     let authenticates_callers = peer_port.tls().is_some_and(|tls| tls.settings.plaintext == Plaintext::Refuse);
     if candidates.is_empty() {
-        tracing::warn!("{ALONE}");
+        tracing::warn!("{NO_CLUSTER_MESSAGE}");
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
         lock.create()?;
-        keep(settings, &unadmitted)?;
-        newcomer.waits_because("this host is not a member yet: it is asking the others".to_owned());
+        save_identity(settings, &unadmitted)?;
+        newcomer.set_wait_reason("this host is not a member yet: it is asking the others".to_owned());
     }
     // Ends with the membership, and with the channel for the answer if `telegraft cluster init` has created the
     // cluster.
@@ -144,7 +144,7 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
             () = newcomer.report_waiting(Duration::ZERO) => continue,
-            reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
+            reply = join(&request, &candidates, newcomer) => break (membership_from_reply(settings, reply)?, None),
             () = until_folder_replaced() => return Err(Restart.into()),
             () = until_used(lock) => return Err(Restart.into()),
             Some(why) = requests.expected.recv() => {
@@ -158,13 +158,13 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
                     candidates.push(Candidate::new(&caller, peer_port)?);
                     unadmitted.join.push(caller);
                     check_unused(lock)?;
-                    keep(settings, &unadmitted)?;
+                    save_identity(settings, &unadmitted)?;
                 }
                 continue;
             }
             Some(create) = requests.create.recv() => create,
         };
-        match existing(&request, &settings.join, &candidates).await {
+        match reason_not_to_create(&request, &settings.join, &candidates).await {
             None => break (first_membership(settings, name), Some(answer)),
             // The caller may be gone.
             Some(why) => drop(answer.send(Err(why))),
@@ -173,7 +173,7 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
     let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..unadmitted };
     lock.create()?;
     check_unused(lock)?;
-    keep(settings, &identity)?;
+    save_identity(settings, &identity)?;
     tracing::info!(host = member.host_id, cluster = member.cluster, id = %member.cluster_id, "this host is a member");
     if let Some(answer) = answer {
         // The caller may be gone; the cluster exists.
@@ -224,12 +224,12 @@ pub fn check_folder(settings: &Settings, member: &Membership) -> anyhow::Result<
 pub async fn until_folder_replaced() {
     let is_replaced = || anchor::first_displaced().is_some_and(|folder| folder.opened_as().exists());
     while !spawn_blocking(is_replaced).await.unwrap_or(false) {
-        beat::wait(FOLDER_CHECK_INTERVAL).await;
+        periodic::wait(FOLDER_CHECK_INTERVAL).await;
     }
 }
 
 /// Writes the file `identity`, unless the host keeps its log in memory.
-pub fn keep(settings: &Settings, identity: &Identity) -> anyhow::Result<()> {
+pub fn save_identity(settings: &Settings, identity: &Identity) -> anyhow::Result<()> {
     match settings.log {
         LogKind::Rocksdb => identity.write(&anchor::resolve(&settings.data_dir)),
         LogKind::Memory => Ok(()),
@@ -257,7 +257,7 @@ fn first_membership(settings: &Settings, name: String) -> Membership {
 ///
 /// A host whose setting `join` is not empty creates a cluster only if that list also has the host itself, and so names
 /// the first hosts of a new cluster, and if all of them answer.
-async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
+async fn reason_not_to_create(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
     if !join.is_empty() && !request.host.as_ref().is_some_and(|own| join.contains(&own.peer_address)) {
         return Some(format!(
             "this host was started to join {}, so it creates no cluster. If there is none yet, create it with a host that has no \
@@ -297,14 +297,14 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcom
             "this host is not a member yet; {}; if it replaces a lost host, see docs/operating/repair/lost-host.md",
             answers.join("; ")
         );
-        if newcomer.waits_because(message.clone()) {
+        if newcomer.set_wait_reason(message.clone()) {
             tracing::warn!("{message}");
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-fn membership(settings: &Settings, reply: JoinReply) -> anyhow::Result<Membership> {
+fn membership_from_reply(settings: &Settings, reply: JoinReply) -> anyhow::Result<Membership> {
     let address = |host: HostRecord| HostAddress { id: host.id, client: host.client_address, peer: host.peer_address };
     let host = reply.host.context("the cluster's answer does not say who this host is")?;
     let named = reply.hosts.iter().filter(|host| !host.certificate_name.is_empty());

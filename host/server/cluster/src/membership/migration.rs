@@ -31,7 +31,7 @@ use prost::Message as _;
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_directory::{DIRECTORY_GROUP, Directory, MAIN_GROUP, MAIN_NAME};
 use telegraft_log::{OpenError, format_2};
-use telegraft_ports::{Advised, FaultKind, LogWrite, LogWriter as _, Machine as _, MachineFault};
+use telegraft_ports::{ErrorWithAdvice, FaultKind, LogWrite, LogWriter as _, Machine as _, MachineFault};
 use telegraft_proto::internal::{DirectoryState, HostRecord, HostState, MachineRecord};
 use telegraft_raft::{ConfState, HardState, Index, NodeId, Snapshot, SnapshotMeta, Storage as _};
 use telegraft_server_base::disk::files::replace_file;
@@ -54,9 +54,9 @@ const LOG_FILE: &str = "log/CURRENT";
 const DATABASE_FILE: &str = "machine.db";
 
 /// The index and the term of the directory's first state.
-const FIRST: Index = 1;
+const FIRST_INDEX: Index = 1;
 /// The feature level of that state: that of the first version that migrates.
-const LEVEL: u32 = 10;
+const MIGRATED_FEATURE_LEVEL: u32 = 10;
 /// Maximum number of voters of the directory and of `main` after the next change of the hosts, as in a new cluster.
 const REPLICAS: u32 = 5;
 
@@ -77,7 +77,7 @@ pub fn migrate(settings: &Settings) -> anyhow::Result<()> {
     }
     telegraft_machine::keep_temporary_files_in(data_dir);
     let cannot = || format!("cannot migrate the data folder {} of the release 21d23c1", data_dir.display());
-    if let Some(voters) = check(settings).with_context(cannot)? {
+    if let Some(voters) = check_old_data(settings).with_context(cannot)? {
         replace_file(data_dir, PENDING, &identity_of(settings, &voters)?).with_context(cannot)?;
     }
     let Some(member) = Identity::read_file(&data_dir.join(PENDING))?.and_then(|pending| pending.member) else {
@@ -85,16 +85,16 @@ pub fn migrate(settings: &Settings) -> anyhow::Result<()> {
         return Ok(());
     };
     let advice = "Remove the cause and start this host again: the migration continues";
-    convert(data_dir, &member).map_err(|error| Advised::new(error, advice)).with_context(cannot)?;
+    convert(data_dir, &member).map_err(|error| ErrorWithAdvice::new(error, advice)).with_context(cannot)?;
     tracing::info!(host = member.host_id, "the data folder of the release 21d23c1 was migrated");
     Ok(())
 }
 
 /// Checks the old data, and returns the ids of the cluster's hosts. `None` if the log has the current format.
-fn check(settings: &Settings) -> anyhow::Result<Option<Vec<NodeId>>> {
+fn check_old_data(settings: &Settings) -> anyhow::Result<Option<Vec<NodeId>>> {
     let folder = settings.data_dir.join(CHECK_FOLDER);
     create_empty(&folder)?;
-    let checked = check_in(settings, &folder);
+    let checked = check_old_data_in(settings, &folder);
     let removed = fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()));
     checked.and_then(|voters| removed.map(|()| voters))
 }
@@ -107,19 +107,19 @@ fn create_empty(folder: &Path) -> anyhow::Result<()> {
     fs::create_dir(folder).with_context(|| format!("cannot create {}", folder.display()))
 }
 
-/// Does the work of [`check`], with `folder` as scratch space.
-fn check_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<NodeId>>> {
+/// Does the work of [`check_old_data`], with `folder` as scratch space.
+fn check_old_data_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<NodeId>>> {
     let path = settings.data_dir.join(LOG_FOLDER);
     let file = settings.data_dir.join(LOG_FILE);
     if !file.exists() {
         let missing = format!("{} is missing", file.display());
-        return Err(damaged(settings, &*anyhow!(missing), ""));
+        return Err(damage_error(settings, &*anyhow!(missing), ""));
     }
     let log = match format_2::read(&path, &folder.join(LOG_FOLDER)) {
         Ok(Some(log)) => log,
         Ok(None) => return Ok(None),
         Err(error @ (OpenError::Corrupt { .. } | OpenError::Store { .. })) => {
-            return Err(damaged(settings, &error, ""));
+            return Err(damage_error(settings, &error, ""));
         }
         Err(error) => return Err(error.into()),
     };
@@ -137,7 +137,7 @@ fn check_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<Nod
     let applied = check_machine(settings, folder, log.last_index() > 0)?;
     if applied > log.last_index() {
         let behind = format!("the machine has applied entry {applied}, but the log ends at {}", log.last_index());
-        return Err(damaged(settings, &*anyhow!(behind), ""));
+        return Err(damage_error(settings, &*anyhow!(behind), ""));
     }
     Ok(Some(listed))
 }
@@ -149,7 +149,7 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
     let old = settings.data_dir.join(OLD_MACHINE_FOLDER);
     if !fs::metadata(old.join(DATABASE_FILE)).is_ok_and(|file| file.len() > 0) {
         let missing = anyhow!("{} is missing or empty", old.join(DATABASE_FILE).display());
-        return if must_exist { Err(damaged(settings, &*missing, REBUILD)) } else { Ok(0) };
+        return if must_exist { Err(damage_error(settings, &*missing, REBUILD)) } else { Ok(0) };
     }
     // Even a reader writes files beside the database.
     for name in [DATABASE_FILE, "machine.db-wal"].into_iter().filter(|name| old.join(name).exists()) {
@@ -159,7 +159,7 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
         linked.with_context(|| format!("cannot copy {} for a check", file.display()))?;
     }
     let refuse = |fault: MachineFault| match fault.kind {
-        FaultKind::Damaged => damaged(settings, &fault, REBUILD),
+        FaultKind::Damaged => damage_error(settings, &fault, REBUILD),
         _ => anyhow::Error::from(fault),
     };
     let applied = telegraft_machine::check_database(folder).map_err(refuse)?;
@@ -171,16 +171,18 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
         let compiler = Compiler::new(CompilerOptions { process: Some(process), ..options })?;
         let files = module_files(&settings.data_dir);
         let directory = watch::channel(Default::default()).1;
-        telegraft_machine::check_folder(&compiler, &DirectoryModules { files, directory }, folder).map_err(refuse)?;
+        telegraft_machine::check_restored_folder(&compiler, &DirectoryModules { files, directory }, folder)
+            .map_err(refuse)?;
     }
     Ok(applied)
 }
 
 /// The refusal of damaged data. The advice in `error` is left out, because its commands need a migrated folder.
-fn damaged(settings: &Settings, error: &(dyn Error + 'static), first_advice: &str) -> anyhow::Error {
+fn damage_error(settings: &Settings, error: &(dyn Error + 'static), first_advice: &str) -> anyhow::Error {
     let is_advice = |link: &(dyn Error + 'static)| {
         // A source that is shared is a link of its own type.
-        link.is::<Advised>() || link.downcast_ref::<Arc<dyn Error + Send + Sync>>().is_some_and(|it| it.is::<Advised>())
+        link.is::<ErrorWithAdvice>()
+            || link.downcast_ref::<Arc<dyn Error + Send + Sync>>().is_some_and(|it| it.is::<ErrorWithAdvice>())
     };
     let causes = successors(Some(error), |&link| link.source()).filter(|link| !is_advice(*link));
     let causes: Vec<String> = causes.map(ToString::to_string).collect();
@@ -196,7 +198,7 @@ fn damaged(settings: &Settings, error: &(dyn Error + 'static), first_advice: &st
             "If you have a copy of the whole data folder, you can keep this one, and put the copy in its place",
         );
     }
-    Advised::new(causes.join(": "), advice).into()
+    ErrorWithAdvice::new(causes.join(": "), advice).into()
 }
 
 /// This host's id in the old cluster. The release's default for `host_id` was 1.
@@ -210,7 +212,7 @@ fn identity_of(settings: &Settings, voters: &[NodeId]) -> anyhow::Result<Identit
     let name = &settings.cluster;
     let ids: Vec<String> = voters.iter().map(ToString::to_string).collect();
     let cluster_id =
-        if voters == [host_id] { Id::random() } else { Id::derived(&format!("cluster {name} {}", ids.join(","))) };
+        if voters == [host_id] { Id::random() } else { Id::derived_from(&format!("cluster {name} {}", ids.join(","))) };
     let mut hosts = settings.hosts.clone();
     hosts.retain(|host| host.id != host_id);
     hosts.push(own_address(settings, host_id)?);
@@ -223,7 +225,7 @@ fn identity_of(settings: &Settings, voters: &[NodeId]) -> anyhow::Result<Identit
         listed_cluster: name.clone(),
         founder: voters.first().copied().unwrap_or(host_id),
         hosts,
-        as_of: FIRST,
+        as_of: FIRST_INDEX,
         certificate_names: Default::default(),
     };
     Ok(Identity { folder_id: folder_id(cluster_id, host_id), member: Some(member), has_log: true, ..Identity::new() })
@@ -231,7 +233,7 @@ fn identity_of(settings: &Settings, voters: &[NodeId]) -> anyhow::Result<Identit
 
 /// The id of a host's data folder. Each host can derive those of all others, so all write the same first directory.
 fn folder_id(cluster_id: Id, host_id: NodeId) -> Id {
-    Id::derived(&format!("folder {cluster_id} {host_id}"))
+    Id::derived_from(&format!("folder {cluster_id} {host_id}"))
 }
 
 /// The directory's first state. It has no addresses, because the hosts' settings may differ in them: each host reports
@@ -242,7 +244,7 @@ fn first_directory(member: &Membership) -> Snapshot {
         id: *id,
         folder_id: folder_id(member.cluster_id, *id).to_string(),
         state: HostState::Active.into(),
-        level: LEVEL,
+        level: MIGRATED_FEATURE_LEVEL,
         ..HostRecord::default()
     };
     let machine = |(group, name): (u64, &str)| MachineRecord {
@@ -256,13 +258,17 @@ fn first_directory(member: &Membership) -> Snapshot {
     let state = DirectoryState {
         cluster_id: member.cluster_id.to_string(),
         name: member.cluster.clone(),
-        level: LEVEL,
+        level: MIGRATED_FEATURE_LEVEL,
         last_group: MAIN_GROUP,
         hosts: voters.iter().map(host).collect(),
         machines: [(DIRECTORY_GROUP, ""), (MAIN_GROUP, MAIN_NAME)].map(machine).into(),
         ..DirectoryState::default()
     };
-    let meta = SnapshotMeta { conf_state: ConfState { voters, ..ConfState::default() }, index: FIRST, term: FIRST };
+    let meta = SnapshotMeta {
+        conf_state: ConfState { voters, ..ConfState::default() },
+        index: FIRST_INDEX,
+        term: FIRST_INDEX,
+    };
     Snapshot { meta, data: state.encode_to_vec().into() }
 }
 
@@ -275,7 +281,7 @@ fn convert(data_dir: &Path, member: &Membership) -> anyhow::Result<()> {
     if logs.group(DIRECTORY_GROUP)?.last_index() == 0 {
         writer.write(&[LogWrite {
             group: DIRECTORY_GROUP,
-            hard_state: Some(HardState { term: FIRST, vote: 0, commit: FIRST }),
+            hard_state: Some(HardState { term: FIRST_INDEX, vote: 0, commit: FIRST_INDEX }),
             snapshot: Some(first.meta.clone()),
             must_sync: true,
             ..LogWrite::default()

@@ -16,16 +16,16 @@ use telegraft_server_member::folder::identity::Membership;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Message of a host that has no data and no cluster to join.
-pub(super) const ALONE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
+pub(super) const NO_CLUSTER_MESSAGE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
                          start it with `--join` and the peer address of a member. If it was a member before, do not run \
                          `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
                          with its old id on another host, and start it with `--join` (docs/operating/repair/lost-host.md)";
 
 /// Message of a member that does not serve yet.
-const STARTING: &str = "this host is a member of its cluster and is starting: try again soon";
+const STARTING_MESSAGE: &str = "this host is a member of its cluster and is starting: try again soon";
 
 /// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
-const EXPECTED_LASTS: Duration = Duration::from_secs(3);
+const EXPECTED_TTL: Duration = Duration::from_secs(3);
 
 /// Time after the start within which a member would have done so. A host that knows no others creates no cluster
 /// before.
@@ -68,7 +68,7 @@ impl Newcomer {
         let (tell_expected, expected) = mpsc::channel(1);
         let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
         let newcomer = Self {
-            why: watch::Sender::new(member.map_or(ALONE, |_| STARTING).to_owned()),
+            why: watch::Sender::new(member.map_or(NO_CLUSTER_MESSAGE, |_| STARTING_MESSAGE).to_owned()),
             member: member.cloned().map(OnceLock::from).unwrap_or_default(),
             create_requests,
             tell_expected,
@@ -79,9 +79,9 @@ impl Newcomer {
     }
 
     /// Reports that the host is a member and is starting. It takes no more requests.
-    pub fn is_member(&self, member: &Membership, requests: Requests) {
+    pub fn mark_as_member(&self, member: &Membership, requests: Requests) {
         let _ = self.member.set(member.clone());
-        self.waits_because(STARTING.to_owned());
+        self.set_wait_reason(STARTING_MESSAGE.to_owned());
         drop(requests);
     }
 
@@ -93,19 +93,19 @@ impl Newcomer {
     /// Creates a cluster of this host. An empty `name` stands for the one in the settings.
     pub async fn create_cluster(&self, name: String) -> Result<Membership, Refusal> {
         tokio::time::sleep_until(self.creates_from.into()).await;
-        if let Some(why) = self.expected() {
-            return Err(Refusal::new(Cause::NotChanged, why));
+        if let Some(why) = self.missing_folder_advice() {
+            return Err(Refusal::new(Cause::PreconditionFailed, why));
         }
         let (answer, created) = oneshot::channel();
-        let stopping = || Refusal::new(Cause::Stopping, "this host is joining a cluster, or stopping");
+        let stopping = || Refusal::new(Cause::StartingOrStopping, "this host is joining a cluster, or stopping");
         self.create_requests.send(CreateRequest { name, answer }).await.map_err(|_| stopping())?;
-        created.await.map_err(|_| stopping())?.map_err(|why| Refusal::new(Cause::NotChanged, why))
+        created.await.map_err(|_| stopping())?.map_err(|why| Refusal::new(Cause::PreconditionFailed, why))
     }
 
     /// Records that the member with this peer address has opened a stream to this host.
-    pub fn is_called_by(&self, address: &str) {
+    pub fn record_call_from_member(&self, address: &str) {
         let is_first_call = self.expected_by.lock().replace((address.to_owned(), Instant::now())).is_none();
-        if let Some(why) = self.expected()
+        if let Some(why) = self.missing_folder_advice()
             && is_first_call
         {
             tracing::error!("{why}");
@@ -116,11 +116,11 @@ impl Newcomer {
 
     /// The peer address of a member that has just opened a stream to this host.
     pub(super) fn caller(&self) -> Option<String> {
-        self.expected_by.lock().clone().filter(|(_, at)| at.elapsed() < EXPECTED_LASTS).map(|(address, _)| address)
+        self.expected_by.lock().clone().filter(|(_, at)| at.elapsed() < EXPECTED_TTL).map(|(address, _)| address)
     }
 
     /// Publishes why this host waits, and what to do. Returns whether that is new.
-    pub fn waits_because(&self, why: String) -> bool {
+    pub fn set_wait_reason(&self, why: String) -> bool {
         self.why.send_if_modified(|known| std::mem::replace(known, why) != *known)
     }
 
@@ -130,15 +130,15 @@ impl Newcomer {
     }
 
     /// Why this host waits, and what to do.
-    pub fn why(&self) -> String {
-        self.expected().unwrap_or_else(|| self.why.borrow().clone())
+    pub fn wait_reason(&self) -> String {
+        self.missing_folder_advice().unwrap_or_else(|| self.why.borrow().clone())
     }
 
     /// The advice for a host that knows no cluster, although a member has just called it as another member. The host
     /// has probably lost its data folder, which only its callers can reveal. `None` in all other cases.
-    fn expected(&self) -> Option<String> {
+    fn missing_folder_advice(&self) -> Option<String> {
         let address = self.caller()?;
-        (*self.why.borrow() == ALONE).then(|| {
+        (*self.why.borrow() == NO_CLUSTER_MESSAGE).then(|| {
             format!(
                 "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
                  member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \
@@ -171,9 +171,9 @@ mod tests {
             certificate_names: BTreeMap::new(),
         };
         let (restarted, _requests) = Newcomer::new(&Settings::default(), Some(&member));
-        restarted.is_called_by("127.0.0.1:7411");
+        restarted.record_call_from_member("127.0.0.1:7411");
         assert_eq!(restarted.member(), Some(&member));
-        assert_eq!(restarted.why(), STARTING);
-        assert_eq!(Newcomer::new(&Settings::default(), None).0.why(), ALONE);
+        assert_eq!(restarted.wait_reason(), STARTING_MESSAGE);
+        assert_eq!(Newcomer::new(&Settings::default(), None).0.wait_reason(), NO_CLUSTER_MESSAGE);
     }
 }

@@ -22,10 +22,10 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_directory::{DIRECTORY_GROUP, Directory, State, command};
-use telegraft_log::{KEEP_DATA, OpenError, RocksReader, RocksWriter, Store};
+use telegraft_log::{KEEP_DATA_ADVICE, OpenError, RocksReader, RocksWriter, Store};
 use telegraft_machine::MachineOptions;
-use telegraft_node::Beginning;
-use telegraft_ports::{ConfAt, LogReader as _, LogWrite, LogWriter as _, Machine, chain};
+use telegraft_node::StartContext;
+use telegraft_ports::{IndexedConfState, LogReader as _, LogWrite, LogWriter as _, Machine, chain};
 use telegraft_proto::internal::{Command, MachineRecord, SetHold, directory_command::Body};
 use telegraft_raft::{
     ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index, NodeId,
@@ -46,10 +46,10 @@ use telegraft_wasm::{Compiler, CompilerOptions};
 use tokio::sync::watch;
 
 use super::{duplicates, joining::check_folder};
-use crate::{machines::directory_data::REBUILDING, modules::stored::DirectoryModules};
+use crate::{machines::directory_data::REBUILDING_FILE, modules::stored::DirectoryModules};
 
 /// The name of the folder with the data of a replaced host, before its id.
-pub(super) const ASIDE: &str = "replaced-";
+pub(super) const ASIDE_FOLDER_PREFIX: &str = "replaced-";
 /// How long to try to reach a host that is said to be lost.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Bytes of the log that are read at a time.
@@ -64,9 +64,9 @@ pub struct Survivor {
     /// The hosts that would be removed.
     pub lost_hosts: Vec<NodeId>,
     /// The machines of the cluster.
-    pub machines: Vec<Found>,
+    pub machines: Vec<SurvivingGroup>,
     /// The cluster's directory.
-    pub directory: Found,
+    pub directory: SurvivingGroup,
     state: Arc<State>,
     settings: Settings,
     identity: Identity,
@@ -76,7 +76,7 @@ pub struct Survivor {
 
 /// A machine, or the directory, as this host has it.
 #[derive(Default)]
-pub struct Found {
+pub struct SurvivingGroup {
     /// The machine's name.
     pub name: String,
     /// Term and index of the last entry in this host's log. `None` if it has no data of the machine.
@@ -89,12 +89,12 @@ pub struct Found {
     restored_from: Option<SnapshotMeta>,
 }
 
-impl Found {
+impl SurvivingGroup {
     /// How the group's node would start on this host.
-    fn beginning(&self) -> Beginning<'_> {
+    fn beginning(&self) -> StartContext<'_> {
         let first_voters = &*self.record.first_voters;
         let restored_from = self.restored_from.clone();
-        Beginning { first_voters, applied: self.applied, restored_from, promised: None }
+        StartContext { first_voters, applied: self.applied, restored_from, promises: None }
     }
 }
 
@@ -115,7 +115,7 @@ impl Survivor {
         let path = data_dir.join(LOG_FOLDER);
         ensure!(
             !subfolders::is_absent(data_dir, LOG_FOLDER),
-            "{} is missing: this host cannot continue the cluster. {KEEP_DATA}",
+            "{} is missing: this host cannot continue the cluster. {KEEP_DATA_ADVICE}",
             path.display()
         );
         let (logs, writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
@@ -128,9 +128,9 @@ impl Survivor {
         let modules = DirectoryModules { files: module_files(data_dir), directory: watch::channel(state.clone()).1 };
         let options = MachineOptions { modules: Some(Arc::new(modules)), ..MachineOptions::default() };
         let others = state.machines.values().filter(|record| record.group != DIRECTORY_GROUP);
-        let machines = others.map(|record| look_at(&settings, &logs, &compiler, &options, record)).collect();
+        let machines = others.map(|record| inspect_machine(&settings, &logs, &compiler, &options, record)).collect();
         let Membership { host_id, cluster, .. } = member;
-        let lost_hosts = state.present().map(|host| host.id).filter(|id| *id != host_id).collect();
+        let lost_hosts = state.present_hosts().map(|host| host.id).filter(|id| *id != host_id).collect();
         Ok(Self { host_id, cluster, lost_hosts, machines, directory, state, settings, identity, logs, writer })
     }
 
@@ -169,8 +169,8 @@ impl Survivor {
             }
             // The host may have begun to give up this replica, which must now stay.
             given_up::forget(&self.settings.data_dir, group);
-            let others = others_in(&log, surviving.has_damaged_log, &self.state, self.host_id)?;
-            let mut write = LogWrite { group, ..leave_alone(&log, self.host_id, &others)? };
+            let others = other_possible_members(&log, surviving.has_damaged_log, &self.state, self.host_id)?;
+            let mut write = LogWrite { group, ..sole_member_write(&log, self.host_id, &others)? };
             if group == DIRECTORY_GROUP {
                 // The host starts no machine before its directory has applied this entry.
                 let as_of = hold_all(&mut write);
@@ -180,7 +180,7 @@ impl Survivor {
         }
         self.writer.write(&writes)?;
         writes.iter().try_for_each(|write| forks::forget(&self.settings.data_dir, write.group))?;
-        duplicates::forget(&self.settings.data_dir)?;
+        duplicates::clear_duplicate_mark(&self.settings.data_dir)?;
         self.identity.recovery = Some(Recovery { is_prepared: true, ..recovery });
         self.identity.write(&self.settings.data_dir)
     }
@@ -237,11 +237,11 @@ impl OldData {
         {
             return Err(error.into());
         }
-        Ok(Self { peer_address: last_address, ..Self::of(&member, data_dir) })
+        Ok(Self { peer_address: last_address, ..Self::for_member(&member, data_dir) })
     }
 
     /// The data of a member that has not opened it.
-    pub(super) fn of(member: &Membership, data_dir: &Path) -> Self {
+    pub(super) fn for_member(member: &Membership, data_dir: &Path) -> Self {
         Self {
             host_id: member.host_id,
             cluster_id: member.cluster_id.to_string(),
@@ -257,7 +257,7 @@ impl OldData {
     ///
     /// Fails if a file cannot be moved.
     pub fn set_aside(&self) -> anyhow::Result<PathBuf> {
-        let aside = self.data_dir.join(format!("{ASIDE}{}", self.host_id));
+        let aside = self.data_dir.join(format!("{ASIDE_FOLDER_PREFIX}{}", self.host_id));
         let move_all = || {
             fs::create_dir_all(&aside)?;
             // The log is moved first. After an interruption the host then refuses to start, instead of running on a
@@ -267,12 +267,13 @@ impl OldData {
             }
             for file in fs::read_dir(&self.data_dir)? {
                 let name = file?.file_name().to_string_lossy().into_owned();
-                let is_record = [forks::RECORD, damaged_log::RECORD].iter().any(|record| name.starts_with(record));
+                let is_record =
+                    [forks::RECORD_PREFIX, damaged_log::RECORD_PREFIX].iter().any(|record| name.starts_with(record));
                 if is_record || [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER, given_up::FOLDER].contains(&&*name) {
                     fs::rename(self.data_dir.join(&name), aside.join(&name))?;
                 }
             }
-            duplicates::forget(&self.data_dir)?;
+            duplicates::clear_duplicate_mark(&self.data_dir)?;
             // The identity is moved last. Until then the host has this file and no log, and so does not start.
             fs::rename(self.data_dir.join(identity::FILE), aside.join(identity::FILE))?;
             [&aside, &self.data_dir].into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())
@@ -283,7 +284,7 @@ impl OldData {
 }
 
 /// The directory's state on this host, and where its log ends.
-fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<State>, Found)> {
+fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<State>, SurvivingGroup)> {
     let newest_state = Arc::<Mutex<Arc<State>>>::default();
     let published = newest_state.clone();
     let folder = settings.data_dir.join(DIRECTORY_FOLDER);
@@ -299,27 +300,27 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
             chain(&error)
         );
     }
-    let needed = if folder.join(REBUILDING).exists() { log.initial_state()?.0.commit } else { 0 };
+    let needed = if folder.join(REBUILDING_FILE).exists() { log.initial_state()?.0.commit } else { 0 };
     ensure!(
         directory.applied_index() >= needed.max(log.first_index().saturating_sub(1)),
         "this host has lost its list of hosts and machines: recover from another one, and keep this data folder"
     );
-    directory.take_modules_from(&log)?;
+    directory.recover_modules_from_log(&log)?;
     let state = newest_state.lock().clone();
     let record =
         state.machines.get(&DIRECTORY_GROUP).context("this host has no list of hosts and machines yet")?.clone();
-    let surviving = found(&settings.data_dir, &log, record, &directory)?;
+    let surviving = describe_group(&settings.data_dir, &log, record, &directory)?;
     Ok((state, surviving))
 }
 
 /// What this host has of a machine.
-fn look_at(
+fn inspect_machine(
     settings: &Settings,
     logs: &Store,
     compiler: &Compiler,
     options: &MachineOptions,
     record: &Arc<MachineRecord>,
-) -> Found {
+) -> SurvivingGroup {
     let data_dir = &settings.data_dir;
     let inspect = || {
         let log = logs.group(record.group)?;
@@ -328,7 +329,7 @@ fn look_at(
         }
         let folder = data_dir.join(MACHINES_FOLDER).join(record.group.to_string());
         let (machine, _) = open_machine(compiler, &folder, options.clone())?;
-        let mut found = found(data_dir, &log, record.clone(), &machine)?;
+        let mut found = describe_group(data_dir, &log, record.clone(), &machine)?;
         if let Err(error) = damaged_log::confirm_record(data_dir, record.group, &log) {
             found.has_damaged_log = true;
             found.trouble = Some(format!(
@@ -338,8 +339,12 @@ fn look_at(
         }
         anyhow::Ok(Some(found))
     };
-    let without_data =
-        |trouble| Found { name: record.name.clone(), trouble, record: record.clone(), ..Found::default() };
+    let without_data = |trouble| SurvivingGroup {
+        name: record.name.clone(),
+        trouble,
+        record: record.clone(),
+        ..SurvivingGroup::default()
+    };
     match inspect() {
         Ok(found) => found.unwrap_or_else(|| without_data(None)),
         Err(error) => without_data(Some(chain(&*error))),
@@ -347,23 +352,23 @@ fn look_at(
 }
 
 /// Describes a group of which this host has a log and an open machine.
-fn found(
+fn describe_group(
     data_dir: &Path,
     log: &RocksReader,
     record: Arc<MachineRecord>,
     machine: &dyn Machine,
-) -> anyhow::Result<Found> {
+) -> anyhow::Result<SurvivingGroup> {
     let last = log.last_index();
     // The record's text has advice for a cluster that has a majority.
-    let forked = forks::recorded(data_dir, record.group)?.map(|_| {
+    let forked = forks::recorded_fork(data_dir, record.group)?.map(|_| {
         format!(
             "quarantined ({}{}): its log has forked or has lost entries. It would run again, without acknowledged entries that \
              it lacks: prefer another host",
-            forks::RECORD,
+            forks::RECORD_PREFIX,
             record.group
         )
     });
-    Ok(Found {
+    Ok(SurvivingGroup {
         name: record.name.clone(),
         last: Some((log.term(last)?, last)),
         trouble: machine.halted().into_iter().chain(forked).reduce(|halted, forked| format!("{halted}; {forked}")),
@@ -376,7 +381,12 @@ fn found(
 
 /// All hosts that may be members of a group, now or after the entries of its log, without `own`. A damaged log is not
 /// read: its entries are never applied.
-fn others_in(log: &RocksReader, is_damaged: bool, state: &State, own: NodeId) -> anyhow::Result<BTreeSet<NodeId>> {
+fn other_possible_members(
+    log: &RocksReader,
+    is_damaged: bool,
+    state: &State,
+    own: NodeId,
+) -> anyhow::Result<BTreeSet<NodeId>> {
     let members = log.initial_state()?.1;
     let mut ids: BTreeSet<NodeId> = state.hosts.keys().copied().collect();
     ids.extend(
@@ -404,7 +414,7 @@ fn hold_all(write: &mut LogWrite) -> Index {
 
 /// The write after which `own` is the only member of a group. Besides setting the members, it appends entries with the
 /// same change, because hosts that join later compute the members from the log.
-fn leave_alone(log: &RocksReader, own: NodeId, others: &BTreeSet<NodeId>) -> anyhow::Result<LogWrite> {
+fn sole_member_write(log: &RocksReader, own: NodeId, others: &BTreeSet<NodeId>) -> anyhow::Result<LogWrite> {
     let before = log.initial_state()?.0;
     let last = log.last_index();
     let term = before.term + 1;
@@ -425,7 +435,7 @@ fn leave_alone(log: &RocksReader, own: NodeId, others: &BTreeSet<NodeId>) -> any
     let conf_state = ConfState { voters: vec![own], ..ConfState::default() };
     Ok(LogWrite {
         hard_state: Some(HardState { term, vote: own, commit: before.commit }),
-        conf_state: Some(ConfAt { index: last + entries.len() as Index, conf_state }),
+        conf_state: Some(IndexedConfState { index: last + entries.len() as Index, conf_state }),
         entries,
         must_sync: true,
         ..LogWrite::default()
@@ -456,7 +466,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (logs, mut writer) = telegraft_log::open(folder.path(), telegraft_log::Options::default()).unwrap();
         let log = logs.group(1).unwrap();
-        let write = leave_alone(&log, 2, &[1, 3, 4].into()).unwrap();
+        let write = sole_member_write(&log, 2, &[1, 3, 4].into()).unwrap();
         let ids = |ids: &[NodeId]| ids.iter().copied().collect();
         for (voters, voters_outgoing, learners) in [
             (&[1, 2, 3][..], &[][..], &[][..]),

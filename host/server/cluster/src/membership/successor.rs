@@ -20,7 +20,7 @@ use telegraft_directory::{ClusterFeature, Directory, State, planner::replica_byt
 use telegraft_log::OpenError;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use telegraft_server_member::{
     folder::{
         identity::{FoundDamage, Identity},
@@ -36,9 +36,9 @@ use tokio::task::spawn_blocking;
 
 use super::{
     join_request::Candidate,
-    joining::{Restart, record},
+    joining::{Restart, own_record},
     newcomer::Newcomer,
-    recovery::{ASIDE, OldData},
+    recovery::{ASIDE_FOLDER_PREFIX, OldData},
 };
 use crate::machines::Machines;
 
@@ -63,12 +63,12 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
     };
     let state = Some(host.directory.current()).filter(|state| !state.hosts.is_empty());
     let state = state.or_else(|| stored_directory(data_dir));
-    let hosts = others(host, state.as_deref());
+    let hosts = other_peer_addresses(host, state.as_deref());
     if hosts.is_empty() || identity.recovery.is_some() {
         return error;
     }
     let damage = FoundDamage { reason: reason.to_owned(), start_error: Some(chain(&*error)), hosts };
-    match check_folder(host).and_then(|()| note(data_dir, Some(damage))) {
+    match check_folder_is_replaceable(host).and_then(|()| record_damage(data_dir, Some(damage))) {
         Ok(()) => Restart.into(),
         Err(why) => {
             tracing::warn!("this host is not replaced automatically: {}", chain(&*why));
@@ -80,19 +80,24 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
 /// Waits until this running host must be replaced, and the cluster agrees. That is so if its log is damaged, or its
 /// member was removed. When this returns, the damage is noted for the next start, and the caller must stop the host and
 /// start it again.
-pub async fn until_due(machines: &Arc<Machines>) {
+pub async fn until_replacement_due(machines: &Arc<Machines>) {
     let host = &machines.shared().host;
     let mut logged_obstacle = String::new();
     loop {
-        beat::wait(if logged_obstacle.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
-        let removal = host.removal();
-        let reason = if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.damage_to_log().await };
+        periodic::wait(if logged_obstacle.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
+        let removal = host.removal_message();
+        let reason =
+            if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.describe_log_damage().await };
         let Some(reason) = reason else { continue };
-        let damage = FoundDamage { reason, start_error: None, hosts: others(host, Some(&host.directory.current())) };
+        let damage = FoundDamage {
+            reason,
+            start_error: None,
+            hosts: other_peer_addresses(host, Some(&host.directory.current())),
+        };
         let attempt = async {
             let checked = host.clone();
             let data_dir = host.settings.data_dir.clone();
-            spawn_blocking(move || check_folder(&checked)).await??;
+            spawn_blocking(move || check_folder_is_replaceable(&checked)).await??;
             // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
             let bytes: u64 = machines.all().iter().map(|machine| machine.reader.data_bytes()).sum();
             let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
@@ -100,9 +105,9 @@ pub async fn until_due(machines: &Arc<Machines>) {
                 room > replica_bytes(bytes),
                 "its disk has no space for new copies of its machines beside the old ones"
             );
-            let verdict = ask(host, &damage, true).await.map_err(anyhow::Error::msg)?;
+            let verdict = send_claim(host, &damage, true).await.map_err(anyhow::Error::msg)?;
             ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
-            spawn_blocking(move || note(&data_dir, Some(damage))).await?
+            spawn_blocking(move || record_damage(&data_dir, Some(damage))).await?
         };
         let Err(why) = attempt.await.map_err(|why| chain(&*why)) else { return };
         if why != logged_obstacle {
@@ -121,22 +126,26 @@ pub async fn until_due(machines: &Arc<Machines>) {
 /// # Errors
 ///
 /// Fails if the host cannot start and needs an operator, or if its data folder cannot be changed.
-pub async fn give_way(host: &HostState, damage: FoundDamage, newcomer: &Newcomer) -> anyhow::Result<()> {
+pub async fn await_removal_and_set_aside(
+    host: &HostState,
+    damage: FoundDamage,
+    newcomer: &Newcomer,
+) -> anyhow::Result<()> {
     let data_dir = &host.settings.data_dir;
     let started_at = Instant::now();
-    note(data_dir, None)?;
+    record_damage(data_dir, None)?;
     let has_log = || !subfolders::is_absent(data_dir, LOG_FOLDER);
     let had_log = has_log();
     let problem = damage.start_error.as_ref().unwrap_or(&damage.reason);
     let report = |why: &str| {
         let text = format!("this host waits to be replaced ({why}): {problem}");
-        if newcomer.waits_because(text.clone()) {
+        if newcomer.set_wait_reason(text.clone()) {
             tracing::error!("{text}");
         }
     };
     report("it is asking the others");
     loop {
-        let answer = ask(host, &damage, false).await;
+        let answer = send_claim(host, &damage, false).await;
         ensure!(Identity::read(data_dir)?.is_some_and(|now| now.folder_id == host.folder_id), "its data was moved");
         match answer {
             Ok(Verdict::Removed) => break,
@@ -151,7 +160,7 @@ pub async fn give_way(host: &HostState, damage: FoundDamage, newcomer: &Newcomer
         }
         tokio::time::sleep(PAUSE).await;
     }
-    let aside = OldData::of(&host.member, data_dir).set_aside()?;
+    let aside = OldData::for_member(&host.member, data_dir).set_aside()?;
     tracing::warn!(
         "host {} was removed because {}, and joins as a new host. Check the disk, and remove {} when everything works",
         host.id(),
@@ -162,9 +171,9 @@ pub async fn give_way(host: &HostState, damage: FoundDamage, newcomer: &Newcomer
 }
 
 /// Makes the claim to all other hosts. Returns the verdict, or what the host waits for.
-async fn ask(host: &HostState, damage: &FoundDamage, runs: bool) -> Result<Verdict, String> {
+async fn send_claim(host: &HostState, damage: &FoundDamage, runs: bool) -> Result<Verdict, String> {
     let request = JoinRequest {
-        host: Some(record(&host.settings, &host.address, host.folder_id)),
+        host: Some(own_record(&host.settings, &host.address, host.folder_id)),
         // With an empty timing, hosts of a release without claims refuse the request, instead of taking it for one to
         // join.
         timing: String::new(),
@@ -189,10 +198,10 @@ async fn ask(host: &HostState, damage: &FoundDamage, runs: bool) -> Result<Verdi
 }
 
 /// The peer addresses of the hosts that could replace this one.
-fn others(host: &HostState, directory: Option<&State>) -> Vec<String> {
+fn other_peer_addresses(host: &HostState, directory: Option<&State>) -> Vec<String> {
     let mut all: Vec<&String> = match directory {
         Some(state) if !state.supports(ClusterFeature::Healing) => Vec::new(),
-        Some(state) => state.present().filter(|it| it.id != host.id()).map(|it| &it.peer_address).collect(),
+        Some(state) => state.present_hosts().filter(|it| it.id != host.id()).map(|it| &it.peer_address).collect(),
         None => {
             let listed = host.member.hosts.iter().chain(&host.settings.hosts);
             listed.map(|it| &it.peer).chain(&host.settings.join).collect()
@@ -213,20 +222,20 @@ fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
 }
 
 /// Refuses a data folder that an operator must look at.
-fn check_folder(host: &HostState) -> anyhow::Result<()> {
+fn check_folder_is_replaceable(host: &HostState) -> anyhow::Result<()> {
     let data_dir = &host.settings.data_dir;
     // An attempt to fill this folder may have been interrupted.
-    let own = format!("{ASIDE}{}", host.id());
+    let own = format!("{ASIDE_FOLDER_PREFIX}{}", host.id());
     for file in fs::read_dir(data_dir)? {
         let file = file?;
         let name = file.file_name().to_string_lossy().into_owned();
         let path = file.path();
         ensure!(
-            !name.starts_with(ASIDE) || name == own,
+            !name.starts_with(ASIDE_FOLDER_PREFIX) || name == own,
             "it was replaced before, so its disk may be faulty. If it is not, remove {}",
             path.display()
         );
-        ensure!(!name.starts_with(forks::RECORD), "a log has forked, and may have writes that the others lack");
+        ensure!(!name.starts_with(forks::RECORD_PREFIX), "a log has forked, and may have writes that the others lack");
         if [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER].contains(&&*name) {
             let is_elsewhere = path.is_symlink() || subfolders::is_mount_point(data_dir, &name);
             ensure!(!is_elsewhere, "{} is a link or a mount point", path.display());
@@ -236,7 +245,7 @@ fn check_folder(host: &HostState) -> anyhow::Result<()> {
 }
 
 /// Sets the note for the next start. This also shows that the disk can still be written.
-fn note(data_dir: &Path, damage: Option<FoundDamage>) -> anyhow::Result<()> {
+fn record_damage(data_dir: &Path, damage: Option<FoundDamage>) -> anyhow::Result<()> {
     let Some(identity) = Identity::read(data_dir)? else { bail!("the file `identity` is gone") };
     Identity { damage, ..identity }.write(data_dir)
 }
@@ -249,11 +258,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_fork_and_an_earlier_replacement_need_an_operator_but_an_interrupted_one_does_not() {
-        for (name, is_accepted) in [(forks::RECORD, false), ("replaced-7", false), ("replaced-1", true)] {
+        for (name, is_accepted) in [(forks::RECORD_PREFIX, false), ("replaced-7", false), ("replaced-1", true)] {
             let folder = tempfile::tempdir().unwrap();
             fs::create_dir(folder.path().join(name)).unwrap();
-            let host = HostState::alone(Settings { data_dir: folder.path().to_owned(), ..Settings::default() });
-            assert_eq!(check_folder(&host).is_ok(), is_accepted, "{name}");
+            let host =
+                HostState::standalone_for_tests(Settings { data_dir: folder.path().to_owned(), ..Settings::default() });
+            assert_eq!(check_folder_is_replaceable(&host).is_ok(), is_accepted, "{name}");
         }
     }
 }

@@ -13,18 +13,18 @@ use tokio::{sync::oneshot, task::spawn_blocking};
 
 /// Held until a module is loaded or counts as being compiled, so that the machines of a rollout do not each take a
 /// thread for it.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static LOAD_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 /// Held while a module is compiled on request: each compiler is a process with its memory.
 static COMPILING: Mutex<()> = Mutex::new(());
 
 /// The modules that were in use at the last look.
 #[derive(Default)]
-pub struct InUse(BTreeSet<Digest>);
+pub struct ModulesInUse(BTreeSet<Digest>);
 
-impl InUse {
+impl ModulesInUse {
     /// Looks at all machines of this host, and returns the modules whose code can go; none if nothing has changed. A
     /// module that no machine knows yet is left alone: it is being tried or uploaded.
-    pub fn unused(&mut self, machines: &[MachineReader], directory: &State) -> BTreeSet<Digest> {
+    pub fn update_and_find_unused(&mut self, machines: &[MachineReader], directory: &State) -> BTreeSet<Digest> {
         let of_templates = directory.templates.values().filter_map(|template| template.module.as_ref());
         let open = directory.rollouts.values().filter(|rollout| rollout.is_open());
         let upcoming = of_templates.chain(open.filter_map(|rollout| rollout.module.as_ref()));
@@ -44,12 +44,12 @@ impl InUse {
 
 /// Returns when a module of a machine is compiled, or [being compiled](Compiler::is_compiling). The entry that needs it
 /// deals with a failure.
-pub async fn begin(compiler: &Compiler, machine: &MachineReader, digest: Digest) {
+pub async fn begin_compiling(compiler: &Compiler, machine: &MachineReader, digest: Digest) {
     let has_begun = || compiler.is_compiling(&digest) || compiler.is_ready(&digest);
     if has_begun() || !machine.module_digests().contains(&digest) {
         return;
     }
-    let load_lock = TURN.lock().await;
+    let load_lock = LOAD_LOCK.lock().await;
     if has_begun() {
         return;
     }

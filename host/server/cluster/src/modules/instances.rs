@@ -6,9 +6,9 @@ use anyhow::Context as _;
 use telegraft_config::settings::Settings;
 use telegraft_ports::memory::{HOST, Pressure};
 use telegraft_server_base::process::{
-    beat,
     faults::{Faults, spawn_task},
-    simulated::Simulated,
+    periodic,
+    simulated::SimulatedConditions,
 };
 use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
 
@@ -25,7 +25,7 @@ pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
         module_bytes_max: settings.machine.module_bytes_max,
         process: Some(process),
     })?;
-    if let Some(folder) = telegraft_wasm::folder_of_tests() {
+    if let Some(folder) = telegraft_wasm::shared_modules_folder() {
         let variable = telegraft_wasm::SHARED_VARIABLE;
         tracing::info!(
             ?folder,
@@ -34,13 +34,13 @@ pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
         );
     }
     spawn_task("idle instances", faults.clone(), drop_idle(compiler.clone()));
-    Ok(if Simulated::at_start().fresh_instances { compiler.without_restoring() } else { compiler })
+    Ok(if SimulatedConditions::at_start().fresh_instances { compiler.without_restoring() } else { compiler })
 }
 
 /// Drops the compiler's idle instances at intervals, as long as the host runs.
 async fn drop_idle(compiler: Compiler) {
     loop {
-        beat::wait(if HOST.pressure() == Pressure::None { INTERVAL } else { INTERVAL / 10 }).await;
+        periodic::wait(if HOST.pressure() == Pressure::None { INTERVAL } else { INTERVAL / 10 }).await;
         let compiler = compiler.clone();
         if compiler.restored_bytes() == 0 {
             // Only counts of calls are left, so this needs no thread.

@@ -73,18 +73,21 @@ pub fn to_json(message: MessageDescriptor, reply: Bytes) -> Result<Bytes, Refusa
     );
     let bytes_max = reply.len().saturating_mul(GROWTH_MAX).saturating_add(GROWTH_BYTES).min(REPLY_BYTES_MAX);
     let read = DynamicMessage::decode(message, reply).map_err(|error| refusal.clone().caused_by(error))?;
-    let mut writer = serde_json::Serializer::with_formatter(Bounded { written: Vec::new(), bytes_max }, Depth(0));
+    let mut writer = serde_json::Serializer::with_formatter(
+        BoundedBuffer { written: Vec::new(), bytes_max },
+        DepthLimitFormatter(0),
+    );
     read.serialize(&mut writer).map_err(|error| refusal.caused_by(error))?;
     Ok(writer.into_inner().written.into())
 }
 
 /// A buffer that fails instead of exceeding a size.
-struct Bounded {
+struct BoundedBuffer {
     written: Vec<u8>,
     bytes_max: usize,
 }
 
-impl Write for Bounded {
+impl Write for BoundedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.written.len() + bytes.len() > self.bytes_max {
             return Err(io::Error::other(format!("it would have more than {} bytes", self.bytes_max)));
@@ -98,9 +101,9 @@ impl Write for Bounded {
 }
 
 /// Writes compact JSON, and counts the objects that are open.
-struct Depth(usize);
+struct DepthLimitFormatter(usize);
 
-impl Formatter for Depth {
+impl Formatter for DepthLimitFormatter {
     fn begin_object<W: ?Sized + Write>(&mut self, writer: &mut W) -> io::Result<()> {
         self.0 += 1;
         if self.0 > DEPTH_MAX {
@@ -165,7 +168,7 @@ mod tests {
         let reply = (0..5000).fold(Vec::new(), |value, _| Any { type_url: type_url(), value }.encode_to_vec());
         let message = DescriptorPool::global().get_message_by_name("google.protobuf.Any").unwrap();
         let refusal = to_json(message, reply.into()).unwrap_err();
-        assert!(refusal.told().contains("more than 100 levels"), "{}", refusal.told());
+        assert!(refusal.full_message().contains("more than 100 levels"), "{}", refusal.full_message());
     }
 
     #[test]
@@ -178,6 +181,6 @@ mod tests {
         let reply = |times: usize| Bytes::from([0x0a, 2, 0x10, 1].repeat(times));
         assert!(to_json(message.clone(), reply(2)).unwrap().len() > 20_000);
         let refusal = to_json(message, reply(100)).unwrap_err();
-        assert!(refusal.told().contains("it would have more than"), "{}", refusal.told());
+        assert!(refusal.full_message().contains("it would have more than"), "{}", refusal.full_message());
     }
 }

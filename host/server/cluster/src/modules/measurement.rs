@@ -10,7 +10,7 @@ use bytes::Bytes;
 use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
     MachineReader,
-    trial::{Candidate, Demand, Trial, TrialError},
+    trial::{Candidate, SpaceDemand, Trial, TrialError},
 };
 use telegraft_ports::{Digest, chain};
 use telegraft_server_member::host::state::HostState;
@@ -23,14 +23,14 @@ use tokio::{
 use super::{space, trials::TRIALS_FOLDER};
 
 /// How long a result is used, so that a caller whose time has run out gets it when it asks again.
-const KEPT_TIME: Duration = Duration::from_secs(600);
+const RESULT_TTL: Duration = Duration::from_secs(600);
 /// A result is outdated when the size of the machine's data has changed by this part: a sixteenth.
-const CHANGE_PART: u64 = 16;
+const SIZE_CHANGE_DIVISOR: u64 = 16;
 /// The disk space that a dry run leaves free above `disk.free_min`, in bytes, so that it never ends clients' writes.
 const CLEARANCE_BYTES: u64 = 4 << 20;
 
 /// A host runs one such dry run at a time, because they would take each other's space.
-static TURN: Semaphore = Semaphore::const_new(1);
+static DRY_RUN_PERMIT: Semaphore = Semaphore::const_new(1);
 
 /// Measures the migrations of one machine. Cheap to clone.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ struct Measurement {
     migration: Migration,
     ended_at: Instant,
     /// `None` if the dry run has failed for another reason than disk space.
-    demand: Option<Demand>,
+    demand: Option<SpaceDemand>,
     /// Whether a caller has got this result.
     is_delivered: bool,
 }
@@ -63,13 +63,13 @@ impl Measurement {
     /// Whether this is the result for a migration. Callers wait only briefly and then ask again, so each result is
     /// delivered at least once. Otherwise a long dry run would be repeated forever if it fails, or if the data grows
     /// meanwhile.
-    fn answers(&self, migration: Migration) -> bool {
+    fn is_valid_for(&self, migration: Migration) -> bool {
         let measured = self.migration;
         let is_same = measured.module == migration.module && measured.activated == migration.activated;
         // After a dry run without room, the next caller may have made some.
         let is_reusable = self.demand.is_some_and(|demand| demand.is_complete)
-            && measured.data_bytes.abs_diff(migration.data_bytes) <= measured.data_bytes / CHANGE_PART;
-        is_same && self.ended_at.elapsed() < KEPT_TIME && (is_reusable || !self.is_delivered)
+            && measured.data_bytes.abs_diff(migration.data_bytes) <= measured.data_bytes / SIZE_CHANGE_DIVISOR;
+        is_same && self.ended_at.elapsed() < RESULT_TTL && (is_reusable || !self.is_delivered)
     }
 }
 
@@ -80,15 +80,15 @@ impl Measurer {
 
     /// What activating a module writes; `None` if the dry run fails for another reason than disk space. The dry run
     /// continues if this future is dropped, and the next call gets its result.
-    pub(super) async fn measure(&self, group: u64, machine: &MachineReader, module: Digest) -> Option<Demand> {
+    pub(super) async fn measure(&self, group: u64, machine: &MachineReader, module: Digest) -> Option<SpaceDemand> {
         let mut newest = Arc::clone(&self.newest).lock_owned().await;
         let migration = Migration {
             module,
             activated: machine.active().map(|active| active.record.activated_index),
             data_bytes: machine.data_bytes(),
         };
-        if !newest.as_ref().is_some_and(|measurement| measurement.answers(migration)) {
-            let permit = TURN.acquire().await.ok()?;
+        if !newest.as_ref().is_some_and(|measurement| measurement.is_valid_for(migration)) {
+            let permit = DRY_RUN_PERMIT.acquire().await.ok()?;
             let measurer = self.clone();
             let machine = machine.clone();
             let run = move || {
@@ -108,7 +108,7 @@ impl Measurer {
     }
 
     /// Runs the migration to `module` on a copy of the machine, and returns how much it has written. Blocks.
-    fn dry_run(&self, group: u64, machine: &MachineReader, module: Digest) -> Result<Demand, TrialError> {
+    fn dry_run(&self, group: u64, machine: &MachineReader, module: Digest) -> Result<SpaceDemand, TrialError> {
         let host = &self.host;
         let candidate = Candidate {
             bytes: Bytes::from(machine.module_bytes(&module)?),
@@ -136,14 +136,14 @@ mod tests {
         let migration = Migration { module: Digest::of(b"next"), activated: Some(7), data_bytes: 1_600 };
         let grown = Migration { data_bytes: 1_800, ..migration };
         let another = Migration { module: Digest::of(b"another"), ..migration };
-        let complete = Demand { is_complete: true, ..Demand::default() };
-        for (demand, is_reusable) in [(Some(complete), true), (Some(Demand::default()), false), (None, false)] {
+        let complete = SpaceDemand { is_complete: true, ..SpaceDemand::default() };
+        for (demand, is_reusable) in [(Some(complete), true), (Some(SpaceDemand::default()), false), (None, false)] {
             let mut measurement = Measurement { migration, ended_at: Instant::now(), demand, is_delivered: false };
-            assert!(measurement.answers(migration) && measurement.answers(grown), "{demand:?}");
-            assert!(!measurement.answers(another), "{demand:?}");
+            assert!(measurement.is_valid_for(migration) && measurement.is_valid_for(grown), "{demand:?}");
+            assert!(!measurement.is_valid_for(another), "{demand:?}");
             measurement.is_delivered = true;
-            assert_eq!(measurement.answers(migration), is_reusable, "{demand:?}");
-            assert!(!measurement.answers(grown), "{demand:?}");
+            assert_eq!(measurement.is_valid_for(migration), is_reusable, "{demand:?}");
+            assert!(!measurement.is_valid_for(grown), "{demand:?}");
         }
     }
 }

@@ -14,6 +14,7 @@
 
 pub mod compiled;
 pub mod descriptors;
+mod dry_run_cache;
 pub mod fields;
 pub mod instances;
 pub mod json;
@@ -23,4 +24,3 @@ pub mod signature;
 mod space;
 pub mod stored;
 pub mod trials;
-mod tried;

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{MachineReader, trial::Demand};
+use telegraft_machine::{MachineReader, trial::SpaceDemand};
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{ConditionReply, ConditionRequest, MigrationSize};
 use telegraft_raft::{Index, NodeId};
@@ -32,15 +32,15 @@ use super::{compiled, measurement::Measurer, space};
 /// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for other hosts if the caller sets no timeout.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DEFAULT_WAIT: Duration = Duration::from_secs(60);
 /// Maximum time to wait for other hosts, whatever the caller's timeout is.
-const PATIENCE_MAX: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_secs(600);
 /// How long a replica may take to say whether it is compiling.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before asking again for disk space that other machines have reserved.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
 /// How long one attempt to reserve disk space waits for the dry run that measures the migration.
-const MEASUREMENT_PATIENCE: Duration = Duration::from_secs(5);
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of an attempt to reserve disk space for an activation, unless it is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,8 +53,8 @@ enum Admission {
 }
 
 /// The deadline of a wait for other hosts that begins now. The wait gets half of the caller's `timeout`.
-fn end_of_patience(timeout: Option<Duration>) -> Instant {
-    Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX)
+fn wait_deadline(timeout: Option<Duration>) -> Instant {
+    Instant::now() + timeout.map_or(DEFAULT_WAIT, |timeout| timeout / 2).min(WAIT_MAX)
 }
 
 /// Asks the other hosts whether they have compiled a module. Cheap to clone.
@@ -75,8 +75,8 @@ impl Readiness {
 
     /// Waits until neither this host nor any other that answers is still compiling the module, but at most half of the
     /// caller's `timeout`.
-    pub async fn wait(&self, digest: Digest, timeout: Option<Duration>) {
-        let deadline = end_of_patience(timeout);
+    pub async fn wait_until_compiled(&self, digest: Digest, timeout: Option<Duration>) {
+        let deadline = wait_deadline(timeout);
         // The upload is complete at this index. A host that has applied it has begun to compile the module.
         let applied = self.group.applied_index();
         let mut backoff = Backoff::new(INTERVAL / 16, INTERVAL);
@@ -86,7 +86,7 @@ impl Readiness {
             if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
                 return;
             }
-            tokio::time::sleep(backoff.pause()).await;
+            tokio::time::sleep(backoff.next_pause()).await;
         }
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }
@@ -98,13 +98,13 @@ impl Readiness {
         machine: &MachineReader,
         name: &str,
         schema: u32,
-        demand: Demand,
+        demand: SpaceDemand,
     ) -> Result<(), Refusal> {
         if !migrates(machine, name, schema) {
             return Ok(());
         }
         let request = ConditionRequest { migration: Some(migration_size(demand)), ..space_request(&[], name, schema) };
-        admission_by(&self.shortages(machine, request, None).await).map(drop)
+        admission_from_shortages(&self.shortages(machine, request, None).await).map(drop)
     }
 
     /// Like [`Self::try_reserve_space`], but waits for other machines, and as long as the migration is being measured.
@@ -116,11 +116,11 @@ impl Readiness {
         schema: u32,
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let mut deadline = end_of_patience(timeout);
+        let mut deadline = wait_deadline(timeout);
         loop {
-            match self.admit(machine, digest, name, schema, timeout).await? {
+            match self.attempt_reservation(machine, digest, name, schema, timeout).await? {
                 Admission::Granted => return Ok(()),
-                Admission::Measuring => deadline = end_of_patience(timeout),
+                Admission::Measuring => deadline = wait_deadline(timeout),
                 Admission::Occupied if Instant::now() < deadline => tokio::time::sleep(SPACE_PAUSE).await,
                 Admission::Occupied => {
                     let message = "the free disk space is reserved for the migrations of other machines. Nothing was \
@@ -142,13 +142,13 @@ impl Readiness {
         schema: u32,
         timeout: Option<Duration>,
     ) -> Result<bool, Refusal> {
-        Ok(self.admit(machine, digest, name, schema, timeout).await? == Admission::Granted)
+        Ok(self.attempt_reservation(machine, digest, name, schema, timeout).await? == Admission::Granted)
     }
 
     /// One attempt to reserve the disk space for activating a module with this digest, name and schema version. First
     /// asks the replicas for a generous presumed amount. If one lacks that, measures the migration, and asks for the
     /// measured amount.
-    async fn admit(
+    async fn attempt_reservation(
         &self,
         machine: &MachineReader,
         digest: &[u8],
@@ -168,7 +168,7 @@ impl Readiness {
         }
         let group = self.group.id;
         let measuring = self.measurer.measure(group, machine, module);
-        let Ok(demand) = tokio::time::timeout(MEASUREMENT_PATIENCE, measuring).await else {
+        let Ok(demand) = tokio::time::timeout(MEASUREMENT_TIMEOUT, measuring).await else {
             return Ok(Admission::Measuring);
         };
         // The presumed need does not fit, so a migration of unknown size could fill every replica's disk.
@@ -192,7 +192,7 @@ impl Readiness {
             )));
         }
         let measured = ConditionRequest { migration: Some(migration_size(demand)), ..request };
-        admission_by(&self.shortages(machine, measured, timeout).await)
+        admission_from_shortages(&self.shortages(machine, measured, timeout).await)
     }
 
     /// Asks the replicas for disk space, and returns the replies of those that lack it. If any does, all replicas
@@ -223,11 +223,11 @@ impl Readiness {
         self.is_any_compiling(machine, digest, true, timeout).await
     }
 
-    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait`]. But a rollback may be
+    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait_until_compiled`]. But a rollback may be
     /// urgent, so it waits for no host that is merely behind.
-    pub async fn compile(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
+    pub async fn compile_for_rollback(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
         let Ok(digest) = Digest::try_from(digest) else { return };
-        let deadline = end_of_patience(timeout);
+        let deadline = wait_deadline(timeout);
         let mut is_compiling = self.begin_compiling(machine, digest, timeout).await;
         while is_compiling && Instant::now() < deadline {
             tokio::time::sleep(INTERVAL).await;
@@ -245,7 +245,7 @@ impl Readiness {
     ) -> bool {
         let request =
             ConditionRequest { module: Bytes::copy_from_slice(&digest.0), compiles, ..ConditionRequest::default() };
-        let replies = self.ask_replicas(machine, request, ANSWER_PATIENCE, timeout).await;
+        let replies = self.ask_replicas(machine, request, ANSWER_TIMEOUT, timeout).await;
         // Only the replies of other hosts whose replicas have started have an index.
         self.compiler.is_compiling(&digest)
             || replies.iter().any(|(_, reply)| reply.applied_index > 0 && !reply.halted && !reply.module_ready)
@@ -261,7 +261,7 @@ impl Readiness {
         if request.compiles
             && let Ok(digest) = Digest::try_from(&*request.module)
         {
-            compiled::begin(&self.compiler, machine, digest).await;
+            compiled::begin_compiling(&self.compiler, machine, digest).await;
         }
         if !request.module_name.is_empty() {
             let shortage = space::shortage(&self.host, machine, request).await.unwrap_or_default();
@@ -303,7 +303,7 @@ impl Readiness {
             if is_here {
                 tokio::time::timeout(time, self.prepare(machine, request)).await.ok()
             } else {
-                Call::to(&self.host, id).within(time).condition(request.clone()).await.ok()
+                Call::to(&self.host, id).with_timeout(time).condition(request.clone()).await.ok()
             }
         };
         let until_missed = async {
@@ -346,7 +346,7 @@ fn space_request(digest: &[u8], name: &str, module_schema: u32) -> ConditionRequ
     }
 }
 
-fn migration_size(demand: Demand) -> MigrationSize {
+fn migration_size(demand: SpaceDemand) -> MigrationSize {
     MigrationSize {
         wal_bytes: demand.wal_bytes,
         temporary_bytes: demand.temporary_bytes,
@@ -356,7 +356,7 @@ fn migration_size(demand: Demand) -> MigrationSize {
 
 /// Decides by the replies of the replicas that lack space. Refuses if one lacks it even without the migrations of other
 /// machines.
-fn admission_by(shortages: &[(NodeId, ConditionReply)]) -> Result<Admission, Refusal> {
+fn admission_from_shortages(shortages: &[(NodeId, ConditionReply)]) -> Result<Admission, Refusal> {
     let lacking = shortages.iter().filter(|(_, reply)| reply.needed_bytes > reply.free_bytes).map(|(id, reply)| {
         format!("host {id} needs {} MiB and has {}", reply.needed_bytes.div_ceil(1 << 20), reply.free_bytes >> 20)
     });
@@ -555,9 +555,9 @@ mod tests {
     fn readiness(others: &[SocketAddr]) -> (Readiness, TempDir) {
         let folder = tempfile::tempdir().unwrap();
         let compiler = Compiler::new(CompilerOptions::new(folder.path())).unwrap();
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         for (id, address) in (2..).zip(others) {
-            host.peers.add(id, channel(&address.to_string(), Callee::member(&host, id)).unwrap());
+            host.peers.add_for_tests(id, channel(&address.to_string(), Callee::member(&host, id)).unwrap());
         }
         (Readiness::new(host, GroupState::new(1, APPLIED), compiler), folder)
     }
@@ -572,7 +572,7 @@ mod tests {
             let ready = Other::start(Answer::Is(WELL)).await;
             let late = Other::start(Answer::Is(not_yet.clone())).await;
             let (readiness, _folder) = readiness(&[ready.address, late.address]);
-            let waiting = tokio::spawn(async move { readiness.wait(digest(), LONG).await });
+            let waiting = tokio::spawn(async move { readiness.wait_until_compiled(digest(), LONG).await });
             late.until_asked(3).await;
             assert!(!waiting.is_finished(), "{not_yet:?} was not waited for");
             assert_eq!(late.asked.borrow().0, digest().0[..], "asked about another module");
@@ -595,7 +595,7 @@ mod tests {
                 std::thread::yield_now();
             }
             let seen = readiness.compiler.is_compiling(&module);
-            readiness.wait(module, LONG).await;
+            readiness.wait_until_compiled(module, LONG).await;
             assert!(!readiness.compiler.is_compiling(&module), "it was not waited for");
             compiling.join().expect("a panic").expect("the chat is a module");
             if seen {
@@ -613,7 +613,7 @@ mod tests {
         let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         for other in [halted.address, stopping.address, silent.address, nobody] {
             let (readiness, _folder) = readiness(&[other]);
-            let waited = tokio::time::timeout(SOON, readiness.wait(digest(), LONG)).await;
+            let waited = tokio::time::timeout(SOON, readiness.wait_until_compiled(digest(), LONG)).await;
             assert!(waited.is_ok(), "host {other} is waited for");
         }
         assert!([&halted, &stopping, &silent].into_iter().all(|other| other.asked.borrow().1 > 0), "nobody was asked");
@@ -625,7 +625,7 @@ mod tests {
         let (readiness, _folder) = readiness(&[other.address]);
         let begun = Instant::now();
         let time = Duration::from_secs(4);
-        readiness.wait(digest(), Some(time)).await;
+        readiness.wait_until_compiled(digest(), Some(time)).await;
         assert!((time / 2..time).contains(&begun.elapsed()), "{:?}", begun.elapsed());
     }
 }

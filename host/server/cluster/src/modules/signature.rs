@@ -20,16 +20,16 @@ pub const KEY_BYTES: usize = 32;
 const SIGNATURE_BYTES: usize = 64;
 
 /// A module that ends with a signature, which may be wrong.
-pub struct Signed<'a> {
+pub struct SignedModule<'a> {
     module: &'a [u8],
     /// The public key of whoever claims to have signed the module.
     pub key: &'a [u8],
     signature: &'a [u8],
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedModule<'a> {
     /// Finds the signature of a file. `None` if it has none.
-    pub fn of(file: &'a [u8]) -> Option<Self> {
+    pub fn parse(file: &'a [u8]) -> Option<Self> {
         let (module, section) = file.split_at(file.len().checked_sub(HEAD.len() + KEY_BYTES + SIGNATURE_BYTES)?);
         let (key, signature) = section.strip_prefix(HEAD)?.split_at(KEY_BYTES);
         Some(Self { module, key, signature })
@@ -43,7 +43,7 @@ impl<'a> Signed<'a> {
 
 /// Signs a module. An earlier signature is replaced.
 pub fn sign(file: &[u8], key: &Ed25519KeyPair) -> Vec<u8> {
-    let module = Signed::of(file).map_or(file, |signed| signed.module);
+    let module = SignedModule::parse(file).map_or(file, |signed| signed.module);
     [module, HEAD, key.public_key().as_ref(), key.sign(module).as_ref()].concat()
 }
 
@@ -54,7 +54,7 @@ mod tests {
     #[test]
     fn no_changed_byte_of_a_signed_module_is_valid() {
         let key = |seed| Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap();
-        let is_valid = |file: &[u8]| Signed::of(file).is_some_and(|signed| signed.is_valid());
+        let is_valid = |file: &[u8]| SignedModule::parse(file).is_some_and(|signed| signed.is_valid());
         let signed = sign(b"a module", &key(1));
         assert!(is_valid(&signed) && !is_valid(b"a module"));
         assert_eq!(usize::from(HEAD[1]), signed.len() - b"a module".len() - 2);

@@ -8,10 +8,10 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{MachineReader, trial::Demand};
+use telegraft_machine::{MachineReader, trial::SpaceDemand};
 use telegraft_ports::{chain, free_bytes};
 use telegraft_proto::internal::{ConditionRequest, MigrationSize};
-use telegraft_server_base::{disk::MACHINES_FOLDER, process::simulated::Simulated};
+use telegraft_server_base::{disk::MACHINES_FOLDER, process::simulated::SimulatedConditions};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::start::database_bytes;
 use tokio::task::spawn_blocking;
@@ -72,7 +72,7 @@ pub async fn shortage(host: &HostState, machine: &MachineReader, request: &Condi
     let request = request.clone();
     let examine = move || -> anyhow::Result<Option<Shortage>> {
         let disk = Disk {
-            free_bytes: Simulated::now().free_bytes.map_or_else(|| free_bytes(&folder), Ok)?,
+            free_bytes: SimulatedConditions::now().free_bytes.map_or_else(|| free_bytes(&folder), Ok)?,
             free_min: settings.disk.free_min,
             database_bytes: database_bytes(&settings, group),
             shares_chunks,
@@ -153,7 +153,7 @@ impl Disk {
     /// The bytes that this replica needs for a migration that was measured on any replica. Its file may have fewer free
     /// pages than that one's, but cannot grow by more than the pages that are written.
     fn needed_by(&self, size: MigrationSize) -> u64 {
-        let demand = Demand {
+        let demand = SpaceDemand {
             wal_bytes: size.wal_bytes,
             temporary_bytes: size.temporary_bytes,
             database_bytes: size.database_bytes.min(self.database_bytes.saturating_add(size.wal_bytes)),

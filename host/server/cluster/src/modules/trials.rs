@@ -20,8 +20,8 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_machine::{
-    Label, MachineReader,
-    trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
+    BackupLabel, MachineReader,
+    trial::{self, CallExplanation, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
 use telegraft_proto::v1::TriedRows;
@@ -39,7 +39,7 @@ use tokio::{
     task::JoinError,
 };
 
-use super::tried::TriedModule;
+use super::dry_run_cache::DryRunCache;
 
 /// The folder of all trials, in the data folder.
 pub(super) const TRIALS_FOLDER: &str = "trials";
@@ -69,11 +69,11 @@ pub struct Trials {
     host: Arc<HostState>,
     machine: MachineReader,
     log: Arc<dyn Storage + Send + Sync>,
-    room: Arc<TrialRoom>,
+    room: Arc<TrialWorkspace>,
 }
 
 /// The host's only slot for trials, with the folder that they use. All machines share it.
-pub struct TrialRoom {
+pub struct TrialWorkspace {
     compiler: Compiler,
     /// The directory's newest state. The compiled forms of the modules that it keeps stay too.
     directory: watch::Receiver<Arc<State>>,
@@ -84,12 +84,12 @@ pub struct TrialRoom {
     /// All machines, by group. The compiled forms of their modules are kept when a trial cleans up.
     machines: Mutex<BTreeMap<u64, MachineReader>>,
     /// Whether these are all machines of this host. Otherwise a trial cannot tell which compiled modules are needed.
-    all_run: AtomicBool,
+    all_machines_run: AtomicBool,
     /// The module that is being tried on many machines.
-    pub tried: TriedModule,
+    pub dry_run_cache: DryRunCache,
 }
 
-impl TrialRoom {
+impl TrialWorkspace {
     /// Creates the slot, and removes the files that trials of an earlier process left.
     pub fn new(host: &HostState, compiler: Compiler) -> anyhow::Result<Self> {
         let folder = host.settings.data_dir.join(TRIALS_FOLDER);
@@ -103,8 +103,8 @@ impl TrialRoom {
             slot,
             exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             machines: Mutex::default(),
-            all_run: AtomicBool::new(false),
-            tried: TriedModule::default(),
+            all_machines_run: AtomicBool::new(false),
+            dry_run_cache: DryRunCache::default(),
         })
     }
 
@@ -119,7 +119,7 @@ impl TrialRoom {
     /// # Errors
     ///
     /// If a trial or another copy is running, or the folder cannot be created.
-    pub async fn enter(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+    pub async fn try_acquire(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         self.with_folder(self.slot.clone().try_acquire_owned().map_err(|_| busy())?).await
     }
 
@@ -131,14 +131,14 @@ impl TrialRoom {
         tokio::task::spawn_blocking(create).await.map_err(panicked)?
     }
 
-    /// Like [`TrialRoom::enter`], but waits until nothing else is running.
-    pub async fn enter_soon(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+    /// Like [`TrialWorkspace::try_acquire`], but waits until nothing else is running.
+    pub async fn acquire(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let slot = self.slot.clone().acquire_owned().await;
         self.with_folder(slot.map_err(|e| Refusal::defect("the place for trials is gone").caused_by(e))?).await
     }
 
     /// Waits for a slot for an export, and makes a folder for its file.
-    pub async fn enter_for_export(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+    pub async fn acquire_for_export(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let slot = self.exports.clone().acquire_owned().await;
         self.with_folder(slot.map_err(|e| Refusal::defect("the place for exports is gone").caused_by(e))?).await
     }
@@ -155,23 +155,23 @@ impl TrialRoom {
         let run = move || {
             let _slot = slot;
             check_space(&host)?;
-            if room.all_run.load(Relaxed) {
+            if room.all_machines_run.load(Relaxed) {
                 room.clear_compiled();
             }
-            trial::dry_run_on_empty(&room.compiler, room.folder.as_path(), host.left_by_copies(), &candidate)
-                .map_err(refused)
+            trial::dry_run_on_empty(&room.compiler, room.folder.as_path(), host.reserve_bytes_for_copies(), &candidate)
+                .map_err(refusal_for)
         };
         Ok(tokio::task::spawn_blocking(run).await.map_err(panicked)??)
     }
 
     /// Sets whether all machines of this host run.
-    pub fn set_all_run(&self, all_run: bool) {
-        self.all_run.store(all_run, Relaxed);
+    pub fn set_all_machines_run(&self, all_run: bool) {
+        self.all_machines_run.store(all_run, Relaxed);
     }
 
     /// The machines of this host; `None` unless all of them run.
     pub fn all_machines(&self) -> Option<Vec<MachineReader>> {
-        self.all_run.load(Relaxed).then(|| self.machines.lock().values().cloned().collect())
+        self.all_machines_run.load(Relaxed).then(|| self.machines.lock().values().cloned().collect())
     }
 
     /// Removes a machine that was dropped.
@@ -183,7 +183,7 @@ impl TrialRoom {
     pub fn clear_compiled(&self) {
         let machines: Vec<MachineReader> = self.machines.lock().values().cloned().collect();
         let mut modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
-        modules.extend(self.tried.digest());
+        modules.extend(self.dry_run_cache.digest());
         let directory = self.directory.borrow().clone();
         // A module that was uploaded for a prefix stays too, because it is tried before a template or rollout keeps it.
         modules.extend(
@@ -199,7 +199,7 @@ impl TrialRoom {
 impl Trials {
     /// Creates the trials of one machine, with its group.
     pub fn new(
-        room: Arc<TrialRoom>,
+        room: Arc<TrialWorkspace>,
         host: Arc<HostState>,
         machine: MachineReader,
         log: Arc<dyn Storage + Send + Sync>,
@@ -214,36 +214,36 @@ impl Trials {
         self: &Arc<Self>,
         candidate: impl Future<Output = Result<Candidate, E>>,
     ) -> Result<DryRun, E> {
-        let slot = self.admit().await?;
+        let slot = self.acquire_slot().await?;
         let candidate = receive(candidate).await?;
         let run = move |trials: &Self, gone: &Cancellation| trials.trial(&|| gone.is_canceled()).dry_run(&candidate);
         Ok(self.run(slot, run).await?)
     }
 
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
-    pub async fn change(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
+    pub async fn try_statement(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
         let slot = self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?;
         let trials = self.clone();
         tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
         let time_us = self.host.clock.now_us();
         let entropy = rand::random();
         let run = move |trials: &Self, gone: &Cancellation| {
-            trials.trial(&|| gone.is_canceled()).change(&sql, time_us, entropy)
+            trials.trial(&|| gone.is_canceled()).dry_run_statement(&sql, time_us, entropy)
         };
         self.run(slot, run).await
     }
 
     /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the
     /// caller.
-    pub async fn at<T: Send + 'static>(
+    pub async fn read_at_index<T: Send + 'static>(
         self: &Arc<Self>,
         index: Index,
         read: impl FnOnce(&MachineReader, &Cancellation) -> Result<T, MachineFault> + Send + 'static,
     ) -> Result<T, Refusal> {
         let run = move |trials: &Self, gone: &Cancellation| {
-            trials.trial(&|| gone.is_canceled()).at(&*trials.log, index, |reader| read(reader, gone))
+            trials.trial(&|| gone.is_canceled()).with_state_at(&*trials.log, index, |reader| read(reader, gone))
         };
-        self.run(self.admit().await?, run).await
+        self.run(self.acquire_slot().await?, run).await
     }
 
     /// Applies the entry at `index` again, to the state before it, which is rebuilt. `render` runs on the trial's
@@ -251,12 +251,12 @@ impl Trials {
     pub async fn explain<T: Send + 'static>(
         self: &Arc<Self>,
         index: Index,
-        render: impl FnOnce(Explained) -> T + Send + 'static,
+        render: impl FnOnce(CallExplanation) -> T + Send + 'static,
     ) -> Result<T, Refusal> {
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).explain(&*trials.log, index).map(render)
         };
-        self.run(self.admit().await?, run).await
+        self.run(self.acquire_slot().await?, run).await
     }
 
     /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
@@ -268,11 +268,11 @@ impl Trials {
         is_gone: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<(), Refusal> {
         let run = move |trials: &Self, _: &Cancellation| {
-            let label = Label::new(&trials.host.member.cluster, &name);
-            let reserve_bytes = trials.host.left_by_copies();
+            let label = BackupLabel::new(&trials.host.member.cluster, &name);
+            let reserve_bytes = trials.host.reserve_bytes_for_copies();
             trials.trial(&is_gone).salvage(&*trials.log, through, reserve_bytes, label, to).map(drop)
         };
-        self.run(self.admit().await?, run).await
+        self.run(self.acquire_slot().await?, run).await
     }
 
     /// Replays the newest writes with another module, and compares the results. `request`, which gives the module and
@@ -284,24 +284,24 @@ impl Trials {
         request: impl Future<Output = Result<(Candidate, u64), E>>,
         render: impl Fn(Result<Report, Refusal>) -> T + Clone + Send + 'static,
     ) -> Result<mpsc::Receiver<T>, E> {
-        let slot = self.admit().await?;
+        let slot = self.acquire_slot().await?;
         let (candidate, write_count) = receive(request).await?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
         let trials = self.clone();
         let refusal_sender = reports.clone();
         let render_refusal = render.clone();
-        let sender = Listener::new(reports, READ_TIME_MAX);
+        let sender = ReportSender::new(reports, READ_TIME_MAX);
         let run = move || {
             let _slot = slot;
-            let on_event = &mut |event| sender.tell(render(Ok(Report::Event(event))));
+            let on_event = &mut |event| sender.send(render(Ok(Report::Event(event))));
             let rehearsed =
                 trials.trial(&|| sender.is_gone()).rehearse(&candidate, &*trials.log, write_count, on_event);
             match rehearsed {
-                Ok(rehearsal) => sender.tell(render(Ok(Report::Done(Box::new(rehearsal))))),
-                Err(_) if sender.does_not_read() => {}
-                Err(error) => return Err(refused(error)),
+                Ok(rehearsal) => sender.send(render(Ok(Report::Done(Box::new(rehearsal))))),
+                Err(_) if sender.has_timed_out() => {}
+                Err(error) => return Err(refusal_for(error)),
             }
-            if sender.does_not_read() { Err(not_read()) } else { Ok(()) }
+            if sender.has_timed_out() { Err(reports_not_read()) } else { Ok(()) }
         };
         let running = tokio::task::spawn_blocking(run);
         tokio::spawn(async move {
@@ -317,7 +317,7 @@ impl Trials {
     }
 
     /// Takes the host's slot for a trial.
-    async fn admit(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
+    async fn acquire_slot(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
         let slot = self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?;
         let trials = self.clone();
         tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
@@ -338,13 +338,13 @@ impl Trials {
             let _slot = slot;
             trial(&trials, &gone)
         };
-        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
+        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refusal_for)
     }
 
     /// Creates a trial. Removes the compiled modules of earlier trials that were not uploaded; they are kept until now
     /// because a module is often uploaded right after its trial.
-    fn trial<'a>(&'a self, stop: trial::Stop<'a>) -> Trial<'a> {
-        if self.room.all_run.load(Relaxed) {
+    fn trial<'a>(&'a self, stop: trial::StopCheck<'a>) -> Trial<'a> {
+        if self.room.all_machines_run.load(Relaxed) {
             self.room.clear_compiled();
         }
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
@@ -357,7 +357,7 @@ fn check_space(host: &HostState) -> Result<(), Refusal> {
     let failed = |what: String| Refusal::new(Cause::TrialFailed, what);
     let free = free_bytes(data_dir)
         .map_err(|error| failed(format!("the free space of {} cannot be read", data_dir.display())).caused_by(error))?;
-    let needed = SPACE_BYTES_MIN.saturating_add(host.left_by_copies());
+    let needed = SPACE_BYTES_MIN.saturating_add(host.reserve_bytes_for_copies());
     if free >= needed {
         return Ok(());
     }
@@ -379,40 +379,40 @@ async fn receive<T, E: From<Refusal>>(sent: impl Future<Output = Result<T, E>>) 
 }
 
 /// The connection between a rehearsal's thread and its caller.
-struct Listener<T> {
+struct ReportSender<T> {
     reports: mpsc::Sender<T>,
     read_time_max: Duration,
-    does_not_read: AtomicBool,
+    has_timed_out: AtomicBool,
     runtime: Handle,
 }
 
-impl<T> Listener<T> {
+impl<T> ReportSender<T> {
     /// Creates the connection. Must be called within the runtime, which measures `read_time_max`.
     fn new(reports: mpsc::Sender<T>, read_time_max: Duration) -> Self {
-        Self { reports, read_time_max, does_not_read: AtomicBool::new(false), runtime: Handle::current() }
+        Self { reports, read_time_max, has_timed_out: AtomicBool::new(false), runtime: Handle::current() }
     }
 
     /// Sends a report. If the queue is full, waits at most `read_time_max` for a place. Must be called on a thread
     /// outside of the runtime. Once the caller is gone, [`Self::is_gone`] ends the trial.
-    fn tell(&self, report: T) {
+    fn send(&self, report: T) {
         if self.is_gone() {
             return;
         }
         let sent = self.runtime.block_on(self.reports.send_timeout(report, self.read_time_max));
         if matches!(sent, Err(SendTimeoutError::Timeout(_))) {
             tracing::warn!("a rehearsal's caller did not read for {} s", self.read_time_max.as_secs());
-            self.does_not_read.store(true, Relaxed);
+            self.has_timed_out.store(true, Relaxed);
         }
     }
 
     /// Whether the trial was ended because its caller reads nothing.
-    fn does_not_read(&self) -> bool {
-        self.does_not_read.load(Relaxed)
+    fn has_timed_out(&self) -> bool {
+        self.has_timed_out.load(Relaxed)
     }
 
     /// Whether the caller is gone or was given up.
     fn is_gone(&self) -> bool {
-        self.does_not_read() || self.reports.is_closed()
+        self.has_timed_out() || self.reports.is_closed()
     }
 }
 
@@ -431,7 +431,7 @@ fn busy() -> Refusal {
     Refusal::new(Cause::Overloaded, message)
 }
 
-fn not_read() -> Refusal {
+fn reports_not_read() -> Refusal {
     let message = format!(
         "the rehearsal was canceled: none of its reports was read for {} s, and other trials may be waiting; start \
          it again, and read the reports as they arrive",
@@ -445,7 +445,7 @@ fn panicked(error: JoinError) -> Refusal {
     Refusal::new(Cause::TrialFailed, message).caused_by(error)
 }
 
-fn refused(error: TrialError) -> Refusal {
+fn refusal_for(error: TrialError) -> Refusal {
     match error {
         TrialError::Module(bad) => Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad),
         TrialError::NoModule => Refusal::new(Cause::NoModule, error.to_string()),
@@ -475,18 +475,18 @@ mod tests {
     #[tokio::test]
     async fn a_caller_that_does_not_read_is_waited_for_once_and_then_gone() {
         let (reports, mut queue) = mpsc::channel(1);
-        let listener = Arc::new(Listener::new(reports, Duration::from_millis(50)));
+        let listener = Arc::new(ReportSender::new(reports, Duration::from_millis(50)));
         let told = listener.clone();
         let thread = tokio::task::spawn_blocking(move || {
-            told.tell(0);
+            told.send(0);
             let read = !told.is_gone();
-            (1..=1_000).for_each(|number| told.tell(number));
+            (1..=1_000).for_each(|number| told.send(number));
             read
         });
         // A thousand times the wait would be 50 s.
         let read = tokio::time::timeout(Duration::from_secs(20), thread).await;
         assert!(read.expect("it waits again and again").expect("a panic"), "there was room for the first");
-        assert!(listener.is_gone() && listener.does_not_read());
+        assert!(listener.is_gone() && listener.has_timed_out());
         // Reports that were already queued are kept.
         assert!(queue.recv().await.is_some() && queue.try_recv().is_err());
     }
@@ -494,15 +494,15 @@ mod tests {
     #[tokio::test]
     async fn a_caller_that_reads_is_told_everything_and_one_that_left_is_gone() {
         let (reports, mut queue) = mpsc::channel(1);
-        let listener = Arc::new(Listener::new(reports, Duration::from_secs(60)));
+        let listener = Arc::new(ReportSender::new(reports, Duration::from_secs(60)));
         let told = listener.clone();
-        let thread = tokio::task::spawn_blocking(move || (0..100).for_each(|number| told.tell(number)));
+        let thread = tokio::task::spawn_blocking(move || (0..100).for_each(|number| told.send(number)));
         for number in 0..100 {
             assert_eq!(queue.recv().await, Some(number));
         }
         thread.await.expect("a panic");
         assert!(!listener.is_gone());
         drop(queue);
-        assert!(listener.is_gone() && !listener.does_not_read());
+        assert!(listener.is_gone() && !listener.has_timed_out());
     }
 }

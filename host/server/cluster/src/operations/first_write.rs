@@ -8,10 +8,10 @@ use std::{
 };
 
 use prost_reflect::DynamicMessage;
-use telegraft_directory::{ClusterFeature, Permission, bad_name, has_replica};
+use telegraft_directory::{ClusterFeature, Permission, has_replica, machine_name_mistake};
 use telegraft_proto::internal::{Actor, Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
 use telegraft_server_access::who::Who;
-use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_wasm::Service;
 use tokio::task::spawn_blocking;
 use tonic::Code;
@@ -22,14 +22,14 @@ use crate::{activations::cluster::digest_of, machines::Machines, modules::json::
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What is known of a machine that a first write would create.
-pub struct Awaited {
+pub struct TemplateModule {
     /// The module of its template.
     pub module: ClusterModule,
     /// The module's services.
     pub service: Arc<Service>,
 }
 
-impl Awaited {
+impl TemplateModule {
     /// Refuses a call that is no write of the module, or whose payload is not the method's request.
     async fn check(&self, Call { method, payload }: &Call) -> Result<(), Refusal> {
         if self.service.bytes.is_empty() {
@@ -62,19 +62,19 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if this host cannot describe the template's module.
-    pub async fn awaited(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
+    pub async fn module_for_first_write(&self, name: &str) -> Result<Option<TemplateModule>, Refusal> {
         let host = &self.shared.host;
         let directory = host.directory.current();
-        if directory.machine(name).is_some() || directory.templates.is_empty() || bad_name(name).is_some() {
+        if directory.machine(name).is_some() || directory.templates.is_empty() || machine_name_mistake(name).is_some() {
             return Ok(None);
         }
-        let directory = self.directory_with(name).await;
+        let directory = self.directory_after_lookup(name).await;
         // Another first write may have just created it on other hosts, to which this call can no longer be forwarded.
         let is_new_elsewhere = |record: &Arc<MachineRecord>| record.takes_module && !has_replica(record, host.id());
         if directory.creating_template(name).is_none() || !directory.machine(name).is_none_or(is_new_elsewhere) {
             return Ok(None);
         }
-        Box::pin(self.of_template(name)).await
+        Box::pin(self.template_module(name)).await
     }
 
     /// The module that templates give a new machine with this name, with its services.
@@ -82,10 +82,11 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if this host cannot describe the module.
-    pub async fn of_template(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
+    pub async fn template_module(&self, name: &str) -> Result<Option<TemplateModule>, Refusal> {
         let Some(module) = self.shared.host.directory.current().template_module(name).cloned() else { return Ok(None) };
-        let service = self.template_services.of(digest_of(&module)?, self.compiler(), self.module_files()).await?;
-        Ok(Some(Awaited { module, service }))
+        let service =
+            self.template_services.get_or_describe(digest_of(&module)?, self.compiler(), self.module_files()).await?;
+        Ok(Some(TemplateModule { module, service }))
     }
 
     /// Refuses a caller whose write would not create the missing machine `name`. `unknown` is the refusal of a call to
@@ -124,17 +125,17 @@ impl Machines {
         deadline: Instant,
     ) -> Result<MachineRecord, Refusal> {
         let host = &self.shared.host;
-        let awaited = self.of_template(name).await?;
+        let awaited = self.template_module(name).await?;
         awaited.ok_or_else(|| host.unknown_machine(name))?.check(call).await?;
         let directory = host.directory.current();
         if directory.machine(name).is_none() {
             // Writes beyond the quota must not fill the directory's log.
-            directory.check_first_write(name).map_err(|rejection| for_writer(Refusal::rejected(rejection)))?;
+            directory.check_first_write(name).map_err(|rejection| refusal_for_writer(Refusal::rejected(rejection)))?;
         }
         let asked_us = if directory.supports(ClusterFeature::MachineDrops) { asked_us } else { 0 };
         let create = CreateMachine {
             name: name.to_owned(),
-            down: host.suspects(),
+            down: host.hosts_to_avoid(),
             by_write: true,
             asked_us,
             ..CreateMachine::default()
@@ -147,10 +148,10 @@ impl Machines {
                 Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + PAUSE < deadline => {
                     tokio::time::sleep(PAUSE).await;
                 }
-                answer => break answer.map_err(for_writer)?,
+                answer => break answer.map_err(refusal_for_writer)?,
             }
         };
-        if !host.directory.until(deadline, |state| state.last_group >= created.group).await {
+        if !host.directory.wait_until(deadline, |state| state.last_group >= created.group).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know the new machine yet: try again"));
         }
         Ok(created)
@@ -159,7 +160,7 @@ impl Machines {
 
 /// Translates a refusal by the directory for the client whose write was to create a machine. Leaves out the directory's
 /// index, leader and outcome, which the client would take for those of its machine.
-fn for_writer(refusal: Refusal) -> Refusal {
+fn refusal_for_writer(refusal: Refusal) -> Refusal {
     let cause = match refusal.cause {
         Cause::Rejected(Code::ResourceExhausted) => Cause::QuotaUsed,
         Cause::Rejected(Code::NotFound) => Cause::NoSuchTarget,
@@ -167,7 +168,7 @@ fn for_writer(refusal: Refusal) -> Refusal {
         other => {
             let message = "the machine could not be created now, so the write was not applied";
             let failed = Refusal::new(other, format!("{message} (the cluster's directory: {})", refusal.message));
-            return Refusal { retry_ms: refusal.retry_ms, applied: Applied::No, ..failed };
+            return Refusal { retry_ms: refusal.retry_ms, applied: AppliedStatus::No, ..failed };
         }
     };
     Refusal::new(cause, refusal.message)

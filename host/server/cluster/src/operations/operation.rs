@@ -8,7 +8,9 @@ use std::{
 
 use futures::{FutureExt as _, Stream};
 use prost::Message as _;
-use telegraft_directory::{ClusterFeature, FORMER_NAMES_MAX, Permission, bad_name, command_of, has_replica};
+use telegraft_directory::{
+    ClusterFeature, FORMER_NAMES_MAX, Permission, command_for_tenant, has_replica, machine_name_mistake,
+};
 use telegraft_machine::origin_id;
 use telegraft_proto::{
     internal::{
@@ -21,9 +23,9 @@ use telegraft_proto::{
     },
 };
 use telegraft_server_access::who::Who;
-use telegraft_server_base::refusal::{Applied, Cause, Refusal};
+use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_server_member::{
-    calling::{identity::introduced, refusals},
+    calling::{identity::request_with_identity, refusals},
     host::state::HostState,
 };
 use telegraft_server_replica::Replica;
@@ -35,12 +37,12 @@ use crate::{
     levels::{check_at_least, check_feature},
     machines::{
         Machines,
-        beginning::Beginning,
         failover::{Attempt, Effect, Failover},
         inheritance::until_inherited,
-        named::until_record,
+        initial_config::InitialConfig,
         rebuild::COPY_TIME_MAX,
-        restores::Restored,
+        resolved::until_record,
+        restores::StagedRestore,
         sealing,
     },
 };
@@ -48,9 +50,9 @@ use crate::{
 /// Interval at which a host checks whether a machine that was just created runs on it.
 const PAUSE: Duration = Duration::from_millis(10);
 /// How long a creation waits for the new machine's first leader. The machine exists without one too.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+const ELECTION_WAIT: Duration = Duration::from_secs(2);
 /// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
-const COPIES_PATIENCE: Duration = Duration::from_secs(5);
+const COPIES_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum length of an origin, in bytes.
 const ORIGIN_BYTES_MAX: usize = 20;
@@ -68,15 +70,18 @@ pub struct Operation {
 /// Refuses to restore a machine as `name`, before its backup is received.
 fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
     let directory = host.directory.current();
-    if !directory.active().any(|active| active.id == host.id()) {
+    if !directory.active_hosts().any(|active| active.id == host.id()) {
         let message = "this host is draining, and gets no new replicas: restore through another one";
-        return Err(Refusal::new(Cause::NotChanged, message));
+        return Err(Refusal::new(Cause::PreconditionFailed, message));
     }
     if name.is_empty() {
         return Err(Refusal::bad_call("the request has no name for the new machine"));
     }
     if directory.machine(name).is_some() {
-        return Err(Refusal::new(Cause::NotChanged, format!("the machine {name:?} already exists: name another one")));
+        return Err(Refusal::new(
+            Cause::PreconditionFailed,
+            format!("the machine {name:?} already exists: name another one"),
+        ));
     }
     Ok(())
 }
@@ -92,27 +97,28 @@ impl Operation {
         let copied = if from.is_empty() {
             None
         } else {
-            Some(Beginning::of(&self.machines.named(&from).await?.machine, &name)?)
+            Some(InitialConfig::copied_from(&self.machines.resolve_for_reading(&from).await?.machine, &name)?)
         };
         let own_module =
             (own_module || copied.is_some()) && host.directory.current().supports(ClusterFeature::Templates);
-        let create = CreateMachine { name, replicas, down: host.suspects(), own_module, ..CreateMachine::default() };
+        let create =
+            CreateMachine { name, replicas, down: host.hosts_to_avoid(), own_module, ..CreateMachine::default() };
         let created = self.change(Change::CreateMachine(create)).await?;
         self.until_known(created.group).await;
         // Until its first turn, the replica would be taken for one that does not vote.
         self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
         // Otherwise a client could create machines faster than they elect their leaders.
-        let election_wait = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
+        let election_wait = timeout.map_or(ELECTION_WAIT, |timeout| ELECTION_WAIT.min(timeout / 2));
         self.until_it_runs(&created, Some(election_wait), |replica| replica.group.leader() != 0).await;
         let has_template = created.takes_module || host.directory.current().template_limits(&created.name).is_some();
         // The new machine is set up from the first of these sources that exists: the machine that it copies, its
         // templates, or the cluster's default limits.
-        let (setup, done) = match (copied, Beginning::of_cluster(host)) {
+        let (setup, done) = match (copied, InitialConfig::from_cluster_defaults(host)) {
             (Some(copied), _) => {
                 (format!("like {from}"), copied.apply(&self.machines, &self.who, &created.name, timeout).await)
             }
             _ if has_template => {
-                ("by its template".to_owned(), until_followed(&self.machines, &created, timeout).await)
+                ("by its template".to_owned(), until_templates_applied(&self.machines, &created, timeout).await)
             }
             (None, Some(defaults)) => (
                 "with the default limits".to_owned(),
@@ -125,7 +131,7 @@ impl Operation {
             let name = &created.name;
             let why = &refusal.message;
             let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
-            return Err(Refusal { message, applied: Applied::Unknown, ..refusal });
+            return Err(Refusal { message, applied: AppliedStatus::Unknown, ..refusal });
         }
         Ok(created)
     }
@@ -148,7 +154,7 @@ impl Operation {
             // A leader of an earlier release would fire them.
             check_feature(ClusterFeature::Calls, level, "a restore that holds alarms")?;
         }
-        let restored = Restored::receive(host, data, replaced_index, rest).await?;
+        let restored = StagedRestore::receive(host, data, replaced_index, rest).await?;
         // The origin and the former names come from the backup or the request, so they are not trusted: invalid ones
         // are left out.
         let origin = [&restored.source.origin, &origin]
@@ -157,7 +163,7 @@ impl Operation {
         let source =
             Source { origin: origin.cloned().unwrap_or_default(), index: restored.source.index, holds_incoming };
         let former_names = former_names.into_iter().take(FORMER_NAMES_MAX).chain([restored.former_name.clone()]);
-        let former_names = former_names.filter(|name| bad_name(name).is_none()).collect();
+        let former_names = former_names.filter(|name| machine_name_mistake(name).is_none()).collect();
         let mark =
             if ClusterFeature::Calls.is_enabled_at(level) { Some(restored.mark(host.clone()).await?) } else { None };
         let alarm_hold = if hold_alarms { mark } else { None };
@@ -177,7 +183,7 @@ impl Operation {
 
     /// Stores the modules of a received backup, checks that this cluster can run its machine, and has the directory
     /// create the machine. Then waits for a limited time until the machine takes writes.
-    async fn create_restored(&self, restored: Restored, command: CreateMachine) -> Result<MachineRecord, Refusal> {
+    async fn create_restored(&self, restored: StagedRestore, command: CreateMachine) -> Result<MachineRecord, Refusal> {
         let host = &self.machines.shared.host;
         let timeout = self.timeout;
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
@@ -191,7 +197,7 @@ impl Operation {
         }
         let machines = self.machines.clone();
         let folder = restored.folder().to_owned();
-        let check = move || telegraft_machine::check_folder(machines.compiler(), &*machines.modules, &folder);
+        let check = move || telegraft_machine::check_restored_folder(machines.compiler(), &*machines.modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
         let needed_level =
@@ -208,12 +214,13 @@ impl Operation {
         } else {
             CreateMachine { source: None, former_names: Vec::new(), ..command }
         };
-        let create = CreateMachine { founder: host.id(), restored: restored.name(), down: host.suspects(), ..command };
+        let create =
+            CreateMachine { founder: host.id(), restored: restored.name(), down: host.hosts_to_avoid(), ..command };
         // From here on the files must stay even if this host stops, because the machine may be created. They are
         // removed only after a refusal that certainly had no effect.
         let folder = restored.keep();
         let created = self.change(Change::CreateMachine(create)).await;
-        if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
+        if created.as_ref().is_err_and(|refusal| refusal.applied == AppliedStatus::No) {
             let _ = tokio::fs::remove_dir_all(folder).await;
         }
         let created = created?;
@@ -221,7 +228,7 @@ impl Operation {
         self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
         // A caller that cannot inspect the machine cannot watch the copies arrive, so the answer waits for them.
         let can_follow = self.who.may(host, Permission::Inspect, &created.name);
-        let copies_wait = if can_follow { COPIES_PATIENCE } else { COPY_TIME_MAX };
+        let copies_wait = if can_follow { COPIES_WAIT } else { COPY_TIME_MAX };
         let copies_wait = timeout.map_or(copies_wait, |timeout| copies_wait.min(timeout / 4));
         until_record(host, created.group, copies_wait, |record| !record.awaits_copies).await;
         Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
@@ -229,7 +236,11 @@ impl Operation {
 
     /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one,
     /// and warnings for people.
-    pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
+    pub async fn drop_or_rename(
+        self,
+        change: Unnaming,
+        force: bool,
+    ) -> Result<(MachineRecord, Option<String>), Refusal> {
         let command = |change, sealed| match change {
             Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
             Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
@@ -241,7 +252,7 @@ impl Operation {
                 Err(refusal) => return Err(self.explain(refusal, &command(change, None)).await),
             };
             let changed = self.change(command(change, sealed.fences.clone())).await;
-            let is_refused = changed.as_ref().is_err_and(|refusal| refusal.applied == Applied::No);
+            let is_refused = changed.as_ref().is_err_and(|refusal| refusal.applied == AppliedStatus::No);
             if is_refused && let Some(fences) = sealed.fences {
                 let machines = self.machines.clone();
                 tokio::spawn(async move { sealing::undo(&machines.directory.writes, fences.fences).await });
@@ -254,21 +265,21 @@ impl Operation {
                     .shared
                     .host
                     .directory
-                    .until(self.deadline(), |state| state.index >= changed.named_at)
+                    .wait_until(self.deadline(), |state| state.index >= changed.named_at)
                     .await;
-                let _ = until_followed(&self.machines, &changed, Some(ELECTION_PATIENCE)).await;
+                let _ = until_templates_applied(&self.machines, &changed, Some(ELECTION_WAIT)).await;
             }
             Ok((changed, sealed.warning))
         };
         tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
     }
 
-    /// The name of the machine that a change would drop, if any. Call this before [`Self::unname`].
+    /// The name of the machine that a change would drop, if any. Call this before [`Self::drop_or_rename`].
     ///
     /// # Errors
     ///
     /// Fails if the change replaces a machine by one that cannot take its place yet.
-    pub async fn check_unnaming(&self, change: &Unnaming) -> Result<Option<String>, Refusal> {
+    pub async fn check_drop_or_rename(&self, change: &Unnaming) -> Result<Option<String>, Refusal> {
         Ok(match change {
             Unnaming::Drop(dropped) => Some(dropped.name.clone()),
             Unnaming::Rename(rename) if rename.replace => {
@@ -285,7 +296,7 @@ impl Operation {
 
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
-        let command = command_of(self.who.actor(), String::new(), self.who.fence(), body.clone());
+        let command = command_for_tenant(self.who.actor(), String::new(), self.who.fence(), body.clone());
         match self.machines.directory().writes.submit(command, self.deadline()).await {
             Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
             Err(refusal) => Err(self.explain(refusal, &body).await),
@@ -304,13 +315,13 @@ impl Operation {
             _ => Default::default(),
         };
         match refusal.cause.code() {
-            Code::NotFound if !old.is_empty() => match self.changer(old).await {
+            Code::NotFound if !old.is_empty() => match self.describe_last_change(old).await {
                 Some(changer) => Refusal { message: format!("there is no machine {old}: {changer}"), ..refusal },
                 // The directory suggests names which the caller may not know.
                 None if host.settings.access.required => host.unknown_machine(old),
                 None => refusal,
             },
-            Code::AlreadyExists => match self.changer(new).await {
+            Code::AlreadyExists => match self.describe_last_change(new).await {
                 Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
                 None => refusal,
             },
@@ -319,7 +330,7 @@ impl Operation {
     }
 
     /// Says who has last changed a machine, if the caller may read the audit log.
-    async fn changer(&self, name: &str) -> Option<String> {
+    async fn describe_last_change(&self, name: &str) -> Option<String> {
         if !self.who.may_everywhere(&self.machines.shared.host, Permission::Audit) {
             return None;
         }
@@ -328,7 +339,12 @@ impl Operation {
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
     async fn until_known(&self, group: u64) {
-        self.machines.shared.host.directory.until(self.deadline(), |state| state.machines.contains_key(&group)).await;
+        self.machines
+            .shared
+            .host
+            .directory
+            .wait_until(self.deadline(), |state| state.machines.contains_key(&group))
+            .await;
     }
 
     /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one
@@ -351,15 +367,15 @@ impl Operation {
 }
 
 /// Waits until a machine that was just created has what its templates give it, wherever it runs.
-async fn until_followed(
+async fn until_templates_applied(
     machines: &Machines,
     created: &MachineRecord,
     timeout: Option<Duration>,
 ) -> Result<(), Refusal> {
     let host = &machines.shared().host;
     let machine = created.name.clone();
-    let Some(peer) = machines.elsewhere(&machine, false) else {
-        let machine = machines.named_for_calls(&machine).await?;
+    let Some(peer) = machines.forwarding_target(&machine, false) else {
+        let machine = machines.resolve_for_calls(&machine).await?;
         let deadline = machines.directory.writes.deadline(timeout);
         until_inherited(host, &machine.group, &machine.reader, deadline).await?;
         return machine.until_set_up(deadline).await;
@@ -369,10 +385,10 @@ async fn until_followed(
         let channel = attempt.peer.channel.clone();
         async move {
             if created.takes_module {
-                let request = introduced(host, DescribeModule { machine }, attempt.timeout);
+                let request = request_with_identity(host, DescribeModule { machine }, attempt.timeout);
                 ModulesClient::new(channel).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
             } else {
-                let request = introduced(host, AwaitSettings { machine, version: 0 }, attempt.timeout);
+                let request = request_with_identity(host, AwaitSettings { machine, version: 0 }, attempt.timeout);
                 SettingsClient::new(channel).wait(request).await.map(drop)
             }
         }

@@ -24,7 +24,7 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
     let members = machines.replica(record.group).map(|replica| replica.group.members().voters);
     // A voter that is down need not have joined. It may be lost, and its replacement may be waiting for this change.
     let host = &machines.shared().host;
-    let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_missed(*id));
+    let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_down_or_stalled(*id));
     let are_members = members.is_none_or(|members| {
         members.len() > record.voters.len() / 2 && record.voters.iter().all(|id| members.contains(id) || is_down(id))
     });
@@ -43,8 +43,8 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
 async fn applied_on(machines: &Machines, record: &MachineRecord, id: NodeId) -> Option<Index> {
     let host = &machines.shared().host;
     if id == host.id() {
-        let group = &machines.of_group(record.group)?.group;
-        return group.status.halted().is_none().then(|| group.applied_ahead());
+        let group = &machines.by_group(record.group)?.group;
+        return group.status.halted().is_none().then(|| group.newest_applied_index());
     }
     let request = ConditionRequest { group: record.group, ..ConditionRequest::default() };
     let reply = Call::to(host, id).condition(request).await.ok()?;

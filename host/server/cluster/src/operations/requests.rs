@@ -14,15 +14,16 @@ use telegraft_proto::{
     },
 };
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_member::calling::{identity::introduced, refusals};
+use telegraft_server_member::calling::{identity::request_with_identity, refusals};
 use telegraft_server_replica::routing::reads::read_blocking;
 
 use crate::{
     machines::{
-        Machines, beginning,
+        Machines,
         failover::{Attempt, Effect, Failover},
-        limits::{answer, checked},
-        named::Named,
+        initial_config,
+        limits::{to_reply, validate_requested},
+        resolved::ResolvedMachine,
     },
     requester::Requester,
 };
@@ -36,16 +37,20 @@ pub async fn create_elsewhere(
     if request.from.is_empty() {
         return Ok(None);
     }
-    let Some(peer) = machines.elsewhere(&request.from, false) else { return Ok(None) };
+    let Some(peer) = machines.forwarding_target(&request.from, false) else { return Ok(None) };
     let send = |attempt: Attempt| {
-        let mut forwarded = introduced(requester.host, request.clone(), attempt.timeout);
+        let mut forwarded = request_with_identity(requester.host, request.clone(), attempt.timeout);
         requester.who.forward(forwarded.metadata_mut());
         async move { MachinesClient::new(attempt.peer.channel.clone()).create(forwarded).await }.boxed()
     };
     let created = Failover::new(machines, &request.from, Effect::Change, requester.timeout).run(peer, send).await;
     let created = created.map_err(|status| refusals::for_client(&status))?.into_inner();
     // The client may send its next call to this host.
-    requester.host.directory.until(requester.deadline(), |state| state.machines.contains_key(&created.group)).await;
+    requester
+        .host
+        .directory
+        .wait_until(requester.deadline(), |state| state.machines.contains_key(&created.group))
+        .await;
     Ok(Some(created))
 }
 
@@ -53,8 +58,9 @@ pub async fn create_elsewhere(
 pub fn page(requester: &Requester<'_>, prefix: &str, token: &str, limit: usize) -> (Vec<Arc<MachineRecord>>, String) {
     let state = requester.host.directory.current();
     let after = if token.is_empty() { None } else { Some(token) };
-    let visible =
-        state.named(prefix, after).filter(|one| requester.who.may(requester.host, Permission::Inspect, &one.name));
+    let visible = state
+        .machines_with_prefix(prefix, after)
+        .filter(|one| requester.who.may(requester.host, Permission::Inspect, &one.name));
     let mut page: Vec<_> = visible.take(limit + 1).cloned().collect();
     let has_more = page.len() > limit;
     page.truncate(limit);
@@ -67,20 +73,21 @@ pub fn page(requester: &Requester<'_>, prefix: &str, token: &str, limit: usize) 
 
 /// Changes limits of a machine. Returns all that hold afterwards.
 pub async fn set_limits(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: SetMachineLimits,
 ) -> Result<MachineLimits, Refusal> {
     machine.check_not_halted()?;
-    let limits = checked(request.limits)?;
+    let limits = validate_requested(request.limits)?;
     let deadline = requester.deadline();
-    let machine = &machine.in_turn(&requester.who).await?;
-    let submitted = machine.change(Body::SetLimits(beginning::setting(machine, limits, deadline).await?), deadline);
+    let machine = &machine.fenced_for(&requester.who).await?;
+    let submitted =
+        machine.change(Body::SetLimits(initial_config::set_limits_entry(machine, limits, deadline).await?), deadline);
     let (index, reply) =
         requester.audited("machine.limits", &request.machine, &limits_detail(&limits), submitted).await?;
     let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     let used = read_blocking(|| machine.reader.limits())?.data_bytes;
-    Ok(answer(index, Limits::from(&in_force), requester.host.initial_limits(), used))
+    Ok(to_reply(index, Limits::from(&in_force), requester.host.initial_limits(), used))
 }
 
 /// Changes limits that new machines begin with. Returns all that hold afterwards.
@@ -88,7 +95,8 @@ pub async fn set_default_limits(
     requester: &Requester<'_>,
     request: SetClusterLimits,
 ) -> Result<MachineLimits, Refusal> {
-    let (index, reply) = requester.change_directory(Change::SetDefaultLimits(checked(request.limits)?)).await?;
+    let (index, reply) =
+        requester.change_directory(Change::SetDefaultLimits(validate_requested(request.limits)?)).await?;
     let set = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
-    Ok(answer(index, Limits::from(&set).or(requester.host.initial_limits()), Limits::DEFAULT, 0))
+    Ok(to_reply(index, Limits::from(&set).or(requester.host.initial_limits()), Limits::DEFAULT, 0))
 }

@@ -21,13 +21,13 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
 use crate::{
     levels::check_feature,
-    machines::{Machine, Machines, named::Named},
+    machines::{Machine, Machines, resolved::ResolvedMachine},
     modules::trials::CancelOnDrop,
     snapshots::take,
 };
 
 /// How long to wait for the machine to pause. It does so after the entry that it is applying.
-const PAUSE_PATIENCE: Duration = Duration::from_secs(5);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The waits before the attempts to replace the database, in milliseconds. A long read makes one fail, and each pauses
 /// the machine for a moment. The host takes no snapshots meanwhile.
 const WAITS_MS: [u64; 7] = [0, 250, 1_000, 2_000, 4_000, 8_000, 16_000];
@@ -38,13 +38,17 @@ const WAITS_MS: [u64; 7] = [0, 250, 1_000, 2_000, 4_000, 8_000, 16_000];
 /// # Errors
 ///
 /// If the replica does not run, the disk has no room for the copy, or the database stays in use. Nothing is lost then.
-pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant) -> Result<ShrunkMachine, Refusal> {
+pub async fn shrink(
+    machines: &Arc<Machines>,
+    machine: ResolvedMachine,
+    deadline: Instant,
+) -> Result<ShrunkMachine, Refusal> {
     check_feature(ClusterFeature::Shrinking, machine.host.directory.current().level, "shrinking a machine")?;
     machine.check_not_halted()?;
     machine.until_current(deadline).await?;
-    let (folder, slot) = machines.trial_room.enter_soon().await?;
+    let (folder, slot) = machines.trial_workspace.acquire().await?;
     // While this lock is held, the log is not compacted, and so keeps the entries that the copy needs to catch up.
-    let snapshot_lock = machines.snapshot_turn().await;
+    let snapshot_lock = machines.lock_snapshots().await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
     let gone = Cancellation::default();
@@ -54,14 +58,14 @@ pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant)
         let _slot = slot;
         let _snapshot_lock = snapshot_lock;
         let started_at = Instant::now();
-        let before = files_of(&machine);
-        let (index, pause) = replace(&machines, &machine, folder.path(), &gone)?;
+        let before = file_sizes(&machine);
+        let (index, pause) = replace_database(&machines, &machine, folder.path(), &gone)?;
         let no_snapshot =
             || Refusal::new(Cause::ReadFailed, "the database is shrunk, but not its snapshots: try again");
         if !runtime.block_on(take::replace_all(&machines, &machine)).map_err(|fault| no_snapshot().caused_by(fault))? {
             return Err(no_snapshot());
         }
-        let after = files_of(&machine);
+        let after = file_sizes(&machine);
         let pause_us = micros(pause);
         let from_bytes = before.database_bytes;
         let to_bytes = after.database_bytes;
@@ -75,9 +79,9 @@ pub async fn shrink(machines: &Arc<Machines>, machine: Named, deadline: Instant)
 
 /// Replaces the database by a compact copy. Returns the index that both had at that moment, and the longest pause of
 /// the machine.
-fn replace(
+fn replace_database(
     machines: &Machines,
-    machine: &Named,
+    machine: &ResolvedMachine,
     folder: &Path,
     gone: &Cancellation,
 ) -> Result<(Index, Duration), Refusal> {
@@ -85,44 +89,46 @@ fn replace(
     let group = &machine.group;
     let stop = &|| gone.is_canceled() || host.leading.is_stopping() || group.folder.is_closed();
     let trial = Trial { compiler: machines.compiler(), live: &machine.reader, folder, stop };
-    let mut copy = trial.shrink(host.left_by_copies()).map_err(refused)?;
+    let mut copy = trial.shrink(host.reserve_bytes_for_copies()).map_err(refusal_for)?;
     let mut longest = Duration::ZERO;
     for wait in WAITS_MS {
         thread::sleep(Duration::from_millis(wait));
         if stop() {
-            return Err(refused(TrialError::Stopped));
+            return Err(refusal_for(TrialError::Stopped));
         }
-        copy.catch_up(&trial, &*machine.log).map_err(refused)?;
+        copy.catch_up(&trial, &*machine.log).map_err(refusal_for)?;
         let paused_at = Instant::now();
-        let paused = Handle::current().block_on(async { timeout(PAUSE_PATIENCE, group.files.pause()).await });
+        let paused = Handle::current().block_on(async { timeout(PAUSE_TIMEOUT, group.files.pause()).await });
         group.status.check_sound()?;
         machine.check_not_halted()?;
         let Ok(Some(paused)) = paused else { continue };
         let replaced = copy.replace(&trial, &*machine.log);
         drop(paused);
         longest = longest.max(paused_at.elapsed());
-        if let Some(replaced) = replaced.map_err(refused)? {
+        if let Some(replaced) = replaced.map_err(refusal_for)? {
             return Ok((replaced.index, longest));
         }
     }
     let message = "the machine was not shrunk, because its database stayed in use: by a long read such as an export, by a \
                    migration, or by another process. Try again when that has ended";
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
-fn refused(error: TrialError) -> Refusal {
+fn refusal_for(error: TrialError) -> Refusal {
     match error {
         TrialError::Stopped => {
             let message =
                 "the machine was not shrunk, because this host is stopping or has replaced its data: try again";
-            Refusal::new(Cause::NotChanged, message)
+            Refusal::new(Cause::PreconditionFailed, message)
         }
-        error => Refusal::new(Cause::NotChanged, "the machine was not shrunk, and nothing is lost").caused_by(error),
+        error => {
+            Refusal::new(Cause::PreconditionFailed, "the machine was not shrunk, and nothing is lost").caused_by(error)
+        }
     }
 }
 
 /// The sizes of a machine's database, kept states and snapshots on this host.
-fn files_of(machine: &Machine) -> MachineFiles {
+fn file_sizes(machine: &Machine) -> MachineFiles {
     let FileSizes { database_bytes, kept_bytes } = file_bytes(&machine.reader);
     let snapshots = machine.snapshots.list().unwrap_or_default();
     // Below feature level 12, the first file is a whole database, and the others are links to the kept states.

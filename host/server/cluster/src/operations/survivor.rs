@@ -20,20 +20,20 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let host = &machines.shared().host;
     let record = host.directory.current().machine(name).cloned().ok_or_else(|| host.unknown_machine(name))?;
-    match (machines.of_group(record.group), machines.failed(record.group)) {
+    match (machines.by_group(record.group), machines.start_failure(record.group)) {
         (Some(machine), _) => Ok(machine),
         // Its files may have the newest log.
         (None, Some(why)) => Err(Refusal::new(Cause::Halted, format!("its replica cannot be started: {why}"))),
         (None, None) if has_replica(&record, host.id()) => {
-            Err(Refusal::new(Cause::Stopping, format!("{name} is starting on this host: try again")))
+            Err(Refusal::new(Cause::StartingOrStopping, format!("{name} is starting on this host: try again")))
         }
         (None, None) => Err(Refusal::new(Cause::NoSuchTarget, format!("no replica of {name} runs on this host"))),
     }
 }
 
 /// Why a replica's data cannot be used; `None` if it can.
-pub fn unusable(machine: &Machine) -> Option<String> {
-    match machine.group.status.now() {
+pub fn unusable_reason(machine: &Machine) -> Option<String> {
+    match machine.group.status.current() {
         ReplicaStatus::Runs => (machine.log.last_index() == 0).then(|| "it has no data yet".to_owned()),
         ReplicaStatus::Unsettled(why) => Some(why.to_string()),
         halted => halted.unsound().map(|why| format!("it has halted: {why}")),
@@ -57,7 +57,7 @@ pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplic
         applied_index: machine.group.applied_index(),
         voters: members.voters,
         former_voters: members.voters_outgoing,
-        unusable: unusable(&machine).unwrap_or_default(),
+        unusable: unusable_reason(&machine).unwrap_or_default(),
         alarms_held: machine.call_summary().alarms_held,
     })
 }

@@ -4,12 +4,12 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{BUNDLE, ChunkId, Image, Plain, files_of};
+use telegraft_machine::{BUNDLE, ChunkId, FileImage, Image, decode_snapshot_info};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_replica::{Shared, group::state::GroupState};
+use telegraft_server_replica::{ReplicaServices, group::state::GroupState};
 use tokio::{
     sync::{Mutex, mpsc},
     task::spawn_blocking,
@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::check::check;
+use super::scrubber::scrub_machine;
 use crate::machines::{Machine, Machines, chunk_search::BATCH_CHUNKS_MAX, directory_data};
 
 /// Bytes of a file in one message.
@@ -30,22 +30,22 @@ pub type Parts = ReceiverStream<Result<SnapshotChunk, Refusal>>;
 
 /// Sends the host `to` the file that it asks for: one of a machine's snapshot, or the directory's state or one of its
 /// modules. A host that rebuilds its data asks for single chunks instead.
-pub async fn file(machines: &Machines, to: NodeId, request: SnapshotRequest) -> Result<Parts, Refusal> {
+pub async fn send_requested_file(machines: &Machines, to: NodeId, request: SnapshotRequest) -> Result<Parts, Refusal> {
     let SnapshotRequest { group, index, name, offset, chunks } = request;
     let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
     if !chunks.is_empty() {
-        return send_chunks(machines.of_group(group).ok_or_else(missing)?, &chunks).await;
+        return send_chunks(machines.by_group(group).ok_or_else(missing)?, &chunks).await;
     }
     let replica = machines.replica(group).ok_or_else(missing)?;
     if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
         return Ok(send_bytes(&directory_data::state_for(&replica.group, index).ok_or_else(missing)?.into()));
     }
-    let machine = machines.of_group(group);
+    let machine = machines.by_group(group);
     let opened = match machine.as_ref().map(|machine| (machine.clone(), name.clone())) {
         Some((own, name)) => blocking(move || own.group.folder.run(|| own.snapshots.open(index, &name))).await,
         None => {
-            let path = module(machines, &name, offset).await?.ok_or_else(missing)?;
-            blocking(move || Ok(Arc::new(Plain::open(&path)?) as Arc<dyn Image>)).await
+            let path = checked_module_path(machines, &name, offset).await?.ok_or_else(missing)?;
+            blocking(move || Ok(Arc::new(FileImage::open(&path)?) as Arc<dyn Image>)).await
         }
     };
     // A snapshot is removed when there are newer ones, so it must not be offered any longer.
@@ -61,12 +61,12 @@ pub async fn file(machines: &Machines, to: NodeId, request: SnapshotRequest) -> 
         offset,
         snapshot_file: machine.map(|machine| SnapshotFile { machine, name }),
     };
-    Ok(send(transfer, machines.shared()))
+    Ok(spawn_transfer(transfer, machines.shared()))
 }
 
 /// The path of a module's file that another host fetches. `None` if `name` is no digest. At the beginning of a
 /// transfer, checks the file, so that damage does not spread.
-async fn module(machines: &Machines, name: &str, offset: u64) -> Result<Option<PathBuf>, Refusal> {
+async fn checked_module_path(machines: &Machines, name: &str, offset: u64) -> Result<Option<PathBuf>, Refusal> {
     let Ok(digest) = name.parse() else { return Ok(None) };
     let files = machines.module_files().clone();
     let path = files.path(&digest);
@@ -101,9 +101,9 @@ struct SnapshotFile {
 
 /// Starts a task that sends a file at a limited rate, and returns the stream of its parts. The snapshot stays until the
 /// other host has restored it.
-fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
+fn spawn_transfer(transfer: FileTransfer, shared: &ReplicaServices) -> Parts {
     let FileTransfer { group, index, to, file, offset, snapshot_file } = transfer;
-    group.snapshots.sending(index, to);
+    group.snapshots.record_sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let moves = shared.moves.clone();
     let rate = shared.host.settings.snapshots.send_rate_max;
@@ -111,7 +111,7 @@ fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
         let started_at = Instant::now();
         let mut sent_bytes = 0_u64;
         loop {
-            let part = match read(file.clone(), offset.saturating_add(sent_bytes)).await {
+            let part = match read_part(file.clone(), offset.saturating_add(sent_bytes)).await {
                 Ok(part) if part.is_empty() => break,
                 Ok(part) => part,
                 Err(error) => {
@@ -130,7 +130,7 @@ fn send(transfer: FileTransfer, shared: &Shared) -> Parts {
             {
                 pace.take(part.len() as u64).await;
             }
-            group.snapshots.sending(index, to);
+            group.snapshots.record_sending(index, to);
             // The receiver is gone.
             if parts.send(Ok(SnapshotChunk { data: part })).await.is_err() {
                 return;
@@ -181,11 +181,11 @@ fn send_bytes(bytes: &Bytes) -> Parts {
 /// Mends or withdraws a snapshot, if the file that was sent is damaged. The receiver refuses it, and would get the same
 /// bytes again and again.
 async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
-    static TURN: Mutex<()> = Mutex::const_new(());
-    let _repairing = TURN.lock().await;
+    static REPAIR_LOCK: Mutex<()> = Mutex::const_new(());
+    let _repairing = REPAIR_LOCK.lock().await;
     let group = machine.group.clone();
     let folder = machine.snapshots.clone();
-    let mut info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
+    let mut info = group.snapshots.at_index(index).and_then(|snapshot| decode_snapshot_info(&snapshot.data));
     info.iter_mut().for_each(|info| info.files.retain(|file| file.name == name));
     // It may have been removed since it was sent.
     let is_damaged = move |info| folder.taken_at(index).is_some() && !folder.can_be_opened(&info);
@@ -196,12 +196,12 @@ async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
     }
     let rate = machine.host.settings.snapshots.send_rate_max;
     if name == BUNDLE {
-        check(machine, rate).await;
+        scrub_machine(machine, rate).await;
     }
 }
 
 /// The next part of a file; empty at its end.
-async fn read(file: Arc<dyn Image>, offset: u64) -> Result<Bytes, MachineFault> {
+async fn read_part(file: Arc<dyn Image>, offset: u64) -> Result<Bytes, MachineFault> {
     let mut part = vec![0; file.bytes().saturating_sub(offset).min(PART_BYTES as u64) as usize];
     blocking(move || file.read(offset.min(file.bytes()), &mut part).map(|()| part.into())).await
 }

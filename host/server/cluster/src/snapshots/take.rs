@@ -10,13 +10,13 @@ use std::{
 
 use telegraft_config::settings::SnapshotSettings;
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{Effort, SnapshotFolder, in_files};
-use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
+use telegraft_machine::{IoThrottle, SnapshotFolder, encode_snapshot_info};
+use telegraft_ports::{FaultKind, MachineFault, WaitReason, chain, conf_state};
 use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::{Index, Snapshot, SnapshotMeta};
 use telegraft_server_base::{
     disk::space::Level,
-    process::beat,
+    process::periodic,
     refusal::{Cause, Refusal},
 };
 use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
@@ -33,7 +33,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// How long to wait until a machine has made its state durable. After that, the log is compacted with the next
 /// snapshot.
-const SAVE_PATIENCE: Duration = Duration::from_secs(5);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which to look whether it has.
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of attempts to take a snapshot that a client has asked for.
@@ -45,7 +45,7 @@ const LOG_DATA_BYTES: u64 = 256 << 20;
 /// The most changes that count, so that a new replica applies at most five times `snapshots.entries`.
 const CHANGED_BYTES_MAX: u64 = 5 * ENTRIES_DATA_BYTES;
 /// Number of snapshots that are kept of each machine, if there is disk space.
-const KEPT: usize = 2;
+const SNAPSHOTS_KEPT: usize = 2;
 /// The most snapshots in one pass that only release modules. A rollout makes those of all machines due together, and
 /// long logs must not wait for them.
 const RELEASING_MAX: usize = 8;
@@ -57,7 +57,7 @@ const REPLACED_DATA_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Takes snapshots when they are due, and compacts the logs behind them, as long as the host runs. Also frees the space
 /// of old states.
-pub async fn keep_logs_short(machines: Arc<Machines>) {
+pub async fn run_snapshot_task(machines: Arc<Machines>) {
     // By group: when its last attempt has failed. It gets no other before `RETRY_PAUSE` has passed.
     let mut failed_at = BTreeMap::<u64, Instant>::new();
     // By group: the replica whose newest stored snapshot has been published.
@@ -66,7 +66,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
     // The groups that may have data which a rebuild has replaced. A rebuild always starts its machine again.
     let mut rebuilt = BTreeSet::new();
     loop {
-        beat::wait(machines.scan_interval(INTERVAL)).await;
+        periodic::wait(machines.scan_interval(INTERVAL)).await;
         if cleared_at.elapsed() >= CLEARING_INTERVAL {
             clear_abandoned_transfers(&machines).await;
             cleared_at = Instant::now();
@@ -86,7 +86,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             {
                 tracing::warn!(group, error = %chain(&error), "the machine's snapshots cannot be read");
             }
-            compact_archived(&machines, &machine);
+            run_pending_compaction(&machines, &machine);
             let store = machine.snapshots.store();
             if store.has_garbage()
                 && !store.is_busy()
@@ -112,17 +112,19 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             // A snapshot has one of four reasons: an operator has removed modules that the log still needs, the data
             // from before a rebuild can go, the log is long, or activations have pruned many modules. Only the last
             // reason can wait.
-            let must_forget_modules = machine.group.snapshots.takes_forget();
-            let is_pressing = must_forget_modules || frees_replaced_data || is_due(&machines, &machine);
-            let only_releases_modules = !is_pressing && releasing_count < RELEASING_MAX && releases_modules(&machine);
+            let must_forget_modules = machine.group.snapshots.take_full_compaction_request();
+            let is_pressing = must_forget_modules || frees_replaced_data || is_snapshot_due(&machines, &machine);
+            let only_releases_modules =
+                !is_pressing && releasing_count < RELEASING_MAX && is_due_for_pruned_modules(&machine);
             if !(is_pressing || only_releases_modules) || failed_at.contains_key(&group) {
                 continue;
             }
             releasing_count += usize::from(only_releases_modules);
-            let _snapshot_lock = machines.snapshot_turn().await;
+            let _snapshot_lock = machines.lock_snapshots().await;
             let taken = if must_forget_modules {
                 forget_modules(&machines, &machine).await
-            } else if frees_replaced_data || is_due(&machines, &machine) || releases_modules(&machine) {
+            } else if frees_replaced_data || is_snapshot_due(&machines, &machine) || is_due_for_pruned_modules(&machine)
+            {
                 take_and_compact(&machines, &machine).await.map(drop)
             } else {
                 // While this task waited for the lock, a client has had a snapshot taken.
@@ -148,7 +150,7 @@ async fn age_of_replaced_data(machine: &Machine) -> Option<Duration> {
 /// rebuild has succeeded when the replica has applied all that its leader has committed.
 fn is_replaced_data_due(machine: &Machine, age: Duration) -> bool {
     let group = &machine.group;
-    let has_caught_up = group.status.now() == ReplicaStatus::Runs
+    let has_caught_up = group.status.current() == ReplicaStatus::Runs
         && group.leader() != 0
         && group.applied_index() >= group.positions.commit.get().max(1);
     has_caught_up && (age >= REPLACED_DATA_KEPT || machine.host.space.level() >= Level::Low)
@@ -172,7 +174,7 @@ async fn clear_abandoned_transfers(machines: &Machines) {
 ///
 /// If the machine's state must not be used, or the snapshot cannot be taken.
 pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
-    let snapshot_lock = machines.snapshot_turn().await;
+    let snapshot_lock = machines.lock_snapshots().await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
     // Spawned, so that a client that disconnects cannot release the lock while the snapshot is still being written.
@@ -204,7 +206,7 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
 /// Compacts the log up to a snapshot that is newer than the removal of modules, so that the machine no longer needs
 /// them. Gives up the older snapshot.
 async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(), MachineFault> {
-    if machine.group.status.now() == ReplicaStatus::Runs
+    if machine.group.status.current() == ReplicaStatus::Runs
         && (machine.group.snapshots.index() >= machine.reader.modules_removed()
             || take_and_compact(machines, machine).await?.is_some())
     {
@@ -220,7 +222,7 @@ async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(
 ///
 /// If the snapshot cannot be taken.
 pub async fn replace_all(machines: &Arc<Machines>, machine: &Machine) -> Result<bool, MachineFault> {
-    in_folder(machine, |folder| folder.store().begin_anew()).await?;
+    in_folder(machine, |folder| folder.store().stop_sharing_chunks()).await?;
     for _ in 0..ATTEMPTS_MAX {
         if take_and_compact(machines, machine).await?.is_some() {
             compact(machines, machine, 1).await?;
@@ -233,14 +235,16 @@ pub async fn replace_all(machines: &Arc<Machines>, machine: &Machine) -> Result<
 /// Frees the chunks that no state of a machine needs any more.
 async fn sweep(machine: &Machine) -> Result<(), MachineFault> {
     let group = machine.group.clone();
-    in_folder(machine, move |folder| folder.store().sweep(&mut Effort::in_background(0, &|| group.folder.is_closed())))
-        .await
+    in_folder(machine, move |folder| {
+        folder.store().sweep(&mut IoThrottle::in_background(0, &|| group.folder.is_closed()))
+    })
+    .await
 }
 
 /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
 async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
-    let taken = match take(machine, machines.database_bytes(machine.group.id)).await {
-        Ok(Some(info)) => compact(machines, machine, KEPT).await.map(|()| Some(info)),
+    let taken = match take_snapshot(machine, machines.database_bytes(machine.group.id)).await {
+        Ok(Some(info)) => compact(machines, machine, SNAPSHOTS_KEPT).await.map(|()| Some(info)),
         taken => taken,
     };
     if let Some(error) = taken.as_ref().err().filter(|error| error.kind == FaultKind::Damaged) {
@@ -268,19 +272,19 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
 
 /// Whether activations have pruned so many modules that a snapshot is worth taking, after which the log no longer needs
 /// them.
-fn releases_modules(machine: &Machine) -> bool {
-    machine.group.status.now() == ReplicaStatus::Runs && unneeded::is_snapshot_due(machine)
+fn is_due_for_pruned_modules(machine: &Machine) -> bool {
+    machine.group.status.current() == ReplicaStatus::Runs && unneeded::is_snapshot_due(machine)
 }
 
 /// Whether a machine needs a snapshot: one is wanted for another host, the log lacks the entries after the newest one,
 /// or the log has grown long since.
-fn is_due(machines: &Machines, machine: &Machine) -> bool {
+fn is_snapshot_due(machines: &Machines, machine: &Machine) -> bool {
     let host = &machine.host;
     let group = &machine.group;
-    match group.status.now() {
+    match group.status.current() {
         ReplicaStatus::Runs => {}
         // Hosts of the next engine continue from the last state of this one.
-        ReplicaStatus::Waits(WaitsFor::Named(_), _) => return group.snapshots.is_wanted(),
+        ReplicaStatus::Waits(WaitReason::Named(_), _) => return group.snapshots.is_wanted(),
         _ => return false,
     }
     let settings = &host.settings.snapshots;
@@ -333,17 +337,17 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
 }
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
-async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+async fn take_snapshot(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
     let reader = machine.reader.clone();
     let group = machine.group.clone();
-    let reserve_bytes = machine.host.left_by_copies();
+    let reserve_bytes = machine.host.reserve_bytes_for_copies();
     let applied_bytes = machine.group.positions.applied_bytes.get();
     let started_at = Instant::now();
     let taken = in_folder(machine, move |folder| {
         // Older snapshots go first. Another host may have needed one until now, and the disk may have no room for a
         // further one.
         let bytes = reader.changed_bytes().unwrap_or(database_bytes);
-        let kept = if folder.check_space(bytes, reserve_bytes).is_ok() { KEPT } else { 1 };
+        let kept = if folder.check_space(bytes, reserve_bytes).is_ok() { SNAPSHOTS_KEPT } else { 1 };
         keep_newest(folder, &group, kept)?;
         folder.take(&reader, reserve_bytes)
     });
@@ -395,20 +399,20 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
     // busy one is far enough already, and its writes do not have to wait for a sync.
     let started_at = Instant::now();
     while group.positions.durable.get() < through {
-        if started_at.elapsed() > SAVE_PATIENCE || group.folder.is_closed() {
+        if started_at.elapsed() > SAVE_TIMEOUT || group.folder.is_closed() {
             return Ok(());
         }
         group.files.ask_to_save();
         tokio::time::sleep(SAVE_INTERVAL).await;
     }
-    group.snapshots.compactions.ask(through);
-    compact_archived(machines, machine);
+    group.snapshots.compactions.request(through);
+    run_pending_compaction(machines, machine);
     Ok(())
 }
 
 /// Carries out a waiting compaction of the log, as far as features such as the archive of backups no longer need its
 /// entries.
-fn compact_archived(machines: &Machines, machine: &Machine) {
+fn run_pending_compaction(machines: &Machines, machine: &Machine) {
     let host = &machine.host;
     let group = &machine.group;
     let compactions = &group.snapshots.compactions;
@@ -422,14 +426,14 @@ fn compact_archived(machines: &Machines, machine: &Machine) {
     // The machine may have applied entries that this host's node does not know to be committed yet. The node may still
     // replace its own entries at those indexes, so the compaction waits.
     if through > group.positions.commit.get() {
-        compactions.ask(through);
+        compactions.request(through);
         return;
     }
     if needed_after.is_some_and(|after| through > after) {
         tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
     }
     // The machine may have left this host meanwhile, and returned with a new log.
-    if machines.of_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
+    if machines.by_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
         machines.shared().log.compact(group.id, through, Some(machine.log.clone()));
         group.positions.compacted(through);
     }
@@ -445,14 +449,14 @@ fn keep_newest(folder: &SnapshotFolder, group: &GroupState, kept: usize) -> Resu
         let progress = group.progress(to)?;
         group.leads().then_some(progress)
     };
-    let (needed, spared) = group.snapshots.needed(oldest, progress_as_leader);
+    let (needed, spared) = group.snapshots.needed_by_receivers(oldest, progress_as_leader);
     folder.keep_only(&[newest, needed].concat())?;
     Ok(Some(spared))
 }
 
 fn snapshot_of(info: &SnapshotInfo) -> Snapshot {
     let conf_state = conf_state::from_proto(info.conf_state.clone().unwrap_or_default());
-    Snapshot { meta: SnapshotMeta { conf_state, index: info.index, term: info.term }, data: in_files(info) }
+    Snapshot { meta: SnapshotMeta { conf_state, index: info.index, term: info.term }, data: encode_snapshot_info(info) }
 }
 
 /// Works on a machine's snapshots, on a thread that may wait for the disk.

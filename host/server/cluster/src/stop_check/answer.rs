@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use telegraft_proto::v1::StopCheck;
 use telegraft_raft::NodeId;
 
-use super::assessment::{Assessment, Link, Shortcoming, WeakGroup};
+use super::assessment::{Assessment, Link, VoterShortcoming, WeakGroup};
 
 /// Maximum number of machines that a line names.
 const NAMES_MAX: usize = 3;
 
 /// Whether the host `leaving` may stop, or without an id any one host.
-pub fn of(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
+pub fn describe_assessment(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
     let is_blocking = |group: &&WeakGroup| match leaving {
         Some(id) => group.needed_hosts.contains(&id),
         None => !group.needed_hosts.is_empty(),
@@ -38,7 +38,7 @@ pub fn of(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
         let names: Vec<&str> = pausing.iter().map(|group| &*group.name).collect();
         notes.push(format!(
             "with fewer than three voters, a machine pauses while one of its hosts is stopped: {}",
-            list(&names)
+            format_names(&names)
         ));
     }
     for id in &assessment.older_hosts {
@@ -49,7 +49,7 @@ pub fn of(assessment: &Assessment, leaving: Option<NodeId>) -> StopCheck {
 
 /// One line for each host and shortcoming, with the groups that it concerns.
 fn describe_shortcomings<'a>(groups: impl Iterator<Item = &'a WeakGroup>) -> Vec<String> {
-    let mut names = BTreeMap::<(NodeId, Shortcoming), Vec<&str>>::new();
+    let mut names = BTreeMap::<(NodeId, VoterShortcoming), Vec<&str>>::new();
     for group in groups {
         for (id, shortcoming) in &group.shortcomings {
             names.entry((*id, *shortcoming)).or_default().push(&group.name);
@@ -59,25 +59,27 @@ fn describe_shortcomings<'a>(groups: impl Iterator<Item = &'a WeakGroup>) -> Vec
 }
 
 /// Says which shortcoming a host has in the groups with these names.
-pub fn describe(id: NodeId, shortcoming: Shortcoming, names: &[&str]) -> String {
-    let names = list(names);
+pub fn describe(id: NodeId, shortcoming: VoterShortcoming, names: &[&str]) -> String {
+    let names = format_names(names);
     match shortcoming {
-        Shortcoming::Silent => format!("host {id} does not answer, and is a voter of {names}"),
-        Shortcoming::Stopping => format!("host {id} is stopping, and is a voter of {names}"),
-        Shortcoming::DiskStalled => format!("host {id} has a stalled disk, and is a voter of {names}"),
-        Shortcoming::DiskFull => format!("host {id} has less disk space than disk.free_min, and is a voter of {names}"),
-        Shortcoming::Starting => format!("host {id} has not started {names} yet"),
-        Shortcoming::CannotStart => format!("host {id} cannot start {names}: see `telegraft status`"),
-        Shortcoming::Halted => format!("host {id} does not serve {names}: see `telegraft status`"),
-        Shortcoming::ChangesEngine => format!("host {id} is still moving {names} to its version of Telegraft"),
-        Shortcoming::NoVote => format!("host {id} does not vote for {names} yet"),
-        Shortcoming::NoLeader => format!("host {id} knows no leader of {names}"),
-        Shortcoming::Behind => format!("host {id} has not caught up with {names} yet"),
+        VoterShortcoming::Silent => format!("host {id} does not answer, and is a voter of {names}"),
+        VoterShortcoming::Stopping => format!("host {id} is stopping, and is a voter of {names}"),
+        VoterShortcoming::DiskStalled => format!("host {id} has a stalled disk, and is a voter of {names}"),
+        VoterShortcoming::DiskFull => {
+            format!("host {id} has less disk space than disk.free_min, and is a voter of {names}")
+        }
+        VoterShortcoming::Starting => format!("host {id} has not started {names} yet"),
+        VoterShortcoming::CannotStart => format!("host {id} cannot start {names}: see `telegraft status`"),
+        VoterShortcoming::Halted => format!("host {id} does not serve {names}: see `telegraft status`"),
+        VoterShortcoming::ChangesEngine => format!("host {id} is still moving {names} to its version of Telegraft"),
+        VoterShortcoming::NoVote => format!("host {id} does not vote for {names} yet"),
+        VoterShortcoming::NoLeader => format!("host {id} knows no leader of {names}"),
+        VoterShortcoming::Behind => format!("host {id} has not caught up with {names} yet"),
     }
 }
 
 /// The first names, and the number of the others.
-fn list(names: &[&str]) -> String {
+fn format_names(names: &[&str]) -> String {
     let first_names = names.iter().take(NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(NAMES_MAX) {
         0 => first_names,

@@ -12,7 +12,7 @@ const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// Why a group cannot rely on one of its voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shortcoming {
+pub enum VoterShortcoming {
     /// The host is down, or has not answered.
     Silent,
     /// The host has been told to stop.
@@ -60,7 +60,7 @@ pub struct HostReport {
     /// The hosts that it takes to be down. Older hosts do not report them.
     pub unreachable_hosts: Vec<NodeId>,
     /// What concerns all of its replicas.
-    pub shortcoming: Option<Shortcoming>,
+    pub shortcoming: Option<VoterShortcoming>,
 }
 
 /// The reports of the hosts that answer.
@@ -83,7 +83,7 @@ pub struct Targets(BTreeMap<u64, Index>);
 
 impl Targets {
     /// What the reports show to be committed.
-    pub fn of<'a>(groups: impl Iterator<Item = &'a MachineRecord>, reports: &Reports) -> Self {
+    pub fn from_reports<'a>(groups: impl Iterator<Item = &'a MachineRecord>, reports: &Reports) -> Self {
         let target = |record: &MachineRecord| {
             let replicas = || reports.values().filter_map(|host| host.replicas.get(&record.group));
             let committed = replicas().map(|replica| replica.commit_index).max().unwrap_or(0);
@@ -108,7 +108,7 @@ pub struct WeakGroup {
     /// The hosts that vote, or should.
     pub voters: BTreeSet<NodeId>,
     /// The voters that cannot be relied on.
-    pub shortcomings: BTreeMap<NodeId, Shortcoming>,
+    pub shortcomings: BTreeMap<NodeId, VoterShortcoming>,
     /// The pairs of voters that cannot reach each other, although both may hear from the leader.
     pub broken_links: BTreeSet<Link>,
     /// The hosts that must not stop until the shortcomings and the broken links are gone.
@@ -125,7 +125,7 @@ impl WeakGroup {
 
     /// Whether the machine is moving to another engine.
     pub fn changes_engine(&self) -> bool {
-        self.shortcomings.values().any(|shortcoming| *shortcoming == Shortcoming::ChangesEngine)
+        self.shortcomings.values().any(|shortcoming| *shortcoming == VoterShortcoming::ChangesEngine)
     }
 }
 
@@ -144,7 +144,7 @@ pub struct Assessment {
 
 impl Assessment {
     /// Assesses the groups that the directory has.
-    pub fn of<'a>(
+    pub fn from_reports<'a>(
         groups: impl Iterator<Item = &'a MachineRecord>,
         reports: &Reports,
         targets: &Targets,
@@ -163,9 +163,9 @@ impl Assessment {
     }
 
     /// Whether a voter only lacks entries or a leader, which it may have in a moment.
-    pub fn has_passing_shortcoming(&self) -> bool {
+    pub fn has_transient_shortcoming(&self) -> bool {
         let mut shortcomings = self.weak_groups.iter().flat_map(|group| group.shortcomings.values());
-        shortcomings.any(|shortcoming| matches!(shortcoming, Shortcoming::Behind | Shortcoming::NoLeader))
+        shortcomings.any(|shortcoming| matches!(shortcoming, VoterShortcoming::Behind | VoterShortcoming::NoLeader))
     }
 }
 
@@ -191,7 +191,7 @@ fn assess_group(record: &MachineRecord, reports: &Reports, target: Index) -> Opt
     for id in &voters {
         let has_vote = best_informed.is_none_or(|best| best.voters.contains(id) || best.voters_outgoing.contains(id));
         let shortcoming = match reports.get(id) {
-            None => Some(Shortcoming::Silent),
+            None => Some(VoterShortcoming::Silent),
             Some(host) => shortcoming_of_replica(host, record.group, has_vote, target).or(host.shortcoming),
         };
         shortcomings.extend(shortcoming.map(|shortcoming| (*id, shortcoming)));
@@ -205,7 +205,7 @@ fn assess_group(record: &MachineRecord, reports: &Reports, target: Index) -> Opt
     let is_served = voters.iter().any(|id| !shortcomings.contains_key(id) && !waits(id));
     if !is_served {
         // No host is left with the engine for which these replicas wait.
-        shortcomings.extend(voters.iter().filter(|id| waits(id)).map(|id| (*id, Shortcoming::Halted)));
+        shortcomings.extend(voters.iter().filter(|id| waits(id)).map(|id| (*id, VoterShortcoming::Halted)));
     }
     let name = if record.group == DIRECTORY_GROUP { "the directory".to_owned() } else { record.name.clone() };
     let mut group = WeakGroup { name, voters, shortcomings, broken_links, needed_hosts: BTreeSet::new(), is_served };
@@ -234,23 +234,23 @@ fn link(one: NodeId, other: NodeId) -> Link {
 
 /// Why the replica of `group` on a host that has answered cannot be relied on; `None` if it can. `has_vote` says
 /// whether the group counts that host as a voter already.
-fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target: Index) -> Option<Shortcoming> {
+fn shortcoming_of_replica(host: &HostReport, group: u64, has_vote: bool, target: Index) -> Option<VoterShortcoming> {
     if host.detail == Detail::Nothing {
         return None;
     }
     let Some(replica) = host.replicas.get(&group) else {
-        return Some(if has_vote { Shortcoming::Starting } else { Shortcoming::NoVote });
+        return Some(if has_vote { VoterShortcoming::Starting } else { VoterShortcoming::NoVote });
     };
     match replica.activity() {
-        Activity::CannotStart => Some(Shortcoming::CannotStart),
-        Activity::Halted => Some(Shortcoming::Halted),
-        Activity::ChangesEngine => Some(Shortcoming::ChangesEngine),
-        _ if !has_vote => Some(Shortcoming::NoVote),
-        _ if host.detail == Detail::Complete && replica.leader == 0 => Some(Shortcoming::NoLeader),
-        Activity::Runs => (replica.applied_index < target).then_some(Shortcoming::Behind),
+        Activity::CannotStart => Some(VoterShortcoming::CannotStart),
+        Activity::Halted => Some(VoterShortcoming::Halted),
+        Activity::ChangesEngine => Some(VoterShortcoming::ChangesEngine),
+        _ if !has_vote => Some(VoterShortcoming::NoVote),
+        _ if host.detail == Detail::Complete && replica.leader == 0 => Some(VoterShortcoming::NoLeader),
+        Activity::Runs => (replica.applied_index < target).then_some(VoterShortcoming::Behind),
         // A replica that waits for an upgrade of the others applies nothing, but its log counts for the majority.
         Activity::WaitsForUpgrade | Activity::Unspecified => {
-            (replica.last_index < target).then_some(Shortcoming::Behind)
+            (replica.last_index < target).then_some(VoterShortcoming::Behind)
         }
     }
 }
@@ -308,8 +308,8 @@ mod tests {
 
     fn needed_hosts(wanted_voters: &[NodeId], reports: &Reports) -> Vec<NodeId> {
         let records = [MachineRecord { group: GROUP, voters: wanted_voters.to_vec(), ..MachineRecord::default() }];
-        let targets = Targets::of(records.iter(), reports);
-        let assessment = Assessment::of(records.iter(), reports, &targets, Vec::new());
+        let targets = Targets::from_reports(records.iter(), reports);
+        let assessment = Assessment::from_reports(records.iter(), reports, &targets, Vec::new());
         assessment.weak_groups.into_iter().flat_map(|group| group.needed_hosts).collect()
     }
 
@@ -319,7 +319,7 @@ mod tests {
         let faults: [fn(&mut Reports); 6] = [
             |reports| drop(reports.remove(&3)),
             |reports| reports.get_mut(&3).unwrap().replicas.clear(),
-            |reports| reports.get_mut(&3).unwrap().shortcoming = Some(Shortcoming::Stopping),
+            |reports| reports.get_mut(&3).unwrap().shortcoming = Some(VoterShortcoming::Stopping),
             |reports| replica(reports, 3).applied_index = COMMIT - 1,
             |reports| replica(reports, 3).leader = 0,
             |reports| replica(reports, 3).set_activity(Activity::Halted),

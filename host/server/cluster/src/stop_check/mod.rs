@@ -48,11 +48,11 @@ pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<
     };
     let directory = machines.shared().host.directory.current();
     if let Some(id) = leaving
-        && !directory.present().any(|host| host.id == id)
+        && !directory.present_hosts().any(|host| host.id == id)
     {
         return Err(Refusal::new(Cause::NoSuchTarget, format!("there is no host {id}: see `telegraft status`")));
     }
-    Ok(answer::of(&assessment, leaving))
+    Ok(answer::describe_assessment(&assessment, leaving))
 }
 
 /// Asks all hosts, and assesses all groups. The error says why this host cannot do that.
@@ -72,15 +72,15 @@ async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
         let assessed = spawn_blocking(move || {
             remember_leaders(&mut reports, &earlier_reports);
             let groups = || directory.machines.values().map(|record| &**record);
-            let targets = first_targets.unwrap_or_else(|| Targets::of(groups(), &reports));
-            let assessment = Assessment::of(groups(), &reports, &targets, directory.vacancies().collect());
+            let targets = first_targets.unwrap_or_else(|| Targets::from_reports(groups(), &reports));
+            let assessment = Assessment::from_reports(groups(), &reports, &targets, directory.vacancies().collect());
             (assessment, targets, reports)
         });
         let (assessment, targets, reports) = assessed.await.map_err(|_| "this host is stopping".to_owned())?;
         first_targets = Some(targets);
         earlier_reports = reports;
         match pauses.next() {
-            Some(pause) if assessment.has_passing_shortcoming() => tokio::time::sleep(pause).await,
+            Some(pause) if assessment.has_transient_shortcoming() => tokio::time::sleep(pause).await,
             _ => return Ok(assessment),
         }
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use telegraft_directory::State;
-use telegraft_ports::WaitsFor;
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::{
     LogEndsRequest, ReplicaReport, ReplicasReply, ReplicasRequest, replica_report::Activity,
 };
@@ -17,19 +17,19 @@ use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
 use tokio::task::spawn_blocking;
 use tonic::Code;
 
-use super::assessment::{Detail, HostReport, Reports, Shortcoming};
-use crate::machines::{Machines, startup::Startup};
+use super::assessment::{Detail, HostReport, Reports, VoterShortcoming};
+use crate::machines::{Machines, startup::StartupPhase};
 
 /// This host's report. `None` if the process is ending.
-pub async fn own(machines: &Arc<Machines>) -> Option<ReplicasReply> {
+pub async fn own_report(machines: &Arc<Machines>) -> Option<ReplicasReply> {
     let machines = machines.clone();
     let reply = spawn_blocking(move || {
         let host = &machines.shared().host;
         let mut replicas: Vec<_> = machines.replicas().iter().map(|replica| describe(host, &replica.group)).collect();
-        let failed = machines.all_failed().into_keys();
+        let failed = machines.start_failures().into_keys();
         let activity = Activity::CannotStart.into();
         replicas.extend(failed.map(|group| ReplicaReport { group, activity, ..ReplicaReport::default() }));
-        let is_catching_up = *machines.startup.borrow() != Startup::Done;
+        let is_catching_up = *machines.startup.borrow() != StartupPhase::Done;
         let unreachable_hosts = host.peer_ids().into_iter().filter(|id| host.is_down(*id)).collect();
         ReplicasReply { replicas, is_catching_up, unreachable_hosts }
     });
@@ -38,10 +38,10 @@ pub async fn own(machines: &Arc<Machines>) -> Option<ReplicasReply> {
 
 /// The report about one running replica on this host.
 fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
-    let activity = match group.status.now() {
+    let activity = match group.status.current() {
         ReplicaStatus::Runs => Activity::Runs,
-        ReplicaStatus::Waits(WaitsFor::Data, _) => Activity::Halted,
-        ReplicaStatus::Waits(..) if group.moves_here(host).is_some() => Activity::ChangesEngine,
+        ReplicaStatus::Waits(WaitReason::Data, _) => Activity::Halted,
+        ReplicaStatus::Waits(..) if group.pending_engine_change(host).is_some() => Activity::ChangesEngine,
         ReplicaStatus::Waits(..) => Activity::WaitsForUpgrade,
         ReplicaStatus::Unsettled(_)
         | ReplicaStatus::Halted(_)
@@ -58,7 +58,7 @@ fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
         leader: if group.is_cut_off(host) { 0 } else { leadership.leader },
         last_index: group.positions.last.get(),
         commit_index: group.positions.commit.get(),
-        applied_index: group.applied_ahead(),
+        applied_index: group.newest_applied_index(),
         voters: members.voters,
         voters_outgoing: members.voters_outgoing,
     }
@@ -68,30 +68,33 @@ fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
 pub(super) async fn collect(machines: &Arc<Machines>, directory: &State) -> Reports {
     let host = &machines.shared().host;
     let ask = |id: NodeId| async move {
-        let mut report =
-            if id == host.id() { complete(own(machines).await?) } else { ask_peer(host, id, directory).await? };
+        let mut report = if id == host.id() {
+            complete_report(own_report(machines).await?)
+        } else {
+            ask_peer(host, id, directory).await?
+        };
         report.shortcoming = shortcoming_of(host, id);
         Some((id, report))
     };
-    let connected = directory.present().map(|record| record.id).filter(|id| !host.is_down(*id));
+    let connected = directory.present_hosts().map(|record| record.id).filter(|id| !host.is_down(*id));
     let calls: Vec<_> = connected.map(ask).collect();
     futures::future::join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Why none of a host's replicas can be relied on.
-fn shortcoming_of(host: &HostState, id: NodeId) -> Option<Shortcoming> {
+fn shortcoming_of(host: &HostState, id: NodeId) -> Option<VoterShortcoming> {
     if host.is_stopping(id) {
-        Some(Shortcoming::Stopping)
+        Some(VoterShortcoming::Stopping)
     } else if host.is_stalled(id) {
-        Some(Shortcoming::DiskStalled)
-    } else if host.space_of(id) >= Level::Full {
-        Some(Shortcoming::DiskFull)
+        Some(VoterShortcoming::DiskStalled)
+    } else if host.disk_level(id) >= Level::Full {
+        Some(VoterShortcoming::DiskFull)
     } else {
         None
     }
 }
 
-fn complete(reply: ReplicasReply) -> HostReport {
+fn complete_report(reply: ReplicasReply) -> HostReport {
     HostReport {
         detail: Detail::Complete,
         replicas: reply.replicas.into_iter().map(|replica| (replica.group, replica)).collect(),
@@ -104,7 +107,7 @@ fn complete(reply: ReplicasReply) -> HostReport {
 /// Asks another host. An upgrade is when the check matters most, so older hosts are asked what they can answer.
 async fn ask_peer(host: &HostState, id: NodeId, directory: &State) -> Option<HostReport> {
     match Call::to(host, id).replicas(ReplicasRequest {}).await {
-        Ok(reply) => return Some(complete(reply)),
+        Ok(reply) => return Some(complete_report(reply)),
         Err(failure) if is_unknown_method(&failure) => {}
         Err(_) => return None,
     }

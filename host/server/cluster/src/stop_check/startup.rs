@@ -18,9 +18,9 @@ use telegraft_server_base::process::backoff::Backoff;
 
 use super::{
     answer,
-    assessment::{Assessment, Shortcoming},
+    assessment::{Assessment, VoterShortcoming},
 };
-use crate::machines::{Machines, startup::Startup};
+use crate::machines::{Machines, startup::StartupPhase};
 
 /// The first pause between two checks, on a host with few machines. It doubles up to [`PAUSE_MAX`].
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -28,86 +28,93 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time without progress after which a host takes requests although some of its replicas lag. One replica that never
 /// catches up must not keep the host from serving all other machines.
-const PROGRESS_PATIENCE: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a host waits for.
-struct Wait {
+struct StartupObstacle {
     /// Number of replicas whose calls would wait or fail on this host.
     unable_replicas: usize,
     reason: String,
 }
 
-/// Advances the host's [`Startup`] until that is done.
+/// Advances the host's [`StartupPhase`] until that is done.
 pub async fn advance(machines: Arc<Machines>) {
     let mut backoff = Backoff::new(FIRST_PAUSE, PAUSE_MAX);
     let mut is_serving = false;
     let mut unable_before = usize::MAX;
     let mut progressed_at = Instant::now();
-    while let Some(obstacle) = find_wait(&machines).await {
+    while let Some(obstacle) = find_obstacle(&machines).await {
         if obstacle.unable_replicas < unable_before {
             progressed_at = Instant::now();
         }
         unable_before = obstacle.unable_replicas;
-        is_serving |= obstacle.unable_replicas == 0 || progressed_at.elapsed() > PROGRESS_PATIENCE;
-        let stage = if is_serving { Startup::CatchingUp(obstacle.reason) } else { Startup::Starting(obstacle.reason) };
+        is_serving |= obstacle.unable_replicas == 0 || progressed_at.elapsed() > PROGRESS_TIMEOUT;
+        let stage = if is_serving {
+            StartupPhase::CatchingUp(obstacle.reason)
+        } else {
+            StartupPhase::Starting(obstacle.reason)
+        };
         if *machines.startup.borrow() != stage {
             machines.startup.send_replace(stage);
         }
-        tokio::time::sleep(machines.scan_interval(backoff.pause())).await;
+        tokio::time::sleep(machines.scan_interval(backoff.next_pause())).await;
     }
-    machines.startup.send_replace(Startup::Done);
+    machines.startup.send_replace(StartupPhase::Done);
 }
 
 /// Waits until the host has caught up since its start. The error says what it still waits for at the deadline.
 pub async fn until_done(machines: &Machines, deadline: Instant) -> Result<(), String> {
     let mut startup = machines.startup.subscribe();
-    let _ = tokio::time::timeout_at(deadline.into(), startup.wait_for(|stage| *stage == Startup::Done)).await;
+    let _ = tokio::time::timeout_at(deadline.into(), startup.wait_for(|stage| *stage == StartupPhase::Done)).await;
     let stage = startup.borrow().clone();
     match stage {
-        Startup::Starting(reason) | Startup::CatchingUp(reason) => Err(reason),
-        Startup::Done => Ok(()),
+        StartupPhase::Starting(reason) | StartupPhase::CatchingUp(reason) => Err(reason),
+        StartupPhase::Done => Ok(()),
     }
 }
 
 /// What this host still waits for after its start; `None` if it has caught up.
-async fn find_wait(machines: &Arc<Machines>) -> Option<Wait> {
+async fn find_obstacle(machines: &Arc<Machines>) -> Option<StartupObstacle> {
     let own_id = machines.shared().host.id();
     let directory = machines.shared().host.directory.current();
-    let is_starting = |group| machines.replica(group).is_none() && machines.failed(group).is_none();
+    let is_starting = |group| machines.replica(group).is_none() && machines.start_failure(group).is_none();
     let starting =
         directory.machines.values().filter(|record| has_replica(record, own_id) && is_starting(record.group));
     let names: Vec<&str> = starting.map(|record| &*record.name).collect();
     if !names.is_empty() {
-        let reason = answer::describe(own_id, Shortcoming::Starting, &names);
-        return Some(Wait { unable_replicas: names.len(), reason });
+        let reason = answer::describe(own_id, VoterShortcoming::Starting, &names);
+        return Some(StartupObstacle { unable_replicas: names.len(), reason });
     }
     match super::assess(machines).await {
-        Ok(assessment) => wait_of(own_id, &assessment),
+        Ok(assessment) => obstacle_in_assessment(own_id, &assessment),
         Err(reason) => {
             // If only the directory lacks a majority, the machines can still be served.
             let is_main_ready = machines.main().is_some_and(|main| main.group.not_ready(&main.host).is_none());
-            Some(Wait { unable_replicas: usize::from(!is_main_ready), reason })
+            Some(StartupObstacle { unable_replicas: usize::from(!is_main_ready), reason })
         }
     }
 }
 
 /// What the host `own_id` must wait for according to an assessment: its own replicas of machines that work on other
 /// hosts, and changes of the engine in its groups. `None` if there is nothing.
-fn wait_of(own_id: NodeId, assessment: &Assessment) -> Option<Wait> {
-    let mut names = BTreeMap::<(NodeId, Shortcoming), Vec<&str>>::new();
+fn obstacle_in_assessment(own_id: NodeId, assessment: &Assessment) -> Option<StartupObstacle> {
+    let mut names = BTreeMap::<(NodeId, VoterShortcoming), Vec<&str>>::new();
     let mut unable_replicas = 0;
     for group in assessment.weak_groups.iter().filter(|group| group.voters.contains(&own_id)) {
         for (id, shortcoming) in &group.shortcomings {
             let is_missed_here = *id == own_id && group.is_served;
             let is_awaited = match shortcoming {
-                Shortcoming::ChangesEngine => true,
-                Shortcoming::Starting | Shortcoming::NoLeader | Shortcoming::Behind => {
+                VoterShortcoming::ChangesEngine => true,
+                VoterShortcoming::Starting | VoterShortcoming::NoLeader | VoterShortcoming::Behind => {
                     unable_replicas += usize::from(is_missed_here);
                     is_missed_here
                 }
-                Shortcoming::CannotStart | Shortcoming::Halted | Shortcoming::NoVote => is_missed_here,
+                VoterShortcoming::CannotStart | VoterShortcoming::Halted | VoterShortcoming::NoVote => is_missed_here,
                 // These are not a matter of the host's start.
-                Shortcoming::Silent | Shortcoming::Stopping | Shortcoming::DiskStalled | Shortcoming::DiskFull => false,
+                VoterShortcoming::Silent
+                | VoterShortcoming::Stopping
+                | VoterShortcoming::DiskStalled
+                | VoterShortcoming::DiskFull => false,
             };
             if is_awaited {
                 names.entry((*id, *shortcoming)).or_default().push(&group.name);
@@ -121,5 +128,5 @@ fn wait_of(own_id: NodeId, assessment: &Assessment) -> Option<Wait> {
     }
     let reasons: Vec<String> =
         names.into_iter().map(|((id, shortcoming), names)| answer::describe(id, shortcoming, &names)).collect();
-    (!reasons.is_empty()).then(|| Wait { unable_replicas, reason: reasons.join("; ") })
+    (!reasons.is_empty()).then(|| StartupObstacle { unable_replicas, reason: reasons.join("; ") })
 }

@@ -5,7 +5,7 @@ use telegraft_backup::shared::ChunkReader;
 use telegraft_ports::chain;
 use telegraft_server_cluster::machines::chunk_search::{ChunkSearch, ChunkSource};
 
-use crate::{place::Place, state::Backups};
+use crate::{place::MachineLocation, state::Backups};
 
 impl ChunkSource for Backups {
     fn supply<'a>(&'a self, search: &'a mut ChunkSearch) -> BoxFuture<'a, anyhow::Result<()>> {
@@ -18,7 +18,7 @@ async fn try_backups(backups: &Backups, search: &mut ChunkSearch) -> anyhow::Res
     let Some(location) = &backups.location else { return Ok(()) };
     let machine = search.machine();
     let Some(record) = machine.host.directory.current().machines.get(&machine.group.id).cloned() else { return Ok(()) };
-    let place = Place::of(location, &machine.host, &record);
+    let place = MachineLocation::of_machine(location, &machine.host, &record);
     for name in place.newest_first().await? {
         if search.is_complete() {
             break;

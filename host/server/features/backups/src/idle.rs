@@ -7,32 +7,40 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_backup::shared::Needs;
+use telegraft_backup::shared::Dependencies;
 use telegraft_ports::Digest;
 use telegraft_server_member::host::state::HostState;
 
-use crate::{modules::Modules, packs::Packs, place::Place};
+use crate::{modules::ModuleListing, packs::Packs, place::MachineLocation};
 
 /// How long one listing of the modules serves all machines, unless `backups.interval` is shorter.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// What this host has found in the location, and when.
 #[derive(Default)]
-pub struct Idle {
+pub struct IdleBackupChecker {
     /// The groups whose newest backup had all its files.
     complete: Mutex<BTreeMap<u64, Instant>>,
     modules: Mutex<Option<(Instant, BTreeSet<Digest>)>>,
 }
 
-impl Idle {
+impl IdleBackupChecker {
     /// Whether a group's newest backup can be read and the files that it needs are listed, now or within
     /// `backups.interval`.
-    pub async fn is_complete(&self, host: &HostState, group: u64, place: &Place, newest: &str) -> anyhow::Result<bool> {
+    pub async fn is_complete(
+        &self,
+        host: &HostState,
+        group: u64,
+        place: &MachineLocation,
+        newest: &str,
+    ) -> anyhow::Result<bool> {
         let interval = host.settings.backups.interval;
         if self.complete.lock().get(&group).is_some_and(|at| at.elapsed() < interval) {
             return Ok(true);
         }
-        let Some(needs) = Needs::of_usable(place.location.read(newest).await?).await? else { return Ok(false) };
+        let Some(needs) = Dependencies::read_if_usable(place.location.read(newest).await?).await? else {
+            return Ok(false);
+        };
         if !needs.packs.is_empty() {
             let packs = Packs::list(place).await?;
             if !needs.packs.iter().all(|pack| packs.has(pack)) {
@@ -43,7 +51,7 @@ impl Idle {
         let age_max = LISTING_AGE_MAX.min(interval);
         if !self.modules.lock().as_ref().is_some_and(|(at, listed)| at.elapsed() < age_max && needed.is_subset(listed))
         {
-            let listed = Modules::list(&place.location.outer(), host).await?.digests();
+            let listed = ModuleListing::list(&place.location.parent(), host).await?.digests();
             if !needed.is_subset(&listed) {
                 return Ok(false);
             }

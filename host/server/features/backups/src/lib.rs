@@ -52,7 +52,7 @@ use telegraft_server_cluster::machines::{
 };
 
 pub use self::state::Backups;
-use self::{archive::rest::Archiver, needs::Archive, status::BackupStatus};
+use self::{archive::rest::Archiver, needs::ArchiveNeeds, status::BackupStatus};
 
 impl Feature for Backups {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
@@ -60,7 +60,7 @@ impl Feature for Backups {
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.archives.insert(machine, Archive::default());
+        self.archives.insert(machine, ArchiveNeeds::default());
     }
 
     fn before_removal<'a>(&'a self, machines: &'a Machines, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
@@ -72,10 +72,14 @@ impl Feature for Backups {
     }
 
     fn needs_log_after(&self, machine: &Machine) -> Option<Index> {
-        let archive = self.archives.of(machine);
-        let archived =
-            machine.host.settings.backups.archives().then(|| archive.as_ref().map_or(0, |archive| archive.through()));
-        archived.into_iter().chain(archive.and_then(|archive| archive.lent_after())).min()
+        let archive = self.archives.get(machine);
+        let archived = machine
+            .host
+            .settings
+            .backups
+            .archives_logs()
+            .then(|| archive.as_ref().map_or(0, |archive| archive.through()));
+        archived.into_iter().chain(archive.and_then(|archive| archive.log_held_after())).min()
     }
 
     fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
@@ -90,19 +94,23 @@ impl Feature for Backups {
 
     fn metrics(&self, _: &Machines, page: &mut Page) {
         let BackupStatus { scheduled, archives, .. } = &self.status;
-        page.rows([
+        page.add_rows([
             (
                 "backup_age_seconds",
                 "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
                 scheduled.age().map_or(0, |age| age.as_secs()),
             ),
-            ("backups_failed", "Machines whose backup is due and could not be written.", self.status.failed() as u64),
+            (
+                "backups_failed",
+                "Machines whose backup is due and could not be written.",
+                self.status.failed_count() as u64,
+            ),
             (
                 "archive_age_seconds",
                 "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
                 archives.age().map_or(0, |age| age.as_secs()),
             ),
-            ("archives_failed", "Machines whose log could not be archived.", archives.failed() as u64),
+            ("archives_failed", "Machines whose log could not be archived.", archives.failed_count() as u64),
         ]);
     }
 }

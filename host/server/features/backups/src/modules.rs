@@ -11,9 +11,12 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_backup::{
-    Listed, Location,
-    names::{Kept, RECORDS, Recorded, Use, cluster_of, module_file, module_in, records_in},
-    shared::Needs,
+    ListedFile, Location,
+    names::{
+        ModuleUse, RECORDS_FOLDER, RecordsFile, StoredBackup, cluster_of_origin, module_file, module_of_file,
+        records_location,
+    },
+    shared::Dependencies,
 };
 use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_ports::{Digest, chain};
@@ -21,32 +24,32 @@ use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::state::HostState;
 use tokio::{sync::Mutex, task::spawn_blocking, time::sleep};
 
-use crate::place::{is_abandoned, put};
+use crate::place::{is_abandoned, put_file};
 
 /// Time between the two searches, unless `backups.interval` is shorter.
-const GRACE: Duration = Duration::from_hours(1);
+const GRACE_PERIOD: Duration = Duration::from_hours(1);
 /// Number of failed searches in a row that are logged as a warning.
 const FAILURES_MAX: u32 = 2;
 
 /// When this host has last written or verified the file of each module. The lock is held during that, because many
 /// machines get a module together, and one of them should do the work.
 #[derive(Default)]
-pub struct Compared(Mutex<BTreeMap<Digest, Instant>>);
+pub struct VerifiedModules(Mutex<BTreeMap<Digest, Instant>>);
 
 /// The files of the cluster's modules, as they were listed.
-pub struct Modules<'a> {
+pub struct ModuleListing<'a> {
     place: Location,
     host: &'a HostState,
-    files: BTreeMap<Digest, Listed>,
+    files: BTreeMap<Digest, ListedFile>,
 }
 
-impl<'a> Modules<'a> {
+impl<'a> ModuleListing<'a> {
     /// Lists them, in the location of all machines.
     pub async fn list(location: &Location, host: &'a HostState) -> anyhow::Result<Self> {
-        let place = records_in(location);
+        let place = records_location(location);
         let cluster = host.cluster_prefix();
         let listed = place.list_after(&cluster).await?;
-        let files = listed.into_iter().filter_map(|file| Some((module_in(&cluster, &file.name)?, file))).collect();
+        let files = listed.into_iter().filter_map(|file| Some((module_of_file(&cluster, &file.name)?, file))).collect();
         Ok(Self { place, host, files })
     }
 
@@ -61,7 +64,7 @@ impl<'a> Modules<'a> {
     }
 
     /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
-    pub async fn provide(&self, verified: &Compared, digest: Digest, module: Bytes) -> anyhow::Result<()> {
+    pub async fn ensure_stored(&self, verified: &VerifiedModules, digest: Digest, module: Bytes) -> anyhow::Result<()> {
         let mut verified = verified.0.lock().await;
         let bytes = module.len() as u64;
         verified.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
@@ -69,13 +72,13 @@ impl<'a> Modules<'a> {
             return Ok(());
         }
         let name = module_file(&self.host.cluster_prefix(), &digest.to_string());
-        let stored = async { self.place.read(&name).await?.whole(bytes).await }.await;
+        let stored = async { self.place.read(&name).await?.read_to_end(bytes).await }.await;
         if !stored.is_ok_and(|stored| stored == module) {
             if self.has(&digest) {
                 tracing::warn!(file = name, "a module in backups.folder cannot be used, and is written again");
             }
             self.place.create().await?;
-            put(&self.place, self.host, &name, module).await?;
+            put_file(&self.place, self.host, &name, module).await?;
         }
         verified.insert(digest, Instant::now());
         Ok(())
@@ -83,7 +86,7 @@ impl<'a> Modules<'a> {
 
     /// The modules that the directory no longer has. Recent files are left out, because they may come from a host whose
     /// copy of the directory is ahead of this one.
-    fn given_up(&self) -> BTreeSet<Digest> {
+    fn removal_candidates(&self) -> BTreeSet<Digest> {
         let directory = self.host.directory.current();
         let old = self.files.iter().filter(|(_, file)| is_abandoned(file.modified));
         old.map(|(digest, _)| *digest).filter(|digest| !directory.has_module(digest)).collect()
@@ -95,7 +98,7 @@ pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     let interval = host.settings.backups.interval;
     // Hosts that were started together must not search together.
-    sleep(GRACE.min(interval).mul_f64(rand::random_range(1.0..2.0))).await;
+    sleep(GRACE_PERIOD.min(interval).mul_f64(rand::random_range(1.0..2.0))).await;
     let mut failures = 0;
     loop {
         if machines.check_directory().is_ok() {
@@ -114,8 +117,8 @@ pub async fn remove_at_intervals(location: &Location, machines: &Machines) {
 
 /// Returns `true`, and records that in the location, if this host should search now: no other one has searched within
 /// `backups.interval`. Searches are rationed because one may read all recipes.
-async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<bool> {
-    let place = records_in(location);
+async fn claim_search(location: &Location, host: &HostState) -> anyhow::Result<bool> {
+    let place = records_location(location);
     let cluster = host.cluster_prefix();
     let own_id = host.id().to_string();
     let name = format!("{cluster}.searched");
@@ -126,25 +129,25 @@ async fn takes_turn(location: &Location, host: &HostState) -> anyhow::Result<boo
     if is_recent && place.read(&name).await?.next(own_id.len() + 1).await? != own_id {
         return Ok(false);
     }
-    put(&place, host, &name, own_id.into()).await.map(|()| true)
+    put_file(&place, host, &name, own_id.into()).await.map(|()| true)
 }
 
 /// Removes the modules that have left the directory, if two searches find no file that needs them.
 async fn remove_unused(location: &Location, host: &HostState) -> anyhow::Result<()> {
     let cluster = host.cluster_prefix();
-    let candidates = Modules::list(location, host).await?.given_up();
-    if candidates.is_empty() || !takes_turn(location, host).await? {
+    let candidates = ModuleListing::list(location, host).await?.removal_candidates();
+    if candidates.is_empty() || !claim_search(location, host).await? {
         return Ok(());
     }
     let unused = unused_of(candidates, location, &cluster).await?;
     if unused.is_empty() {
         return Ok(());
     }
-    sleep(GRACE.min(host.settings.backups.interval)).await;
+    sleep(GRACE_PERIOD.min(host.settings.backups.interval)).await;
     let unused = unused_of(unused, location, &cluster).await?;
-    let modules = Modules::list(location, host).await?;
+    let modules = ModuleListing::list(location, host).await?;
     for digest in unused {
-        if modules.given_up().contains(&digest) {
+        if modules.removal_candidates().contains(&digest) {
             modules.place.remove(&module_file(&cluster, &digest.to_string())).await?;
         }
     }
@@ -157,8 +160,8 @@ async fn unused_of(
     location: &Location,
     cluster: &str,
 ) -> anyhow::Result<BTreeSet<Digest>> {
-    let mut folders = if modules.is_empty() { Vec::new() } else { location.possibly_inner().await? };
-    folders.sort_by_key(|folder| folder != RECORDS);
+    let mut folders = if modules.is_empty() { Vec::new() } else { location.list_possible_children().await? };
+    folders.sort_by_key(|folder| folder != RECORDS_FOLDER);
     for folder in folders {
         let place = location.within(&folder);
         let listed = match place.list().await {
@@ -167,7 +170,7 @@ async fn unused_of(
             listed => listed?,
         };
         for file in listed {
-            for digest in named_by(&place, &file.name, cluster).await? {
+            for digest in modules_needed_by(&place, &file.name, cluster).await? {
                 modules.remove(&digest);
             }
             if modules.is_empty() {
@@ -179,16 +182,20 @@ async fn unused_of(
 }
 
 /// The cluster's modules that a file needs. A damaged one needs none.
-async fn named_by(place: &Location, name: &str, cluster: &str) -> anyhow::Result<BTreeSet<Digest>> {
-    if Recorded::named(name).is_some_and(|file| file.cluster == cluster) {
-        let file = place.read(name).await?.whole(RECORDS_BYTES_MAX).await?;
+async fn modules_needed_by(place: &Location, name: &str, cluster: &str) -> anyhow::Result<BTreeSet<Digest>> {
+    if RecordsFile::from_name(name).is_some_and(|file| file.cluster == cluster) {
+        let file = place.read(name).await?.read_to_end(RECORDS_BYTES_MAX).await?;
         let read = spawn_blocking(move || records::decode(&file)).await?;
         return Ok(read.map(|saved| records::modules(&saved)).unwrap_or_default());
     }
-    if Kept::named(name).is_some_and(|kept| cluster_of(&kept.origin) == cluster) {
-        return Ok(Needs::of(place.read(name).await?).await?.modules().collect());
+    if StoredBackup::from_name(name).is_some_and(|kept| cluster_of_origin(&kept.origin) == cluster) {
+        return Ok(Dependencies::read(place.read(name).await?).await?.modules().collect());
     }
-    Ok(Use::named(name).into_iter().filter(|one| cluster_of(&one.origin) == cluster).map(|one| one.module).collect())
+    Ok(ModuleUse::from_name(name)
+        .into_iter()
+        .filter(|one| cluster_of_origin(&one.origin) == cluster)
+        .map(|one| one.module)
+        .collect())
 }
 
 #[cfg(test)]

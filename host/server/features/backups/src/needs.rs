@@ -10,42 +10,42 @@ use telegraft_raft::Index;
 
 /// How long the log is kept for a client's backup. The client asks for the log only after it has backed up all other
 /// machines.
-const LENT_TIME_MAX: Duration = Duration::from_hours(6);
+const LOG_HOLD_TIME_MAX: Duration = Duration::from_hours(6);
 
 /// The archive of a machine's log, as this host knows it.
 #[derive(Debug, Default)]
-pub struct Archive {
+pub struct ArchiveNeeds {
     /// The index up to which the archive needs no entries from this host; 0 until that is known.
     pub(super) through: AtomicU64,
     /// A backup is due at once if the newest one is before this index: later states cannot be restored from that.
     backup_from: AtomicU64,
     /// Whether that index has risen since the backups were last looked at.
-    asks: AtomicBool,
+    has_new_request: AtomicBool,
     /// The index after which a client's backup will ask for the log, and until when at most.
-    lent: Mutex<Option<(Index, Instant)>>,
+    log_hold: Mutex<Option<(Index, Instant)>>,
 }
 
-impl Archive {
+impl ArchiveNeeds {
     /// The index up to which the archive needs no entries from this host.
     pub fn through(&self) -> Index {
         self.through.load(Relaxed)
     }
 
     /// Keeps the log after an index for a client's backup. With `None`, ends that.
-    pub fn lend(&self, after: Option<Index>) {
-        let earliest = after.map(|after| self.lent_after().map_or(after, |other| other.min(after)));
-        *self.lent.lock() = earliest.map(|after| (after, Instant::now() + LENT_TIME_MAX));
+    pub fn hold_log_after(&self, after: Option<Index>) {
+        let earliest = after.map(|after| self.log_held_after().map_or(after, |other| other.min(after)));
+        *self.log_hold.lock() = earliest.map(|after| (after, Instant::now() + LOG_HOLD_TIME_MAX));
     }
 
     /// The index after which the log is kept for a client.
-    pub fn lent_after(&self) -> Option<Index> {
-        self.lent.lock().filter(|(_, until)| Instant::now() < *until).map(|(after, _)| after)
+    pub fn log_held_after(&self) -> Option<Index> {
+        self.log_hold.lock().filter(|(_, until)| Instant::now() < *until).map(|(after, _)| after)
     }
 
     /// Asks for a backup now, unless there is one at this index or later.
     pub fn ask_for_backup(&self, index: Index) {
         if self.backup_from.fetch_max(index, Relaxed) < index {
-            self.asks.store(true, Relaxed);
+            self.has_new_request.store(true, Relaxed);
         }
     }
 
@@ -55,8 +55,8 @@ impl Archive {
     }
 
     /// Whether a newer backup was asked for since the last call.
-    pub fn takes_request(&self) -> bool {
-        self.asks.swap(false, Relaxed)
+    pub fn take_request(&self) -> bool {
+        self.has_new_request.swap(false, Relaxed)
     }
 
     /// The lowest index that the newest backup should have.

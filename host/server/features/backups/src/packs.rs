@@ -15,13 +15,13 @@ use std::{
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use telegraft_backup::{
-    Listed, Location,
-    names::{PACK_SUFFIX, packs_in},
-    shared::{Needs, Pack, Recipe},
+    ListedFile, Location,
+    names::{PACK_SUFFIX, packs_location},
+    shared::{Dependencies, Pack, Recipe},
 };
 use tokio::task::spawn_blocking;
 
-use crate::place::{Place, REMOVALS_AT_ONCE, UNFINISHED};
+use crate::place::{DRAFT_PREFIX, MachineLocation, REMOVALS_AT_ONCE};
 
 /// Each backup verifies a part of the existing packs by reading them: one in `backups.kept` of their bytes, but at
 /// least one in so many.
@@ -35,20 +35,20 @@ const REQUEST_BYTES: u64 = 1 << 20;
 /// is known to be unused, by origin and name. Without that, the packs would stay forever if backups followed each other
 /// without a pause.
 #[derive(Default)]
-pub struct Spared(Mutex<BTreeMap<String, BTreeMap<String, Instant>>>);
+pub struct SparedPacks(Mutex<BTreeMap<String, BTreeMap<String, Instant>>>);
 
 /// The packs of a machine, as they were listed.
 pub struct Packs {
     /// Where they are.
     pub location: Location,
     /// The files, by their names.
-    files: BTreeMap<String, Listed>,
+    files: BTreeMap<String, ListedFile>,
 }
 
 impl Packs {
     /// Lists them.
-    pub async fn list(place: &Place) -> anyhow::Result<Self> {
-        let location = packs_in(&place.location, &place.origin);
+    pub async fn list(place: &MachineLocation) -> anyhow::Result<Self> {
+        let location = packs_location(&place.location, &place.origin);
         let files = location.list_after("0").await?.into_iter().map(|file| (file.name.clone(), file)).collect();
         Ok(Self { location, files })
     }
@@ -62,19 +62,19 @@ impl Packs {
     /// backup, which may rely on any pack: that is, while there is a draft other than `own_draft`.
     pub async fn remove_unused(
         &self,
-        place: &Place,
+        place: &MachineLocation,
         own_draft: &str,
-        spared: &Spared,
+        spared: &SparedPacks,
         grace: Duration,
     ) -> anyhow::Result<()> {
         let mut unused: BTreeSet<String> = self.files.keys().cloned().collect();
-        unused.retain(|name| name.ends_with(PACK_SUFFIX) || name.starts_with(UNFINISHED));
+        unused.retain(|name| name.ends_with(PACK_SUFFIX) || name.starts_with(DRAFT_PREFIX));
         if unused.is_empty() {
             return Ok(());
         }
-        let Some(backups) = place.settled(own_draft).await? else { return Ok(()) };
+        let Some(backups) = place.backups_if_no_other_draft(own_draft).await? else { return Ok(()) };
         for name in &backups {
-            for pack in Needs::of(place.location.read(name).await?).await?.packs {
+            for pack in Dependencies::read(place.location.read(name).await?).await?.packs {
                 unused.remove(&pack.name());
             }
             if unused.is_empty() {
@@ -95,7 +95,7 @@ impl Packs {
             spared.0.lock().insert(place.origin.clone(), still_spared);
         }
         // A listing can miss a draft that gets its name in that moment.
-        if place.settled(own_draft).await? != Some(backups) {
+        if place.backups_if_no_other_draft(own_draft).await? != Some(backups) {
             return Ok(());
         }
         let remove = |name: String| async move { self.location.remove(&name).await };
@@ -136,8 +136,8 @@ impl Packs {
         if !self.has(pack) {
             return Ok(false);
         }
-        let content = self.location.read(&pack.name()).await?.whole(pack.bytes).await?;
-        Ok(spawn_blocking(move || Pack::of(&content)).await? == *pack)
+        let content = self.location.read(&pack.name()).await?.read_to_end(pack.bytes).await?;
+        Ok(spawn_blocking(move || Pack::from_content(&content)).await? == *pack)
     }
 }
 
@@ -150,20 +150,21 @@ mod tests {
     #[tokio::test]
     async fn a_pack_stays_while_a_backup_names_it_or_another_host_writes() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
+        let place = MachineLocation { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
         let mut recipe = Recipe::default();
         let path = |name: String| folder.path().join(name);
-        recipe.packs.push(Pack::of(b"named"));
+        recipe.packs.push(Pack::from_content(b"named"));
         recipe.write(fs::File::create(path(place.file_name(SystemTime::UNIX_EPOCH, 1))).unwrap()).unwrap();
         fs::create_dir(path("chunks-a.7".to_owned())).unwrap();
-        let packs = [b"named", b"other"].map(|content| path(format!("chunks-a.7/{}", Pack::of(content).name())));
+        let packs =
+            [b"named", b"other"].map(|content| path(format!("chunks-a.7/{}", Pack::from_content(content).name())));
         let drafts = [1, 2].map(|host| path(place.draft(host)));
         packs.iter().chain(&drafts).for_each(|file| fs::write(file, "").unwrap());
         let left = async || {
             Packs::list(&place)
                 .await
                 .unwrap()
-                .remove_unused(&place, &place.draft(1), &Spared::default(), Duration::ZERO)
+                .remove_unused(&place, &place.draft(1), &SparedPacks::default(), Duration::ZERO)
                 .await
                 .unwrap();
             packs.each_ref().map(|pack| pack.exists())
@@ -176,11 +177,11 @@ mod tests {
     #[tokio::test]
     async fn the_pack_of_a_backup_that_was_just_removed_stays_but_not_that_of_a_failed_attempt() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
+        let place = MachineLocation { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
         fs::create_dir(folder.path().join("chunks-a.7")).unwrap();
         let now = SystemTime::now();
         let hour = Duration::from_hours(1);
-        let spared = Spared::default();
+        let spared = SparedPacks::default();
         let newest = place.file_name(now, 1);
         let files = [("chunks-a.7/a.pack", 3), (&*newest, 2), ("chunks-a.7/b.pack", 1)].map(|(name, age)| {
             fs::File::create(folder.path().join(name)).unwrap().set_modified(now - hour * age).unwrap();

@@ -9,8 +9,8 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
-    Listed, Location,
-    names::{Archived, Kept, Use, archive_in, machine_in},
+    ListedFile, Location,
+    names::{ModuleUse, SegmentFile, StoredBackup, archive_location, machine_location},
 };
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
@@ -18,7 +18,7 @@ use telegraft_server_member::host::state::HostState;
 use tokio::task::spawn_blocking;
 
 /// Beginning of the name of the file that a host is writing, before the host's id.
-pub(super) const UNFINISHED: &str = "unfinished-";
+pub(super) const DRAFT_PREFIX: &str = "unfinished-";
 /// Time without a write after which such a file is a leftover.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Number of files that are removed at a time. A day may have thousands of segments.
@@ -26,39 +26,39 @@ pub(super) const REMOVALS_AT_ONCE: usize = 8;
 
 /// The backups of one machine, and its archived log.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct MachineLocation {
     /// Where the backups are.
     pub location: Location,
-    /// See [`Kept::origin`].
+    /// See [`StoredBackup::origin`].
     pub origin: String,
 }
 
-impl Place {
+impl MachineLocation {
     /// The place of a machine in the location of all machines.
-    pub fn of(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
-        Self { location: machine_in(location, &record.name), origin: host.origin(record.group) }
+    pub fn of_machine(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
+        Self { location: machine_location(location, &record.name), origin: host.origin(record.group) }
     }
 
     /// Where the segments of the log are.
     pub fn archive(&self) -> Location {
-        archive_in(&self.location, &self.origin)
+        archive_location(&self.location, &self.origin)
     }
 
     /// The lowest and the highest index of a backup; `None` if there is none.
-    pub async fn backed_up(&self) -> anyhow::Result<Option<(Index, Index)>> {
+    pub async fn backup_index_range(&self) -> anyhow::Result<Option<(Index, Index)>> {
         self.location.create().await?;
-        let indexes = self.kept(self.location.list().await?).into_iter().map(|kept| kept.index);
+        let indexes = self.sorted_backups(self.location.list().await?).into_iter().map(|kept| kept.index);
         Ok(indexes.clone().min().zip(indexes.max()))
     }
 
     /// The newest backup, and whether another host is writing one. Removes abandoned drafts, and this host's
     /// `own_draft`.
-    pub async fn look(&self, own_draft: &str) -> anyhow::Result<(Option<Kept>, bool)> {
+    pub async fn inspect(&self, own_draft: &str) -> anyhow::Result<(Option<StoredBackup>, bool)> {
         // The location of all machines must exist: its disk may not be mounted.
         self.location.create().await?;
         let listed = self.location.list().await?;
         let mut is_being_written = false;
-        for Listed { name, modified, .. } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
+        for ListedFile { name, modified, .. } in listed.iter().filter(|file| file.name.starts_with(DRAFT_PREFIX)) {
             let is_leftover = is_abandoned(*modified) || name == own_draft;
             // Those of another cluster are no reason to wait.
             is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
@@ -66,12 +66,12 @@ impl Place {
                 let _ = self.location.discard(name).await;
             }
         }
-        Ok((self.kept(listed).pop(), is_being_written))
+        Ok((self.sorted_backups(listed).pop(), is_being_written))
     }
 
     /// The beginning of the names of this machine's unfinished backups. Several clusters may share a place.
     fn draft_prefix(&self) -> String {
-        format!("{UNFINISHED}{}-", self.origin)
+        format!("{DRAFT_PREFIX}{}-", self.origin)
     }
 
     /// The name of a file that a host has not finished.
@@ -80,21 +80,21 @@ impl Place {
     }
 
     /// The names of the backups, the oldest first; `None` while there is a draft other than `own_draft`.
-    pub async fn settled(&self, own_draft: &str) -> anyhow::Result<Option<Vec<String>>> {
+    pub async fn backups_if_no_other_draft(&self, own_draft: &str) -> anyhow::Result<Option<Vec<String>>> {
         let listed = self.location.list().await?;
         let prefix = self.draft_prefix();
         let is_settled = listed.iter().all(|file| file.name == own_draft || !file.name.starts_with(&prefix));
-        Ok(is_settled.then(|| self.kept(listed).iter().map(Kept::name).collect()))
+        Ok(is_settled.then(|| self.sorted_backups(listed).iter().map(StoredBackup::name).collect()))
     }
 
     /// The names of the backups, the newest first.
     pub async fn newest_first(&self) -> anyhow::Result<Vec<String>> {
-        Ok(self.kept(self.location.list().await?).iter().rev().map(Kept::name).collect())
+        Ok(self.sorted_backups(self.location.list().await?).iter().rev().map(StoredBackup::name).collect())
     }
 
     /// The name of the newest backup.
     pub async fn newest(&self) -> anyhow::Result<Option<String>> {
-        Ok(self.kept(self.location.list().await?).last().map(Kept::name))
+        Ok(self.sorted_backups(self.location.list().await?).last().map(StoredBackup::name))
     }
 
     /// When a file was written; `None` if it is gone.
@@ -104,7 +104,7 @@ impl Place {
 
     /// Removes the backups that are no longer kept, now that there is a new one with this name.
     pub async fn remove_surplus(&self, name: &str, host: &HostState) -> anyhow::Result<()> {
-        let all = self.kept(self.location.list().await?);
+        let all = self.sorted_backups(self.location.list().await?);
         for old in surplus(&all, host.settings.backups.interval, host.settings.backups.kept.max(1))
             .filter(|old| old.name() != name)
         {
@@ -118,14 +118,14 @@ impl Place {
     pub async fn prune_archive(&self) -> anyhow::Result<bool> {
         let archive = &self.archive();
         let beside = self.location.list().await?;
-        let mut uses: Vec<Use> = beside.iter().filter_map(|file| Use::named(&file.name)).collect();
-        let oldest = self.kept(beside).iter().map(|kept| kept.index).min().unwrap_or(0);
+        let mut uses: Vec<ModuleUse> = beside.iter().filter_map(|file| ModuleUse::from_name(&file.name)).collect();
+        let oldest = self.sorted_backups(beside).iter().map(|kept| kept.index).min().unwrap_or(0);
         let listed = archive.list_after("0").await?;
         let had_files = !listed.is_empty();
-        let prune = |Listed { name, modified, .. }| async move {
-            match Archived::named(&name) {
+        let prune = |ListedFile { name, modified, .. }| async move {
+            match SegmentFile::from_name(&name) {
                 Some(segment) if segment.last <= oldest => archive.remove(&name).await,
-                None if name.starts_with(UNFINISHED) && is_abandoned(modified) => archive.discard(&name).await,
+                None if name.starts_with(DRAFT_PREFIX) && is_abandoned(modified) => archive.discard(&name).await,
                 _ => Ok(()),
             }
         };
@@ -139,16 +139,16 @@ impl Place {
 
     /// The name of a backup.
     pub fn file_name(&self, taken: SystemTime, index: Index) -> String {
-        Kept { taken, origin: self.origin.clone(), index }.name()
+        StoredBackup { taken_at: taken, origin: self.origin.clone(), index }.name()
     }
 
     /// The machine's backups, the oldest first. Those with a time in the future come before all others: a clock was
     /// wrong.
-    fn kept(&self, listed: Vec<Listed>) -> Vec<Kept> {
-        let all = listed.into_iter().filter_map(|file| Kept::named(&file.name));
-        let mut kept: Vec<Kept> = all.filter(|kept| kept.origin == self.origin).collect();
+    fn sorted_backups(&self, listed: Vec<ListedFile>) -> Vec<StoredBackup> {
+        let all = listed.into_iter().filter_map(|file| StoredBackup::from_name(&file.name));
+        let mut kept: Vec<StoredBackup> = all.filter(|kept| kept.origin == self.origin).collect();
         let now = SystemTime::now();
-        kept.sort_by_key(|kept| (kept.taken <= now, kept.taken, kept.index));
+        kept.sort_by_key(|kept| (kept.taken_at <= now, kept.taken_at, kept.index));
         kept
     }
 }
@@ -157,11 +157,11 @@ impl Place {
 /// follow a regular one within `interval`, are counted separately: the archive may ask for many, and they must not
 /// shorten the time that can be restored. The newest `kept` of those stay too, unless they are older than all regular
 /// ones that stay.
-fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item = &Kept> {
+fn surplus(all: &[StoredBackup], interval: Duration, kept: usize) -> impl Iterator<Item = &StoredBackup> {
     let mut regular = Vec::<usize>::new();
     let mut early = Vec::new();
     for (at, backup) in all.iter().enumerate() {
-        let since = regular.last().and_then(|last| backup.taken.duration_since(all[*last].taken).ok());
+        let since = regular.last().and_then(|last| backup.taken_at.duration_since(all[*last].taken_at).ok());
         // Names have whole seconds.
         if since.is_some_and(|since| since.as_secs() < interval.as_secs()) { early.push(at) } else { regular.push(at) }
     }
@@ -170,9 +170,11 @@ fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item 
 }
 
 /// Writes a file that others need not wait for.
-pub(super) async fn put(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
-    let draft = format!("{UNFINISHED}{:016x}", rand::random::<u64>());
-    let draft = Arc::new(place.begin_unseen(&draft, &host.settings.data_dir, host.left_by_copies()).await?);
+pub(super) async fn put_file(place: &Location, host: &HostState, name: &str, content: Bytes) -> anyhow::Result<()> {
+    let draft = format!("{DRAFT_PREFIX}{:016x}", rand::random::<u64>());
+    let draft = Arc::new(
+        place.begin_unannounced_draft(&draft, &host.settings.data_dir, host.reserve_bytes_for_copies()).await?,
+    );
     let to = draft.clone();
     let write = async {
         spawn_blocking(move || (&*to).write_all(&content)).await??;
@@ -200,10 +202,11 @@ mod tests {
     #[tokio::test]
     async fn segments_stay_as_long_as_a_backup_before_their_end() {
         let folder = tempfile::tempdir().unwrap();
-        let place = Place { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
+        let place = MachineLocation { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
         assert!(!place.prune_archive().await.unwrap());
         place.archive().create().await.unwrap();
-        let segments = [(1, 9), (8, 10), (9, 11), (12, 15)].map(|(first, last)| Archived { first, last, time_us: 0 });
+        let segments =
+            [(1, 9), (8, 10), (9, 11), (12, 15)].map(|(first, last)| SegmentFile { first, last, time_us: 0 });
         let segments = segments.map(|segment| folder.path().join("log-a.7").join(segment.name()));
         let backups = [10, 20].map(|index| folder.path().join(place.file_name(SystemTime::UNIX_EPOCH, index)));
         segments.iter().chain(&backups).for_each(|file| fs::write(file, "").unwrap());
@@ -217,11 +220,11 @@ mod tests {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let orders = folder.path().join("orders");
         let root = Location::Folder(folder.path().to_owned());
-        let place = Place { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
+        let place = MachineLocation { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
         let [one, two] = [1, 2].map(|host| place.draft(host));
-        assert!(place.look(&one).await.unwrap().0.is_none());
+        assert!(place.inspect(&one).await.unwrap().0.is_none());
         assert_eq!(place.file_name(at(1_700_000_000), 12), "2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar");
-        let another = Place { origin: "0a1b2c3d.17".to_owned(), ..place.clone() };
+        let another = MachineLocation { origin: "0a1b2c3d.17".to_owned(), ..place.clone() };
         let names = [
             place.file_name(at(1_700_000_000), 12),
             place.file_name(at(1_600_000_000), 7),
@@ -231,19 +234,19 @@ mod tests {
         ];
         names.iter().for_each(|name| fs::write(orders.join(name), "").unwrap());
         let listed = place.location.list().await.unwrap();
-        let found: Vec<_> = place.kept(listed).into_iter().map(|kept| kept.index).collect();
+        let found: Vec<_> = place.sorted_backups(listed).into_iter().map(|kept| kept.index).collect();
         assert_eq!(found, [3, 7, 12]);
-        assert_eq!(place.look(&one).await.unwrap().0.map(|newest| newest.index), Some(12));
+        assert_eq!(place.inspect(&one).await.unwrap().0.map(|newest| newest.index), Some(12));
         fs::write(orders.join(another.draft(1)), "").unwrap();
         assert!(
-            !place.look(&one).await.unwrap().1 && orders.join(another.draft(1)).exists(),
+            !place.inspect(&one).await.unwrap().1 && orders.join(another.draft(1)).exists(),
             "that of another cluster"
         );
         fs::write(orders.join(&two), "").unwrap();
-        assert!(place.look(&one).await.unwrap().1, "another host is writing");
-        assert!(!place.look(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
-        let missing = Place { location: root.within("missing").within("orders"), ..place.clone() };
-        assert!(missing.look(&one).await.is_err());
+        assert!(place.inspect(&one).await.unwrap().1, "another host is writing");
+        assert!(!place.inspect(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
+        let missing = MachineLocation { location: root.within("missing").within("orders"), ..place.clone() };
+        assert!(missing.inspect(&one).await.is_err());
     }
 
     #[test]
@@ -251,8 +254,8 @@ mod tests {
         let mut all = Vec::new();
         let mut write = |times: &[u64]| {
             for &index in times {
-                all.push(Kept {
-                    taken: SystemTime::UNIX_EPOCH + Duration::from_secs(index),
+                all.push(StoredBackup {
+                    taken_at: SystemTime::UNIX_EPOCH + Duration::from_secs(index),
                     origin: String::new(),
                     index,
                 });

@@ -8,8 +8,8 @@ use std::{
 };
 
 use telegraft_backup::{
-    Listed, Location,
-    names::{Recorded, module_file, records_in},
+    ListedFile, Location,
+    names::{RecordsFile, module_file, records_location},
 };
 use telegraft_directory::{
     ClusterFeature, State,
@@ -24,13 +24,13 @@ use telegraft_server_outside::keys::KeyFile;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    place::{UNFINISHED, is_abandoned, put},
-    records::saved,
+    place::{DRAFT_PREFIX, is_abandoned, put_file},
+    records::records_for_backup,
     state::Backups,
 };
 
 /// Maximum interval at which to look whether the directory has changed.
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Maximum pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its
@@ -41,7 +41,7 @@ const VERSIONS_MAX: usize = 1_000;
 
 /// What this host has found in the location, or written there, at its last look.
 struct LastCheck {
-    /// The [`gist`] of those records.
+    /// The [`essential_records`] of those records.
     essentials: ClusterRecords,
     checked_at: Instant,
     /// The directory's index at that time.
@@ -49,19 +49,19 @@ struct LastCheck {
 }
 
 /// Writes the records whenever they have changed, as long as the host runs.
-pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &Machines) {
+pub(super) async fn run_recorder(backups: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     let settings = &host.settings.backups;
     // The interval at which changes of only the webhooks' positions are written. Those change all the time.
     let positions_interval =
-        if settings.archives() { settings.log_interval.min(settings.interval) } else { settings.interval };
+        if settings.archives_logs() { settings.log_interval.min(settings.interval) } else { settings.interval };
     // The directory's index and the id of the key at the last comparison.
     let mut compared_version = None;
     let mut last_check = None::<LastCheck>;
     let mut failures = 0;
     loop {
         // Hosts should not write the same records at the same moment.
-        tokio::time::sleep(rand::random_range(INTERVAL / 2..INTERVAL)).await;
+        tokio::time::sleep(rand::random_range(POLL_INTERVAL_MAX / 2..POLL_INTERVAL_MAX)).await;
         let state = host.directory.current();
         let version = Some((state.index, backups.keys.current().first_id().map(str::to_owned)));
         // The location is looked at now and then even if nothing has changed, because the files may have been removed.
@@ -73,7 +73,7 @@ pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &
             continue;
         }
         let known = if is_check_due { None } else { last_check.as_ref().map(|check| &check.essentials) };
-        match write(&backups.keys, location, machines, state.clone(), known).await {
+        match write_if_missing(&backups.keys, location, machines, state.clone(), known).await {
             Ok(essentials) => {
                 if let Some(essentials) = essentials {
                     last_check = Some(LastCheck { essentials, checked_at: Instant::now(), index: state.index });
@@ -96,12 +96,14 @@ pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &
 
 /// Writes the records if the location lacks them, before the host stops.
 pub(super) async fn write_rest(backups: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
-    write(&backups.keys, location, machines, machines.shared().host.directory.current(), None).await.map(drop)
+    write_if_missing(&backups.keys, location, machines, machines.shared().host.directory.current(), None)
+        .await
+        .map(drop)
 }
 
 /// The part of the records that must be written at once when it changes: everything but the positions of webhooks.
-fn gist(records: &ClusterRecords) -> ClusterRecords {
-    let mut gist = records::dated(records);
+fn essential_records(records: &ClusterRecords) -> ClusterRecords {
+    let mut gist = records::time_dependent_records(records);
     gist.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
     gist.tenures = tenures::at(records, None).cloned().collect();
     gist.tenures.iter_mut().for_each(|tenure| tenure.from_us = 0);
@@ -114,9 +116,9 @@ fn gist(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
-/// Writes the records of a state, unless their [`gist`] is the `known` one, or the location has them or newer ones.
+/// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or newer ones.
 /// Returns that part of them if it has looked at the location, and otherwise `None`.
-async fn write(
+async fn write_if_missing(
     keys: &KeyFile,
     location: &Location,
     machines: &Machines,
@@ -127,26 +129,26 @@ async fn write(
         return Ok(None);
     }
     let host = machines.shared().host.clone();
-    let place = records_in(location);
+    let place = records_location(location);
     let owned_host = host.clone();
     let owned_state = state.clone();
     let keys = keys.current();
     let mut current = spawn_blocking(move || {
-        saved(&owned_host, &keys, &owned_state)
-            .map(|saved| ClusterRecords { tenures: tenures::continued(None, &owned_state, 0).0, ..saved })
+        records_for_backup(&owned_host, &keys, &owned_state)
+            .map(|saved| ClusterRecords { tenures: tenures::continue_tenures(None, &owned_state, 0).0, ..saved })
     })
     .await??;
-    let essentials = gist(&current);
+    let essentials = essential_records(&current);
     if known == Some(&essentials) {
         return Ok(None);
     }
     place.create().await?;
     let listed = place.list().await?;
     let cluster = host.cluster_prefix();
-    let mut files = Recorded::all_of(&listed, &cluster);
-    let previous = newest(&place, &files).await?;
+    let mut files = RecordsFile::all_of_cluster(&listed, &cluster);
+    let previous = newest_readable(&place, &files).await?;
     let is_stored = |stored: &ClusterRecords| {
-        gist(stored) == essentials
+        essential_records(stored) == essentials
             && stored.webhooks.iter().zip(&current.webhooks).all(|(one, other)| one.positions == other.positions)
     };
     if previous.as_ref().is_some_and(|(_, stored)| stored.index > current.index) {
@@ -159,18 +161,22 @@ async fn write(
     }
     let time_us = host.clock.now_us();
     (current.tenures, current.known_since_us) =
-        tenures::continued(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
+        tenures::continue_tenures(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
     // Since when this version of the dated records holds: a restore to a point in time chooses its file by that.
     let since_us = match &previous {
         None => 0,
-        Some((file, stored)) if records::dated(stored) == records::dated(&current) => file.since_us,
+        Some((file, stored))
+            if records::time_dependent_records(stored) == records::time_dependent_records(&current) =>
+        {
+            file.since_us
+        }
         Some((file, stored)) => {
             let changed_us = state.audit.after(stored.last_audit).last().map_or(time_us, |record| record.time_us);
             changed_us.max(file.since_us.saturating_add(1))
         }
     };
-    let file = Recorded { cluster, index: current.index, time_us, since_us };
-    put(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
+    let file = RecordsFile { cluster, index: current.index, time_us, since_us };
+    put_file(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
     files.push(file);
     prune(&place, &host, &listed, &files).await.map(|()| Some(essentials))
 }
@@ -179,7 +185,7 @@ async fn write(
 async fn write_missing_modules(
     place: &Location,
     machines: &Machines,
-    listed: &[Listed],
+    listed: &[ListedFile],
     saved: &ClusterRecords,
 ) -> anyhow::Result<()> {
     let host = &machines.shared().host;
@@ -188,16 +194,19 @@ async fn write_missing_modules(
         if listed.iter().all(|file| file.name != name) {
             let modules = machines.module_files().clone();
             let module = spawn_blocking(move || modules.bytes(&digest)).await??;
-            put(place, host, &name, module.into()).await?;
+            put_file(place, host, &name, module.into()).await?;
         }
     }
     Ok(())
 }
 
 /// The newest file that is not damaged.
-async fn newest(place: &Location, files: &[Recorded]) -> anyhow::Result<Option<(Recorded, ClusterRecords)>> {
+async fn newest_readable(
+    place: &Location,
+    files: &[RecordsFile],
+) -> anyhow::Result<Option<(RecordsFile, ClusterRecords)>> {
     for file in files.iter().rev() {
-        let bytes = place.read(&file.name()).await?.whole(RECORDS_BYTES_MAX).await?;
+        let bytes = place.read(&file.name()).await?.read_to_end(RECORDS_BYTES_MAX).await?;
         match spawn_blocking(move || records::decode(&bytes)).await? {
             Ok(records) => return Ok(Some((file.clone(), records))),
             Err(error) => tracing::warn!(%error, file = file.name(), "a file in backups.folder cannot be used"),
@@ -207,15 +216,15 @@ async fn newest(place: &Location, files: &[Recorded]) -> anyhow::Result<Option<(
 }
 
 /// Removes leftovers, and the surplus of this cluster's `files`.
-async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[Recorded]) -> anyhow::Result<()> {
+async fn prune(place: &Location, host: &HostState, listed: &[ListedFile], files: &[RecordsFile]) -> anyhow::Result<()> {
     let backups = &host.settings.backups;
     let kept_for = backups.interval.saturating_mul(u32::try_from(backups.kept.saturating_add(1)).unwrap_or(u32::MAX));
     let oldest_us = host.clock.now_us().saturating_sub(u64::try_from(kept_for.as_micros()).unwrap_or(u64::MAX));
-    let kept = needed(files, oldest_us);
+    let kept = files_to_keep(files, oldest_us);
     for file in files.iter().filter(|file| !kept.contains(file)) {
         place.remove(&file.name()).await?;
     }
-    for file in listed.iter().filter(|file| file.name.starts_with(UNFINISHED) && is_abandoned(file.modified)) {
+    for file in listed.iter().filter(|file| file.name.starts_with(DRAFT_PREFIX) && is_abandoned(file.modified)) {
         place.discard(&file.name).await?;
     }
     Ok(())
@@ -223,10 +232,10 @@ async fn prune(place: &Location, host: &HostState, listed: &[Listed], files: &[R
 
 /// The files to keep, of `files` with the oldest first: the newest of each version that has held since `oldest_us`, and
 /// the second newest of all, in case the newest gets damaged.
-fn needed(files: &[Recorded], oldest_us: u64) -> Vec<&Recorded> {
-    let mut kept: Vec<&Recorded> = Vec::new();
+fn files_to_keep(files: &[RecordsFile], oldest_us: u64) -> Vec<&RecordsFile> {
+    let mut kept: Vec<&RecordsFile> = Vec::new();
     for file in files.iter().rev() {
-        let has_held = |later: &&Recorded| later.since_us != file.since_us && later.since_us > oldest_us;
+        let has_held = |later: &&RecordsFile| later.since_us != file.since_us && later.since_us > oldest_us;
         if kept.len() < 2 || (kept.len() < VERSIONS_MAX && kept.last().is_some_and(has_held)) {
             kept.push(file);
         }
@@ -240,9 +249,9 @@ mod tests {
 
     #[test]
     fn each_version_stays_while_a_restore_may_need_it() {
-        let file = |(index, since_us)| Recorded { cluster: String::new(), index, time_us: 0, since_us };
+        let file = |(index, since_us)| RecordsFile { cluster: String::new(), index, time_us: 0, since_us };
         let files: Vec<_> = (1..).zip([0, 0, 10, 10, 20, 30, 30, 30]).map(file).collect();
-        let kept = |oldest_us| needed(&files, oldest_us).iter().map(|file| file.index).collect::<Vec<_>>();
+        let kept = |oldest_us| files_to_keep(&files, oldest_us).iter().map(|file| file.index).collect::<Vec<_>>();
         assert_eq!([5, 15, 99].map(kept), [vec![8, 7, 5, 4, 2], vec![8, 7, 5, 4], vec![8, 7]]);
     }
 }

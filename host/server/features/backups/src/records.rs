@@ -25,18 +25,18 @@ use telegraft_site::{delivery::sets_retry_match, signature::Signature};
 use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
-const BATCH: usize = 100;
-const ENDINGS_BATCH: usize = 500;
+const RECORDS_PER_ENTRY_MAX: usize = 100;
+const ENDINGS_PER_ENTRY_MAX: usize = 500;
 /// Stands for the machines to which an encrypted webhook is bound. No secret of a module can have them.
-const OF_WEBHOOKS: &str = "the webhook";
+const WEBHOOK_BINDING: &str = "the webhook";
 
 /// The records of a state as a backup has them, without modules and tenures.
 ///
 /// # Errors
 ///
 /// If the system has no random numbers.
-pub fn saved(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterRecords, Refusal> {
-    let mut saved = records::of_state(state, |group| host.origin(group));
+pub fn records_for_backup(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterRecords, Refusal> {
+    let mut saved = records::from_state(state, |group| host.origin(group));
     // The origins of the machines come from this one.
     saved.cluster_id = host.member.cluster_id.to_string();
     if keys.first_id().is_some() {
@@ -48,7 +48,7 @@ pub fn saved(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterReco
 }
 
 fn binding(webhook: &WebhookRecord) -> Rule {
-    Rule { machines: OF_WEBHOOKS.to_owned(), name: webhook.name.clone(), ..Rule::default() }
+    Rule { machines: WEBHOOK_BINDING.to_owned(), name: webhook.name.clone(), ..Rule::default() }
 }
 
 fn encrypt(keys: &Keys, saved: &mut SavedWebhook) -> Option<()> {
@@ -76,7 +76,7 @@ fn decrypted(keys: &Keys, saved: &SavedWebhook) -> Option<WebhookRecord> {
 }
 
 /// The file with the present records and their modules. For a `survivor`, no majority confirms that they are current.
-pub async fn file(
+pub async fn records_file(
     machines: &Machines,
     keys: &KeyFile,
     requester: &Requester<'_>,
@@ -93,7 +93,7 @@ pub async fn file(
     let files = machines.module_files().clone();
     let keys = keys.current();
     let write = move || {
-        let mut saved = saved(&host, &keys, &state)?;
+        let mut saved = records_for_backup(&host, &keys, &state)?;
         if !with_revisions {
             fit_older_command_line(&mut saved);
         }
@@ -153,10 +153,15 @@ pub async fn restore(
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
     let is_foreign = has_tombstones && !is_own_cluster;
     let blank = || RestoreRecords { source: saved.name.clone(), replace, is_foreign, ..RestoreRecords::default() };
-    let mut commands: Vec<_> =
-        saved.access.chunks(BATCH).map(|batch| RestoreRecords { access: batch.to_vec(), ..blank() }).collect();
+    let mut commands: Vec<_> = saved
+        .access
+        .chunks(RECORDS_PER_ENTRY_MAX)
+        .map(|batch| RestoreRecords { access: batch.to_vec(), ..blank() })
+        .collect();
     let projects: Vec<Rule> = saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect();
-    commands.extend(saved.rules.chunks(BATCH).map(|batch| RestoreRecords { rules: batch.to_vec(), ..blank() }));
+    commands.extend(
+        saved.rules.chunks(RECORDS_PER_ENTRY_MAX).map(|batch| RestoreRecords { rules: batch.to_vec(), ..blank() }),
+    );
     for project in projects {
         let revisions = if state.supports(ClusterFeature::Revisions) {
             saved.revisions.iter().filter(|revision| revision.project == project.name).cloned().collect()
@@ -167,7 +172,7 @@ pub async fn restore(
     }
     commands.extend(saved.default_limits.map(|limits| RestoreRecords { default_limits: Some(limits), ..blank() }));
     for webhook in &saved.webhooks {
-        match attached(requester.host, &keys, &state, is_own_cluster, webhook) {
+        match attach_webhook(requester.host, &keys, &state, is_own_cluster, webhook) {
             Ok((record, positions)) => commands.push(RestoreRecords { webhook: Some(record), positions, ..blank() }),
             Err(reason) => restored.records.push(RestoredRecord {
                 kind: records::WEBHOOK.to_owned(),
@@ -181,14 +186,14 @@ pub async fn restore(
     // The tombstones come last, because the backup may have a later version of a record that was once removed. The
     // cluster that made the backup has them already.
     if is_foreign {
-        let batches = saved.endings.chunks(ENDINGS_BATCH);
+        let batches = saved.endings.chunks(ENDINGS_PER_ENTRY_MAX);
         commands.extend(batches.map(|batch| RestoreRecords { endings: batch.to_vec(), ..blank() }));
     }
     for command in commands {
         let (_, reply) = requester.change_directory(Body::RestoreRecords(command)).await?;
         restored.merge(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
     }
-    let secrets = saved.rules.iter().filter(|rule| rule.kind() == RuleKind::Secret && !keys.has(&rule.key_id));
+    let secrets = saved.rules.iter().filter(|rule| rule.kind() == RuleKind::Secret && !keys.has_key(&rule.key_id));
     restored.missing_keys = secrets.map(|secret| secret.key_id.clone()).collect::<BTreeSet<_>>().into_iter().collect();
     Ok(restored)
 }
@@ -261,8 +266,8 @@ fn leave_out_projects(
 }
 
 /// The record and the positions of a webhook for the machines that have its machines' names here, or why there are
-/// none. `is_own` if it comes from this cluster.
-fn attached(
+/// none. `is_same_origin` if it comes from this cluster.
+fn attach_webhook(
     host: &HostState,
     keys: &Keys,
     state: &State,

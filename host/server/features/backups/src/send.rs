@@ -8,7 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_directory::ModuleFiles;
-use telegraft_machine::{BackupInfo, Effort, Images, Label, back_up_images, back_up_marked, trial::TrialFolder};
+use telegraft_machine::{
+    BackupInfo, BackupLabel, IoThrottle, MachineImages, back_up, back_up_images, trial::TrialFolder,
+};
 use telegraft_proto::v1::{BackupMachine, BackupPart};
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -29,8 +31,8 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    needs::Archive,
-    source::{repairing, segment_of},
+    needs::ArchiveNeeds,
+    source::{repair_if_damaged, segment_of},
     state::Backups,
 };
 
@@ -46,7 +48,7 @@ pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
 
 /// Sends a backup of a machine, or the log after one. The copy of its state is made in a folder of the host's slot for
 /// trials, which is occupied meanwhile.
-pub async fn current(
+pub async fn of_machine(
     machines: &Machines,
     backups: &Backups,
     request: &BackupMachine,
@@ -54,38 +56,38 @@ pub async fn current(
 ) -> Result<Parts, Refusal> {
     let machine = machines.ready_for_backup(&request.machine, timeout).await?;
     let exchanges_calls = || read_blocking(|| machine.reader.exchanges_calls());
-    let archive = backups.archives.of(&machine);
+    let archive = backups.archives.get(&machine);
     if let Some(after) = request.log_after {
         let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
-        return Ok(log(machine.machine, machines.module_files().clone(), after, through, archive));
+        return Ok(send_log(machine.machine, machines.module_files().clone(), after, through, archive));
     }
     let kind = if request.keeps_pages {
-        Kind::WithPages(machines.trial_room.enter_for_export().await?)
+        BackupKind::WithPages(machines.trial_workspace.acquire_for_export().await?)
     } else {
-        Kind::Compact
+        BackupKind::Compact
     };
-    let room = machines.trial_room.enter().await?;
+    let room = machines.trial_workspace.try_acquire().await?;
     machine.check_name()?;
     if let Some(archive) = archive
         && request.keeps_log
         && exchanges_calls()?
     {
-        archive.lend(Some(machine.group.applied_index()));
+        archive.hold_log_after(Some(machine.group.applied_index()));
     }
-    Ok(begin(machine.machine, room, kind))
+    Ok(send_backup(machine.machine, room, kind))
 }
 
 /// Sends the entries after one index and up to another one, as [`BackupMachine::log_after`] describes.
-fn log(
+fn send_log(
     machine: Arc<Machine>,
     files: ModuleFiles,
     mut after: Index,
     through: Index,
-    archive: Option<Arc<Archive>>,
+    archive: Option<Arc<ArchiveNeeds>>,
 ) -> Parts {
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
-        let mut to = ToClient::new(parts.clone(), READ_TIME_MAX);
+        let mut to = ClientWriter::new(parts.clone(), READ_TIME_MAX);
         let mut send = || {
             while after < through {
                 let segment = segment_of(&machine, &files, after + 1..=through).map_err(io::Error::other)?;
@@ -97,7 +99,7 @@ fn log(
             io::Result::Ok(())
         };
         let sent = send();
-        archive.inspect(|archive| archive.lend(None));
+        archive.inspect(|archive| archive.hold_log_after(None));
         if let Err(error) = sent {
             let refusal = Refusal::new(Cause::ReadFailed, "the log cannot be sent").caused_by(error);
             tokio::spawn(async move { parts.send(Err(refusal)).await });
@@ -106,24 +108,24 @@ fn log(
     ReceiverStream::new(queue)
 }
 
-/// Like [`current`], with what this host's replica has applied. It needs no majority, and is marked as possibly old.
+/// Like [`of_machine`], with what this host's replica has applied. It needs no majority, and is marked as possibly old.
 pub async fn of_survivor(machines: &Machines, name: &str) -> Result<Parts, Refusal> {
-    let machine = usable(machines, name)?;
+    let machine = usable_replica(machines, name)?;
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;
-    Ok(begin(machine, machines.trial_room.enter().await?, Kind::PossiblyOld))
+    Ok(send_backup(machine, machines.trial_workspace.try_acquire().await?, BackupKind::PossiblyOld))
 }
 
-fn usable(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
+fn usable_replica(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let machine = survivor::find(machines, name)?;
-    match survivor::unusable(&machine) {
+    match survivor::unusable_reason(&machine) {
         Some(why) => Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}"))),
         None => Ok(machine),
     }
 }
 
 /// Which backup is sent.
-enum Kind {
+enum BackupKind {
     Compact,
     /// See [`BackupMachine::keeps_pages`]. The receiver's upload sets its pace, which may be slow. So it holds this
     /// slot for exports, and gives up the slot for trials as soon as it has the state.
@@ -133,29 +135,29 @@ enum Kind {
 }
 
 /// Makes a backup on a thread of its own, and streams it. `room` is the slot for trials, with its folder.
-fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind: Kind) -> Parts {
+fn send_backup(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind: BackupKind) -> Parts {
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
         let cluster = &machine.host.member.cluster;
-        let reserve_bytes = machine.host.left_by_copies();
-        let to = |timeout| BufWriter::with_capacity(PART_BYTES, ToClient::new(parts.clone(), timeout));
+        let reserve_bytes = machine.host.reserve_bytes_for_copies();
+        let to = |timeout| BufWriter::with_capacity(PART_BYTES, ClientWriter::new(parts.clone(), timeout));
         let held = machine.call_summary().held;
-        let possibly_old = matches!(kind, Kind::PossiblyOld);
-        let label = Label { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
+        let possibly_old = matches!(kind, BackupKind::PossiblyOld);
+        let label = BackupLabel { cluster, machine: &name, origin: &machine.origin, possibly_old, held };
         let live = &machine.reader;
         let stop = &|| parts.is_closed();
-        let made = if let Kind::WithPages(_slot) = kind {
-            let throttle = &mut Effort::in_background(reserve_bytes, stop);
-            let images = machine.group.folder.run(|| Images::stored(live, throttle));
+        let made = if let BackupKind::WithPages(_slot) = kind {
+            let throttle = &mut IoThrottle::in_background(reserve_bytes, stop);
+            let images = machine.group.folder.run(|| MachineImages::stored(live, throttle));
             drop(room);
             images.and_then(|images| back_up_images(live, images, label, to(UPLOAD_TIME_MAX), throttle))
         } else {
-            let made = back_up_marked(live, room.0.path(), reserve_bytes, label, to(READ_TIME_MAX), stop);
+            let made = back_up(live, room.0.path(), reserve_bytes, label, to(READ_TIME_MAX), stop);
             drop(room);
             made
         };
-        match repairing(&machine, made) {
+        match repair_if_damaged(&machine, made) {
             Ok(BackupInfo { index, .. }) => tracing::info!(machine = name, index, "a backup was sent"),
             Err(error) => {
                 let refusal = Refusal::new(Cause::ReadFailed, "the backup has failed").caused_by(error);
@@ -167,12 +169,12 @@ fn begin(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind:
     ReceiverStream::new(queue)
 }
 
-/// Like [`current`], with this replica's log applied up to `through`, whether that is committed or not.
+/// Like [`of_machine`], with this replica's log applied up to `through`, whether that is committed or not.
 pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, Refusal> {
-    let machine = usable(machines, name)?;
+    let machine = usable_replica(machines, name)?;
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let to = BufWriter::with_capacity(PART_BYTES, ToClient::new(parts.clone(), READ_TIME_MAX));
+    let to = BufWriter::with_capacity(PART_BYTES, ClientWriter::new(parts.clone(), READ_TIME_MAX));
     let client = parts.clone();
     tokio::spawn(async move {
         if let Err(refusal) = machine.trials.salvage(name, through, to, move || client.is_closed()).await {
@@ -184,20 +186,20 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
 }
 
 /// Writes to a client's stream, from a thread that may block.
-struct ToClient {
+struct ClientWriter {
     parts: mpsc::Sender<Result<BackupPart, Refusal>>,
     runtime: Handle,
     /// How long a write waits for the client to read.
     timeout: Duration,
 }
 
-impl ToClient {
+impl ClientWriter {
     fn new(parts: mpsc::Sender<Result<BackupPart, Refusal>>, timeout: Duration) -> Self {
         Self { parts, runtime: Handle::current(), timeout }
     }
 }
 
-impl Write for ToClient {
+impl Write for ClientWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = BackupPart { data: Bytes::copy_from_slice(bytes) };
         match self.runtime.block_on(self.parts.send_timeout(Ok(part), self.timeout)) {

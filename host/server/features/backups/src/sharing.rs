@@ -4,23 +4,23 @@
 
 use telegraft_backup::{
     Location,
-    names::{Kept, records_in},
+    names::{StoredBackup, records_location},
     shared::has_recipe,
 };
 use telegraft_directory::ClusterFeature;
 use telegraft_server_member::host::state::HostState;
 
-use crate::{place::put, state::Backups};
+use crate::{place::put_file, state::Backups};
 
 /// The names of that file. If both are there, the first one counts.
-const SHARED: &str = "shared-files";
-const WHOLE: &str = "whole-files";
+const SHARED_MARKER: &str = "shared-files";
+const WHOLE_MARKER: &str = "whole-files";
 /// Number of machines without a recipe at which the search for one ends. All backups and segments wait for it.
 const WHOLE_FOLDERS_MAX: u32 = 32;
 
 /// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the
 /// first backups of a new cluster would otherwise count as those of an earlier release.
-pub async fn shares(backups: &Backups, host: &HostState) -> anyhow::Result<bool> {
+pub async fn shares_data(backups: &Backups, host: &HostState) -> anyhow::Result<bool> {
     let Some(location) = &backups.location else { return Ok(false) };
     if host.settings.backups.whole_files == Some(true) {
         return Ok(false);
@@ -32,8 +32,8 @@ pub async fn shares(backups: &Backups, host: &HostState) -> anyhow::Result<bool>
 /// Decides whether the location gets shared files, and records that there. The setting `whole_files = false` comes
 /// first, then an earlier decision, and then what the location already contains.
 async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
-    let place = records_in(location);
-    let mut found = recorded(&place).await?;
+    let place = records_location(location);
+    let mut found = recorded_decision(&place).await?;
     let shares = if host.settings.backups.whole_files == Some(false) {
         true
     } else if let Some(shares) = found {
@@ -41,12 +41,18 @@ async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
     } else {
         let may_share = is_new_or_shared(location).await?;
         // The backups that were found may be those of a host that has decided meanwhile, so its decision is read again.
-        found = recorded(&place).await?;
+        found = recorded_decision(&place).await?;
         found.unwrap_or(may_share)
     };
     if found != Some(shares) {
         place.create().await?;
-        put(&place, host, if shares { SHARED } else { WHOLE }, "See the setting backups.whole_files.\n".into()).await?;
+        put_file(
+            &place,
+            host,
+            if shares { SHARED_MARKER } else { WHOLE_MARKER },
+            "See the setting backups.whole_files.\n".into(),
+        )
+        .await?;
     }
     if !shares {
         tracing::info!(
@@ -58,20 +64,24 @@ async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
 }
 
 /// The decision that the location records: `true` for shared files, and `None` if there is none.
-async fn recorded(place: &Location) -> anyhow::Result<Option<bool>> {
+async fn recorded_decision(place: &Location) -> anyhow::Result<Option<bool>> {
     let listed = place.list_after("s").await?;
     let has = |name: &str| listed.iter().any(|file| file.name == name);
-    Ok((has(SHARED) || has(WHOLE)).then(|| has(SHARED)))
+    Ok((has(SHARED_MARKER) || has(WHOLE_MARKER)).then(|| has(SHARED_MARKER)))
 }
 
 /// Whether the location has no backup of any cluster, or has recipes: then it has only lost the file with the decision.
 async fn is_new_or_shared(location: &Location) -> anyhow::Result<bool> {
     let mut whole = 0;
-    for folder in location.possibly_inner().await? {
+    for folder in location.list_possible_children().await? {
         let place = location.within(&folder);
         match place.list().await {
             Ok(listed) => {
-                let newest = listed.into_iter().map(|file| file.name).filter(|name| Kept::named(name).is_some()).max();
+                let newest = listed
+                    .into_iter()
+                    .map(|file| file.name)
+                    .filter(|name| StoredBackup::from_name(name).is_some())
+                    .max();
                 let Some(newest) = newest else { continue };
                 if async { has_recipe(&place.read(&newest).await?).await }.await.unwrap_or(false) {
                     return Ok(true);

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use telegraft_directory::ModuleFiles;
 use telegraft_machine::{
-    BackupInfo, Effort, Images, Label, Segment, back_up_images, back_up_marked, read_backup, trial::TrialFolder,
+    BackupInfo, BackupLabel, IoThrottle, MachineImages, Segment, back_up, back_up_images, read_backup,
+    trial::TrialFolder,
 };
 use telegraft_ports::{Digest, FaultKind, MachineFault};
 use telegraft_proto::{
@@ -24,10 +25,10 @@ use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
-    snapshots::check::check,
+    snapshots::scrubber::scrub_machine,
 };
 use telegraft_server_member::{
-    calling::{identity::introduced, refusals},
+    calling::{identity::request_with_identity, refusals},
     host::{hints::ReplicaFailure, state::HostState},
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -44,24 +45,24 @@ const BUSY_PAUSE: Duration = Duration::from_secs(3);
 const PARTS_WAITING_MAX: usize = 4;
 
 /// Where a machine's state is.
-pub enum Source {
+pub enum BackupSource {
     /// On this host.
     Here(Arc<Machine>),
     /// On this other host, at the other end of this connection.
     Elsewhere(NodeId, Channel),
 }
 
-impl Source {
+impl BackupSource {
     /// The replica that would answer a call to the machine. `None` if that is this host's, and does not run yet.
-    pub fn of(machines: &Machines, record: &MachineRecord) -> Option<Self> {
-        match machines.elsewhere(&record.name, false) {
+    pub fn of_machine(machines: &Machines, record: &MachineRecord) -> Option<Self> {
+        match machines.forwarding_target(&record.name, false) {
             Some(peer) => Some(Self::Elsewhere(peer.address.id, peer.channel.clone())),
-            None => machines.of_group(record.group).map(Self::Here),
+            None => machines.by_group(record.group).map(Self::Here),
         }
     }
 
     /// The replica on another host, if that has one and is connected.
-    pub fn on(host: &HostState, record: &MachineRecord, other: NodeId) -> Option<Self> {
+    pub fn on_host(host: &HostState, record: &MachineRecord, other: NodeId) -> Option<Self> {
         let peer = host.peer(other).filter(|peer| record.voters.contains(&other) && peer.connected())?;
         Some(Self::Elsewhere(other, peer.channel.clone()))
     }
@@ -88,7 +89,7 @@ impl Source {
                 })
             }
             Self::Elsewhere(id, channel) => {
-                let request = introduced(host, GetLimits { machine: name.to_owned() }, None);
+                let request = request_with_identity(host, GetLimits { machine: name.to_owned() }, None);
                 let limits = MachinesClient::new(channel.clone()).limits(request).await;
                 if limits.is_err()
                     && let Some(record) = host.directory.current().machine(name)
@@ -96,71 +97,78 @@ impl Source {
                     // The next attempt of the backup then asks another replica.
                     host.hints.note_failure(record.group, *id, ReplicaFailure::Unreachable);
                 }
-                limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::of_status(&status))
+                limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::from_status(&status))
             }
         }
     }
 
     /// Begins a backup of the machine `name`; see [`BackupMachine::keeps_pages`]. Waits while a trial or another copy
     /// is running.
-    pub async fn open(self, machines: &Machines, name: &str, keeps_pages: bool) -> anyhow::Result<Opened> {
+    pub async fn open(self, machines: &Machines, name: &str, keeps_pages: bool) -> anyhow::Result<OpenBackup> {
         let request = BackupMachine { machine: name.to_owned(), keeps_pages, ..BackupMachine::default() };
         match self {
             Self::Here(machine) => {
-                if let Some(why) = machine.group.status.now().unsound() {
+                if let Some(why) = machine.group.status.current().unsound() {
                     bail!("{why}");
                 }
-                Ok(Opened::Here(machine, request, machines.trial_room.enter_soon().await?))
+                Ok(OpenBackup::Here(machine, request, machines.trial_workspace.acquire().await?))
             }
             Self::Elsewhere(_, channel) => {
                 let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
                 tokio::spawn(pass_on(fetch(&machines.shared().host, channel, &request).await?, parts));
-                Ok(Opened::Elsewhere(queue))
+                Ok(OpenBackup::Elsewhere(queue))
             }
         }
     }
 }
 
 /// A backup that has begun.
-pub enum Opened {
+pub enum OpenBackup {
     /// With the slot for trials.
     Here(Arc<Machine>, BackupMachine, (TrialFolder, OwnedSemaphorePermit)),
     /// With its parts.
     Elsewhere(mpsc::Receiver<io::Result<Bytes>>),
 }
 
-impl Opened {
+impl OpenBackup {
     /// Writes it. Blocks.
     pub fn write(self, to: &mut dyn Write, stop: &dyn Fn() -> bool) -> anyhow::Result<BackupInfo> {
         let (machine, request, (folder, slot)) = match self {
             Self::Here(machine, request, room) => (machine, request, room),
             Self::Elsewhere(queue) => {
-                let mut reader = Arriving { queue, part: io::Cursor::default(), to };
+                let mut reader = TeeReader { queue, part: io::Cursor::default(), to };
                 let info = read_backup(&mut reader, None)?;
                 io::copy(&mut reader, &mut io::sink())?;
                 return Ok(info);
             }
         };
         let cluster = &machine.host.member.cluster;
-        let reserve_bytes = machine.host.left_by_copies();
+        let reserve_bytes = machine.host.reserve_bytes_for_copies();
         let held = machine.call_summary().held;
-        let label = Label { cluster, machine: &request.machine, origin: &machine.origin, possibly_old: false, held };
+        let label =
+            BackupLabel { cluster, machine: &request.machine, origin: &machine.origin, possibly_old: false, held };
         if !request.keeps_pages {
-            let to = Leaving { to, slot: Some(slot) };
-            return Ok(repairing(
+            let to = SlotReleasingWriter { to, slot: Some(slot) };
+            return Ok(repair_if_damaged(
                 &machine,
-                back_up_marked(&machine.reader, folder.path(), reserve_bytes, label, to, stop),
+                back_up(&machine.reader, folder.path(), reserve_bytes, label, to, stop),
             )?);
         }
-        let throttle = &mut Effort::in_background(reserve_bytes, stop);
-        let images = machine.group.folder.run(|| Images::stored(&machine.reader, throttle));
+        let throttle = &mut IoThrottle::in_background(reserve_bytes, stop);
+        let images = machine.group.folder.run(|| MachineImages::stored(&machine.reader, throttle));
         drop((folder, slot));
-        Ok(repairing(&machine, images.and_then(|images| back_up_images(&machine.reader, images, label, to, throttle)))?)
+        Ok(repair_if_damaged(
+            &machine,
+            images.and_then(|images| back_up_images(&machine.reader, images, label, to, throttle)),
+        )?)
     }
 }
 
 /// Passes on the outcome of a backup. If that has met damage, starts the replica's check, which has it repaired.
-pub fn repairing(machine: &Arc<Machine>, made: Result<BackupInfo, MachineFault>) -> Result<BackupInfo, MachineFault> {
+pub fn repair_if_damaged(
+    machine: &Arc<Machine>,
+    made: Result<BackupInfo, MachineFault>,
+) -> Result<BackupInfo, MachineFault> {
     static RUNNING: Mutex<BTreeSet<u64>> = Mutex::new(BTreeSet::new());
     let made = made.map_err(|fault| machine.group.folder.explain(fault));
     let is_damaged = match &made {
@@ -169,7 +177,7 @@ pub fn repairing(machine: &Arc<Machine>, made: Result<BackupInfo, MachineFault>)
     };
     let group = machine.group.id;
     if is_damaged && RUNNING.lock().insert(group) {
-        let checking = check(machine.clone(), machine.host.settings.snapshots.send_rate_max);
+        let checking = scrub_machine(machine.clone(), machine.host.settings.snapshots.send_rate_max);
         tokio::spawn(async move {
             checking.await;
             RUNNING.lock().remove(&group);
@@ -179,13 +187,13 @@ pub fn repairing(machine: &Arc<Machine>, made: Result<BackupInfo, MachineFault>)
 }
 
 /// Reads the parts of another host's backup, and writes them too.
-struct Arriving<'a> {
+struct TeeReader<'a> {
     queue: mpsc::Receiver<io::Result<Bytes>>,
     part: io::Cursor<Bytes>,
     to: &'a mut dyn Write,
 }
 
-impl Read for Arriving<'_> {
+impl Read for TeeReader<'_> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         while self.part.position() == self.part.get_ref().len() as u64
             && let Some(part) = self.queue.blocking_recv()
@@ -200,12 +208,12 @@ impl Read for Arriving<'_> {
 
 /// Writes a state that has been copied. It frees the slot for trials before its first write, because trials must not
 /// wait for a destination that hangs.
-struct Leaving<'d> {
+struct SlotReleasingWriter<'d> {
     to: &'d mut dyn Write,
     slot: Option<OwnedSemaphorePermit>,
 }
 
-impl Write for Leaving<'_> {
+impl Write for SlotReleasingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         drop(self.slot.take());
         self.to.write(bytes)
@@ -231,7 +239,7 @@ pub fn segment_of(
 
 /// Asks another host for a backup.
 async fn fetch(host: &HostState, channel: Channel, request: &BackupMachine) -> Result<Streaming<BackupPart>, Refusal> {
-    let new_request = || introduced(host, request.clone(), None);
+    let new_request = || request_with_identity(host, request.clone(), None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut response = machines.backup(new_request()).await;
     for _ in 0..BUSY_ATTEMPTS_MAX {
@@ -241,7 +249,7 @@ async fn fetch(host: &HostState, channel: Channel, request: &BackupMachine) -> R
         tokio::time::sleep(BUSY_PAUSE).await;
         response = machines.backup(new_request()).await;
     }
-    Ok(response.map_err(|status| refusals::of_status(&status))?.into_inner())
+    Ok(response.map_err(|status| refusals::from_status(&status))?.into_inner())
 }
 
 /// Passes on the parts of a backup, until its end or its first failure.
@@ -251,7 +259,7 @@ async fn pass_on(mut parts: Streaming<BackupPart>, to: mpsc::Sender<io::Result<B
         let part = match tokio::time::timeout(timeout, parts.message()).await {
             Ok(Ok(None)) => return,
             Ok(Ok(Some(part))) => Ok(part.data),
-            Ok(Err(status)) => Err(io::Error::other(refusals::of_status(&status))),
+            Ok(Err(status)) => Err(io::Error::other(refusals::from_status(&status))),
             Err(_) => Err(io::Error::other("the other host sends nothing")),
         };
         let has_failed = part.is_err();

@@ -8,21 +8,23 @@ use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::keys::KeyFile;
 use tokio::sync::OnceCell;
 
-use crate::{idle::Idle, modules::Compared, needs::Archive, packs::Spared, status::BackupStatus};
+use crate::{
+    idle::IdleBackupChecker, modules::VerifiedModules, needs::ArchiveNeeds, packs::SparedPacks, status::BackupStatus,
+};
 
 /// The backups and archives of a host.
 pub struct Backups {
     /// The location that `backups.folder` names, if any.
     pub(super) location: Option<Location>,
     /// The same location; `None` unless this host archives logs.
-    pub(super) archives_in: Option<Location>,
+    pub(super) archive_location: Option<Location>,
     /// Encrypt the secrets of webhooks in the cluster's records.
     pub keys: Arc<KeyFile>,
     pub(super) status: BackupStatus,
-    pub(super) archives: PerMachine<Archive>,
-    pub(super) compared: Compared,
-    pub(super) idle: Idle,
-    pub(super) spared: Spared,
+    pub(super) archives: PerMachine<ArchiveNeeds>,
+    pub(super) verified_modules: VerifiedModules,
+    pub(super) idle: IdleBackupChecker,
+    pub(super) spared_packs: SparedPacks,
     /// What was [decided](crate::sharing) for the location.
     pub(super) shares: OnceCell<bool>,
 }
@@ -34,17 +36,17 @@ impl Backups {
     ///
     /// Fails if `backups.folder` cannot be used.
     pub fn new(settings: &Settings, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
-        let location = Location::of_backups(&settings.backups.folder)?;
-        let archives_in = if settings.backups.archives() { location.clone() } else { None };
+        let location = Location::from_backups_setting(&settings.backups.folder)?;
+        let archives_in = if settings.backups.archives_logs() { location.clone() } else { None };
         Ok(Arc::new(Self {
             location,
-            archives_in,
+            archive_location: archives_in,
             keys,
             status: BackupStatus::default(),
             archives: PerMachine::default(),
-            compared: Compared::default(),
-            idle: Idle::default(),
-            spared: Spared::default(),
+            verified_modules: VerifiedModules::default(),
+            idle: IdleBackupChecker::default(),
+            spared_packs: SparedPacks::default(),
             shares: OnceCell::new(),
         }))
     }

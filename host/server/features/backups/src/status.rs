@@ -18,9 +18,9 @@ const LATE_AFTER: Duration = Duration::from_secs(1_800);
 /// What this host writes to `backups.folder` by itself.
 pub struct BackupStatus {
     /// The backups that it writes at intervals.
-    pub scheduled: Written,
+    pub scheduled: WriteStatus,
     /// The logs that it archives.
-    pub archives: Written,
+    pub archives: WriteStatus,
     /// Why the cluster's records could not be written.
     records: Mutex<Option<String>>,
     /// The newest backup that was found damaged, while it exists, by the name of its machine.
@@ -30,8 +30,8 @@ pub struct BackupStatus {
 impl Default for BackupStatus {
     fn default() -> Self {
         Self {
-            scheduled: Written::new("backup"),
-            archives: Written::new("log archive"),
+            scheduled: WriteStatus::new("backup"),
+            archives: WriteStatus::new("log archive"),
             records: Mutex::default(),
             damaged: Mutex::default(),
         }
@@ -51,14 +51,21 @@ impl BackupStatus {
                  `telegraft backup verify`, and remove those that fail; see docs/operating/point-in-time.md"
             )
         });
-        [late, damaged, self.scheduled.describe(), self.archives.describe(), self.archives.overdue(), records]
-            .into_iter()
-            .flatten()
+        [
+            late,
+            damaged,
+            self.scheduled.describe_failures(),
+            self.archives.describe_failures(),
+            self.archives.overdue(),
+            records,
+        ]
+        .into_iter()
+        .flatten()
     }
 
     /// The number of machines whose backup could not be written. The cluster's records count as one.
-    pub fn failed(&self) -> usize {
-        self.scheduled.failed() + usize::from(self.records.lock().is_some())
+    pub fn failed_count(&self) -> usize {
+        self.scheduled.failed_count() + usize::from(self.records.lock().is_some())
     }
 
     /// Records why the cluster's records could not be written, or that they were. Logs a new failure.
@@ -78,10 +85,10 @@ impl BackupStatus {
 
 /// The newest backup of each machine, by group, and why there is no newer one.
 #[derive(Debug)]
-pub struct Written {
-    machines: Mutex<BTreeMap<u64, Known>>,
+pub struct WriteStatus {
+    machines: Mutex<BTreeMap<u64, MachineWriteStatus>>,
     /// When the host started.
-    began: SystemTime,
+    started_at: SystemTime,
     /// What is written, for messages.
     what: &'static str,
     /// The failures that were last logged.
@@ -91,21 +98,21 @@ pub struct Written {
 }
 
 #[derive(Debug)]
-struct Known {
+struct MachineWriteStatus {
     machine: String,
     /// When the newest backup had the machine's newest state. `None` if there is no backup.
     current_at: Option<SystemTime>,
-    failed: Option<String>,
+    failure: Option<String>,
     /// Number of failures in a row.
     failures: u32,
 }
 
-impl Written {
+impl WriteStatus {
     /// Nothing is known yet. `what` is written of each machine.
     pub fn new(what: &'static str) -> Self {
         Self {
             machines: Mutex::default(),
-            began: SystemTime::now(),
+            started_at: SystemTime::now(),
             what,
             logged: Mutex::default(),
             round: Mutex::default(),
@@ -122,7 +129,15 @@ impl Written {
             Some(known) => (known.current_at, known.failures + 1),
             None => (None, 1),
         };
-        all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed, failures });
+        all.insert(
+            group,
+            MachineWriteStatus {
+                machine: machine.to_owned(),
+                current_at: current_at.or(before),
+                failure: failed,
+                failures,
+            },
+        );
     }
 
     /// The number of a machine's failures in a row.
@@ -156,7 +171,7 @@ impl Written {
     /// How outdated the most outdated backup is. A machine without one counts since the host's start. `None` if the
     /// host writes no backups.
     pub fn age(&self) -> Option<Duration> {
-        let oldest = self.machines.lock().values().map(|known| known.current_at.unwrap_or(self.began)).min()?;
+        let oldest = self.machines.lock().values().map(|known| known.current_at.unwrap_or(self.started_at)).min()?;
         // The clock may have been set back.
         Some(oldest.elapsed().unwrap_or_default())
     }
@@ -165,7 +180,7 @@ impl Written {
     /// writes backups, at this interval.
     pub fn late(&self, interval: Duration) -> Option<String> {
         // If the first call hangs, nothing is known.
-        let age = self.age().or_else(|| self.began.elapsed().ok())?;
+        let age = self.age().or_else(|| self.started_at.elapsed().ok())?;
         (age > interval.saturating_add(LATE_AFTER)).then(|| {
             let minutes = (age - interval).as_secs() / 60;
             format!(
@@ -176,13 +191,13 @@ impl Written {
     }
 
     /// The number of machines whose backup is due and could not be written.
-    pub fn failed(&self) -> usize {
-        self.machines.lock().values().filter(|known| known.failed.is_some()).count()
+    pub fn failed_count(&self) -> usize {
+        self.machines.lock().values().filter(|known| known.failure.is_some()).count()
     }
 
     /// Logs the failures if they have changed.
     pub fn log_failures(&self) {
-        let now = self.describe();
+        let now = self.describe_failures();
         let mut logged = self.logged.lock();
         if now != *logged
             && let Some(why) = &now
@@ -193,9 +208,9 @@ impl Written {
     }
 
     /// Describes the backups that could not be written. `None` if there are none.
-    pub fn describe(&self) -> Option<String> {
+    pub fn describe_failures(&self) -> Option<String> {
         let all = self.machines.lock();
-        let mut failed = all.values().filter_map(|known| Some((&known.machine, known.failed.as_ref()?)));
+        let mut failed = all.values().filter_map(|known| Some((&known.machine, known.failure.as_ref()?)));
         let (machine, why) = failed.next()?;
         let others = match failed.count() {
             0 => String::new(),
@@ -215,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_backup_is_late_half_an_hour_after_its_interval_although_nothing_has_failed() {
-        let backups = Written::new("backup");
+        let backups = WriteStatus::new("backup");
         let minutes = |count: u64| Duration::from_secs(60 * count);
         let late_at = |age| {
             backups.set(1, "main", Some(SystemTime::now() - minutes(age)), None);
@@ -223,7 +238,7 @@ mod tests {
         };
         assert_eq!(late_at(80), None);
         assert!(late_at(100).is_some_and(|said| said.contains("40 minutes late")));
-        let hanging = Written { began: SystemTime::now() - minutes(100), ..Written::new("backup") };
+        let hanging = WriteStatus { started_at: SystemTime::now() - minutes(100), ..WriteStatus::new("backup") };
         assert!(hanging.late(minutes(60)).is_some());
     }
 }

@@ -10,7 +10,7 @@ use anyhow::{anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
     Draft, Location,
-    shared::{Found, Packer, Recipe, Shared},
+    shared::{BackupContent, Packer, Recipe, SharedFile},
 };
 use telegraft_machine::read_backup;
 use telegraft_ports::{Digest, chain};
@@ -21,10 +21,10 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    modules::Modules,
+    modules::ModuleListing,
     packs::Packs,
-    place::{Place, put},
-    source::Source,
+    place::{MachineLocation, put_file},
+    source::BackupSource,
     state::Backups,
 };
 
@@ -34,25 +34,25 @@ const WRITE_BYTES: usize = 256 << 10;
 const UPLOADS_AT_ONCE: usize = 4;
 
 /// A backup that is being written.
-pub struct Writing<'a> {
-    pub all: &'a Backups,
+pub struct BackupAttempt<'a> {
+    pub backups: &'a Backups,
     pub machines: &'a Machines,
     /// The machine's name, and its place.
     pub name: &'a str,
-    pub place: &'a Place,
-    pub begun: SystemTime,
+    pub place: &'a MachineLocation,
+    pub started_at: SystemTime,
     /// Whether a file that cannot be read fails this attempt. Otherwise its data is uploaded again.
     pub may_fail: bool,
 }
 
 /// The backup with which a new one shares its chunks. It is empty if there is none.
 #[derive(Default)]
-pub struct Last {
+pub struct PreviousBackup {
     name: String,
     pub recipe: Recipe,
 }
 
-impl Drop for Last {
+impl Drop for PreviousBackup {
     fn drop(&mut self) {
         // A recipe may have millions of allocations, so freeing it here would block an I/O thread.
         let recipe = std::mem::take(&mut self.recipe);
@@ -62,24 +62,24 @@ impl Drop for Last {
     }
 }
 
-impl Writing<'_> {
+impl BackupAttempt<'_> {
     fn host(&self) -> &Arc<HostState> {
         &self.machines.shared().host
     }
 
     /// Reads the backup with this name. Its damage must not prevent the next one.
-    pub async fn last(&self, name: Option<&str>) -> anyhow::Result<Last> {
-        let Some(name) = name else { return Ok(Last::default()) };
-        let error = match async { Recipe::find(self.place.location.read(name).await?).await }.await {
-            Ok(Found::Recipe(recipe)) => return Ok(Last { name: name.to_owned(), recipe }),
-            Ok(Found::Other(_)) => return Ok(Last::default()),
-            Ok(Found::Damaged) => "it is damaged".to_owned(),
+    pub async fn read_previous(&self, name: Option<&str>) -> anyhow::Result<PreviousBackup> {
+        let Some(name) = name else { return Ok(PreviousBackup::default()) };
+        let error = match async { Recipe::read_if_present(self.place.location.read(name).await?).await }.await {
+            Ok(BackupContent::Recipe(recipe)) => return Ok(PreviousBackup { name: name.to_owned(), recipe }),
+            Ok(BackupContent::Other(_)) => return Ok(PreviousBackup::default()),
+            Ok(BackupContent::Damaged) => "it is damaged".to_owned(),
             Err(error) if self.may_fail => return Err(error),
             Err(error) => chain(&*error),
         };
         tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
-        self.all.status.damaged.lock().insert(self.name.to_owned(), name.to_owned());
-        Ok(Last::default())
+        self.backups.status.damaged.lock().insert(self.name.to_owned(), name.to_owned());
+        Ok(PreviousBackup::default())
     }
 
     /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it
@@ -87,20 +87,22 @@ impl Writing<'_> {
     pub async fn write(
         &self,
         draft: &Arc<Draft>,
-        last: Option<Last>,
-        preferred: Option<Source>,
-        usual: Source,
+        last: Option<PreviousBackup>,
+        preferred: Option<BackupSource>,
+        usual: BackupSource,
     ) -> anyhow::Result<Index> {
         let packs = Packs::list(self.place).await?;
         let settings = &self.host().settings.backups;
         let own_draft = self.place.draft(self.host().id());
-        if let Err(error) = packs.remove_unused(self.place, &own_draft, &self.all.spared, settings.interval / 2).await {
+        if let Err(error) =
+            packs.remove_unused(self.place, &own_draft, &self.backups.spared_packs, settings.interval / 2).await
+        {
             tracing::warn!(machine = self.name, error = chain(&*error), "unused chunks stay in backups.folder");
         }
         let Some(last) = last else { return self.write_whole(draft, usual).await };
         let usable = packs.usable(&last.recipe, self.name, settings.kept as u64, self.may_fail).await?;
         if usable.len() < last.recipe.packs.len() {
-            self.all.status.damaged.lock().insert(self.name.to_owned(), last.name.clone());
+            self.backups.status.damaged.lock().insert(self.name.to_owned(), last.name.clone());
         }
         let last = Arc::new((last, usable));
         if let Some(source) = preferred {
@@ -116,7 +118,7 @@ impl Writing<'_> {
     }
 
     /// Writes the backup as one complete file, which shares nothing.
-    async fn write_whole(&self, draft: &Arc<Draft>, source: Source) -> anyhow::Result<Index> {
+    async fn write_whole(&self, draft: &Arc<Draft>, source: BackupSource) -> anyhow::Result<Index> {
         let opened = source.open(self.machines, self.name, false).await?;
         let to = draft.clone();
         let write = move || {
@@ -124,10 +126,10 @@ impl Writing<'_> {
             opened.write(&mut buffered, &|| false)?;
             buffered.flush()?;
             // Check all of it: it may take the place of an older one.
-            anyhow::Ok(read_backup(to.written()?, None)?.index)
+            anyhow::Ok(read_backup(to.rewound_file()?, None)?.index)
         };
         let index = spawn_blocking(write).await??;
-        let name = self.place.file_name(self.begun, index);
+        let name = self.place.file_name(self.started_at, index);
         draft.finish(&name, &|_| {}).await?;
         self.place.remove_surplus(&name, self.host()).await.map(|()| index)
     }
@@ -136,11 +138,11 @@ impl Writing<'_> {
     /// outer error is that of the location, the inner one that of the source.
     async fn upload(
         &self,
-        source: Source,
-        last: Arc<(Last, Vec<usize>)>,
+        source: BackupSource,
+        last: Arc<(PreviousBackup, Vec<usize>)>,
         packs: &Location,
     ) -> anyhow::Result<anyhow::Result<(Recipe, Index)>> {
-        let modules = &Modules::list(&self.place.location.outer(), self.host()).await?;
+        let modules = &ModuleListing::list(&self.place.location.parent(), self.host()).await?;
         let from = source.host();
         let opened = match source.open(self.machines, self.name, true).await {
             Ok(opened) => opened,
@@ -157,12 +159,14 @@ impl Writing<'_> {
             ensure!(info.origin == origin, "another machine has got its name meanwhile");
             Ok((packer.finish(origin, from)?, info.index))
         });
-        let upload = |file: Shared| async move {
+        let upload = |file: SharedFile| async move {
             match file {
-                Shared::Module(digest, module) => modules.provide(&self.all.compared, digest, module).await,
-                Shared::Pack(name, content) => {
+                SharedFile::Module(digest, module) => {
+                    modules.ensure_stored(&self.backups.verified_modules, digest, module).await
+                }
+                SharedFile::Pack(name, content) => {
                     packs.create().await?;
-                    put(packs, self.host(), &name, content).await
+                    put_file(packs, self.host(), &name, content).await
                 }
             }
         };
@@ -177,16 +181,16 @@ impl Writing<'_> {
         let write = move || {
             let mut file = Vec::new();
             recipe.write(BufWriter::new(&*to))?;
-            to.written()?.read_to_end(&mut file)?;
-            ensure!(recipe.is_in(&file), "a backup that was just written cannot be read");
+            to.rewound_file()?.read_to_end(&mut file)?;
+            ensure!(recipe.is_intact_in(&file), "a backup that was just written cannot be read");
             Ok((recipe.packs.clone(), recipe.modules().collect::<Vec<_>>()))
         };
         let (packs, modules) = spawn_blocking(write).await??;
-        let name = self.place.file_name(self.begun, index);
+        let name = self.place.file_name(self.started_at, index);
         draft.finish(&name, &|_| {}).await?;
         // Only now do other hosts certainly see which files the backup needs. One may have removed some before that.
         let stored_packs = Packs::list(self.place).await?;
-        let stored_modules = Modules::list(&self.place.location.outer(), self.host()).await?;
+        let stored_modules = ModuleListing::list(&self.place.location.parent(), self.host()).await?;
         if !packs.iter().all(|pack| stored_packs.has(pack)) || !modules.iter().all(|digest| stored_modules.has(digest))
         {
             self.place.location.remove(&name).await?;

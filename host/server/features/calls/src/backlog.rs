@@ -17,7 +17,7 @@ pub struct Backlog {
     /// Their totals.
     pub calls: CallSummary,
     /// The age of the oldest pending one; zero if there is none.
-    pub waited: Duration,
+    pub oldest_age: Duration,
     /// Whether nothing is sent because results have filled the machine.
     pub lacks_room: bool,
     /// Whether its hold is worth a warning even without pending calls.
@@ -26,11 +26,16 @@ pub struct Backlog {
 
 impl Backlog {
     /// The calls of a machine now. Cheap.
-    pub fn of(machine: &Machine) -> Self {
+    pub fn of_machine(machine: &Machine) -> Self {
         let calls = machine.call_summary();
         let now_us = machine.host.clock.now_us();
         let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
-        Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results(), is_marked: machine.hold.is_marked() }
+        Self {
+            calls,
+            oldest_age: waited,
+            lacks_room: machine.reader.lacks_room_for_results(),
+            is_marked: machine.hold.is_marked(),
+        }
     }
 
     /// Whether calls wait for a release.
@@ -40,11 +45,11 @@ impl Backlog {
 
     /// Whether a call has waited for long, although the machine is not held.
     pub fn is_stuck(&self) -> bool {
-        !self.calls.held && self.waited >= STUCK_AFTER
+        !self.calls.held && self.oldest_age >= STUCK_AFTER
     }
 
     /// Describes the parked results of the machine that `name` names.
-    pub fn trouble(&self, name: impl FnOnce() -> String) -> Option<String> {
+    pub fn parked_results_problem(&self, name: impl FnOnce() -> String) -> Option<String> {
         (self.calls.parked > 0).then(|| {
             format!(
                 "the handlers of {} of the module's calls failed {ALARM_ATTEMPTS_MAX} times, and their results are parked: \
@@ -80,7 +85,7 @@ impl Backlog {
             format!("it is stuck: `telegraft machine calls --machine {}` says why", name())
         };
         let pending = self.calls.pending;
-        let waited = format_roughly(Duration::from_secs(self.waited.as_secs()));
+        let waited = format_roughly(Duration::from_secs(self.oldest_age.as_secs()));
         Some(format!(
             "the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}; see \
              docs/operating/outgoing-calls.md"
@@ -90,11 +95,11 @@ impl Backlog {
 
 /// The calls of many machines, counted.
 #[derive(Default)]
-pub struct Backlogs {
+pub struct BacklogTotals {
     /// Number of pending calls.
     pub pending: u64,
     /// The age of the oldest one whose machine is not held.
-    pub waited_max: Duration,
+    pub oldest_age_max: Duration,
     /// Number of machines with stuck calls.
     pub stuck: u64,
     /// Number of held machines with pending calls.
@@ -103,11 +108,12 @@ pub struct Backlogs {
     pub parked: u64,
 }
 
-impl Backlogs {
+impl BacklogTotals {
     /// Counts one machine.
     pub fn add(&mut self, backlog: &Backlog) {
         self.pending += backlog.calls.pending;
-        self.waited_max = self.waited_max.max(if backlog.is_held() { Duration::ZERO } else { backlog.waited });
+        self.oldest_age_max =
+            self.oldest_age_max.max(if backlog.is_held() { Duration::ZERO } else { backlog.oldest_age });
         self.stuck += u64::from(backlog.is_stuck());
         self.held += u64::from(backlog.is_held());
         self.parked += u64::from(backlog.calls.parked > 0);

@@ -2,7 +2,7 @@
 //! The lines need only the permission `inspect`, so they have no body, header or query.
 
 use prost::Message as _;
-use telegraft_machine::{Attempt, Shipment, Shipped};
+use telegraft_machine::{Attempt, Shipment, ShipmentOutcome};
 use telegraft_proto::{
     internal::{CallAttempts, DeliverReply},
     v1::{CallResult, OutgoingCall, call_result::Outcome, outgoing_call::Target},
@@ -12,12 +12,12 @@ use telegraft_server_replica::records::guests::{Logger, call_failed};
 
 /// Number of consecutive shipments without an effect from which they are logged. The pauses between that many outlast
 /// an election, so an ordinary change of leader logs nothing.
-const SHIPMENTS_MIN: u32 = 8;
+const FAILED_SHIPMENTS_LOGGED_MIN: u32 = 8;
 
 /// Counts an attempt of an HTTP request in the metrics, and logs its failure. A final failure is always logged, and one
 /// that is retried only in the call's first, second, fourth attempt and so on. `earlier` describes the earlier
 /// attempts.
-pub fn attempted(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, attempt: &Attempt, now_us: u64) {
+pub fn record_attempt(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, attempt: &Attempt, now_us: u64) {
     let Some(Target::Request(request)) = &call.target else { return };
     let log = |what: &str| {
         let url = request.url.split(['?', '#']).next().unwrap_or_default();
@@ -39,7 +39,7 @@ pub fn attempted(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, a
                 if *retry_after_us > 0
                     && (matches!(status, 408 | 429 | 500 | 502..=504) || request.statuses.contains(&status)) =>
             {
-                let why = Attempt::answered(status, *retry_after_us);
+                let why = Attempt::describe_status(status, *retry_after_us);
                 if now_us.saturating_add(*retry_after_us).saturating_sub(call.time_us) / 1_000
                     > request.give_up_after_ms
                 {
@@ -50,7 +50,7 @@ pub fn attempted(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, a
                 }
             }
             status if matches!(status, 408 | 429 | 500..) || request.statuses.contains(&status) => {
-                record_retried_failure(&Attempt::answered(status, 0));
+                record_retried_failure(&Attempt::describe_status(status, 0));
             }
             status @ 300.. if call.handler.is_empty() => log(&format!("has the status {status}, and no handler")),
             _ => {}
@@ -67,16 +67,16 @@ pub fn attempted(logger: &Logger, call: &OutgoingCall, earlier: &CallAttempts, a
 
 /// Logs calls of another machine that are refused, or that keep waiting. `failures` counts the shipments before this
 /// one that have had no effect.
-pub fn shipped(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &Shipped) {
-    if let Shipped::Sent(reply) = shipped {
-        rejected(logger, shipment, reply);
+pub fn log_shipment(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &ShipmentOutcome) {
+    if let ShipmentOutcome::Sent(reply) = shipped {
+        log_rejections(logger, shipment, reply);
     }
     let (what, why) = match shipped {
-        Shipped::Refused(_, why) => ("has failed for good", why),
-        _ if failures < SHIPMENTS_MIN || !failures.is_power_of_two() => return,
-        Shipped::Postponed(why) => ("has to wait", why),
-        Shipped::Sent(reply) if reply.results.is_empty() && !reply.closed => ("has to wait", &reply.why),
-        Shipped::Sent(_) | Shipped::Routed => return,
+        ShipmentOutcome::Refused(_, why) => ("has failed for good", why),
+        _ if failures < FAILED_SHIPMENTS_LOGGED_MIN || !failures.is_power_of_two() => return,
+        ShipmentOutcome::Postponed(why) => ("has to wait", why),
+        ShipmentOutcome::Sent(reply) if reply.results.is_empty() && !reply.closed => ("has to wait", &reply.why),
+        ShipmentOutcome::Sent(_) | ShipmentOutcome::Routed => return,
     };
     let [first, others @ ..] = shipment.slots.as_slice() else { return };
     call_failed(logger, first.index, || {
@@ -87,7 +87,7 @@ pub fn shipped(logger: &Logger, shipment: &Shipment, failures: u32, shipped: &Sh
 
 /// Logs the calls without a handler that their receiver has rejected. A rejection's message is the receiver's data, so
 /// it is left out, except for drops, whose messages come from the host.
-fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
+fn log_rejections(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
     for result in reply.results.iter().filter_map(|result| CallResult::decode(result.clone()).ok()) {
         if let Some(Outcome::Failure(error)) = result.outcome
             && let Some(call) =
@@ -109,7 +109,7 @@ fn rejected(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
 }
 
 /// Logs that a call's handler has failed in the entry at `index`, which has brought the call's result.
-pub fn unhandled(logger: &Logger, index: u64, call: &OutgoingCall) {
+pub fn log_handler_failure(logger: &Logger, index: u64, call: &OutgoingCall) {
     call_failed(logger, index, || {
         let handler = &call.handler;
         let id = call.id;

@@ -7,14 +7,19 @@ use telegraft_proto::v1::{OutgoingCall, OutgoingHeader, outgoing_call::Target};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
     guarded::{Header, Request},
-    sender::Turn,
+    sender::SendPermit,
     shares::Share,
 };
 
 use crate::{permits, state::Calls};
 
 /// Sends a call of a machine once. Also returns the memory of a large response.
-pub async fn attempt(machine: &Machine, calls: &Calls, call: &OutgoingCall, permit: Turn) -> (Attempt, Option<Share>) {
+pub async fn attempt(
+    machine: &Machine,
+    calls: &Calls,
+    call: &OutgoingCall,
+    permit: SendPermit,
+) -> (Attempt, Option<Share>) {
     let Some(Target::Request(target)) = &call.target else {
         return (Attempt::Refused("the call is no request".to_owned()), None);
     };
@@ -41,5 +46,5 @@ pub async fn attempt(machine: &Machine, calls: &Calls, call: &OutgoingCall, perm
         body: call.body.clone(),
         timeout: Duration::from_millis(target.timeout_ms.into()),
     };
-    calls.http.send(permit, permits::allow(machine, &calls.keys, &request).await).await
+    calls.http.send(permit, permits::guard_request(machine, &calls.keys, &request).await).await
 }

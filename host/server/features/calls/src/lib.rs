@@ -49,19 +49,19 @@ use telegraft_server_cluster::machines::{
 
 pub use self::state::Calls;
 use self::{
-    backlog::{Backlog, Backlogs},
-    state::Outgoing,
+    backlog::{Backlog, BacklogTotals},
+    state::MachineCalls,
 };
 
 impl Feature for Calls {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
         let faults = &machines.shared().faults;
-        spawn_task("keys of secrets", faults.clone(), self.keys.clone().follow());
-        spawn_task("callers", faults.clone(), sending::follow_callers(self, machines.clone()));
+        spawn_task("keys of secrets", faults.clone(), self.keys.clone().watch_for_changes());
+        spawn_task("callers", faults.clone(), sending::spawn_sender_tasks(self, machines.clone()));
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.machines.insert(machine, Outgoing::default());
+        self.machines.insert(machine, MachineCalls::default());
         self.callers.watch(machine.group.id, &machine.reader);
     }
 
@@ -72,21 +72,23 @@ impl Feature for Calls {
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
         match subject {
-            Subject::Host => problems.warnings.extend(self.keys.current().lacking(&host.directory.current())),
+            Subject::Host => {
+                problems.warnings.extend(self.keys.current().missing_keys_warning(&host.directory.current()))
+            }
             Subject::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
             Subject::Machine(machine) => {
-                let backlog = Backlog::of(machine);
+                let backlog = Backlog::of_machine(machine);
                 let name = || host.machine_name(machine.group.id);
-                problems.troubles.extend(backlog.trouble(name));
+                problems.troubles.extend(backlog.parked_results_problem(name));
                 problems.warnings.extend(backlog.warning(name));
             }
         }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        let mut all = Backlogs::default();
-        machines.all().iter().for_each(|machine| all.add(&Backlog::of(machine)));
-        page.rows([
+        let mut all = BacklogTotals::default();
+        machines.all().iter().for_each(|machine| all.add(&Backlog::of_machine(machine)));
+        page.add_rows([
             (
                 "machines_with_stuck_calls",
                 "Machines that are not held, and have had a call pending for a minute.",
@@ -98,13 +100,13 @@ impl Feature for Calls {
             (
                 "machines_oldest_call_seconds",
                 "Age of the oldest pending call of a machine that is not held; 0 if there is none.",
-                all.waited_max.as_secs(),
+                all.oldest_age_max.as_secs(),
             ),
         ]);
     }
 
     fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
-        let Backlog { calls, waited, .. } = Backlog::of(machine);
+        let Backlog { calls, oldest_age: waited, .. } = Backlog::of_machine(machine);
         vec![
             ("module_calls_pending", "Calls of servers and machines that have no result yet.", calls.pending),
             ("module_calls_oldest_seconds", "Age of the oldest pending call; 0 if there is none.", waited.as_secs()),

@@ -17,16 +17,16 @@ use telegraft_site::sign_in::END_URL;
 use crate::permits::name_in;
 
 /// Whether a call is a request to end a user's logins. The host answers it itself, and sends nothing.
-pub fn is_ending(call: &OutgoingCall) -> bool {
+pub fn is_end_request(call: &OutgoingCall) -> bool {
     matches!(&call.target, Some(Target::Request(request)) if request.url == END_URL)
 }
 
 /// Makes one attempt to end the logins of the principal `user` in the project that has the calling machine.
-pub async fn end(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Attempt {
+pub async fn end_logins(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Attempt {
     match submit(machines, machine, user).await {
         Ok(()) => Attempt::Responded(HttpResponse { status: 204, ..HttpResponse::default() }, 0),
-        Err(refusal) if refusal.cause == Cause::BadCall => Attempt::Refused(refusal.told()),
-        Err(refusal) => Attempt::Postponed(refusal.told()),
+        Err(refusal) if refusal.cause == Cause::BadCall => Attempt::Refused(refusal.full_message()),
+        Err(refusal) => Attempt::Postponed(refusal.full_message()),
     }
 }
 
@@ -34,7 +34,8 @@ async fn submit(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Re
     let Some(user) = str::from_utf8(user).ok().filter(|user| (1..=USER_BYTES_MAX).contains(&user.len())) else {
         return Err(Refusal::bad_call("logins are ended by their user's principal"));
     };
-    let machines = machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
+    let machines =
+        machines.upgrade().ok_or_else(|| Refusal::new(Cause::StartingOrStopping, "this host is stopping"))?;
     let deadline = machine.writes.deadline(None);
     let directory = machines.current_directory(deadline).await?;
     let name = name_in(machine, &directory)?;

@@ -9,10 +9,10 @@ use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kin
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machine;
-use telegraft_server_member::host::confirmations::Confirmed;
+use telegraft_server_member::host::confirmations::ConfirmedDirectory;
 use telegraft_server_outside::{
     client::Failure,
-    guarded::{Allowed, Guard, Request},
+    guarded::{AllowedRequest, Guard, Request},
     keys::KeyFile,
 };
 
@@ -22,20 +22,20 @@ const PROOF: &str = "machine";
 /// Why nothing is decided now.
 const UNCONFIRMED: &str = "no majority of hosts confirms this host's destinations, secrets and grants";
 
-const UNNAMED: &str = "the machine is getting another name";
+const BETWEEN_NAMES: &str = "the machine is getting another name";
 
 /// Checks an HTTP request of a machine, and fills in its secrets.
 ///
 /// # Errors
 ///
 /// If it is not allowed, or that cannot be decided now.
-pub async fn allow(machine: &Machine, keys: &KeyFile, request: &Request) -> Result<Allowed, Failure> {
-    let allow = |directory: &Confirmed, name: &str| {
+pub async fn guard_request(machine: &Machine, keys: &KeyFile, request: &Request) -> Result<AllowedRequest, Failure> {
+    let allow = |directory: &ConfirmedDirectory, name: &str| {
         let keys = keys.current();
         let allows_loopback = machine.host.settings.destinations.loopback;
         Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
-    decide(machine, allow).await.map_err(|why| Failure::NotNow(why.message))?
+    decide_with_confirmed_directory(machine, allow).await.map_err(|why| Failure::NotNow(why.message))?
 }
 
 /// Why requests of a machine would be refused, if they have this URL and these secrets. Sends nothing.
@@ -43,15 +43,20 @@ pub async fn allow(machine: &Machine, keys: &KeyFile, request: &Request) -> Resu
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn lacking(machine: &Machine, keys: &KeyFile, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
-    let check = |directory: &Confirmed, name: &str| {
+pub async fn missing_rules(
+    machine: &Machine,
+    keys: &KeyFile,
+    url: &str,
+    secrets: &[String],
+) -> Result<Vec<String>, Refusal> {
+    let check = |directory: &ConfirmedDirectory, name: &str| {
         let keys = keys.current();
         let allows_loopback = machine.host.settings.destinations.loopback;
         let causes =
-            Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
+            Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.missing_rules(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
     };
-    Ok(decide(machine, check).await?.err().unwrap_or_default())
+    Ok(decide_with_confirmed_directory(machine, check).await?.err().unwrap_or_default())
 }
 
 /// A machine as the module of `receiver` sees it, if it may write there. Does not tell whether `receiver` exists.
@@ -59,10 +64,10 @@ pub async fn lacking(machine: &Machine, keys: &KeyFile, url: &str, secrets: &[St
 /// # Errors
 ///
 /// [`Cause::Denied`] is final. After [`Cause::NotCaughtUp`], ask again.
-pub async fn machine_caller(machine: &Machine, receiver: &str) -> Result<Caller, Refusal> {
+pub async fn authorize_write(machine: &Machine, receiver: &str) -> Result<Caller, Refusal> {
     let host = &*machine.host;
     let caller = |who: Who, sender: &str| {
-        let caller = who.calling(host, Permission::Write, receiver).map_err(|_| {
+        let caller = who.authorize_call(host, Permission::Write, receiver).map_err(|_| {
             let message = format!(
                 "the machine {sender} may not write to {receiver}: if it should, an operator runs `telegraft grant set \
                  --from-machine {sender} --role write@{receiver}`, with its other roles too"
@@ -79,7 +84,8 @@ pub async fn machine_caller(machine: &Machine, receiver: &str) -> Result<Caller,
     {
         return caller(with_grants(sender, None), sender);
     }
-    decide(machine, |directory, sender| caller(machine_as_client(directory, sender), sender)).await?
+    decide_with_confirmed_directory(machine, |directory, sender| caller(machine_as_client(directory, sender), sender))
+        .await?
 }
 
 /// A machine as a client, if it may drop `name`; otherwise why not. Only its own grants count, also on an open host.
@@ -87,10 +93,11 @@ pub async fn machine_caller(machine: &Machine, receiver: &str) -> Result<Caller,
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn dropper(machine: &Machine, name: &str) -> Result<Result<Who, String>, Refusal> {
-    let check = |directory: &Confirmed, sender: &str| {
-        let allows = |grant: Grant<'_>| grant.covers(name) && directory.access.gives(grant, Permission::Drop);
-        if directory.access.of_machine(sender).iter().any(|text| allows(Grant::of(text))) {
+pub async fn authorize_drop(machine: &Machine, name: &str) -> Result<Result<Who, String>, Refusal> {
+    let check = |directory: &ConfirmedDirectory, sender: &str| {
+        let allows =
+            |grant: Grant<'_>| grant.covers(name) && directory.access.gives_permission(grant, Permission::Drop);
+        if directory.access.grants_of_machine(sender).iter().any(|text| allows(Grant::split(text))) {
             return Ok(machine_as_client(directory, sender));
         }
         Err(format!(
@@ -98,17 +105,17 @@ pub async fn dropper(machine: &Machine, name: &str) -> Result<Result<Who, String
              name, by `roles` and `grants` in the project's file, or by `telegraft role set` and `grant set --from-machine`"
         ))
     };
-    decide(machine, check).await
+    decide_with_confirmed_directory(machine, check).await
 }
 
 /// A machine with its grants.
-pub fn machine_as_client(directory: &Confirmed, name: &str) -> Who {
+pub fn machine_as_client(directory: &ConfirmedDirectory, name: &str) -> Who {
     with_grants(name, Some(directory))
 }
 
 /// A machine as a client. Without a `directory`, it has no grants of its own.
-fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
-    let grants = directory.map(|directory| directory.access.of_machine(name)).unwrap_or_default();
+fn with_grants(name: &str, directory: Option<&ConfirmedDirectory>) -> Who {
+    let grants = directory.map(|directory| directory.access.grants_of_machine(name)).unwrap_or_default();
     let principal = format!("{PRINCIPAL_PREFIX}{name}");
     let proof = PROOF.to_owned();
     let actor = Some(Actor { principal, proof, address: String::new() });
@@ -116,7 +123,7 @@ fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
     Who::Client {
         identity: Some(Arc::new(identity)),
         address: None,
-        confirmation: directory.map(|directory| directory.by),
+        confirmation: directory.map(|directory| directory.confirmation),
     }
 }
 
@@ -126,7 +133,10 @@ fn with_grants(name: &str, directory: Option<&Confirmed>) -> Who {
 ///
 /// If the machine is between two names, by that state.
 pub fn name_in<'s>(machine: &Machine, directory: &'s State) -> Result<&'s str, Refusal> {
-    machine.record_in(directory).map(|record| &*record.name).ok_or_else(|| Refusal::new(Cause::NotCaughtUp, UNNAMED))
+    machine
+        .record_in(directory)
+        .map(|record| &*record.name)
+        .ok_or_else(|| Refusal::new(Cause::NotCaughtUp, BETWEEN_NAMES))
 }
 
 /// Runs `check` on a confirmed state of the directory, with the machine's name in that state. The inner result is that
@@ -134,13 +144,13 @@ pub fn name_in<'s>(machine: &Machine, directory: &'s State) -> Result<&'s str, R
 ///
 /// A recent confirmation is enough to permit. A refusal is final for the call, so it is checked again with a new
 /// confirmation: an operator may have just added the missing rule.
-async fn decide<T, E>(
+async fn decide_with_confirmed_directory<T, E>(
     machine: &Machine,
-    check: impl Fn(&Confirmed, &str) -> Result<T, E>,
+    check: impl Fn(&ConfirmedDirectory, &str) -> Result<T, E>,
 ) -> Result<Result<T, E>, Refusal> {
     let confirmations = &machine.host.confirmations;
-    let check_in = |directory: Confirmed| name_in(machine, &directory).map(|name| check(&directory, name));
-    if let Some(Ok(Ok(permitted))) = confirmations.lasting().map(&check_in) {
+    let check_in = |directory: ConfirmedDirectory| name_in(machine, &directory).map(|name| check(&directory, name));
+    if let Some(Ok(Ok(permitted))) = confirmations.current_if_valid().map(&check_in) {
         return Ok(Ok(permitted));
     }
     let newest = Box::pin(confirmations.confirm()).await;

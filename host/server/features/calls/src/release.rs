@@ -6,15 +6,15 @@ use std::{collections::BTreeSet, time::Instant};
 use telegraft_machine::{CallFilter, DROP_METHOD};
 use telegraft_proto::v1::{CallList, CallState, ListedCall, outgoing_call::Target};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::machines::named::Named;
+use telegraft_server_cluster::machines::resolved::ResolvedMachine;
 use telegraft_server_outside::keys::KeyFile;
 use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_site::sign_in::END_URL;
 
-use crate::permits::{self, machine_caller};
+use crate::permits::{self, authorize_write};
 
 /// Number of calls that are read at once.
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 /// Maximum number of needs that are remembered as checked.
 const CHECKED_MAX: usize = 1_000;
 /// Number of causes at which the check ends.
@@ -22,7 +22,7 @@ const CAUSES_MAX: usize = 4;
 
 /// What must be allowed for a call.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Need {
+enum Requirement {
     /// A server, with the names of the secrets that it gets.
     Server(String, Vec<String>),
     /// A write of the machine with this name.
@@ -31,9 +31,9 @@ enum Need {
     Drop(String),
 }
 
-impl Need {
+impl Requirement {
     /// `None` for a call that needs no rule, such as one that ends logins.
-    fn of(ListedCall { call, destination, .. }: ListedCall) -> Option<Self> {
+    fn of_call(ListedCall { call, destination, .. }: ListedCall) -> Option<Self> {
         Some(match call?.target? {
             Target::Request(request) if request.url == END_URL => return None,
             Target::Request(request) => {
@@ -46,11 +46,11 @@ impl Need {
     }
 
     /// Why the machine would be refused.
-    async fn causes(&self, machine: &Named, keys: &KeyFile) -> Result<Vec<String>, Refusal> {
+    async fn refusal_causes(&self, machine: &ResolvedMachine, keys: &KeyFile) -> Result<Vec<String>, Refusal> {
         match self {
-            Self::Server(url, secrets) => permits::lacking(machine, keys, url, secrets).await,
-            Self::Drop(name) => Ok(permits::dropper(machine, name).await?.err().into_iter().collect()),
-            Self::Machine(receiver) => match machine_caller(machine, receiver).await {
+            Self::Server(url, secrets) => permits::missing_rules(machine, keys, url, secrets).await,
+            Self::Drop(name) => Ok(permits::authorize_drop(machine, name).await?.err().into_iter().collect()),
+            Self::Machine(receiver) => match authorize_write(machine, receiver).await {
                 Err(Refusal { cause: Cause::Denied, message, .. }) => Ok(vec![message]),
                 allowed => allowed.map(|_| Vec::new()),
             },
@@ -59,16 +59,16 @@ impl Need {
 }
 
 /// Refuses the release of a held machine whose pending calls are not all allowed.
-pub async fn check(machine: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
+pub async fn check(machine: &ResolvedMachine, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
     machine.until_current(deadline).await?;
     if !machine.call_summary().held {
         return Ok(());
     }
-    if !machine.group.until_visible(machine.group.applied_ahead(), deadline).await {
+    if !machine.group.until_visible(machine.group.newest_applied_index(), deadline).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
     }
     let name = machine.host.machine_name(machine.group.id);
-    let causes = causes(machine, keys, &name, deadline).await?;
+    let causes = first_refusal_causes(machine, keys, &name, deadline).await?;
     if causes.is_empty() {
         return Ok(());
     }
@@ -79,11 +79,16 @@ pub async fn check(machine: &Named, keys: &KeyFile, deadline: Instant) -> Result
          {name}`, which also takes --destination. That cannot be undone, and their handlers may make further calls, such as \
          refunds: list the calls before you release it again"
     );
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
 /// The first causes for which pending calls would be refused.
-async fn causes(machine: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
+async fn first_refusal_causes(
+    machine: &ResolvedMachine,
+    keys: &KeyFile,
+    name: &str,
+    deadline: Instant,
+) -> Result<Vec<String>, Refusal> {
     let mut checked = BTreeSet::new();
     let mut causes = Vec::new();
     let mut after = Some(0);
@@ -91,19 +96,21 @@ async fn causes(machine: &Named, keys: &KeyFile, name: &str, deadline: Instant) 
         let permit = machine.host.ports.bounds.begin_inspection().await?;
         // With a state in the filter, each page would visit all later calls of other states.
         let CallList { calls, next_page_token, .. } =
-            read_blocking(|| machine.reader.list_calls(&CallFilter::default(), page_start, PAGE))?;
+            read_blocking(|| machine.reader.list_calls(&CallFilter::default(), page_start, PAGE_SIZE))?;
         drop(permit);
         after = next_page_token.parse().ok();
-        for need in calls.into_iter().filter(|listed| listed.state() == CallState::Pending).filter_map(Need::of) {
+        for need in
+            calls.into_iter().filter(|listed| listed.state() == CallState::Pending).filter_map(Requirement::of_call)
+        {
             if Instant::now() >= deadline {
                 let message =
                     format!("{name} stays held: checking its pending calls needs a longer time limit (--timeout)");
-                return Err(Refusal::new(Cause::NotChanged, message));
+                return Err(Refusal::new(Cause::PreconditionFailed, message));
             }
             if checked.contains(&need) {
                 continue;
             }
-            for cause in need.causes(machine, keys).await? {
+            for cause in need.refusal_causes(machine, keys).await? {
                 if !causes.contains(&cause) {
                     causes.push(cause);
                 }

@@ -15,7 +15,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     levels::check_feature,
-    machines::{Machines, hold::is_held_before, named::Named},
+    machines::{Machines, hold::is_held_before, resolved::ResolvedMachine},
     requester::Requester,
 };
 use telegraft_server_member::calling::client::Call;
@@ -24,20 +24,20 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use crate::state::Calls;
 
 /// Default and maximum number of calls on a page.
-pub const PAGE: usize = 100;
-pub const PAGE_MAX: usize = 1_000;
+pub const PAGE_SIZE_DEFAULT: usize = 100;
+pub const PAGE_SIZE_MAX: usize = 1_000;
 /// Maximum length of a destination, in bytes. No URL is longer.
 const DESTINATION_BYTES_MAX: usize = 8 << 10;
 
 /// A page of at most `limit` calls.
 pub async fn list(
     calls: &Calls,
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ListCalls,
     limit: usize,
 ) -> Result<CallList, Refusal> {
-    let filter = filter(request.id, request.state, &request.destination)?;
+    let filter = parse_filter(request.id, request.state, &request.destination)?;
     let after = match &*request.page_token {
         "" => 0,
         token => {
@@ -62,13 +62,13 @@ pub async fn list(
     drop(permit);
     list.lacks_attempts = add_attempts(calls, machine, &mut list.calls).await.is_none();
     if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
-        list.calls.iter_mut().for_each(remove_data);
+        list.calls.iter_mut().for_each(redact_module_data);
     }
     Ok(list)
 }
 
 /// Adds what the leader has tried with the pending calls. `None` if the leader does not answer.
-async fn add_attempts(calls: &Calls, machine: &Named, page: &mut [ListedCall]) -> Option<()> {
+async fn add_attempts(calls: &Calls, machine: &ResolvedMachine, page: &mut [ListedCall]) -> Option<()> {
     let pending_id = |listed: &ListedCall| match &listed.call {
         Some(call) if listed.state() == CallState::Pending => Some(call.id),
         _ => None,
@@ -91,7 +91,7 @@ async fn add_attempts(calls: &Calls, machine: &Named, page: &mut [ListedCall]) -
 }
 
 /// Removes the module's data from a listed call, for a caller that may not read the machine's rows.
-fn remove_data(listed: &mut ListedCall) {
+fn redact_module_data(listed: &mut ListedCall) {
     if let Some(call) = &mut listed.call {
         call.value = Bytes::new();
         call.body = Bytes::new();
@@ -114,12 +114,12 @@ fn remove_data(listed: &mut ListedCall) {
 /// Retries or cancels calls.
 pub async fn amend(
     machines: &Machines,
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ChangeCalls,
     cancel: bool,
 ) -> Result<ChangedCalls, Refusal> {
-    let CallFilter { id, state, destination } = filter(request.id, request.state, &request.destination)?;
+    let CallFilter { id, state, destination } = parse_filter(request.id, request.state, &request.destination)?;
     let mut detail = match (id, state) {
         (1.., _) => format!("the call {id}"),
         (0, CallState::Unspecified) => {
@@ -134,7 +134,14 @@ pub async fn amend(
     }
     let body = Body::AmendCalls(AmendCalls { id, state: state.into(), destination, cancel });
     let action = if cancel { "call.cancel" } else { "call.retry" };
-    change(machines, machine, requester, AuditRecord { action, machine: &request.machine, detail: &detail }, body).await
+    submit_audited(
+        machines,
+        machine,
+        requester,
+        AuditRecord { action, machine: &request.machine, detail: &detail },
+        body,
+    )
+    .await
 }
 
 /// Ends the hold of a machine, which the request has called `name`. Releasing `main` also ends the hold of new
@@ -142,7 +149,7 @@ pub async fn amend(
 pub async fn release(
     machines: &Machines,
     calls: &Calls,
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     name: &str,
 ) -> Result<ChangedCalls, Refusal> {
@@ -150,12 +157,12 @@ pub async fn release(
     Box::pin(crate::release::check(machine, &calls.keys, requester.deadline())).await?;
     let detail = format!("for the origin {}", machine.origin);
     let audit = AuditRecord { action: "call.release", machine: name, detail: &detail };
-    let changed = change(machines, machine, requester, audit, Body::Release(Release {})).await?;
+    let changed = submit_audited(machines, machine, requester, audit, Body::Release(Release {})).await?;
     let directory = requester.host.directory.current();
     let is_main = directory.machine(MAIN_NAME).is_some_and(|main| main.group == machine.group.id);
     if directory.holds_new_machines && is_main {
         let end_hold = directory_command::Body::SetHold(SetHold::default());
-        requester.change_directory(end_hold).await.map_err(Refusal::in_doubt)?;
+        requester.change_directory(end_hold).await.map_err(Refusal::with_unknown_outcome)?;
     }
     Ok(changed)
 }
@@ -168,9 +175,9 @@ struct AuditRecord<'a> {
 }
 
 /// Submits a change of calls to the machine's log, and records it in the audit log.
-async fn change(
+async fn submit_audited(
     machines: &Machines,
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     audit: AuditRecord<'_>,
     body: Body,
@@ -185,7 +192,7 @@ async fn change(
 }
 
 /// Checks which calls a request selects. An `id` of 0, an unspecified state and an empty destination each match all.
-fn filter(id: u64, state: i32, destination: &str) -> Result<CallFilter, Refusal> {
+fn parse_filter(id: u64, state: i32, destination: &str) -> Result<CallFilter, Refusal> {
     let state = CallState::try_from(state).map_err(|e| Refusal::bad_call("`state` cannot be read").caused_by(e))?;
     // A URL is not reduced to its server: a change would then concern more calls than were meant.
     let (destination, is_valid) = match destination.split_once("://") {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use telegraft_config::settings::KeysRoute;
+use telegraft_config::settings::UrlProtection;
 use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind, SecretScheme},
@@ -13,8 +13,8 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use telegraft_server_outside::{
     destinations,
-    forms::{self, LISTED_MAX},
-    keys::{KeyFile, Keys, lacks_key},
+    forms::{self, LIST_ITEMS_MAX},
+    keys::{KeyFile, Keys, missing_key_message},
     redaction::{SECRET_BYTES_MAX, check_secret},
 };
 
@@ -23,17 +23,17 @@ const OVERLAP_DAYS_MAX: u64 = 30;
 
 /// Allows a destination, or replaces its networks.
 pub async fn allow(requester: &Requester<'_>, request: Destination) -> Result<Destination, Refusal> {
-    let name = destinations::normal(&request.pattern).map_err(Refusal::bad_call)?;
+    let name = destinations::normalize(&request.pattern).map_err(Refusal::bad_call)?;
     let networks = forms::networks(&request.networks)?;
     let rule = Rule { machines: request.machines, name, networks, ..Rule::default() };
-    requester.change_rules(putting(RuleKind::Destination, &rule)).await?;
-    Ok(destination(&rule))
+    requester.change_rules(put_command(RuleKind::Destination, &rule)).await?;
+    Ok(destination_message(&rule))
 }
 
 /// Removes a destination. Returns its pattern in the normal form.
 pub async fn disallow(requester: &Requester<'_>, machines: String, pattern: &str) -> Result<String, Refusal> {
-    let name = destinations::normal(pattern).map_err(Refusal::bad_call)?;
-    requester.change_rules(removing(RuleKind::Destination, machines, name.clone())).await.map(|_| name)
+    let name = destinations::normalize(pattern).map_err(Refusal::bad_call)?;
+    requester.change_rules(remove_command(RuleKind::Destination, machines, name.clone())).await.map(|_| name)
 }
 
 /// The rules of one kind that a caller sees: all, or those that apply to a machine or to all machines of a prefix.
@@ -91,25 +91,26 @@ pub async fn set_secret(
         // A machine's first secret of its own follows that of its prefix.
         let covering = directory.rules_for_operators(RuleKind::Secret, Some(&rule.machines));
         let previous = covering.into_iter().rfind(|candidate| candidate.name == rule.name);
-        rule = overlapping(&keys, rule, &value, previous, overlap_s)?;
+        rule = with_overlap(&keys, rule, &value, previous, overlap_s)?;
         replaces = existing.map(|existing| existing.encrypted.clone());
     }
-    requester.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
-    Ok(secret(&rule))
+    requester.change_rules(ChangeRules { replaces, ..put_command(RuleKind::Secret, &rule) }).await?;
+    Ok(secret_message(&rule))
 }
 
 /// Gives a `new` secret, which has this `value`, the value of the secret `before` as its former value, for `overlap_s`.
-fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overlap_s: u64) -> Result<Rule, Refusal> {
+fn with_overlap(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overlap_s: u64) -> Result<Rule, Refusal> {
     if overlap_s > OVERLAP_DAYS_MAX * 24 * 3_600 {
         return Err(Refusal::bad_call(format!("an overlap lasts at most {OVERLAP_DAYS_MAX} days")));
     }
     let before =
         before.ok_or_else(|| Refusal::bad_call("these machines have no such secret yet, so nothing can overlap"))?;
-    let present = keys.decrypt(before).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(before)))?;
+    let present =
+        keys.decrypt(before).ok_or_else(|| Refusal::new(Cause::PreconditionFailed, missing_key_message(before)))?;
     let old = if present != value {
         present
     } else if new.set_us < before.old_expires_us
-        && let Some(former) = keys.decrypt_old(before)
+        && let Some(former) = keys.decrypt_former_value(before)
     {
         // The command is repeated, and must not end the overlap that it has begun.
         former
@@ -119,7 +120,7 @@ fn overlapping(keys: &Keys, new: Rule, value: &str, before: Option<&Rule>, overl
         ));
     };
     let old_expires_us = new.set_us + overlap_s * 1_000_000;
-    keys.with_old(Rule { old_expires_us, ..new }, Some(&old))
+    keys.with_former_value(Rule { old_expires_us, ..new }, Some(&old))
         .ok_or_else(|| Refusal::defect("the system has no random numbers"))
 }
 
@@ -140,7 +141,7 @@ fn check_scheme(
         }
         return Ok(());
     }
-    if KeysRoute::of(token_url).is_none() {
+    if UrlProtection::from_url(token_url).is_none() {
         return Err("the token URL must be an https URL without a password (http only on loopback)".to_owned());
     }
     if client_id.is_empty() {
@@ -149,9 +150,9 @@ fn check_scheme(
     if !parameters.iter().all(is_pair) {
         return Err("a parameter of the request for a token is NAME=VALUE".to_owned());
     }
-    if parameters.len() > LISTED_MAX || oauth_bytes > SECRET_BYTES_MAX {
+    if parameters.len() > LIST_ITEMS_MAX || oauth_bytes > SECRET_BYTES_MAX {
         return Err(format!(
-            "an OAuth client has at most {LISTED_MAX} parameters, and {SECRET_BYTES_MAX} bytes in all"
+            "an OAuth client has at most {LIST_ITEMS_MAX} parameters, and {SECRET_BYTES_MAX} bytes in all"
         ));
     }
     Ok(())
@@ -159,7 +160,7 @@ fn check_scheme(
 
 /// Removes a secret.
 pub async fn remove_secret(requester: &Requester<'_>, machines: String, name: String) -> Result<(), Refusal> {
-    requester.change_rules(removing(RuleKind::Secret, machines, name)).await.map(drop)
+    requester.change_rules(remove_command(RuleKind::Secret, machines, name)).await.map(drop)
 }
 
 /// Encrypts all secrets with this host's first key. Returns those that had another one.
@@ -174,23 +175,24 @@ pub async fn reencrypt(
     let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);
     secrets.retain(|old| Some(&*old.key_id) != keys.first_id());
     for old in secrets {
-        let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
+        let value =
+            keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::PreconditionFailed, missing_key_message(old)))?;
         let new = keys.seal(old.clone(), &value)?;
         requester
-            .change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..putting(RuleKind::Secret, &new) })
+            .change_rules(ChangeRules { replaces: Some(old.encrypted.clone()), ..put_command(RuleKind::Secret, &new) })
             .await?;
-        changed.push(secret(&new));
+        changed.push(secret_message(&new));
     }
     Ok(changed)
 }
 
 /// A destination for clients.
-pub fn destination(rule: &Rule) -> Destination {
+pub fn destination_message(rule: &Rule) -> Destination {
     Destination { machines: rule.machines.clone(), pattern: rule.name.clone(), networks: rule.networks.clone() }
 }
 
 /// A secret for clients, without its value.
-pub fn secret(rule: &Rule) -> Secret {
+pub fn secret_message(rule: &Rule) -> Secret {
     let Rule { machines, name, destinations, key_id, set_us, scheme, old_expires_us, .. } = rule.clone();
     let shown = |SecretScheme { basic, token_url, client_id, parameters }| v1::SecretScheme {
         basic,
@@ -201,7 +203,7 @@ pub fn secret(rule: &Rule) -> Secret {
     Secret { machines, name, destinations, key_id, set_us, scheme: scheme.map(shown), old_expires_us }
 }
 
-fn putting(kind: RuleKind, rule: &Rule) -> ChangeRules {
+fn put_command(kind: RuleKind, rule: &Rule) -> ChangeRules {
     ChangeRules {
         kind: kind.into(),
         machines: rule.machines.clone(),
@@ -210,6 +212,6 @@ fn putting(kind: RuleKind, rule: &Rule) -> ChangeRules {
     }
 }
 
-fn removing(kind: RuleKind, machines: String, name: String) -> ChangeRules {
+fn remove_command(kind: RuleKind, machines: String, name: String) -> ChangeRules {
     ChangeRules { kind: kind.into(), machines, remove: vec![name], ..ChangeRules::default() }
 }

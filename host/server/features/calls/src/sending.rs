@@ -12,7 +12,7 @@ use futures::{StreamExt as _, future::OptionFuture, stream::FuturesUnordered};
 use prost::Message as _;
 use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
-    Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, Shipped, Slot, Task, origin_id,
+    Attempt, CallChange, CallFilter, MachineReader, Sender, Shipment, ShipmentOutcome, Slot, Task, origin_id,
 };
 use telegraft_ports::{
     FaultKind, MachineFault, chain,
@@ -28,8 +28,8 @@ use telegraft_server_base::{
     refusal::{Cause, INDEX_KEY, Refusal},
 };
 use telegraft_server_cluster::machines::{Machine, Machines};
-use telegraft_server_member::host::condition::{clock_off, lacks_space};
-use telegraft_server_outside::{sender::Turn, shares::Share};
+use telegraft_server_member::host::condition::{clock_problem, disk_space_problem};
+use telegraft_server_outside::{sender::SendPermit, shares::Share};
 use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::{
     sync::mpsc,
@@ -39,35 +39,35 @@ use tokio::{
 
 use crate::{
     dropping, failures, http, logins,
-    shipping::{Leaders, ship},
-    state::{Calls, Outgoing},
+    shipping::{LeaderCache, ship},
+    state::{Calls, MachineCalls},
 };
 
 /// Pause after the calls could not be read, and between looks at a machine that may not send.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The changes of a machine's calls, one message for each batch of entries. The task takes them as fast as they come.
 type Changes = mpsc::UnboundedReceiver<Vec<(Index, CallChange)>>;
 
 /// Starts a task for each machine that has calls. Runs as long as the host.
-pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
+pub async fn spawn_sender_tasks(calls: Arc<Calls>, machines: Arc<Machines>) {
     loop {
         let groups = calls.callers.take().await;
-        for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.of_group(group)) {
+        for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.get_by_group(group)) {
             if outgoing.has_task.swap(true, Relaxed) {
                 continue;
             }
-            let sending = Sending {
+            let sending = SenderTask {
                 machines: Arc::downgrade(&machines),
                 calls: calls.clone(),
                 machine: machine.clone(),
                 outgoing,
-                leaders: Leaders::default(),
+                leaders: LeaderCache::default(),
             };
             let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
             machine.replica.add_task(task.clone());
             // The replica may have stopped before it had the task.
-            if calls.machines.of(&machine).is_none() {
+            if calls.machines.get(&machine).is_none() {
                 task.abort();
             }
         }
@@ -75,25 +75,25 @@ pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
 }
 
 /// How a task of the sender has ended.
-enum Done {
+enum TaskOutcome {
     /// An attempt of the HTTP call with this id, and the memory of its response if that is large.
     Attempted(u64, Attempt, Option<Share>),
-    Shipped(Shipment, Shipped),
+    Shipped(Shipment, ShipmentOutcome),
     /// A proposal of results. These entries are not known to be applied.
     Proposed(Vec<EndCalls>),
 }
 
 /// The memory of the large responses that wait for the log, the oldest first.
 #[derive(Default)]
-struct Responses(VecDeque<Share>);
+struct ResponseMemory(VecDeque<Share>);
 
-impl Responses {
+impl ResponseMemory {
     fn add(&mut self, memory: Option<Share>) {
         self.0.extend(memory);
     }
 
     /// Frees the oldest shares, as long as the remaining ones cover `bytes`.
-    fn keep(&mut self, bytes: u64) {
+    fn shrink_to(&mut self, bytes: u64) {
         let mut held: u64 = self.0.iter().map(Share::amount).sum();
         while let Some(oldest) = self.0.pop_front_if(|oldest| held - oldest.amount() >= bytes) {
             held -= oldest.amount();
@@ -102,15 +102,15 @@ impl Responses {
 }
 
 /// Sends the calls of one machine.
-struct Sending {
+struct SenderTask {
     machines: Weak<Machines>,
     calls: Arc<Calls>,
     machine: Arc<Machine>,
-    outgoing: Arc<Outgoing>,
-    leaders: Leaders,
+    outgoing: Arc<MachineCalls>,
+    leaders: LeaderCache,
 }
 
-impl Sending {
+impl SenderTask {
     /// Waits until this host leads, sends calls until the leadership changes, and begins again.
     async fn run(self) {
         let mut leadership = self.machine.group.watch_leadership();
@@ -144,14 +144,14 @@ impl Sending {
                     changes.recv().await.and_then(|changes| Some(changes.last()?.0)).unwrap_or(last_change_index);
             }
             let from = *own_from.get_or_insert_with(|| block_in_place(|| first_of_term(&*self.machine.log, term)));
-            match self.load(last_change_index, from).await {
+            match self.load_sender(last_change_index, from).await {
                 Ok(sender) => {
                     *self.outgoing.sender.lock() = Some(Box::new(sender));
-                    own_from = Some(self.send(changes).await + 1);
+                    own_from = Some(self.drive_sender(changes).await + 1);
                 }
                 Err(refusal) => {
                     tracing::debug!(group = self.machine.group.id, refusal = %chain(&refusal), "calls have to wait");
-                    sleep(PAUSE).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -159,10 +159,10 @@ impl Sending {
 
     /// Reads the pending calls, in a state that has the entry at `last_change_index` and all entries of earlier
     /// leaders.
-    async fn load(&self, last_change_index: Index, own_from: Index) -> Result<Sender, Refusal> {
+    async fn load_sender(&self, last_change_index: Index, own_from: Index) -> Result<Sender, Refusal> {
         self.machine.until_current(self.machine.writes.deadline(None)).await?;
         let now_us = self.machine.host.clock.now_us();
-        self.read(last_change_index.max(self.machine.group.applied_ahead()), move |reader| {
+        self.read(last_change_index.max(self.machine.group.newest_applied_index()), move |reader| {
             reader.sender(own_from, now_us)
         })
         .await
@@ -186,30 +186,30 @@ impl Sending {
             if fault.kind == FaultKind::Damaged {
                 group.report_damage(&fault);
             }
-            Refusal::unread(fault)
+            Refusal::read_failed(fault)
         })
     }
 
     /// Carries out the sender's tasks until the machine's calls are replaced. Returns the index at which they are.
-    async fn send(&self, mut changes: Changes) -> Index {
+    async fn drive_sender(&self, mut changes: Changes) -> Index {
         let host = &self.machine.host;
         let outgoing = &self.outgoing;
         let mut running_tasks = FuturesUnordered::new();
-        let mut clock_set = host.clock.when_set();
+        let mut clock_set = host.clock.watch_jumps();
         let mut received_changes = Vec::new();
         let mut finished_task = None;
-        let mut responses = Responses::default();
+        let mut responses = ResponseMemory::default();
         outgoing.queued.lock().clear();
         loop {
             let now_us = host.clock.now_us();
             let is_paused = !self.may_send();
             let next_us = {
                 let mut sender = outgoing.sender.lock();
-                let Some(sender) = sender.as_mut() else { return self.machine.group.applied_ahead() };
+                let Some(sender) = sender.as_mut() else { return self.machine.group.newest_applied_index() };
                 for (index, change) in
                     received_changes.drain(..).chain(std::iter::from_fn(|| changes.try_recv().ok()).flatten())
                 {
-                    let visits_all_calls = matches!(change, CallChange::Hurried(0, _));
+                    let visits_all_calls = matches!(change, CallChange::RetryRequested(0, _));
                     let observe = || sender.observe(index, change, now_us);
                     let continues = if visits_all_calls { block_in_place(observe) } else { observe() };
                     if !continues {
@@ -217,15 +217,15 @@ impl Sending {
                     }
                 }
                 match finished_task.take() {
-                    Some(Done::Attempted(id, attempt, memory)) => {
-                        sender.attempted(id, attempt, now_us);
+                    Some(TaskOutcome::Attempted(id, attempt, memory)) => {
+                        sender.finish_request(id, attempt, now_us);
                         responses.add(memory);
                     }
-                    Some(Done::Shipped(shipment, shipped)) => sender.shipped(&shipment, shipped, now_us),
-                    Some(Done::Proposed(unapplied)) => sender.proposed(unapplied, now_us),
+                    Some(TaskOutcome::Shipped(shipment, shipped)) => sender.finish_shipment(&shipment, shipped, now_us),
+                    Some(TaskOutcome::Proposed(unapplied)) => sender.finish_proposal(unapplied, now_us),
                     None => {}
                 }
-                responses.keep(sender.result_bytes());
+                responses.shrink_to(sender.result_bytes());
                 if HOST.pressure() >= Pressure::Shrink {
                     sender.forget_bodies();
                 }
@@ -235,7 +235,7 @@ impl Sending {
             };
             let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
             // Nothing announces the end of a pause, so a paused sender with pending calls polls.
-            let poll_after = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
+            let poll_after = (is_paused && self.machine.call_summary().pending > 0).then_some(POLL_INTERVAL);
             let timer = wait
                 .into_iter()
                 .chain(poll_after)
@@ -254,78 +254,80 @@ impl Sending {
     /// Whether the machine's state and this host's clock can be trusted, and there is room for results.
     fn may_send(&self) -> bool {
         let Machine { host, group, reader, .. } = &*self.machine;
-        matches!(group.status.now(), ReplicaStatus::Runs)
+        matches!(group.status.current(), ReplicaStatus::Runs)
             && !self.machine.call_summary().held
             && !reader.lacks_room_for_results()
-            && lacks_space(host, || group.members()).is_none()
-            && clock_off(host, host.clock.now_us()).is_none()
+            && disk_space_problem(host, || group.members()).is_none()
+            && clock_problem(host, host.clock.now_us()).is_none()
             && host.directory.current().supports(ClusterFeature::Calls)
     }
 
-    async fn carry_out(&self, task: Task) -> Done {
+    async fn carry_out(&self, task: Task) -> TaskOutcome {
         match task {
             Task::Request(slot, destination) => {
                 let id = slot.id;
-                let permit = self.turn(slot.id, &destination).await;
-                let attempted = Box::pin(self.request(slot, permit)).await;
-                let (attempt, memory) = attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.told()), None));
-                Done::Attempted(id, attempt, memory)
+                let permit = self.acquire_permit(slot.id, &destination).await;
+                let attempted = Box::pin(self.attempt_request(slot, permit)).await;
+                let (attempt, memory) =
+                    attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.full_message()), None));
+                TaskOutcome::Attempted(id, attempt, memory)
             }
             Task::Ship(mut shipment) => {
                 let shipped = Box::pin(self.ship(&mut shipment)).await;
-                let shipped = shipped.unwrap_or_else(|refusal| Shipped::Postponed(refusal.told()));
+                let shipped = shipped.unwrap_or_else(|refusal| ShipmentOutcome::Postponed(refusal.full_message()));
                 let earlier_attempts =
                     shipment.slots.first().and_then(|slot| self.outgoing.attempts(&[slot.id]).calls.pop());
-                failures::shipped(
+                failures::log_shipment(
                     self.machine.group.logger(),
                     &shipment,
                     earlier_attempts.map_or(0, |lane| lane.failures),
                     &shipped,
                 );
-                Done::Shipped(shipment, shipped)
+                TaskOutcome::Shipped(shipment, shipped)
             }
-            Task::Propose(entries) => Done::Proposed(Box::pin(self.propose(entries)).await),
+            Task::Propose(entries) => TaskOutcome::Proposed(Box::pin(self.propose(entries)).await),
         }
     }
 
     /// Waits until the host may send the call with this id. Meanwhile lists show the call as queued.
-    async fn turn(&self, id: u64, destination: &str) -> Turn {
+    async fn acquire_permit(&self, id: u64, destination: &str) -> SendPermit {
         let bytes = self.outgoing.sender.lock().as_ref().map_or(0, |sender| sender.body_bytes(id));
         self.outgoing.queued.lock().insert(id);
         let permit = self
             .calls
             .http
-            .turn(self.machine.host.machine_name(self.machine.group.id).into(), destination, bytes)
+            .acquire_permit(self.machine.host.machine_name(self.machine.group.id).into(), destination, bytes)
             .await;
         self.outgoing.queued.lock().remove(&id);
         permit
     }
 
     /// Makes one attempt of an HTTP call. Also returns the memory of a large response.
-    async fn request(&self, slot: Slot, permit: Turn) -> Result<(Attempt, Option<Share>), Refusal> {
+    async fn attempt_request(&self, slot: Slot, permit: SendPermit) -> Result<(Attempt, Option<Share>), Refusal> {
         let Machine { host, group, .. } = &*self.machine;
-        let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
+        let call = self.fill_slots(vec![slot]).await?.pop().and_then(|slot| slot.call);
         // It may have been canceled while it waited for its turn.
         let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
         let Some((earlier_attempts, call)) = call else {
             return Ok((Attempt::Postponed("the call is gone".to_owned()), None));
         };
-        let (attempt, memory) = if logins::is_ending(&call) {
-            (Box::pin(logins::end(&self.machines, &self.machine, &call.body)).await, None)
+        let (attempt, memory) = if logins::is_end_request(&call) {
+            (Box::pin(logins::end_logins(&self.machines, &self.machine, &call.body)).await, None)
         } else {
             http::attempt(&self.machine, &self.calls, &call, permit).await
         };
-        failures::attempted(group.logger(), &call, &earlier_attempts, &attempt, host.clock.now_us());
+        failures::record_attempt(group.logger(), &call, &earlier_attempts, &attempt, host.clock.now_us());
         Ok((attempt, memory))
     }
 
     /// Takes one step with a shipment, after reading the calls that it lacks.
-    async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
-        shipment.slots = self.filled(shipment.slots.clone()).await?;
+    async fn ship(&self, shipment: &mut Shipment) -> Result<ShipmentOutcome, Refusal> {
+        shipment.slots = self.fill_slots(shipment.slots.clone()).await?;
         if self.machine.host.directory.current().supports(ClusterFeature::CallPeers) {
             shipment.sender = origin_id(&self.machine.origin);
         }
-        let machines = self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
+        let machines =
+            self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::StartingOrStopping, "this host is stopping"))?;
         if shipment.is_drop {
             return Box::pin(dropping::step(machines, &self.machine, shipment)).await;
         }
@@ -333,11 +335,11 @@ impl Sending {
     }
 
     /// Reads the calls that the sender does not have at hand.
-    async fn filled(&self, mut slots: Vec<Slot>) -> Result<Vec<Slot>, Refusal> {
+    async fn fill_slots(&self, mut slots: Vec<Slot>) -> Result<Vec<Slot>, Refusal> {
         let Some(needed) = slots.iter().filter(|slot| slot.call.is_none()).map(|slot| slot.index).max() else {
             return Ok(slots);
         };
-        let filled = self.read(needed, move |reader| Ok(reader.fill(&mut slots)?.then_some(slots))).await?;
+        let filled = self.read(needed, move |reader| Ok(reader.fill_slots(&mut slots)?.then_some(slots))).await?;
         filled.ok_or_else(|| Refusal::new(Cause::NotCaughtUp, "the machine is busy"))
     }
 
@@ -356,7 +358,7 @@ impl Sending {
                 _ => None,
             });
             if let Some((entry, index)) = failed {
-                self.tell_unhandled(entry, index).await;
+                self.log_handler_failure(entry, index).await;
             }
             // A rejected entry counts as applied: the machine keeps a result whose handler has failed, and retries it.
             let applied = answers
@@ -370,11 +372,11 @@ impl Sending {
     }
 
     /// Adds a log line for a result whose handler has failed at `index`. Only the machine knows the handler's name.
-    async fn tell_unhandled(&self, entry: &EndCalls, index: Index) -> Option<()> {
+    async fn log_handler_failure(&self, entry: &EndCalls, index: Index) -> Option<()> {
         let id = CallResult::decode(entry.calls.first()?.result.clone()).ok()?.id;
         let filter = CallFilter { id, ..CallFilter::default() };
         let kept = self.read(index, move |reader| reader.list_calls(&filter, 0, 1)).await.ok()?.calls.pop()?;
-        failures::unhandled(self.machine.group.logger(), index, &kept.result.and(kept.call)?);
+        failures::log_handler_failure(self.machine.group.logger(), index, &kept.result.and(kept.call)?);
         Some(())
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Instant};
 
 use parking_lot::Mutex;
 use telegraft_directory::State;
-use telegraft_machine::{FailureCode, Receiver, Shipment, Shipped, Step, origin_beside};
+use telegraft_machine::{FailureCode, Receiver, Shipment, ShipmentOutcome, Step, origin_in_same_cluster};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, DeliverReply, DeliverRequest, SetRoute, command::Body};
 use telegraft_raft::NodeId;
@@ -14,35 +14,35 @@ use telegraft_server_cluster::machines::{Machine, Machines};
 use telegraft_server_member::calling::client::Call;
 
 use crate::{
-    permits::{machine_as_client, machine_caller, name_in},
-    receiving::{receive, unanswered},
+    permits::{authorize_write, machine_as_client, name_in},
+    receiving::{empty_reply, receive},
     state::Calls,
 };
 
 /// The hosts that have last answered for receivers without a replica on this host, by their groups.
 #[derive(Default)]
-pub struct Leaders(Mutex<BTreeMap<u64, NodeId>>);
+pub struct LeaderCache(Mutex<BTreeMap<u64, NodeId>>);
 
 /// Takes the next step with a shipment of the machine `from`, whose slots are filled.
 pub async fn ship(
     machines: &Machines,
     calls: &Calls,
     from: &Machine,
-    leaders: &Leaders,
+    leaders: &LeaderCache,
     shipment: &Shipment,
-) -> Result<Shipped, Refusal> {
+) -> Result<ShipmentOutcome, Refusal> {
     let deadline = from.writes.deadline(None);
     // This host's copy of the directory is enough for an ordinary delivery. Everything else needs the current state.
-    let step = match step(from, &from.host.directory.current(), shipment).await? {
+    let step = match next_step(from, &from.host.directory.current(), shipment).await? {
         deliver @ Step::Deliver(_) if !shipment.is_doubted() => deliver,
-        _ => step(from, &*machines.current_directory(deadline).await?, shipment).await?,
+        _ => next_step(from, &*machines.current_directory(deadline).await?, shipment).await?,
     };
     let step = match step {
         Step::Refuse(FailureCode::NotFound, why) => create_receiver(machines, from, shipment, why).await?,
         other => other,
     };
     let send = async |request: DeliverRequest| {
-        let receiver = if shipment.sender == 0 { 0 } else { origin_beside(shipment.sender, request.group) };
+        let receiver = if shipment.sender == 0 { 0 } else { origin_in_same_cluster(shipment.sender, request.group) };
         DeliverReply { receiver, ..deliver(machines, calls, leaders, request).await }
     };
     // A doubted call may already have been applied, by the receiver or by a former holder of its name. Each of those
@@ -54,22 +54,22 @@ pub async fn ship(
             let reply = send(shipment.inquiry(group)).await;
             if !reply.closed || !reply.results.is_empty() {
                 let why = format!("{name} may have applied the call, and is asked: {}", reply.why);
-                return Ok(Shipped::Sent(DeliverReply { closed: false, why, ..reply }));
+                return Ok(ShipmentOutcome::Sent(DeliverReply { closed: false, why, ..reply }));
             }
         }
     }
     Ok(match step {
-        Step::Deliver(request) | Step::Recall(request) => Shipped::Sent(send(request).await),
-        Step::Refuse(code, why) => Shipped::Refused(code, why),
+        Step::Deliver(request) | Step::Recall(request) => ShipmentOutcome::Sent(send(request).await),
+        Step::Refuse(code, why) => ShipmentOutcome::Refused(code, why),
         Step::Route(route) => set_route(from, route, deadline).await?,
     })
 }
 
 /// Proposes a route in the sender's log, if this host still leads.
-pub async fn set_route(from: &Machine, route: SetRoute, deadline: Instant) -> Result<Shipped, Refusal> {
+pub async fn set_route(from: &Machine, route: SetRoute, deadline: Instant) -> Result<ShipmentOutcome, Refusal> {
     let command = Command { body: Some(Body::SetRoute(route)), ..Command::default() };
     let lost = || Refusal::new(Cause::LeaderChanged, "the leader has changed");
-    from.writes.submit_here(command, deadline).await.ok_or_else(lost)?.map(|_| Shipped::Routed)
+    from.writes.submit_if_leader(command, deadline).await.ok_or_else(lost)?.map(|_| ShipmentOutcome::Routed)
 }
 
 /// The machines to ask before a doubted call goes to the machine of this group: that one, and all that have had its
@@ -100,16 +100,17 @@ async fn create_receiver(
     }
     // Each call is tried in turn, because some may be unable to create the machine, such as those of unknown methods.
     for call in shipment.new_calls() {
-        let Err(refused) =
-            machines.create_by_write(&who, name, &call, shipment.asked_us(), from.writes.deadline(None)).await
+        let Err(refused) = machines
+            .create_by_write(&who, name, &call, shipment.first_call_time_us(), from.writes.deadline(None))
+            .await
         else {
-            return step(from, &host.directory.current(), shipment).await;
+            return next_step(from, &host.directory.current(), shipment).await;
         };
         match refused.cause {
             Cause::QuotaUsed => return Ok(Step::Refuse(FailureCode::ResourceExhausted, refused.message)),
             Cause::NoSuchTarget => break,
             Cause::BadCall | Cause::NotServed => {
-                refusal.message = format!("there is no machine {name}: {}", refused.told())
+                refusal.message = format!("there is no machine {name}: {}", refused.full_message())
             }
             _ => return Err(refused),
         }
@@ -118,10 +119,10 @@ async fn create_receiver(
 }
 
 /// What to do with a shipment, given who has the receiver's name in `directory` and whether the sender may write there.
-async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {
+async fn next_step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {
     let name = &*shipment.name;
     // A sender learns only of machines that it may call.
-    let receiver = match (machine_caller(from, name).await, directory.machine(name)) {
+    let receiver = match (authorize_write(from, name).await, directory.machine(name)) {
         (Ok(caller), Some(record)) => Ok(Receiver { group: record.group, epoch: record.epoch, caller }),
         (Ok(_), None) => Err((FailureCode::NotFound, format!("there is no machine {name}"))),
         (Err(Refusal { cause: Cause::Denied, message, .. }), _) => Err((FailureCode::PermissionDenied, message)),
@@ -132,7 +133,7 @@ async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<
 
 /// Takes a request to the leader of its group. Tries the leader that this host's replica knows, else the host that last
 /// answered, else a random voter, and follows one redirect.
-async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
+async fn deliver(machines: &Machines, calls: &Calls, leaders: &LeaderCache, request: DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     let group = request.group;
     let any_voter = || {
@@ -143,12 +144,12 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request:
     let known_leader = machines.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
     let cached_leader = leaders.0.lock().remove(&group);
     let Some(mut target) = known_leader.or(cached_leader).or_else(any_voter) else {
-        return unanswered("no host of the receiver is connected");
+        return empty_reply("no host of the receiver is connected");
     };
-    let mut reply = ask(machines, calls, target, &request).await;
+    let mut reply = deliver_to_host(machines, calls, target, &request).await;
     if reply.leader != 0 {
         target = reply.leader;
-        reply = ask(machines, calls, target, &request).await;
+        reply = deliver_to_host(machines, calls, target, &request).await;
     }
     if known_leader.is_none() && !reply.results.is_empty() {
         leaders.0.lock().insert(group, target);
@@ -156,7 +157,7 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request:
     reply
 }
 
-async fn ask(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
+async fn deliver_to_host(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     if id == host.id() {
         return receive(machines, calls, request).await;
@@ -164,6 +165,6 @@ async fn ask(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRe
     let answer = Call::to(host, id).deliver(request.clone()).await;
     answer.unwrap_or_else(|failure| {
         tracing::debug!(host = id, group = request.group, failure = %chain(&failure), "calls of a machine have no answer");
-        unanswered(format!("host {id}, which has the receiver, does not answer"))
+        empty_reply(format!("host {id}, which has the receiver, does not answer"))
     })
 }

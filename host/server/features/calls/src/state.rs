@@ -14,15 +14,15 @@ use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::{keys::KeyFile, sender};
 use tokio::sync::Notify;
 
-use crate::rounds::Rounds;
+use crate::rounds::ProposalLimiter;
 
 /// What a list says of a call that waits for a turn.
-const QUEUED: &str = "it waits for its turn: this host has too many requests in flight";
+const QUEUED_MESSAGE: &str = "it waits for its turn: this host has too many requests in flight";
 
 /// The calls of one machine, and those that it gets.
 #[derive(Default)]
-pub struct Outgoing {
-    pub(super) rounds: Rounds,
+pub struct MachineCalls {
+    pub(super) rounds: ProposalLimiter,
     pub(super) has_task: AtomicBool,
     /// `None` unless this host leads, and has had calls to send in its term.
     pub(super) sender: Mutex<Option<Box<Sender>>>,
@@ -30,7 +30,7 @@ pub struct Outgoing {
     pub(super) queued: Mutex<BTreeSet<u64>>,
 }
 
-impl Outgoing {
+impl MachineCalls {
     /// What this host has tried with pending calls, if it leads.
     pub fn attempts(&self, ids: &[u64]) -> AttemptsReply {
         let sender = self.sender.lock();
@@ -38,7 +38,7 @@ impl Outgoing {
             let attempts = sender.as_ref()?.attempts(*id)?;
             let is_queued = self.queued.lock().contains(id);
             Some(if is_queued {
-                CallAttempts { in_flight: false, failure: QUEUED.to_owned(), ..attempts }
+                CallAttempts { in_flight: false, failure: QUEUED_MESSAGE.to_owned(), ..attempts }
             } else {
                 attempts
             })
@@ -52,7 +52,7 @@ pub struct Calls {
     /// The keys of the secrets that requests carry.
     pub keys: Arc<KeyFile>,
     pub(super) http: Arc<sender::Sender>,
-    pub(super) machines: PerMachine<Outgoing>,
+    pub(super) machines: PerMachine<MachineCalls>,
     pub(super) callers: Arc<Callers>,
 }
 
@@ -64,7 +64,7 @@ impl Calls {
 
     /// What this host has tried with pending calls of a group's machine, if it leads.
     pub fn attempts(&self, group: u64, ids: &[u64]) -> AttemptsReply {
-        self.machines.of_group(group).map(|(_, outgoing)| outgoing.attempts(ids)).unwrap_or_default()
+        self.machines.get_by_group(group).map(|(_, outgoing)| outgoing.attempts(ids)).unwrap_or_default()
     }
 }
 

@@ -11,26 +11,26 @@ use futures::FutureExt as _;
 use instant_acme::Key;
 use telegraft_directory::{ClusterFeature, MAIN_GROUP, State};
 use telegraft_ports::chain;
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    link::Link,
+    ca_client::CaClient,
     order::order,
     record::Record,
     store::{Store, secret, secrets},
 };
 
 /// Interval at which the records are looked at, and at which an outcome is stored again.
-pub const INTERVAL: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an empty cluster waits before its first order. `cluster init --from` creates an empty cluster, and only
 /// then marks it as a copy, which must not order.
-const EMPTY_TIME: Duration = Duration::from_secs(30);
+const EMPTY_CLUSTER_DELAY: Duration = Duration::from_secs(30);
 /// Time limit of an attempt, unless the next one may begin earlier.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Why the cluster orders no certificates now. `None` if it may order.
-pub fn hindrance(state: &State) -> Option<&'static str> {
+pub fn ordering_obstacle(state: &State) -> Option<&'static str> {
     if state.holds_new_machines {
         Some("this cluster is a copy, and orders none before its release")
     } else if !state.supports(ClusterFeature::AcmeChallenges) {
@@ -44,15 +44,17 @@ pub fn hindrance(state: &State) -> Option<&'static str> {
 pub async fn drive(store: Store) {
     let started = Instant::now();
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(POLL_INTERVAL).await;
         for domain in &store.settings().domains {
             let state = store.machines.shared().host.directory.current();
             let is_empty = state.last_group <= MAIN_GROUP && secrets(&state).next().is_none();
-            if (is_empty && started.elapsed() < EMPTY_TIME) || wanted(&store, &state, domain).is_none() {
+            if (is_empty && started.elapsed() < EMPTY_CLUSTER_DELAY)
+                || record_needing_attempt(&store, &state, domain).is_none()
+            {
                 continue;
             }
-            match begin(&store, domain).await {
-                Ok((record, pause)) => attempt(&store, domain, record, pause.min(ATTEMPT_TIME_MAX)).await,
+            match begin_attempt(&store, domain).await {
+                Ok((record, pause)) => run_attempt(&store, domain, record, pause.min(ATTEMPT_TIME_MAX)).await,
                 Err(error) => tracing::debug!(domain, error = chain(&*error), "no order of a certificate has begun"),
             }
         }
@@ -60,21 +62,24 @@ pub async fn drive(store: Store) {
 }
 
 /// The record of a domain for which this host should begin an attempt.
-fn wanted(store: &Store, state: &State, domain: &str) -> Option<Record> {
-    if !store.machines.directory().group.leads() || hindrance(state).is_some() {
+fn record_needing_attempt(store: &Store, state: &State, domain: &str) -> Option<Record> {
+    if !store.machines.directory().group.leads() || ordering_obstacle(state).is_some() {
         return None;
     }
-    store.open(secret(state, domain)).ok().filter(|record| record.wants_attempt(&store.settings().url, store.now_s()))
+    store
+        .decrypt_record(secret(state, domain))
+        .ok()
+        .filter(|record| record.wants_attempt(&store.settings().url, store.now_s()))
 }
 
 /// Records that an attempt begins. Returns the time until the next one.
-async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
-    let state = store.current().await?;
+async fn begin_attempt(store: &Store, domain: &str) -> Result<(Record, Duration)> {
+    let state = store.current_state().await?;
     let writes = &store.machines.directory().writes;
-    let mut record = wanted(store, &state, domain).context("it is no longer wanted")?;
+    let mut record = record_needing_attempt(store, &state, domain).context("it is no longer wanted")?;
     if record.account.is_empty() {
         // CAs also limit the rate of new accounts, so all domains share one.
-        let other = secrets(&state).find_map(|other| store.open(Some(other)).ok());
+        let other = secrets(&state).find_map(|other| store.decrypt_record(Some(other)).ok());
         record.account = match other {
             Some(other) => other.account,
             None => Key::generate_pkcs8()?.1.secret_pkcs8_der().to_vec(),
@@ -82,15 +87,15 @@ async fn begin(store: &Store, domain: &str) -> Result<(Record, Duration)> {
     }
     let pause = record.begin(store.settings(), store.now_s());
     // Not forwarded: a domain's first record would overwrite that of a newer leader.
-    let stored = writes.submit_here(store.putting(&state, domain, &record)?, writes.deadline(None)).await;
+    let stored = writes.submit_if_leader(store.put_command(&state, domain, &record)?, writes.deadline(None)).await;
     stored.context("this host no longer leads")??;
     Ok((record, pause))
 }
 
 /// Orders a certificate within the time `limit`, and stores the outcome, retrying until the directory answers.
-async fn attempt(store: &Store, domain: &str, mut record: Record, limit: Duration) {
+async fn run_attempt(store: &Store, domain: &str, mut record: Record, limit: Duration) {
     tracing::info!(domain, attempt = record.attempts, "ordering a certificate");
-    let link = Link::to(&store.settings().url);
+    let link = CaClient::new(&store.settings().url);
     // The library panics at a malformed URL in a CA's directory.
     let ordered = AssertUnwindSafe(order(store, link.clone(), domain, &record)).catch_unwind();
     let outcome = match timeout(limit, ordered).await {
@@ -104,12 +109,12 @@ async fn attempt(store: &Store, domain: &str, mut record: Record, limit: Duratio
             tracing::info!(domain, "the CA has issued a certificate");
         }
         Err(error) => {
-            record.fail(&chain(&*error), store.now_s() + link.asked_pause_s());
+            record.fail(&chain(&*error), store.now_s() + link.retry_after_s());
             tracing::warn!(domain, why = record.failure.as_str(), "the order of a certificate has failed");
         }
     }
     while let Err(error) = store.update(domain, &record).await {
         tracing::debug!(domain, error = chain(&*error), "the outcome of an order is not stored yet");
-        sleep(INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -12,8 +12,8 @@
 
 #![deny(unsafe_code)]
 
+mod ca_client;
 mod driver;
-mod link;
 mod order;
 mod record;
 mod served;
@@ -28,12 +28,12 @@ use telegraft_server_cluster::machines::{
 };
 use telegraft_server_outside::keys::KeyFile;
 
-use self::{served::Served, store::Store};
+use self::{served::CertificateLoader, store::Store};
 
 /// The certificates of `tls.acme.domains`.
 pub struct Certificates {
     keys: Arc<KeyFile>,
-    served: Arc<Served>,
+    served: Arc<CertificateLoader>,
 }
 
 impl Certificates {
@@ -48,7 +48,7 @@ impl Feature for Certificates {
         let store = Store { machines: machines.clone(), keys: self.keys.clone() };
         let faults = &machines.shared().faults;
         if !store.settings().domains.is_empty() {
-            spawn_task("certificates", faults.clone(), self.served.clone().follow(store.clone()));
+            spawn_task("certificates", faults.clone(), self.served.clone().run(store.clone()));
             spawn_task("orders of certificates", faults.clone(), driver::drive(store));
         }
     }
@@ -62,6 +62,6 @@ impl Feature for Certificates {
 
     fn metrics(&self, _: &Machines, page: &mut Page) {
         let help = "Domains of `tls.acme.domains` whose certificate is missing, or due for renewal.";
-        page.rows([("tls_certificates_due", help, self.served.warnings().len() as u64)]);
+        page.add_rows([("tls_certificates_due", help, self.served.warnings().len() as u64)]);
     }
 }

@@ -9,16 +9,16 @@ use instant_acme::{
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use crate::{
-    link::Link,
+    ca_client::CaClient,
     record::{Certificate, Record},
     store::Store,
 };
 
 /// How the CA is asked for an order's progress. The caller's time limit comes first.
-const POLLS: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(3_600));
+const POLL_POLICY: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(3_600));
 
 /// Orders a certificate with a new key.
-pub async fn order(store: &Store, link: Link, domain: &str, record: &Record) -> Result<Certificate> {
+pub async fn order(store: &Store, link: CaClient, domain: &str, record: &Record) -> Result<Certificate> {
     let url = &store.settings().url;
     let der = PrivatePkcs8KeyDer::from(record.account.clone());
     let key = Key::from_pkcs8_der(der.clone_key())?;
@@ -27,15 +27,15 @@ pub async fn order(store: &Store, link: Link, domain: &str, record: &Record) -> 
     let (account, _) = account.context("there is no account at `tls.acme.url`")?;
     let names = [Identifier::Dns(domain.to_owned())];
     let mut order = account.new_order(&NewOrder::new(&names)).await?;
-    let proven = prove(store, &mut order, domain, record).await;
+    let proven = pass_challenge(store, &mut order, domain, record).await;
     proven.context("the CA has not verified the name, whose port 443 must lead to the client port")?;
     let key = order.finalize().await?;
-    let chain = order.poll_certificate(&POLLS).await?;
+    let chain = order.poll_certificate(&POLL_POLICY).await?;
     Certificate::new(url, domain, chain, key, store.now_s())
 }
 
 /// Proves to the CA that the cluster controls the domain, unless the CA still has a valid authorization.
-async fn prove(store: &Store, order: &mut Order, domain: &str, record: &Record) -> Result<()> {
+async fn pass_challenge(store: &Store, order: &mut Order, domain: &str, record: &Record) -> Result<()> {
     let mut authorizations = order.authorizations();
     if let Some(mut authorization) = authorizations.next().await.transpose()?
         && authorization.status != AuthorizationStatus::Valid
@@ -43,10 +43,10 @@ async fn prove(store: &Store, order: &mut Order, domain: &str, record: &Record) 
         let mut challenge =
             authorization.challenge(ChallengeType::TlsAlpn01).context("it does not offer TLS-ALPN-01")?;
         let digest: [u8; 32] = challenge.key_authorization().digest().as_ref().try_into()?;
-        store.publish(domain, record, digest).await?;
+        store.publish_challenge(domain, record, digest).await?;
         challenge.set_ready().await?;
     }
-    if order.poll_ready(&POLLS).await? == OrderStatus::Ready {
+    if order.poll_ready(&POLL_POLICY).await? == OrderStatus::Ready {
         return Ok(());
     }
     // The order's status need not say why it has failed, so the reason is taken from its challenge.

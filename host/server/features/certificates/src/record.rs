@@ -9,9 +9,9 @@ use anyhow::{Result, ensure};
 use serde::{Deserialize, Serialize};
 use telegraft_config::{
     settings::AcmeSettings,
-    tls::{credentials::Public, pem::Pem},
+    tls::{credentials::PublicCertificate, pem::Pem},
 };
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 
 /// How often the pause between attempts doubles.
 const DOUBLINGS_MAX: u32 = 6;
@@ -60,14 +60,17 @@ impl Certificate {
         let new = Self { issuer: issuer.to_owned(), chain, key, begins_s: 0, expires_s: 0 };
         let facts = new.public()?.facts;
         let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        ensure!(facts.names(domain), "the CA's certificate is for another name");
+        ensure!(facts.has_domain(domain), "the CA's certificate is for another name");
         ensure!(seconds(facts.expires) > now_s, "the CA's certificate has expired: check this host's clock");
-        Ok(Self { begins_s: seconds(facts.begins), expires_s: seconds(facts.expires), ..new })
+        Ok(Self { begins_s: seconds(facts.valid_from), expires_s: seconds(facts.expires), ..new })
     }
 
     /// The form in which a port presents it.
-    pub fn public(&self) -> Result<Public> {
-        Public::new(&Pem::named("the CA's answer", &self.chain), &Pem::named("the ordered key", &self.key))
+    pub fn public(&self) -> Result<PublicCertificate> {
+        PublicCertificate::new(
+            &Pem::from_text("the CA's answer", &self.chain),
+            &Pem::from_text("the ordered key", &self.key),
+        )
     }
 }
 
@@ -104,7 +107,7 @@ impl Record {
 
     /// Notes that the attempt has failed, and until when the CA wants no other.
     pub fn fail(&mut self, why: &str, until_s: u64) {
-        self.failure = cut(why, FAILURE_BYTES_MAX).replace(char::is_control, " ");
+        self.failure = truncate_text(why, FAILURE_BYTES_MAX).replace(char::is_control, " ");
         self.next_s = self.next_s.max(until_s);
         self.challenge = None;
     }

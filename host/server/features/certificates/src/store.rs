@@ -42,7 +42,7 @@ impl Store {
     }
 
     /// The directory's state, as a majority confirms it.
-    pub async fn current(&self) -> Result<Arc<State>> {
+    pub async fn current_state(&self) -> Result<Arc<State>> {
         let state = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
         // Without the newest keys, storing a record could undo `telegraft secret reencrypt`. If the file is broken, its
         // earlier keys stay in use.
@@ -51,7 +51,7 @@ impl Store {
     }
 
     /// The record in a secret; an empty one if there is none.
-    pub fn open(&self, secret: Option<&Rule>) -> Result<Record> {
+    pub fn decrypt_record(&self, secret: Option<&Rule>) -> Result<Record> {
         let Some(secret) = secret else { return Ok(Record::default()) };
         // The parser's errors may quote a key.
         self.keys.current().decrypt(secret).and_then(|text| serde_json::from_str(&text).ok()).with_context(|| {
@@ -64,7 +64,7 @@ impl Store {
     }
 
     /// The command that stores a record, unless the domain's secret in `state` has changed.
-    pub fn putting(&self, state: &State, domain: &str, record: &Record) -> Result<Command> {
+    pub fn put_command(&self, state: &State, domain: &str, record: &Record) -> Result<Command> {
         let set_us = self.machines.shared().host.clock.now_us();
         let rule = Rule { machines: OWNER.to_owned(), name: domain.to_owned(), set_us, ..Rule::default() };
         Ok(command(Body::ChangeRules(ChangeRules {
@@ -79,17 +79,17 @@ impl Store {
     /// Stores the progress of an attempt, through whichever host leads. Returns `false` if a later attempt has begun,
     /// or if the secret was removed.
     pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
-        let state = self.current().await?;
+        let state = self.current_state().await?;
         let writes = &self.machines.directory().writes;
-        if self.open(secret(&state, domain))?.began_s != record.began_s {
+        if self.decrypt_record(secret(&state, domain))?.began_s != record.began_s {
             return Ok(false);
         }
-        writes.submit(self.putting(&state, domain, record)?, writes.deadline(None)).await?;
+        writes.submit(self.put_command(&state, domain, record)?, writes.deadline(None)).await?;
         Ok(true)
     }
 
     /// Has all hosts answer a challenge.
-    pub async fn publish(&self, domain: &str, record: &Record, digest: [u8; 32]) -> Result<()> {
+    pub async fn publish_challenge(&self, domain: &str, record: &Record, digest: [u8; 32]) -> Result<()> {
         let record = Record { challenge: Some(digest), ..record.clone() };
         ensure!(self.update(domain, &record).await?, "another attempt has begun");
         Ok(())

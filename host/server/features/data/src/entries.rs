@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     internal::{Activate, Command, Delivery, EndCalls, Rollback, RunSql, change_files, command::Body},
     v1::{CallError, CallResult, LogEntries, LogEntry, call_result::Outcome},
@@ -27,23 +27,23 @@ const LINES_BYTES_MAX: usize = 256 << 10;
 const READ_BYTES_MAX: u64 = 8 << 20;
 
 /// One call reads at a time, so that people never take much of the disk from Raft.
-static TURN: Semaphore = Semaphore::const_new(1);
+static READ_SLOT: Semaphore = Semaphore::const_new(1);
 
 /// Reads applied entries before an index, or the newest ones if that is 0, on a thread that does not carry Raft's
 /// messages.
 pub async fn read(machine: Arc<Machine>, before: Index, limit: usize) -> Result<LogEntries, Refusal> {
     machine.reads.check_member()?;
-    let permit = TURN.acquire().await;
+    let permit = READ_SLOT.acquire().await;
     let read = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        newest(&machine, before, limit)
+        read_newest(&machine, before, limit)
     });
     let read = read.await.map_err(|e| Refusal::panicked("reading the log", e))?;
     read.map_err(|e| Refusal::new(Cause::ReadFailed, "this host cannot read its log; ask another host").caused_by(e))
 }
 
 /// Reads up to `limit` applied entries before the index `before`, the newest first. A `before` of 0 means no bound.
-fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, StorageError> {
+fn read_newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, StorageError> {
     let first_index = machine.log.first_index();
     let applied_index = machine.group.applied_index();
     let last = applied_index.min(machine.log.last_index()).min(before.checked_sub(1).unwrap_or(Index::MAX));
@@ -55,7 +55,7 @@ fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, 
             read => read?,
         };
         bytes += read.iter().map(Entry::size).sum::<u64>();
-        entries.extend(read.into_iter().map(|entry| shown(entry, PAYLOAD_BYTES_MAX)));
+        entries.extend(read.into_iter().map(|entry| to_log_entry(entry, PAYLOAD_BYTES_MAX)));
         if bytes >= READ_BYTES_MAX {
             break;
         }
@@ -68,8 +68,8 @@ fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, 
 fn add_records(group: u64, entries: &mut [LogEntry]) {
     let (Some(newest), Some(oldest)) = (entries.first(), entries.last()) else { return };
     let indexes = oldest.index..=newest.index;
-    let mut outcomes = outcomes::of_entries(group, &indexes);
-    let mut lines = guests::of_entries(group, &indexes);
+    let mut outcomes = outcomes::outcomes_of_entries(group, &indexes);
+    let mut lines = guests::lines_of_entries(group, &indexes);
     let mut remaining_bytes = LINES_BYTES_MAX;
     for entry in entries {
         entry.outcome = outcomes.remove(&entry.index);
@@ -89,7 +89,7 @@ fn add_records(group: u64, entries: &mut [LogEntry]) {
 }
 
 /// An entry with at most `payload_bytes_max` of its request, and without an outcome.
-pub(super) fn shown(Entry { term, index, kind, data }: Entry, payload_bytes_max: usize) -> LogEntry {
+pub(super) fn to_log_entry(Entry { term, index, kind, data }: Entry, payload_bytes_max: usize) -> LogEntry {
     let entry = LogEntry { index, term, bytes: data.len() as u64, ..LogEntry::default() };
     if kind != EntryKind::Normal || data.is_empty() {
         return LogEntry { kind: if kind == EntryKind::Normal { "new-leader" } else { "members" }.into(), ..entry };
@@ -126,7 +126,7 @@ fn describe(body: &Body) -> (&'static str, String) {
             ("settings", names.collect::<Vec<_>>().join(", "))
         }
         Body::RunSql(RunSql { mark: Some(mark), rows, .. }) => ("import", format!("into {}, rows: {rows}", mark.table)),
-        Body::RunSql(RunSql { sql, .. }) => ("statement", cut(sql, PAYLOAD_BYTES_MAX / 4).to_owned()),
+        Body::RunSql(RunSql { sql, .. }) => ("statement", truncate_text(sql, PAYLOAD_BYTES_MAX / 4).to_owned()),
         Body::InheritSettings(entry) if entry.limits.is_some() => ("settings", "of prefixes, with limits".to_owned()),
         Body::InheritSettings(_) => ("settings", "of prefixes".to_owned()),
         Body::SetEngine(set) => ("engine", set.engine.clone()),
@@ -143,7 +143,7 @@ fn describe(body: &Body) -> (&'static str, String) {
             "result",
             match calls.as_slice() {
                 [only] => CallResult::decode(only.result.clone())
-                    .map(|result| format!("of call {}: {}", result.id, ended(&result)))
+                    .map(|result| format!("of call {}: {}", result.id, describe_result(&result)))
                     .unwrap_or_default(),
                 several => format!("of {} calls", several.len()),
             },
@@ -156,13 +156,13 @@ fn describe(body: &Body) -> (&'static str, String) {
             ("call-change", format!("{} {which}", if amend.cancel { "cancel" } else { "retry" }))
         }
         Body::Release(_) => ("release", String::new()),
-        Body::ChangeFiles(files) => ("files", files.change.as_ref().map(change_of_files).unwrap_or_default()),
+        Body::ChangeFiles(files) => ("files", files.change.as_ref().map(describe_file_change).unwrap_or_default()),
         Body::Seal(seal) => ("seal", format!("epoch {}", seal.epoch)),
         Body::SetEvents(_) => ("event-settings", String::new()),
     }
 }
 
-fn change_of_files(change: &change_files::Change) -> String {
+fn describe_file_change(change: &change_files::Change) -> String {
     use change_files::Change::{Abandon, Commit, Expire, Forget, Reserve};
     match change {
         Reserve(file) => format!("reserve {}, bytes: {}", file.id, file.size),
@@ -174,7 +174,7 @@ fn change_of_files(change: &change_files::Change) -> String {
 }
 
 /// How a call has ended.
-pub(super) fn ended(result: &CallResult) -> String {
+pub(super) fn describe_result(result: &CallResult) -> String {
     match &result.outcome {
         Some(Outcome::Response(response)) => format!("the status {}", response.status),
         Some(Outcome::Failure(CallError { code, message, may_have_arrived })) => {

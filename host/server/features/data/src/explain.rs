@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_machine::{Output, TracedStatement, sql_value, trial::Explained};
+use telegraft_machine::{Output, TracedStatement, sql_value, trial::CallExplanation};
 use telegraft_proto::{
     internal::{Command, caller::Kind, command::Body},
     v1::{
@@ -15,7 +15,7 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::{activations::requests::module_info, machines::named::Named};
+use telegraft_server_cluster::{activations::requests::module_info, machines::resolved::ResolvedMachine};
 use telegraft_server_replica::records::{guests, outcomes};
 
 use crate::entries;
@@ -30,30 +30,35 @@ const OUTPUT_BYTES_MAX: usize = 4 << 10;
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Applies the entry at `index` again on a copy, and describes what happens.
-pub async fn explain(machine: Named, index: Index, timeout: Option<Duration>) -> Result<Explanation, Refusal> {
+pub async fn explain(
+    machine: ResolvedMachine,
+    index: Index,
+    timeout: Option<Duration>,
+) -> Result<Explanation, Refusal> {
     if index == 0 {
         return Err(Refusal::bad_call("`index` must be that of a log entry: the first one has 1"));
     }
     let deadline = machine.writes.deadline(timeout);
     machine.reads.check_member()?;
     machine.check_not_halted()?;
-    if index > machine.group.applied_ahead() {
+    if index > machine.group.newest_applied_index() {
         // Another host may have answered the write just now. If this one cannot catch up, the refusal says how far it
         // is.
         let _ = machine.until_current(deadline.min(Instant::now() + CATCH_UP_TIME_MAX)).await;
     }
-    machine.group.until_visible(index.min(machine.group.applied_ahead()), deadline).await;
-    let recorded = outcomes::of_entries(machine.group.id, &(index..=index)).remove(&index);
-    let explanation = machine.trials.explain(index, move |explained| message(explained, recorded.as_ref())).await?;
+    machine.group.until_visible(index.min(machine.group.newest_applied_index()), deadline).await;
+    let recorded = outcomes::outcomes_of_entries(machine.group.id, &(index..=index)).remove(&index);
+    let explanation =
+        machine.trials.explain(index, move |explained| to_explanation(explained, recorded.as_ref())).await?;
     machine.check_name()?;
     Ok(Explanation { host_id: machine.host.id(), ..explanation })
 }
 
 /// `recorded` is what this host remembers of its own run.
-fn message(explained: Explained, recorded: Option<&CallOutcome>) -> Explanation {
+fn to_explanation(explained: CallExplanation, recorded: Option<&CallOutcome>) -> Explanation {
     let command = Command::decode(explained.entry.data.clone()).unwrap_or_default();
     let notes = notes(&explained, &command, recorded);
-    let Explained {
+    let CallExplanation {
         entry,
         reach: (oldest_index, newest_index),
         module,
@@ -67,15 +72,15 @@ fn message(explained: Explained, recorded: Option<&CallOutcome>) -> Explanation 
     } = explained;
     let cost = cost.unwrap_or_default();
     let caller = command.caller.unwrap_or_default();
-    let rejection = outcome.as_ref().err().map(outcomes::rejected).unwrap_or_default();
+    let rejection = outcome.as_ref().err().map(outcomes::rejection_outcome).unwrap_or_default();
     let entry = LogEntry {
         outcome: Some(CallOutcome {
             fuel: cost.fuel,
             time_ns: recorded.map_or(0, |original| original.time_ns),
             ..rejection
         }),
-        lines: lines.into_iter().map(|line| guests::shown(line, Source::Command, command.time_us)).collect(),
-        ..entries::shown(entry, PAYLOAD_BYTES_MAX)
+        lines: lines.into_iter().map(|line| guests::to_log_line(line, Source::Command, command.time_us)).collect(),
+        ..entries::to_log_entry(entry, PAYLOAD_BYTES_MAX)
     };
     // Only a module's reply is shown. The replies of other entries are meant for the host.
     let is_write = matches!(command.body, Some(Body::Call(_) | Body::Delivery(_)));
@@ -96,21 +101,21 @@ fn message(explained: Explained, recorded: Option<&CallOutcome>) -> Explanation 
         roles: caller.roles,
         claims: caller.claims.into_iter().map(|claim| claim.name).collect(),
         alarm,
-        result: result.map(handled),
+        result: result.map(explain_result),
         repeats_index: repeats.unwrap_or_default(),
-        statements: trace.statements.into_iter().map(statement).collect(),
+        statements: trace.statements.into_iter().map(explain_statement).collect(),
         statement_count: trace.statement_count,
         output_count: trace.outputs.len() as u64,
-        outputs: trace.outputs.into_iter().take(OUTPUTS_MAX).map(output).collect(),
+        outputs: trace.outputs.into_iter().take(OUTPUTS_MAX).map(explain_output).collect(),
         sql_steps: cost.sql_steps,
-        reply: beginning(&reply, PAYLOAD_BYTES_MAX),
+        reply: first_bytes(&reply, PAYLOAD_BYTES_MAX),
         reply_bytes: reply.len() as u64,
         notes,
     }
 }
 
 /// Says why no module has run, or why its run may differ from the original one.
-fn notes(explained: &Explained, command: &Command, recorded: Option<&CallOutcome>) -> Vec<String> {
+fn notes(explained: &CallExplanation, command: &Command, recorded: Option<&CallOutcome>) -> Vec<String> {
     let mut notes = Vec::new();
     match (explained.repeats, &command.body) {
         (Some(first), _) => {
@@ -137,7 +142,7 @@ fn notes(explained: &Explained, command: &Command, recorded: Option<&CallOutcome
     notes
 }
 
-fn statement(traced: TracedStatement) -> ExplainedStatement {
+fn explain_statement(traced: TracedStatement) -> ExplainedStatement {
     let TracedStatement { number, sql, params, first_rows, rows, changed, steps, error, is_cut } = traced;
     ExplainedStatement {
         number,
@@ -153,7 +158,7 @@ fn statement(traced: TracedStatement) -> ExplainedStatement {
     }
 }
 
-fn output(output: Output) -> ExplainedOutput {
+fn explain_output(output: Output) -> ExplainedOutput {
     let (kind, name, payload, other, at_us) = match output {
         Output::Emit { topic, payload } => ("event", topic, payload, String::new(), 0),
         Output::Follow { topic, other } => ("follow", topic, Vec::new(), other, 0),
@@ -174,12 +179,12 @@ fn output(output: Output) -> ExplainedOutput {
         }
     };
     let payload_bytes = payload.len() as u64;
-    let payload = beginning(&payload, OUTPUT_BYTES_MAX);
+    let payload = first_bytes(&payload, OUTPUT_BYTES_MAX);
     ExplainedOutput { kind: kind.to_owned(), name, payload, payload_bytes, other, at_us }
 }
 
-fn handled(result: CallResult) -> ExplainedResult {
-    let outcome = entries::ended(&result);
+fn explain_result(result: CallResult) -> ExplainedResult {
+    let outcome = entries::describe_result(&result);
     let CallResult { id, handler, value, failures, outcome: ended } = result;
     let payload = match ended {
         Some(call_result::Outcome::Response(response)) => response.body,
@@ -187,10 +192,10 @@ fn handled(result: CallResult) -> ExplainedResult {
         _ => Bytes::new(),
     };
     let payload_bytes = payload.len() as u64;
-    let payload = beginning(&payload, OUTPUT_BYTES_MAX);
+    let payload = first_bytes(&payload, OUTPUT_BYTES_MAX);
     ExplainedResult { id, handler, value, failures, outcome, payload, payload_bytes }
 }
 
-fn beginning(bytes: &[u8], max: usize) -> Bytes {
+fn first_bytes(bytes: &[u8], max: usize) -> Bytes {
     Bytes::copy_from_slice(bytes.get(..max).unwrap_or(bytes))
 }

@@ -15,7 +15,7 @@ use telegraft_proto::v1::{
 };
 use telegraft_rows::{Format, Style};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::machines::{Machines, named::Named};
+use telegraft_server_cluster::machines::{Machines, resolved::ResolvedMachine};
 use tokio::{
     sync::mpsc,
     task::{JoinError, spawn_blocking},
@@ -32,16 +32,16 @@ const PARTS_WAITING_MAX: usize = 4;
 /// Interval at which the free space is looked at while the file is written, and the client is told its size.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a client may read nothing. Meanwhile it keeps other exports waiting, and the file on the disk.
-const READ_TIME_MAX: Duration = Duration::from_secs(300);
+const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The stream of an export's parts.
 pub type Parts = ReceiverStream<Result<ExportPart, Refusal>>;
-type Client = mpsc::Sender<Result<ExportPart, Refusal>>;
+type PartSender = mpsc::Sender<Result<ExportPart, Refusal>>;
 
 /// Begins an export when the host has room for it, and the state is as fresh as asked.
 pub async fn export(
     machines: &Machines,
-    machine: Named,
+    machine: ResolvedMachine,
     request: ExportMachine,
     timeout: Option<Duration>,
 ) -> Result<Parts, Refusal> {
@@ -51,15 +51,16 @@ pub async fn export(
         Ok(Consistency::Unspecified) => Consistency::Linearizable,
         known => known.map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?,
     };
-    let what = what(request)?;
+    let what = parse_export(request)?;
     let busy = |_| Refusal::new(Cause::Overloaded, "other exports are running on this host: wait, or ask another host");
-    let (folder, slot) = timeout_at(deadline.into(), machines.trial_room.enter_for_export()).await.map_err(busy)??;
+    let (folder, slot) =
+        timeout_at(deadline.into(), machines.trial_workspace.acquire_for_export()).await.map_err(busy)??;
     // An empty read waits until this host's replica is as fresh as the request demands.
     machine.reads.run("export".to_owned(), Box::new(|_| Ok(Some((0, ())))), consistency, min_index, deadline).await?;
     let (client, queue) = mpsc::channel(PARTS_WAITING_MAX);
     tokio::spawn(async move {
         let path = folder.path().join("export");
-        let sent = async { send(write(&machine, what, &path, &client).await?, &path, &client).await }.await;
+        let sent = async { send_file(write_file(&machine, what, &path, &client).await?, &path, &client).await }.await;
         // A failure to remove the folder is logged there.
         let _ = spawn_blocking(move || drop((folder, slot))).await;
         if let Err(refusal) = sent {
@@ -71,7 +72,7 @@ pub async fn export(
 }
 
 /// What a request exports: the whole database as a SQLite file, or a table or a query as text.
-fn what(request: ExportMachine) -> Result<Export, Refusal> {
+fn parse_export(request: ExportMachine) -> Result<Export, Refusal> {
     let style = |format| Style { format, is_exact: request.exact, has_bom: request.bom };
     let style = match request.format() {
         RequestedFormat::Unspecified => return Err(Refusal::bad_call("`format` is missing or unknown")),
@@ -97,9 +98,14 @@ impl Drop for CancelOnDrop {
 }
 
 /// Writes the file. The thread that does so has ended when this returns.
-async fn write(machine: &Named, export: Export, path: &Path, client: &Client) -> Result<ExportedFile, Refusal> {
-    let (free_at_start, _) = measure(path).await?;
-    let reserve_bytes = machine.host.left_by_copies();
+async fn write_file(
+    machine: &ResolvedMachine,
+    export: Export,
+    path: &Path,
+    client: &PartSender,
+) -> Result<ExportedFile, Refusal> {
+    let (free_at_start, _) = free_and_written_bytes(path).await?;
+    let reserve_bytes = machine.host.reserve_bytes_for_copies();
     // The file, SQLite's temporary files for sorting, and the WAL that the export's snapshot holds back must all fit
     // into half of the spare space. The other half is for the machines.
     let allowed_bytes = free_at_start.min(machine.host.space.free_bytes()).saturating_sub(reserve_bytes) / 2;
@@ -124,11 +130,11 @@ async fn write(machine: &Named, export: Export, path: &Path, client: &Client) ->
     let watch = async {
         loop {
             sleep(WATCH_INTERVAL).await;
-            let (free_now, written) = measure(path).await?;
+            let (free_now, written) = free_and_written_bytes(path).await?;
             if written > allowed_bytes || free_now < free_at_start - allowed_bytes {
                 return Err(no_space());
             }
-            if machine.reader.is_in_the_way() {
+            if machine.reader.is_replacement_waiting() {
                 return Err(Refusal::new(
                     Cause::ReadFailed,
                     "this host replaces the machine's database now: try again",
@@ -141,12 +147,12 @@ async fn write(machine: &Named, export: Export, path: &Path, client: &Client) ->
     };
     let stopped = tokio::select! {
         written = &mut writing => {
-            let exported = written.map_err(panicked)?.map_err(Refusal::unread)?.ok_or_else(gone)?;
+            let exported = written.map_err(panicked)?.map_err(Refusal::read_failed)?.ok_or_else(canceled)?;
             machine.check_name()?;
-            return exported.map_err(select::refused);
+            return exported.map_err(select::to_refusal);
         }
         stopped = watch => stopped,
-        () = client.closed() => Err(gone()),
+        () = client.closed() => Err(canceled()),
     };
     // Cancel the thread, and wait for it before the caller removes its folder.
     drop(cancel);
@@ -154,20 +160,21 @@ async fn write(machine: &Named, export: Export, path: &Path, client: &Client) ->
 }
 
 /// The free bytes of a file's disk, and the file's size.
-async fn measure(path: &Path) -> Result<(u64, u64), Refusal> {
+async fn free_and_written_bytes(path: &Path) -> Result<(u64, u64), Refusal> {
     let path = path.to_owned();
     on_disk(move || Ok((free_bytes(path.parent().unwrap_or(&path))?, fs::metadata(&path).map_or(0, |file| file.len()))))
         .await
 }
 
 /// Sends the description of the written file, and then its content in parts.
-async fn send(exported: ExportedFile, path: &Path, client: &Client) -> Result<(), Refusal> {
+async fn send_file(exported: ExportedFile, path: &Path, client: &PartSender) -> Result<(), Refusal> {
     let path = PathBuf::from(path);
     let mut file = on_disk(move || File::open(path)).await?;
     let mut part = Part::File(exported);
     loop {
-        client.send_timeout(Ok(ExportPart { part: Some(part) }), READ_TIME_MAX).await.map_err(|_| {
-            let message = format!("the export was canceled: its client read nothing for {} s", READ_TIME_MAX.as_secs());
+        client.send_timeout(Ok(ExportPart { part: Some(part) }), CLIENT_READ_TIMEOUT).await.map_err(|_| {
+            let message =
+                format!("the export was canceled: its client read nothing for {} s", CLIENT_READ_TIMEOUT.as_secs());
             Refusal::new(Cause::Deadline, message)
         })?;
         let mut data = Vec::with_capacity(PART_BYTES as usize);
@@ -184,7 +191,7 @@ async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> std::io::Result<T> + 
     done.map_err(|error| Refusal::new(Cause::ReadFailed, "the export's file cannot be read").caused_by(error))
 }
 
-fn gone() -> Refusal {
+fn canceled() -> Refusal {
     Refusal::new(Cause::TrialStopped, "the export was canceled")
 }
 

@@ -11,9 +11,9 @@ use telegraft_proto::v1::{ImportRows, SqlValue, TableColumn, import_rows::OnConf
 use telegraft_server_base::refusal::Refusal;
 
 /// The values of that second parameter. With either, a new row gets the column's default. If the row updates an
-/// existing one, `MISSING` keeps the existing value. The parameter is NULL where the row has a value.
-const DEFAULT: i64 = 1;
-const MISSING: i64 = 2;
+/// existing one, `GAP_MISSING` keeps the existing value. The parameter is NULL where the row has a value.
+const GAP_DEFAULT: i64 = 1;
+const GAP_MISSING: i64 = 2;
 
 /// The words that mean something else than their own text as a default.
 const KEYWORDS: [&str; 6] = ["NULL", "TRUE", "FALSE", "CURRENT_TIME", "CURRENT_DATE", "CURRENT_TIMESTAMP"];
@@ -26,18 +26,18 @@ pub struct Insertion {
 
 impl Insertion {
     /// Takes the values of a batch that has whole rows. `table` is needed only if it has gaps.
-    pub fn of(request: &mut ImportRows, table: &[TableColumn]) -> Result<Self, Refusal> {
+    pub fn from_batch(request: &mut ImportRows, table: &[TableColumn]) -> Result<Self, Refusal> {
         let width = request.columns.len().max(1);
         let mut gaps = vec![None; request.values.len()];
         let mut optional_columns = BTreeSet::new();
-        for (places, gap) in [(&request.defaults, DEFAULT), (&request.missing, MISSING)] {
+        for (places, gap) in [(&request.defaults, GAP_DEFAULT), (&request.missing, GAP_MISSING)] {
             for place in places.iter().map(|place| *place as usize) {
                 let beyond = || Refusal::bad_call("`missing` and `defaults` must be places in `values`");
                 *gaps.get_mut(place).ok_or_else(beyond)? = Some(Value::Integer(gap));
                 optional_columns.insert(place % width);
             }
         }
-        let sql = statement(request, &optional_columns, table)?;
+        let sql = insert_statement(request, &optional_columns, table)?;
         let mut request_values = std::mem::take(&mut request.values).into_iter();
         let mut values = Vec::new();
         for gaps in gaps.chunks(width) {
@@ -50,7 +50,7 @@ impl Insertion {
 
 /// The `INSERT` statement of a batch. `optional_columns` are the indexes of the columns that have a second parameter.
 /// Those parameters are numbered after all the values.
-fn statement(
+fn insert_statement(
     request: &ImportRows,
     optional_columns: &BTreeSet<usize>,
     table: &[TableColumn],
@@ -64,9 +64,9 @@ fn statement(
         let place = index + 1;
         if optional_columns.contains(&index) {
             gap_parameter += 1;
-            let default = table.iter().find(|known| known.name.eq_ignore_ascii_case(column)).map(default_of);
+            let default = table.iter().find(|known| known.name.eq_ignore_ascii_case(column)).map(default_expression);
             expressions.push(format!("iif(?{gap_parameter}, {}, ?{place})", default.as_deref().unwrap_or("NULL")));
-            assignments.push(format!("{name} = iif(?{gap_parameter} = {MISSING}, {name}, excluded.{name})"));
+            assignments.push(format!("{name} = iif(?{gap_parameter} = {GAP_MISSING}, {name}, excluded.{name})"));
         } else {
             expressions.push(format!("?{place}"));
             assignments.push(format!("{name} = excluded.{name}"));
@@ -89,7 +89,7 @@ fn statement(
 
 /// A column's default as an SQL expression. In a table's definition, an identifier such as `DEFAULT abc` or
 /// `DEFAULT "abc"` stands for its own text, so it becomes a string literal here.
-fn default_of(TableColumn { default, rowid, .. }: &TableColumn) -> String {
+fn default_expression(TableColumn { default, rowid, .. }: &TableColumn) -> String {
     let is_word = !default.starts_with(|letter: char| letter.is_ascii_digit())
         && default.chars().all(|letter| letter.is_ascii_alphanumeric() || "_$".contains(letter) || !letter.is_ascii());
     let unquote =

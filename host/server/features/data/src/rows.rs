@@ -6,7 +6,7 @@ use std::time::Instant;
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_machine::SQL_BYTES_MAX;
-use telegraft_ports::{Digest, cut};
+use telegraft_ports::{Digest, truncate_text};
 use telegraft_proto::{
     internal::{Command, MoveMark, RunSql, command::Body},
     v1::{
@@ -16,7 +16,7 @@ use telegraft_proto::{
 };
 use telegraft_server_base::refusal::{Cause, INDEX_KEY, ROW_KEY, Refusal};
 use telegraft_server_cluster::{
-    machines::{calls::check_session, named::Named},
+    machines::{calls::check_session, resolved::ResolvedMachine},
     modules::descriptors::MESSAGE_BYTES_MAX,
     requester::Requester,
 };
@@ -37,14 +37,18 @@ const AUDITED_PREFIX_BYTES: usize = 200;
 const NAMES_BYTES: usize = 1 << 10;
 
 /// Runs a statement through the log.
-pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeRows) -> Result<ChangedRows, Refusal> {
+pub async fn change(
+    machine: &ResolvedMachine,
+    requester: &Requester<'_>,
+    request: ChangeRows,
+) -> Result<ChangedRows, Refusal> {
     let ChangeRows { machine: name, sql, client_id, request_id, expires_index, origin } = request;
     check_length(&sql)?;
     check_session(&client_id, request_id)?;
     machine.check_origin(&name, &origin, requester.deadline()).await?;
-    check_possible(machine, requester).await?;
-    let detail = audited(&sql);
-    let caller = requester.who.calling(requester.host, Permission::Repair, &name)?;
+    check_repair_possible(machine, requester).await?;
+    let detail = audit_text(&sql);
+    let caller = requester.who.authorize_call(requester.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
     let command = Command { client_id, request_id, expires_index, caller, body, ..Command::default() };
     let result =
@@ -53,13 +57,17 @@ pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeR
 }
 
 /// Runs a statement on a copy of a state that has all acknowledged writes.
-pub async fn try_change(machine: &Named, requester: &Requester<'_>, request: ChangeRows) -> Result<TriedRows, Refusal> {
+pub async fn try_change(
+    machine: &ResolvedMachine,
+    requester: &Requester<'_>,
+    request: ChangeRows,
+) -> Result<TriedRows, Refusal> {
     check_length(&request.sql)?;
     machine.check_origin(&request.machine, &request.origin, requester.deadline()).await?;
     machine.check_not_halted()?;
     machine.until_current(requester.deadline()).await?;
     machine.group.refresh().await;
-    let mut tried = machine.trials.change(request.sql).await?.map_err(Refusal::rejected)?;
+    let mut tried = machine.trials.try_statement(request.sql).await?.map_err(Refusal::rejected)?;
     machine.check_name()?;
     // Dry runs are not audited, and could read any row.
     if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
@@ -70,18 +78,18 @@ pub async fn try_change(machine: &Named, requester: &Requester<'_>, request: Cha
 
 /// Describes the table of an import, and its mark.
 pub async fn progress(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: GetImport,
 ) -> Result<ImportProgress, Refusal> {
-    check_possible(machine, requester).await?;
+    check_repair_possible(machine, requester).await?;
     machine.until_current(requester.deadline()).await?;
     machine.group.refresh().await;
     let _permit = requester.host.ports.bounds.begin_inspection().await?;
     let found = read_blocking(|| machine.reader.import_progress(&request.table, &request.id))?;
     machine.check_name()?;
     let progress = found.ok_or_else(|| {
-        let table = cut(&request.table, ID_BYTES_MAX);
+        let table = truncate_text(&request.table, ID_BYTES_MAX);
         let message = format!("the machine has no table {table:?}: `telegraft sql --schema` lists its tables");
         Refusal::new(Cause::NoSuchTarget, message)
     })?;
@@ -94,7 +102,7 @@ pub async fn progress(
 
 /// Adds a batch of rows through the log.
 pub async fn import(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     mut request: ImportRows,
 ) -> Result<ImportedRows, Refusal> {
@@ -102,7 +110,7 @@ pub async fn import(
     machine.check_origin(&request.machine, &request.origin, requester.deadline()).await?;
     let has_gaps = !request.missing.is_empty() || !request.defaults.is_empty();
     let table = if has_gaps { columns_of(machine, requester, &request.table).await? } else { Vec::new() };
-    let Insertion { sql, values } = Insertion::of(&mut request, &table)?;
+    let Insertion { sql, values } = Insertion::from_batch(&mut request, &table)?;
     check_length(&sql)?;
     let ImportRows { machine: name, table, id, from, to, columns, source, allow_orphans, .. } = request;
     if allow_orphans {
@@ -116,9 +124,9 @@ pub async fn import(
             values.len()
         )));
     }
-    check_possible(machine, requester).await?;
+    check_repair_possible(machine, requester).await?;
     let to = to.unwrap_or_default();
-    let source = cut(&source, ID_BYTES_MAX).to_owned();
+    let source = truncate_text(&source, ID_BYTES_MAX).to_owned();
     let detail = format!("into {table} from {source}");
     let mark = MoveMark { table: table.to_ascii_lowercase(), id, from, to: to.position, state: to.state, source };
     let body = Some(Body::RunSql(RunSql {
@@ -129,7 +137,7 @@ pub async fn import(
         allows_orphans: allow_orphans,
     }));
     let command = Command {
-        caller: requester.who.calling(requester.host, Permission::Repair, &name)?,
+        caller: requester.who.authorize_call(requester.host, Permission::Repair, &name)?,
         body,
         ..Command::default()
     };
@@ -141,25 +149,30 @@ pub async fn import(
     result.or_else(|refusal| {
         let number = |key: &str| refusal.metadata.get(key).and_then(|number| number.parse().ok());
         let (Some(row), index) = (number(ROW_KEY), number(INDEX_KEY).unwrap_or_default()) else { return Err(refusal) };
-        let bad_row = BadRow { row, columns: named_in(&refusal.message, &table, columns), message: refusal.message };
+        let bad_row =
+            BadRow { row, columns: columns_named_in(&refusal.message, &table, columns), message: refusal.message };
         Ok(ImportedRows { bad_row: Some(bad_row), index, ..ImportedRows::default() })
     })
 }
 
 /// The columns of a table, in a state that has all acknowledged writes; none if there is no such table.
-async fn columns_of(machine: &Named, requester: &Requester<'_>, table: &str) -> Result<Vec<TableColumn>, Refusal> {
-    check_possible(machine, requester).await?;
+async fn columns_of(
+    machine: &ResolvedMachine,
+    requester: &Requester<'_>,
+    table: &str,
+) -> Result<Vec<TableColumn>, Refusal> {
+    check_repair_possible(machine, requester).await?;
     machine.until_current(requester.deadline()).await?;
     let _permit = requester.host.ports.bounds.begin_inspection().await?;
     Ok(read_blocking(|| machine.reader.import_progress(table, ""))?.unwrap_or_default().columns)
 }
 
-async fn check_possible(machine: &Named, requester: &Requester<'_>) -> Result<(), Refusal> {
+async fn check_repair_possible(machine: &ResolvedMachine, requester: &Requester<'_>) -> Result<(), Refusal> {
     machine.check_not_halted()?;
     requester.require_feature(ClusterFeature::DataRepair, "`sql --write` and imports of rows").await
 }
 
-async fn submit(machine: &Named, command: Command, deadline: Instant) -> Result<ImportedRows, Refusal> {
+async fn submit(machine: &ResolvedMachine, command: Command, deadline: Instant) -> Result<ImportedRows, Refusal> {
     let (index, reply) = machine.submit(command, deadline).await?;
     let result = ImportedRows::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     Ok(ImportedRows { index, ..result })
@@ -192,7 +205,7 @@ fn check_batch(request: &ImportRows) -> Result<u64, Refusal> {
 
 /// The columns that a message of SQLite names: as `table.column`, or in the expression of a CHECK constraint. SQLite
 /// has them only in its text.
-fn named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String> {
+fn columns_named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String> {
     let message = message.to_ascii_lowercase();
     let check = message.strip_prefix("check constraint failed:");
     let text = check.unwrap_or(&message);
@@ -207,13 +220,18 @@ fn named_in(message: &str, table: &str, mut columns: Vec<String>) -> Vec<String>
 }
 
 /// A statement for the audit log. Of a long one, that has the beginning, and a digest by which the whole is recognized.
-fn audited(sql: &str) -> String {
+fn audit_text(sql: &str) -> String {
     let text = sql.trim();
     if text.len() <= AUDITED_WHOLE_BYTES_MAX {
         return text.to_owned();
     }
     let digest = Digest::of(text.as_bytes()).to_string();
-    format!("{}… ({} bytes, SHA-256 {})", cut(text, AUDITED_PREFIX_BYTES), text.len(), cut(&digest, 16))
+    format!(
+        "{}… ({} bytes, SHA-256 {})",
+        truncate_text(text, AUDITED_PREFIX_BYTES),
+        text.len(),
+        truncate_text(&digest, 16)
+    )
 }
 
 #[cfg(test)]
@@ -222,7 +240,7 @@ mod tests {
 
     #[test]
     fn the_columns_of_a_bad_row_are_those_that_sqlite_names() {
-        let named = |message| named_in(message, "T", ["a", "ab", "Check", "b c"].map(str::to_owned).into());
+        let named = |message| columns_named_in(message, "T", ["a", "ab", "Check", "b c"].map(str::to_owned).into());
         assert_eq!(named("NOT NULL constraint failed: t.ab"), ["ab"]);
         assert_eq!(named("UNIQUE constraint failed: t.a, t.b c"), ["a", "b c"]);
         assert_eq!(named("cannot store TEXT value in INTEGER column t.check"), ["Check"]);
@@ -232,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_long_statement_fits_into_the_audit_log_with_its_length() {
-        let detail = audited(&"é".repeat(100_000));
+        let detail = audit_text(&"é".repeat(100_000));
         assert!(detail.len() <= AUDITED_WHOLE_BYTES_MAX && detail.contains("200000 bytes"), "{detail}");
     }
 }

@@ -4,7 +4,7 @@
 use prost::Message as _;
 use telegraft_deploy::machines_of;
 use telegraft_directory::{ClusterFeature, Permission};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     internal::{ReportRevision, directory_command::Body},
     v1::{CancelRevision, Revision, RevisionProgress, revision_progress::State},
@@ -24,7 +24,7 @@ pub async fn cancel(
     request: CancelRevision,
 ) -> Result<Revision, Refusal> {
     requester.require_feature(ClusterFeature::Deferrals, "cancellations of revisions").await?;
-    let revision = current(machines, requester, &request).await?;
+    let revision = current_revision(machines, requester, &request).await?;
     // The revision's rollout ends with it.
     machines_of(&revision).iter().try_for_each(|selector| requester.permit(Permission::Modules, selector))?;
     let principal = requester.who.actor().unwrap_or_default().principal;
@@ -49,7 +49,7 @@ pub async fn cancel(
         Ok(_) | Err(Refusal { cause: Cause::Rejected(_), .. }) => {}
         Err(refusal) => return Err(refusal),
     }
-    let revision = current(machines, requester, &request).await.map_err(Refusal::in_doubt)?;
+    let revision = current_revision(machines, requester, &request).await.map_err(Refusal::with_unknown_outcome)?;
     if revision.progress.as_ref().is_some_and(|progress| progress.canceled) {
         return Ok(for_reply(revision));
     }
@@ -57,17 +57,17 @@ pub async fn cancel(
         "revision {} of {} has already ended: see `telegraft deploy --status`",
         request.number, request.project
     );
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
-async fn current(
+async fn current_revision(
     machines: &Machines,
     requester: &Requester<'_>,
     request: &CancelRevision,
 ) -> Result<Revision, Refusal> {
     let state = machines.current_directory(requester.deadline()).await?;
     state.revision(&request.project, request.number).ok_or_else(|| {
-        let project = cut(&request.project, NAME_BYTES_SHOWN_MAX);
+        let project = truncate_text(&request.project, NAME_BYTES_SHOWN_MAX);
         Refusal::new(Cause::NoSuchTarget, format!("the cluster has no revision {} of {project}", request.number))
     })
 }

@@ -4,7 +4,7 @@
 use prost::Message as _;
 use telegraft_deploy::{Change, Plan, Step};
 use telegraft_directory::{DIRECTORY_GROUP, State};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     Selector,
     internal::{
@@ -16,7 +16,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_outside::{destinations, forms, keys::Keys, redaction::check_secret};
 
-use crate::hidden::rebinding;
+use crate::hidden::rebind_command;
 
 /// Maximum size of the request for a webhook that the API takes, in bytes.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
@@ -26,11 +26,12 @@ const NAME_BYTES_SHOWN_MAX: usize = 128;
 /// Brings the destinations and URLs of a request into the forms that the cluster lists. Otherwise no plan would ever be
 /// empty. Fails with an obstacle.
 pub fn normalize(request: &mut DeployProject) -> Result<(), String> {
-    let about =
-        |what: &str, name: &str, why: Refusal| format!("{what} {}: {}", cut(name, NAME_BYTES_SHOWN_MAX), why.told());
+    let about = |what: &str, name: &str, why: Refusal| {
+        format!("{what} {}: {}", truncate_text(name, NAME_BYTES_SHOWN_MAX), why.full_message())
+    };
     for entry in request.manifest.iter_mut().flat_map(|manifest| &mut manifest.machines) {
         for item in &mut entry.destinations {
-            item.pattern = destinations::normal(&item.pattern)?;
+            item.pattern = destinations::normalize(&item.pattern)?;
             item.networks =
                 forms::networks(&item.networks).map_err(|why| about("the destination", &item.pattern, why))?;
         }
@@ -62,9 +63,9 @@ pub fn normalize(request: &mut DeployProject) -> Result<(), String> {
 pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenValue]) {
     plan.obstacles.extend(state.conflict_of(&plan.record).filter(|why| !plan.obstacles.contains(why)));
     for step @ Step { target, text, change, .. } in &plan.steps {
-        let tried = command(step, &state, keys, given)
+        let tried = directory_command_for(step, &state, keys, given)
             .and_then(|body| body.map_or(Ok(()), |body| state.try_command(body).map_err(Refusal::rejected)));
-        let Err(why) = tried.map_err(|refusal| refusal.told()) else { continue };
+        let Err(why) = tried.map_err(|refusal| refusal.full_message()) else { continue };
         plan.obstacles.push(match change {
             Change::Secret(NewSecret { name, .. }) | Change::SecretDestinations(name, _) => {
                 format!("the secret {name} of {target}: {why}")
@@ -76,7 +77,12 @@ pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenV
 
 /// The directory's command for a step, with only the fields that decide whether it is refused. `None` for a step that
 /// is not rehearsed.
-fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Result<Option<Body>, Refusal> {
+fn directory_command_for(
+    step: &Step,
+    state: &State,
+    keys: &Keys,
+    given: &[HiddenValue],
+) -> Result<Option<Body>, Refusal> {
     let rules = |kind: RuleKind, put, remove| {
         Body::ChangeRules(ChangeRules { kind: kind.into(), machines: step.target.clone(), put, remove, replaces: None })
     };
@@ -99,7 +105,9 @@ fn command(step: &Step, state: &State, keys: &Keys, given: &[HiddenValue]) -> Re
             let rule = keys.seal(Rule { machines, name, destinations, ..Rule::default() }, &value)?;
             rules(RuleKind::Secret, vec![rule], Vec::new())
         }
-        Change::SecretDestinations(name, to) => Body::ChangeRules(rebinding(state, keys, &machines, &name, to, given)?),
+        Change::SecretDestinations(name, to) => {
+            Body::ChangeRules(rebind_command(state, keys, &machines, &name, to, given)?)
+        }
         Change::Allow(Destination { pattern: name, networks, .. }) => {
             rules(RuleKind::Destination, vec![Rule { machines, name, networks, ..Rule::default() }], Vec::new())
         }

@@ -9,10 +9,10 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_deploy::{Change, Observed, Plan, Step, machines_of, owed_machines, plan};
-use telegraft_deployer::{Api, Driver, drive};
+use telegraft_deploy::{Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
+use telegraft_deployer::{ClusterApi, Driver, reconcile};
 use telegraft_directory::{ClusterFeature, State};
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     Selector,
     internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
@@ -30,7 +30,7 @@ use tonic::Status;
 
 use crate::{
     catching_up::CatchUp,
-    hidden::{Hasher, rebinding, unseal},
+    hidden::{Hasher, rebind_command, unseal},
     own_api::Deployments,
 };
 
@@ -51,7 +51,7 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
             for record in state.running_revisions().chain(state.owing_revisions()) {
                 let id = (record.project.clone(), record.number);
                 if driven.insert(id.clone()) {
-                    drivers.push(deploy(deployments, machines, id.0, id.1).boxed());
+                    drivers.push(drive_revision(deployments, machines, id.0, id.1).boxed());
                 }
             }
         } else {
@@ -71,10 +71,10 @@ pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
 /// Drives a running revision until it has ended, or catches up on the machines that a finished one owes. Also returns,
 /// after a pause, if it cannot begin. Returns the project and the number, so that the caller knows which task has
 /// ended.
-async fn deploy(deployments: &Deployments, machines: &Machines, project: String, number: u64) -> (String, u64) {
+async fn drive_revision(deployments: &Deployments, machines: &Machines, project: String, number: u64) -> (String, u64) {
     let mut states = machines.shared().host.directory.subscribe();
     let run = async {
-        match Run::begin(deployments, machines, &project, number).await {
+        match RevisionDriver::begin(deployments, machines, &project, number).await {
             Some(run) => match run.finish().await {},
             None => sleep(REPORT_PAUSE).await,
         }
@@ -99,23 +99,23 @@ async fn deploy(deployments: &Deployments, machines: &Machines, project: String,
 }
 
 /// One revision, on the directory's leader.
-struct Run<'a> {
+struct RevisionDriver<'a> {
     deployments: &'a Deployments,
     project: &'a str,
     revision: Revision,
     history: Vec<Revision>,
     sealed: Vec<Rule>,
     /// Both act for the author.
-    by: Requester<'a>,
-    api: Api,
+    requester: Requester<'a>,
+    api: ClusterApi,
     progress: watch::Sender<RevisionProgress>,
     /// The progress that the directory has. Its lock keeps an older report from overtaking a newer one.
     stored: Mutex<RevisionProgress>,
-    /// Set once the fences of all machines from [`unfenced`] are raised.
+    /// Set once the fences of all machines from [`machines_to_fence`] are raised.
     fenced: OnceCell<()>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> RevisionDriver<'a> {
     /// Reads the revision from the current directory. `None` if it no longer runs, or the directory does not answer.
     async fn begin(
         deployments: &'a Deployments,
@@ -139,7 +139,7 @@ impl<'a> Run<'a> {
             history: state.revisions(project),
             sealed,
             stored: Mutex::default(),
-            by: Requester { who, timeout: None, host, directory },
+            requester: Requester { who, timeout: None, host, directory },
             progress: watch::Sender::default(),
             fenced: OnceCell::new(),
         })
@@ -153,10 +153,10 @@ impl<'a> Run<'a> {
         let changes = self.progress.subscribe();
         let initial_progress = self.revision.progress.clone().unwrap_or_default();
         // One call may take that long, as when it waits for a migration.
-        let call_timeout = self.by.host.settings.requests.timeout_max.saturating_mul(2);
+        let call_timeout = self.requester.host.settings.requests.timeout_max.saturating_mul(2);
         let mut end = tokio::select! {
             biased;
-            end = drive(self, initial_progress, call_timeout) => end,
+            end = reconcile(self, initial_progress, call_timeout) => end,
             never = self.keep_reporting(changes) => match never {},
         };
         if end.state() == revision_progress::State::Done {
@@ -166,7 +166,7 @@ impl<'a> Run<'a> {
         }
         tracing::info!(project, number, state = end.state().as_str_name(), "a revision has ended");
         loop {
-            self.write(end.clone()).await;
+            self.write_progress(end.clone()).await;
             sleep(REPORT_PAUSE).await;
         }
     }
@@ -187,7 +187,7 @@ impl<'a> Run<'a> {
     async fn store_progress(&self) -> bool {
         let mut stored = self.stored.lock().await;
         let newest = self.progress.borrow().clone();
-        if *stored != newest && !self.write(newest.clone()).await {
+        if *stored != newest && !self.write_progress(newest.clone()).await {
             return false;
         }
         *stored = newest;
@@ -195,34 +195,37 @@ impl<'a> Run<'a> {
     }
 
     /// Returns whether the directory has taken the progress.
-    async fn write(&self, mut progress: RevisionProgress) -> bool {
+    async fn write_progress(&self, mut progress: RevisionProgress) -> bool {
         if !self.can_be_canceled() {
             progress.made.clear();
         }
         let progress = RevisionProgress {
-            changed_us: self.by.host.clock.now_us(),
-            why: cut(&progress.why, WHY_BYTES_MAX).to_owned(),
+            changed_us: self.requester.host.clock.now_us(),
+            why: truncate_text(&progress.why, WHY_BYTES_MAX).to_owned(),
             ..progress
         };
         let project = self.project.to_owned();
         let number = self.revision.number;
         let progress = progress.encode_to_vec().into();
-        self.by.change_directory(Body::ReportRevision(ReportRevision { project, number, progress })).await.is_ok()
+        self.requester
+            .change_directory(Body::ReportRevision(ReportRevision { project, number, progress }))
+            .await
+            .is_ok()
     }
 
     fn can_be_canceled(&self) -> bool {
-        self.by.host.directory.current().supports(ClusterFeature::Deferrals)
+        self.requester.host.directory.current().supports(ClusterFeature::Deferrals)
     }
 
-    async fn fence(&self) -> Result<(), Status> {
-        for machine in unfenced(&self.revision, &self.history) {
+    async fn fence_unfinished_machines(&self) -> Result<(), Status> {
+        for machine in machines_to_fence(&self.revision, &self.history) {
             self.api.fence(&machine).await?;
         }
         Ok(())
     }
 
     /// Decrypts the revision's hidden values. Reads the key file again if a key is missing.
-    async fn values(&self) -> Result<Vec<HiddenValue>, Refusal> {
+    async fn hidden_values(&self) -> Result<Vec<HiddenValue>, Refusal> {
         let mut keys = self.deployments.keys.current();
         if self.sealed.iter().any(|rule| unseal(&keys, rule).is_err()) {
             keys = self.deployments.keys.fresh().await?;
@@ -231,39 +234,47 @@ impl<'a> Run<'a> {
     }
 }
 
-impl Driver for Run<'_> {
-    fn api(&self) -> &Api {
+impl Driver for RevisionDriver<'_> {
+    fn api(&self) -> &ClusterApi {
         &self.api
     }
 
-    async fn plan(&self) -> Result<(Observed, Plan), Status> {
-        self.fenced.get_or_try_init(|| self.fence()).await?;
-        let values = self.values().await?;
+    async fn plan(&self) -> Result<(ObservedCluster, Plan), Status> {
+        self.fenced.get_or_try_init(|| self.fence_unfinished_machines()).await?;
+        let values = self.hidden_values().await?;
         let hasher = Hasher::new(self.deployments.keys.current(), self.project, Some(&self.revision));
-        let observed = hasher.observe(&self.api, self.by.host, &self.revision).await?;
+        let observed = hasher.observe(&self.api, self.requester.host, &self.revision).await?;
         let planned = block_in_place(|| plan(&self.revision, &self.history, &observed, &values));
         Ok((observed, planned))
     }
 
-    async fn make(&self, Step { target, change, .. }: Step, _: &Observed) -> Result<Option<Rollout>, Status> {
+    async fn apply_step(
+        &self,
+        Step { target, change, .. }: Step,
+        _: &ObservedCluster,
+    ) -> Result<Option<Rollout>, Status> {
         // A cancellation reports what the directory knows, so no step may begin before the directory has heard of it.
         if self.can_be_canceled() && !self.store_progress().await {
             return Err(Refusal::new(Cause::NoLeader, "the directory has not taken the revision's progress").into());
         }
         let Change::SecretDestinations(name, destinations) = change else {
-            return self.api.make(&target, change).await;
+            return self.api.apply_change(&target, change).await;
         };
-        let given = self.values().await?;
-        let state = self.by.host.directory.current();
+        let given = self.hidden_values().await?;
+        let state = self.requester.host.directory.current();
         let keys = self.deployments.keys.current();
-        self.by.change_rules(rebinding(&state, &keys, &target, &name, destinations, &given)?).await?;
+        self.requester.change_rules(rebind_command(&state, &keys, &target, &name, destinations, &given)?).await?;
         Ok(None)
     }
 
     async fn await_rollout(&self, number: u64) {
         let is_over =
             |state: &State| state.rollouts.get(&number).is_none_or(|one| one.state() != rollout_record::State::Running);
-        self.by.host.directory.until(Instant::now() + self.by.host.settings.requests.timeout_max, is_over).await;
+        self.requester
+            .host
+            .directory
+            .wait_until(Instant::now() + self.requester.host.settings.requests.timeout_max, is_over)
+            .await;
     }
 
     fn report(&self, progress: &RevisionProgress) {
@@ -276,7 +287,7 @@ impl Driver for Run<'_> {
 ///
 /// A change of the earlier revision may still be on its way to such a machine. If the machine already has the wanted
 /// state, no step of this revision would raise its fence, and the late change would be applied.
-fn unfenced(revision: &Revision, history: &[Revision]) -> Vec<String> {
+fn machines_to_fence(revision: &Revision, history: &[Revision]) -> Vec<String> {
     let covers = |selectors: &[String], name: &str| selectors.iter().any(|selector| Selector(selector).covers(name));
     let mut unfinished = BTreeSet::<String>::new();
     for earlier in history.iter().rev().filter(|one| one.number < revision.number) {
@@ -316,7 +327,7 @@ mod tests {
                     ..Revision::default()
                 }
             });
-        assert_eq!(unfenced(&history[1], &history), ["a"]);
-        assert_eq!(unfenced(&history[0], &history), ["b"]);
+        assert_eq!(machines_to_fence(&history[1], &history), ["a"]);
+        assert_eq!(machines_to_fence(&history[0], &history), ["b"]);
     }
 }

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use telegraft_deploy::{Observed, machines_of};
-use telegraft_deployer::Api;
+use telegraft_deploy::{ObservedCluster, machines_of};
+use telegraft_deployer::ClusterApi;
 use telegraft_directory::State;
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -17,13 +17,13 @@ use telegraft_proto::{
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{calling::refusals, host::state::HostState};
-use telegraft_server_outside::keys::{Keys, lacks_key};
+use telegraft_server_outside::keys::{Keys, missing_key_message};
 use tokio::task::block_in_place;
 
 /// Stands for the id of a key in a hash that has none.
 const NO_KEY: &str = "none";
 
-fn hashes(revision: &mut Revision) -> impl Iterator<Item = &mut String> {
+fn hash_fields(revision: &mut Revision) -> impl Iterator<Item = &mut String> {
     revision.manifest.iter_mut().flat_map(|manifest| &mut manifest.machines).flat_map(|entry| {
         let of_webhooks = entry.webhooks.iter_mut().flat_map(|one| [&mut one.url_hash, &mut one.secret_hash]);
         entry.secrets.iter_mut().map(|one| &mut one.value_hash).chain(of_webhooks)
@@ -32,7 +32,7 @@ fn hashes(revision: &mut Revision) -> impl Iterator<Item = &mut String> {
 
 /// A revision for a reply: without the hashes that have no key, against which a client could test guesses.
 pub fn for_reply(mut revision: Revision) -> Revision {
-    hashes(&mut revision).filter(|hash| hash.starts_with(NO_KEY)).for_each(String::clear);
+    hash_fields(&mut revision).filter(|hash| hash.starts_with(NO_KEY)).for_each(String::clear);
     revision
 }
 
@@ -47,7 +47,7 @@ impl<'p> Hasher<'p> {
     /// Takes the key of a revision whose hashes are to be `compared`, or else the first one.
     pub fn new(keys: Arc<Keys>, project: &'p str, compared: Option<&Revision>) -> Self {
         let mut compared = compared.cloned().unwrap_or_default();
-        let used = hashes(&mut compared).find_map(|hash| Some(hash.split_once(':')?.0.to_owned()));
+        let used = hash_fields(&mut compared).find_map(|hash| Some(hash.split_once(':')?.0.to_owned()));
         Self { key_id: used.unwrap_or_else(|| keys.first_id().unwrap_or(NO_KEY).to_owned()), keys, project }
     }
 
@@ -60,13 +60,18 @@ impl<'p> Hasher<'p> {
     }
 
     /// Observes the cluster for a revision, with the hashes of its machines' values.
-    pub async fn observe(&self, api: &Api, host: &HostState, revision: &Revision) -> Result<Observed, Refusal> {
+    pub async fn observe(
+        &self,
+        api: &ClusterApi,
+        host: &HostState,
+        revision: &Revision,
+    ) -> Result<ObservedCluster, Refusal> {
         let observed = api.observe(self.project, &machines_of(revision)).await;
-        Ok(self.add_hashes(observed.map_err(|status| refusals::of_status(&status))?, host, revision))
+        Ok(self.add_hashes(observed.map_err(|status| refusals::from_status(&status))?, host, revision))
     }
 
     /// Completes what was observed for a revision with the hashes of the cluster's hidden values.
-    pub fn add_hashes(&self, mut observed: Observed, host: &HostState, revision: &Revision) -> Observed {
+    pub fn add_hashes(&self, mut observed: ObservedCluster, host: &HostState, revision: &Revision) -> ObservedCluster {
         let selectors = machines_of(revision);
         let mut add = |kind, machines: &str, name: &str, value: &[u8]| {
             observed.hashes.insert((kind, machines.to_owned(), name.to_owned()), self.hash(kind, value));
@@ -110,7 +115,7 @@ pub fn unseal(keys: &Keys, rule: &Rule) -> Result<HiddenValue, Refusal> {
 }
 
 fn decrypt(keys: &Keys, rule: &Rule) -> Result<String, Refusal> {
-    keys.decrypt(rule).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(rule)))
+    keys.decrypt(rule).ok_or_else(|| Refusal::new(Cause::PreconditionFailed, missing_key_message(rule)))
 }
 
 /// Whether a value is that of a secret.
@@ -121,7 +126,7 @@ pub fn is_of_secret(value: &HiddenValue, machines: &str, name: &str) -> bool {
 /// The command that gives a secret other destinations, unless an operator replaces the secret first. Adding a
 /// destination needs the secret's value among the `given` ones. Otherwise a deployment could send a secret to an author
 /// who does not know it.
-pub fn rebinding(
+pub fn rebind_command(
     state: &State,
     keys: &Keys,
     machines: &str,
@@ -142,7 +147,7 @@ pub fn rebinding(
             "it has other destinations, and a new one needs its present value: put that into its variable, or run \
              `telegraft secret set {name} --machine '{machines}'{flags} --file FILE`"
         );
-        return Err(Refusal::new(Cause::NotChanged, message));
+        return Err(Refusal::new(Cause::PreconditionFailed, message));
     }
     Ok(ChangeRules {
         kind: RuleKind::Secret.into(),
@@ -207,7 +212,7 @@ mod tests {
         let set = ChangeRules { kind: RuleKind::Secret.into(), machines: "shop".into(), put, ..ChangeRules::default() };
         state.try_command(Body::ChangeRules(set)).unwrap();
         let kept = |to: &str, given: &str| {
-            let change = rebinding(&state, &keys, "shop", "pay", vec![to.to_owned()], &[secret(given)]).ok()?;
+            let change = rebind_command(&state, &keys, "shop", "pay", vec![to.to_owned()], &[secret(given)]).ok()?;
             keys.decrypt(&change.put[0])
         };
         assert_eq!(kept("https://a", "a guess").as_deref(), Some("the value"));

@@ -22,7 +22,7 @@ mod checks;
 mod driver;
 mod hidden;
 mod own_api;
-pub mod shown;
+pub mod reports;
 pub mod submission;
 mod uploads;
 
@@ -56,7 +56,7 @@ impl Deployments {
 impl Feature for Deployments {
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         if let Subject::Cluster = subject {
-            problems.warnings.extend(shown::warnings(&machines.shared().host.directory.current()));
+            problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
         }
     }
 }

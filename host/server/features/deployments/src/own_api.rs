@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use telegraft_deployer::Api;
+use telegraft_deployer::ClusterApi;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_outside::keys::KeyFile;
 
 /// Gives this host's API for a caller.
-pub type OwnApi = Box<dyn Fn(Who) -> Api + Send>;
+pub type OwnApi = Box<dyn Fn(Who) -> ClusterApi + Send>;
 
 /// The deployments of the cluster.
 pub struct Deployments {
@@ -24,8 +24,8 @@ impl Deployments {
         Arc::new(Self { keys, own_api: Mutex::default() })
     }
 
-    pub(crate) fn api(&self, who: Who) -> Result<Api, Refusal> {
+    pub(crate) fn api(&self, who: Who) -> Result<ClusterApi, Refusal> {
         let api = self.own_api.lock().as_ref().map(|api| api(who));
-        api.ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping: ask another one"))
+        api.ok_or_else(|| Refusal::new(Cause::StartingOrStopping, "this host is stopping: ask another one"))
     }
 }

@@ -3,7 +3,7 @@
 //! and the observations check `inspect`.
 
 use prost::Message as _;
-use telegraft_deploy::{Change, Derived, Observed, Plan, derive, draft, machines_of};
+use telegraft_deploy::{Change, ObservedCluster, Plan, PlannedRevision, draft, machines_of, plan_submission};
 use telegraft_deployer::Observation;
 use telegraft_directory::{ClusterFeature, Permission, State};
 use telegraft_ports::Rejection;
@@ -38,15 +38,15 @@ pub struct Submission<'a> {
     /// The machines that run on this host.
     pub machines: &'a Machines,
     /// The author.
-    pub by: Requester<'a>,
+    pub requester: Requester<'a>,
     /// Says why the API would refuse a project's record.
     pub check_record: fn(&HostState, &Project) -> Result<(), String>,
     /// Reports to the client what is being checked now.
-    pub tell: &'a (dyn Fn(String) + Sync),
+    pub report_progress: &'a (dyn Fn(String) + Sync),
 }
 
 /// A note for each route that allows larger bodies than this host takes.
-fn oversized(project: &Project, bytes_max: u64) -> Vec<String> {
+fn oversized_route_notes(project: &Project, bytes_max: u64) -> Vec<String> {
     let routes = project.current.iter().flat_map(|deployment| &deployment.routes);
     let advice = "whatever its `body_bytes`: raise requests.payload_bytes_max on all hosts";
     routes
@@ -58,7 +58,7 @@ fn oversized(project: &Project, bytes_max: u64) -> Vec<String> {
 impl Submission<'_> {
     /// Checks the revision that is asked for, and has the directory store it. Returns its plan.
     pub async fn run(self, mut request: DeployProject) -> Result<DeployPlan, Refusal> {
-        self.by.require_feature(ClusterFeature::Revisions, "revisions").await?;
+        self.requester.require_feature(ClusterFeature::Revisions, "revisions").await?;
         if request.values.iter().map(HiddenValue::encoded_len).sum::<usize>() > VALUES_BYTES_MAX {
             let kib_max = VALUES_BYTES_MAX >> 10;
             return Err(Refusal::bad_call(format!(
@@ -66,7 +66,7 @@ impl Submission<'_> {
             )));
         }
         if !request.defer.is_empty() {
-            self.by.require_feature(ClusterFeature::Deferrals, "deferred machines").await?;
+            self.requester.require_feature(ClusterFeature::Deferrals, "deferred machines").await?;
         }
         if let Err(obstacle) = block_in_place(|| checks::normalize(&mut request)) {
             return Ok(stopped_by(obstacle));
@@ -86,14 +86,14 @@ impl Submission<'_> {
                 continue;
             }
             return match checked {
-                Err(refusal) if refusal.cause == Cause::Halted => Ok(stopped_by(refusal.told())),
+                Err(refusal) if refusal.cause == Cause::Halted => Ok(stopped_by(refusal.full_message())),
                 checked => self.store(request, checked?).await,
             };
         }
     }
 
     async fn history(&self, project: &str) -> Result<Vec<Revision>, Refusal> {
-        Ok(self.machines.current_directory(self.by.deadline()).await?.revisions(project))
+        Ok(self.machines.current_directory(self.requester.deadline()).await?.revisions(project))
     }
 
     /// Plans the drafted revision against the cluster, rehearses the steps on a copy of the directory, and makes dry
@@ -103,30 +103,30 @@ impl Submission<'_> {
         request: &DeployProject,
         mut drafted: Revision,
         history: &[Revision],
-    ) -> Result<Derived, Refusal> {
-        let host = self.by.host;
-        let api = self.deployments.api(self.by.who.clone())?.deferring(drafted.deferred.clone());
-        self.permit(&drafted)?;
+    ) -> Result<PlannedRevision, Refusal> {
+        let host = self.requester.host;
+        let api = self.deployments.api(self.requester.who.clone())?.deferring(drafted.deferred.clone());
+        self.check_permissions(&drafted)?;
         if request.manifest.is_some() {
             self.describe_modules(&mut drafted, history).await?;
         }
         let has_values = !request.values.is_empty();
         let keys = if has_values { self.deployments.keys.fresh().await? } else { self.deployments.keys.current() };
         let hasher = Hasher::new(keys.clone(), &request.project, request.manifest.is_none().then_some(&drafted));
-        (self.tell)("comparing the project with the cluster".to_owned());
+        (self.report_progress)("comparing the project with the cluster".to_owned());
         let observation = api.observe_reachable(&request.project, &machines_of(&drafted)).await;
-        let observation = observation.map_err(|status| refusals::of_status(&status))?;
+        let observation = observation.map_err(|status| refusals::from_status(&status))?;
         if let Some(first_failure) = observation.unreachable.values().next() {
             // Older clients tell by the code that a later attempt may succeed.
             if !request.list_unreachable {
-                return Err(refusals::of_status(first_failure));
+                return Err(refusals::from_status(first_failure));
             }
-            let plan = out_of_reach(&observation);
-            return Ok(Derived { revision: drafted, plan, values: Vec::new(), is_new: false });
+            let plan = unreachable_plan(&observation);
+            return Ok(PlannedRevision { revision: drafted, plan, values: Vec::new(), is_new: false });
         }
         let observed = hasher.add_hashes(observation.observed, host, &drafted);
         let mut derived = block_in_place(|| {
-            let mut derived = derive(drafted, history, &observed, &request.values, &|kind, value| {
+            let mut derived = plan_submission(drafted, history, &observed, &request.values, &|kind, value| {
                 hasher.hash(kind, value.as_bytes())
             });
             let plan = &mut derived.plan;
@@ -134,35 +134,35 @@ impl Submission<'_> {
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();
             plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
-            plan.notes.extend(oversized(&plan.record, host.settings.requests.payload_bytes_max));
-            let held_note = self.held(&observed);
+            plan.notes.extend(oversized_route_notes(&plan.record, host.settings.requests.payload_bytes_max));
+            let held_note = self.held_machine_note(&observed);
             if !plan.steps.is_empty() {
                 plan.notes.extend(held_note);
             }
             derived
         });
         self.check_prefixes(&derived.plan).await?;
-        let Derived { plan, revision, .. } = &mut derived;
+        let PlannedRevision { plan, revision, .. } = &mut derived;
         let tried = tokio::select! {
             biased;
-            tried = api.try_plan(plan, self.tell) => tried,
-            never = uploads::keep(&self.by, revision) => match never {},
+            tried = api.run_trials(plan, self.report_progress) => tried,
+            never = uploads::keep_uploads_alive(&self.requester, revision) => match never {},
         };
-        tried.map_err(|status| refusals::of_status(&status))?;
-        derived.plan.judge(request);
+        tried.map_err(|status| refusals::from_status(&status))?;
+        derived.plan.evaluate_trials(request);
         Ok(derived)
     }
 
     /// Refuses an author who may not change the modules and the machines that the revision names.
-    fn permit(&self, revision: &Revision) -> Result<(), Refusal> {
-        let state = self.by.host.directory.current();
+    fn check_permissions(&self, revision: &Revision) -> Result<(), Refusal> {
+        let state = self.requester.host.directory.current();
         for selector in machines_of(revision) {
-            self.by.permit(Permission::Modules, &selector)?;
-            self.by.permit(Permission::Machines, &selector)?;
+            self.requester.permit(Permission::Modules, &selector)?;
+            self.requester.permit(Permission::Machines, &selector)?;
             // A rollout that is resumed also changes the machines which it has followed to other names.
             for open in state.rollouts.values().filter(|one| one.is_open() && Selector(&selector).covers(&one.machines))
             {
-                state.outside_prefix(open).try_for_each(|one| self.by.permit(Permission::Modules, &one.name))?;
+                state.outside_prefix(open).try_for_each(|one| self.requester.permit(Permission::Modules, &one.name))?;
             }
         }
         Ok(())
@@ -179,9 +179,14 @@ impl Submission<'_> {
             (module.name, module.version, module.schema) = if let Some(known) = described(&module.digest) {
                 (known.name, known.version, known.schema)
             } else {
-                let found =
-                    cluster::find(self.machines, self.machines.compiler(), &self.by, &module.digest, &entry.machines)
-                        .await?;
+                let found = cluster::find(
+                    self.machines,
+                    self.machines.compiler(),
+                    &self.requester,
+                    &module.digest,
+                    &entry.machines,
+                )
+                .await?;
                 (found.name, found.version, found.schema)
             };
         }
@@ -190,16 +195,17 @@ impl Submission<'_> {
 
     /// Checks the steps for prefixes. They need a signed module, even if their machines have had that module before.
     async fn check_prefixes(&self, plan: &Plan) -> Result<(), Refusal> {
-        let has_signers = self.by.host.directory.current().access_for_operators(AccessKind::Signer).count() > 0;
+        let has_signers = self.requester.host.directory.current().access_for_operators(AccessKind::Signer).count() > 0;
         for step in &plan.steps {
             match &step.change {
                 Change::RollOut(StartRollout { digest, .. }) | Change::Template(SetTemplate { module: digest, .. })
                     if has_signers && !digest.is_empty() =>
                 {
-                    cluster::find(self.machines, self.machines.compiler(), &self.by, digest, &step.target).await?;
+                    cluster::find(self.machines, self.machines.compiler(), &self.requester, digest, &step.target)
+                        .await?;
                 }
                 // The rollout may be for machines that have left the project, which no earlier check has covered.
-                Change::CancelRollout(_) => self.by.permit(Permission::Modules, &step.target)?,
+                Change::CancelRollout(_) => self.requester.permit(Permission::Modules, &step.target)?,
                 _ => {}
             }
         }
@@ -207,8 +213,8 @@ impl Submission<'_> {
     }
 
     /// The note about held machines, as far as this host has their replicas. They take a deployment like all others.
-    fn held(&self, observed: &Observed) -> Option<String> {
-        let is_held = |name: &&String| self.machines.running_as(name).is_some_and(|one| one.call_summary().held);
+    fn held_machine_note(&self, observed: &ObservedCluster) -> Option<String> {
+        let is_held = |name: &&String| self.machines.by_name(name).is_some_and(|one| one.call_summary().held);
         let name = observed.machines.keys().find(is_held)?;
         Some(format!(
             "{name} is held, and sends no calls and no webhooks until `telegraft machine calls release --machine {name}`"
@@ -216,15 +222,15 @@ impl Submission<'_> {
     }
 
     /// Has the directory store the revision, unless the plan has obstacles, nothing has changed, or this is a dry run.
-    async fn store(&self, request: DeployProject, derived: Derived) -> Result<DeployPlan, Refusal> {
-        let Derived { mut revision, plan, mut values, is_new } = derived;
-        let shown = plan.shown();
+    async fn store(&self, request: DeployProject, derived: PlannedRevision) -> Result<DeployPlan, Refusal> {
+        let PlannedRevision { mut revision, plan, mut values, is_new } = derived;
+        let shown = plan.to_api();
         if !plan.obstacles.is_empty() {
             return Ok(shown);
         }
         if is_new && !request.dry_run {
-            let now_us = self.by.host.clock.now_us();
-            revision.author = self.by.who.actor().unwrap_or_default().principal;
+            let now_us = self.requester.host.clock.now_us();
+            revision.author = self.requester.who.actor().unwrap_or_default().principal;
             revision.submitted_us = now_us;
             let progress = revision.progress.get_or_insert_default();
             progress.steps = u32::try_from(plan.steps.len()).unwrap_or(u32::MAX);
@@ -243,7 +249,7 @@ impl Submission<'_> {
                 owned: plan.claim.owned,
                 sealed: values.iter().map(|value| seal(&keys, value)).collect::<Result<_, _>>()?,
             };
-            let (_, reply) = self.by.change_directory(Body::SubmitRevision(submitted)).await?;
+            let (_, reply) = self.requester.change_directory(Body::SubmitRevision(submitted)).await?;
             revision = Revision::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
         }
         Ok(DeployPlan { revision: Some(for_reply(revision)), ..shown })
@@ -251,7 +257,7 @@ impl Submission<'_> {
 }
 
 /// The plan of a deployment that some machines stop, because they do not answer.
-fn out_of_reach(observation: &Observation) -> Plan {
+fn unreachable_plan(observation: &Observation) -> Plan {
     let Observation { observed, unreachable } = observation;
     let mut plan = Plan::default();
     plan.unreachable.extend(unreachable.keys().cloned());

@@ -14,7 +14,7 @@ use telegraft_server_cluster::requester::Requester;
 
 /// Renews the revision's uploads whenever the cluster has retired them as unused, until this future is dropped. The
 /// caller must be allowed to use them.
-pub async fn keep(requester: &Requester<'_>, revision: &Revision) -> Infallible {
+pub async fn keep_uploads_alive(requester: &Requester<'_>, revision: &Revision) -> Infallible {
     let deployment = revision.manifest.as_ref().and_then(|manifest| manifest.deployment.clone()).unwrap_or_default();
     loop {
         // A retired file is removed only after four times this interval, so a failed renewal is retried in time.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use telegraft_backup::Location;
 use telegraft_site::files::FileId;
 
-use crate::storage::{names, put, split_origin, timed};
+use crate::storage::{list_names, put, split_origin, with_step_timeout};
 
 /// Maximum size of a claim, in bytes: 8 million files.
 const CLAIM_BYTES_MAX: u64 = 128 << 20;
@@ -29,13 +29,13 @@ impl Claims {
     /// cannot be read.
     pub async fn read(project: &Location, after: u64) -> Result<Self> {
         let mut claims = Self { location: project.within("_claims"), all: BTreeMap::new() };
-        for name in names(&claims.location, usize::MAX, Some).await? {
+        for name in list_names(&claims.location, usize::MAX, Some).await? {
             let Some((uploader, claimant)) = name.split_once('-').filter(|(_, claimant)| is_after(claimant, after))
             else {
                 continue;
             };
-            let content = timed(claims.location.read(&name)).await?;
-            let ids = timed(content.whole(CLAIM_BYTES_MAX)).await?;
+            let content = with_step_timeout(claims.location.read(&name)).await?;
+            let ids = with_step_timeout(content.read_to_end(CLAIM_BYTES_MAX)).await?;
             ensure!(!ids.is_empty() && ids.len().is_multiple_of(ID_BYTES), "_claims/{name} is damaged");
             claims.all.entry(uploader.to_owned()).or_default().insert(claimant.to_owned(), ids);
         }
@@ -52,7 +52,7 @@ impl Claims {
     }
 
     /// Whether any claimant needs an object.
-    pub fn has(&self, uploader: &str, id: FileId) -> bool {
+    pub fn is_claimed(&self, uploader: &str, id: FileId) -> bool {
         let has = |ids: &Bytes| ids.as_chunks::<ID_BYTES>().0.binary_search(&id.0.to_be_bytes()).is_ok();
         self.all.get(uploader).is_some_and(|claimants| claimants.values().any(has))
     }
@@ -63,7 +63,7 @@ impl Claims {
         let claimants = self.all.entry(uploader.to_owned()).or_default();
         let ids: Vec<u8> = ids.iter().flat_map(|id| id.0.to_be_bytes()).collect();
         if ids.is_empty() {
-            timed(self.location.remove(&name)).await?;
+            with_step_timeout(self.location.remove(&name)).await?;
             claimants.remove(claimant);
         } else if claimants.get(claimant).is_none_or(|stored| *stored != ids) {
             put(&self.location, &name, ids.clone()).await?;

@@ -20,16 +20,16 @@ use telegraft_proto::{
     v1::Project,
 };
 use telegraft_server_cluster::machines::Machines;
-use telegraft_server_member::host::confirmations::Confirmed;
+use telegraft_server_member::host::confirmations::ConfirmedDirectory;
 use telegraft_server_outside::shares::Share;
-use telegraft_site::files::Served;
+use telegraft_site::files::FileDownload;
 use tokio::{task::yield_now, time::timeout};
 
 use crate::{
-    failed::Failed,
+    error::TransferError,
     links,
-    state::{Files, Work},
-    storage::{self, parts_of, timed},
+    state::{Files, StorageOperation},
+    storage::{self, split_location, with_step_timeout},
     tasks,
 };
 
@@ -37,10 +37,10 @@ use crate::{
 const BUFFER_BYTES: u64 = 256 << 10;
 /// How long the storage may take to begin its answer. With the wait for memory, this must stay well below the minute
 /// after which nginx takes a silent host out of service, for all requests, and asks the next one.
-const BEGIN_TIME_MAX: Duration = Duration::from_secs(15);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The body of a download.
-pub type Content = BoxStream<'static, Result<Bytes, Failed>>;
+pub type Content = BoxStream<'static, Result<Bytes, TransferError>>;
 
 /// Answers a GET or a HEAD under a project's domain.
 ///
@@ -50,49 +50,60 @@ pub type Content = BoxStream<'static, Result<Bytes, Failed>>;
 pub async fn answer(
     files: &Arc<Files>,
     machines: &Machines,
-    directory: &Confirmed,
+    directory: &ConfirmedDirectory,
     project: &Project,
     request: &Parts,
-) -> Result<Response<Content>, Failed> {
+) -> Result<Response<Content>, TransferError> {
     let host = &machines.shared().host;
     let now_s = host.clock.now_us() / 1_000_000;
-    let link =
-        links::verify(&files.keys.current(), &host.cluster_prefix(), &request.uri, now_s).ok_or(Failed::BadLink)?;
+    let link = links::verify(&files.keys.current(), &host.cluster_prefix(), &request.uri, now_s)
+        .ok_or(TransferError::BadLink)?;
     // This host may not know a new machine yet.
     let state = match host.directory.current() {
         state if link.group <= state.last_group => state,
         _ => machines.current_directory(machines.directory().writes.deadline(None)).await?,
     };
     let is_own = |name: &str| project.machines.iter().any(|selector| Selector(selector).covers(name));
-    let record = state.machines.get(&link.group).filter(|record| is_own(&record.name)).ok_or(Failed::Gone)?;
-    let row = tasks::ask(machines, record, Task::Find(link.id.to_string())).await?.rows.pop().ok_or(Failed::Gone)?;
-    let served = Served {
+    let record = state.machines.get(&link.group).filter(|record| is_own(&record.name)).ok_or(TransferError::Gone)?;
+    let row = tasks::run_on_voter(machines, record, Task::Find(link.id.to_string()))
+        .await?
+        .rows
+        .pop()
+        .ok_or(TransferError::Gone)?;
+    let served = FileDownload {
         name: &row.name,
         content_type: &row.content_type,
         sha256: &row.sha256,
         size: row.size,
         is_download: link.is_download,
-        left_s: link.until_s - now_s,
+        remaining_s: link.until_s - now_s,
     };
     let (head, range) = served.response(request).into_parts();
     if range.is_empty() || request.method == Method::HEAD {
         return Ok(Response::from_parts(head, stream::empty().boxed()));
     }
     let remaining_bytes = range.end - range.start;
-    let memory = files.room(Work::Download, &record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
-    let failed = |error: anyhow::Error| files.failed(&project.name, Work::Download, &error);
+    let memory =
+        files.reserve_memory(StorageOperation::Download, &record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
+    let failed = |error: anyhow::Error| files.record_failure(&project.name, StorageOperation::Download, &error);
     let location = storage::open(files, host, directory, project).await.map_err(failed)?;
-    let chunks = read(&location, &row, range).await.map_err(failed)?;
-    files.clear(&project.name, Work::Download);
-    let sending =
-        Sending { files: files.clone(), project: project.name.clone(), chunks, left: remaining_bytes, _memory: memory };
-    Ok(Response::from_parts(head, stream::try_unfold(sending, Sending::advance).boxed()))
+    let chunks = open_object(&location, &row, range).await.map_err(failed)?;
+    files.clear_failure(&project.name, StorageOperation::Download);
+    let sending = DownloadStream {
+        files: files.clone(),
+        project: project.name.clone(),
+        chunks,
+        remaining_bytes,
+        _memory: memory,
+    };
+    Ok(Response::from_parts(head, stream::try_unfold(sending, DownloadStream::advance).boxed()))
 }
 
-async fn read(root: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Result<Chunks> {
-    let (project, origin) = parts_of(&row.location).context("a file's location is malformed")?;
-    let opened = timeout(BEGIN_TIME_MAX, streams::read(&root.within(project).within(origin), &row.id, range)).await;
-    let chunks = opened.ok().with_context(|| format!("the storage has not answered within {BEGIN_TIME_MAX:?}"))??;
+async fn open_object(root: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Result<Chunks> {
+    let (project, origin) = split_location(&row.location).context("a file's location is malformed")?;
+    let opened = timeout(FIRST_BYTE_TIMEOUT, streams::read(&root.within(project).within(origin), &row.id, range)).await;
+    let chunks =
+        opened.ok().with_context(|| format!("the storage has not answered within {FIRST_BYTE_TIMEOUT:?}"))??;
     chunks.with_context(|| {
         format!(
             "{}/{} is missing. Copy it from the former storage, or after a restore from the bucket's old versions",
@@ -101,28 +112,29 @@ async fn read(root: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Resu
     })
 }
 
-struct Sending {
+struct DownloadStream {
     files: Arc<Files>,
     project: String,
     chunks: Chunks,
-    left: u64,
+    remaining_bytes: u64,
     _memory: Share,
 }
 
-impl Sending {
+impl DownloadStream {
     /// The next bytes. A failure breaks the response off, so no client takes a part for the whole.
-    async fn advance(mut self) -> Result<Option<(Bytes, Self)>, Failed> {
-        if self.left == 0 {
+    async fn advance(mut self) -> Result<Option<(Bytes, Self)>, TransferError> {
+        if self.remaining_bytes == 0 {
             return Ok(None);
         }
         // This thread also carries consensus, and looks at its sockets only now and then while a task is ready.
         yield_now().await;
-        let left = self.left;
-        let next = timed(self.chunks.try_next()).await;
+        let left = self.remaining_bytes;
+        let next = with_step_timeout(self.chunks.try_next()).await;
         let fitting =
             next.and_then(|next| next.filter(|chunk| chunk.len() as u64 <= left).context("an object has another size"));
-        let chunk = fitting.map_err(|error| self.files.failed(&self.project, Work::Download, &error))?;
-        self.left -= chunk.len() as u64;
+        let chunk =
+            fitting.map_err(|error| self.files.record_failure(&self.project, StorageOperation::Download, &error))?;
+        self.remaining_bytes -= chunk.len() as u64;
         self.files.counts.downloaded_bytes.fetch_add(chunk.len() as u64, Relaxed);
         Ok(Some((chunk, self)))
     }

@@ -17,7 +17,7 @@
 
 mod claims;
 pub mod download;
-mod failed;
+mod error;
 mod links;
 mod removal;
 mod rounds;
@@ -39,7 +39,7 @@ use telegraft_server_cluster::machines::{
 };
 
 use self::links::Signer;
-pub use self::{failed::Failed, state::Files, storage::check_host};
+pub use self::{error::TransferError, state::Files, storage::check_host};
 
 impl Feature for Files {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
@@ -59,7 +59,7 @@ impl Feature for Files {
 
     fn metrics(&self, _: &Machines, page: &mut Page) {
         let counts = &self.counts;
-        page.rows([
+        page.add_rows([
             (
                 "file_uploaded_bytes_total",
                 "Bytes of users' files that this host has stored.",

@@ -6,7 +6,7 @@ use std::{fmt, sync::Arc};
 use http::Uri;
 use telegraft_machine::{Linker, StoredFile};
 use telegraft_ports::Digest;
-use telegraft_server_member::host::state::{HostState, number_of};
+use telegraft_server_member::host::state::{HostState, origin_to_number};
 use telegraft_server_outside::keys::{KeyFile, Keys};
 use telegraft_site::files::{FileId, Link};
 
@@ -39,7 +39,7 @@ impl Linker for Signer {
     }
 
     fn period(&self) -> u64 {
-        self.until_s() ^ self.keys.current().first_id().map_or(0, number_of)
+        self.until_s() ^ self.keys.current().first_id().map_or(0, origin_to_number)
     }
 }
 

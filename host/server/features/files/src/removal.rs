@@ -25,31 +25,31 @@ use telegraft_site::files::FileId;
 
 use crate::{
     claims::Claims,
-    storage::{self, DRAFT, names, parts_of, put, split_origin, timed},
-    tasks::{self, ROWS_MAX, is_heir},
+    storage::{self, DRAFT_SUFFIX, list_names, put, split_location, split_origin, with_step_timeout},
+    tasks::{self, ROWS_MAX, may_have_inherited_files},
 };
 
 /// Maximum number of a machine's files that one round removes.
 const REMOVALS_MAX: usize = 100_000;
 /// Number of objects that are removed at a time.
-const AT_ONCE: usize = 8;
+const CONCURRENT_REMOVALS_MAX: usize = 8;
 
 /// Files by an origin, each list sorted.
-pub type Ids = BTreeMap<String, Vec<FileId>>;
+pub type IdsByOrigin = BTreeMap<String, Vec<FileId>>;
 /// The backups of all hosts, by origin.
 type Spans = BTreeMap<String, Vec<BackupSpan>>;
 
 /// What a machine has of a project's objects.
 #[derive(Default)]
-struct Rows {
+struct MachineSurvey {
     /// The files that were uploaded to other machines, by the origins of those.
-    inherited: Ids,
+    inherited: IdsByOrigin,
     /// The files that the machine is done with, and for each whether it was uploaded to this machine.
-    done: Vec<(FileId, bool)>,
+    unneeded: Vec<(FileId, bool)>,
 }
 
 /// One look at a project's storage.
-pub struct Round<'r> {
+pub struct RemovalRound<'r> {
     pub machines: &'r Machines,
     /// Current when the round began. So if a machine was replaced by a restored one, this state has the claimant.
     pub directory: &'r State,
@@ -60,18 +60,18 @@ pub struct Round<'r> {
     pub now_us: u64,
 }
 
-impl Round<'_> {
+impl RemovalRound<'_> {
     /// Records the claims of the restored machines whose groups are above `after`. If one does not answer, this goes on
     /// with the others, but then fails, because that machine may need any object.
-    pub async fn claim(&self, after: u64) -> Result<Claims> {
+    pub async fn update_claims(&self, after: u64) -> Result<Claims> {
         let mut claims = Claims::read(&self.location, after).await?;
         let mut outcome = Ok(());
         // Each existing claim begins as an empty list, so that it is removed unless the survey still finds such rows.
-        let mut emptied: BTreeMap<String, Ids> = BTreeMap::new();
+        let mut emptied: BTreeMap<String, IdsByOrigin> = BTreeMap::new();
         for (uploader, claimant) in claims.pairs() {
             emptied.entry(claimant).or_default().insert(uploader, Vec::new());
         }
-        for record in self.records(|record| record.group > after && is_heir(record)) {
+        for record in self.records(|record| record.group > after && may_have_inherited_files(record)) {
             let claimant = self.origin(record);
             match self.survey(record, None).await {
                 Ok(rows) => {
@@ -90,19 +90,25 @@ impl Round<'_> {
     /// Removes the files that are free now, and were free in the previous round too. Returns the files that are free
     /// for the first time, which the next round gets as `previously_free`. Adds to the count `removed` even if it fails
     /// later.
-    pub async fn remove(&self, mut claims: Claims, previously_free: &Ids, removed: &mut u64) -> Result<Ids> {
-        let mut free = Ids::new();
-        if self.directory.holds_new_machines || timed(is_missing(&self.location)).await? {
+    pub async fn remove(
+        &self,
+        mut claims: Claims,
+        previously_free: &IdsByOrigin,
+        removed: &mut u64,
+    ) -> Result<IdsByOrigin> {
+        let mut free = IdsByOrigin::new();
+        if self.directory.holds_new_machines || with_step_timeout(is_missing(&self.location)).await? {
             return Ok(free);
         }
-        let spans = self.spans().await?;
+        let spans = self.backup_spans().await?;
         let was_free =
             |origin: &str, id: FileId| previously_free.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok());
         // First the objects of machines that no longer exist, which only a listing of the storage finds.
-        for origin in self.ended(&mut claims, &spans).await? {
-            let unclaimed =
-                |name: String| FileId::parse(name.trim_end_matches(DRAFT)).filter(|id| !claims.has(&origin, *id));
-            let mut ids = names(&self.location.within(&origin), REMOVALS_MAX, unclaimed).await?;
+        for origin in self.expired_origins(&mut claims, &spans).await? {
+            let unclaimed = |name: String| {
+                FileId::parse(name.trim_end_matches(DRAFT_SUFFIX)).filter(|id| !claims.is_claimed(&origin, *id))
+            };
+            let mut ids = list_names(&self.location.within(&origin), REMOVALS_MAX, unclaimed).await?;
             ids.sort_unstable();
             ids.dedup();
             let (due, new): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| was_free(&origin, *id));
@@ -115,8 +121,10 @@ impl Round<'_> {
             let origin = self.origin(record);
             let own_spans = spans.get(&origin).map_or(&[][..], Vec::as_slice);
             // A machine without a majority keeps only its own objects, and `status` shows it already.
-            let Ok(Rows { mut done, .. }) = self.survey(record, Some(own_spans)).await else { continue };
-            done.retain(|(id, _)| !claims.has(&origin, *id));
+            let Ok(MachineSurvey { unneeded: mut done, .. }) = self.survey(record, Some(own_spans)).await else {
+                continue;
+            };
+            done.retain(|(id, _)| !claims.is_claimed(&origin, *id));
             let (due, new): (Vec<_>, Vec<_>) =
                 done.into_iter().take(REMOVALS_MAX).partition(|(id, _)| was_free(&origin, *id));
             for chunk in due.chunks(ROWS_MAX) {
@@ -142,21 +150,21 @@ impl Round<'_> {
     }
 
     /// Reads a machine's rows. Without the spans of its backups, it is done with none.
-    async fn survey(&self, record: &MachineRecord, spans: Option<&[BackupSpan]>) -> Result<Rows> {
+    async fn survey(&self, record: &MachineRecord, spans: Option<&[BackupSpan]>) -> Result<MachineSurvey> {
         let own_origin = self.origin(record);
-        let mut rows = Rows::default();
+        let mut rows = MachineSurvey::default();
         let mut after = String::new();
         loop {
-            let reply = tasks::ask(self.machines, record, Task::SurveyAfter(after)).await;
+            let reply = tasks::run_on_voter(self.machines, record, Task::SurveyAfter(after)).await;
             let reply = reply.with_context(|| format!("the machine {} does not say which it needs", record.name))?;
             for row in &reply.rows {
-                let place = parts_of(&row.location).filter(|(project, _)| *project == self.project);
+                let place = split_location(&row.location).filter(|(project, _)| *project == self.project);
                 let (Some((_, uploader)), Some(id)) = (place, FileId::parse(&row.id)) else { continue };
                 if uploader != own_origin {
                     rows.inherited.entry(uploader.to_owned()).or_default().push(id);
                 }
-                if !reply.is_held && spans.is_some_and(|spans| is_done(row, self.storage, self.now_us, spans)) {
-                    rows.done.push((id, uploader == own_origin));
+                if !reply.is_held && spans.is_some_and(|spans| is_unneeded(row, self.storage, self.now_us, spans)) {
+                    rows.unneeded.push((id, uploader == own_origin));
                 }
             }
             if reply.next.is_empty() {
@@ -167,13 +175,17 @@ impl Round<'_> {
     }
 
     /// Asks every host, because each may have a place of its own for backups.
-    async fn spans(&self) -> Result<Spans> {
-        let hosts: Vec<_> =
-            self.directory.present().filter(|host| host.state() != HostState::Invited).map(|host| host.id).collect();
+    async fn backup_spans(&self) -> Result<Spans> {
+        let hosts: Vec<_> = self
+            .directory
+            .present_hosts()
+            .filter(|host| host.state() != HostState::Invited)
+            .map(|host| host.id)
+            .collect();
         let mut spans = Spans::new();
         for id in hosts {
             let task = FileTask { task: Some(Task::Backups(true)), ..FileTask::default() };
-            let reply = tasks::ask_host(self.machines, id, task).await;
+            let reply = tasks::run_on_host(self.machines, id, task).await;
             for span in reply.with_context(|| format!("the backups of host {id} are not known"))?.backups {
                 spans.entry(span.origin.clone()).or_default().push(span);
             }
@@ -186,21 +198,21 @@ impl Round<'_> {
     ///
     /// The storage has a mark with the time since which each was found gone. This creates the missing marks, and
     /// removes those of machines that have a backup again, or have left nothing behind.
-    async fn ended(&self, claims: &mut Claims, spans: &Spans) -> Result<BTreeSet<String>> {
+    async fn expired_origins(&self, claims: &mut Claims, spans: &Spans) -> Result<BTreeSet<String>> {
         let marks = self.location.within("_dropped");
         let pairs = claims.pairs();
         let cluster = self.machines.shared().host.cluster_prefix();
         let is_gone = |origin: &str| is_dropped(origin, &cluster, self.directory, &self.storage.former_clusters);
-        let mut gone: BTreeSet<String> = timed(self.location.inner()).await?.into_iter().collect();
+        let mut gone: BTreeSet<String> = with_step_timeout(self.location.list_children()).await?.into_iter().collect();
         gone.extend(pairs.iter().map(|(_, claimant)| claimant.clone()));
         gone.retain(|origin| is_gone(origin) && !spans.contains_key(origin));
         let mut unmarked = gone.clone();
         let mut ended = BTreeSet::new();
-        for name in names(&marks, usize::MAX, Some).await? {
+        for name in list_names(&marks, usize::MAX, Some).await? {
             let Some((origin, since)) = name.split_once('-').filter(|(origin, _)| is_gone(origin)) else { continue };
             unmarked.remove(origin);
             if !gone.contains(origin) {
-                timed(marks.remove(&name)).await?;
+                with_step_timeout(marks.remove(&name)).await?;
             } else if since.parse().is_ok_and(|since: u64| has_passed(self.storage.keep_deleted_ms, since, self.now_us))
             {
                 ended.insert(origin.to_owned());
@@ -219,7 +231,7 @@ impl Round<'_> {
 
     async fn remove_objects(&self, origin: &str, ids: &[FileId], removed: &mut u64) -> Result<()> {
         let place = &self.location.within(origin);
-        for chunk in ids.chunks(AT_ONCE) {
+        for chunk in ids.chunks(CONCURRENT_REMOVALS_MAX) {
             let chunk: Vec<String> = chunk.iter().map(FileId::to_string).collect();
             let removals: Vec<_> = chunk.iter().map(|id| storage::remove(place, id)).collect();
             *removed += futures::future::try_join_all(removals).await?.len() as u64;
@@ -234,7 +246,7 @@ fn has_passed(time_ms: u64, since_us: u64, now_us: u64) -> bool {
 }
 
 /// Whether no state of a machine needs a file any more.
-fn is_done(row: &FileRow, storage: &FileStorage, now_us: u64, spans: &[BackupSpan]) -> bool {
+fn is_unneeded(row: &FileRow, storage: &FileStorage, now_us: u64, spans: &[BackupSpan]) -> bool {
     let has_it = |span: &BackupSpan| span.first < row.deleted_index && span.last >= row.reserved_index;
     let has_waited = |time_ms: u64| has_passed(time_ms, row.deleted_us, now_us);
     // A module may delete a complete upload early. A restored state could attach that until it expires.
@@ -268,8 +280,9 @@ mod tests {
         };
         let span = |first, last| [BackupSpan { origin: String::new(), first, last }];
         let storage = FileStorage { keep_deleted_ms: 7, attach_within_ms: 1, ..FileStorage::default() };
-        let done =
-            |row: &FileRow, after_ms: u64, spans: &[BackupSpan]| is_done(row, &storage, 500 + after_ms * 1_000, spans);
+        let done = |row: &FileRow, after_ms: u64, spans: &[BackupSpan]| {
+            is_unneeded(row, &storage, 500 + after_ms * 1_000, spans)
+        };
         assert!(done(&row, 7, &[]) && !done(&row, 6, &[]));
         assert!(!done(&row, 7, &span(5, u64::MAX)), "an earlier backup and the archive");
         assert!(!done(&row, 7, &span(19, 19)) && !done(&row, 7, &span(1, 10)));

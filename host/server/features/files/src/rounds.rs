@@ -8,37 +8,37 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use telegraft_directory::{Edition, State};
+use telegraft_directory::{RecordsVersion, State};
 use telegraft_proto::v1::FileStorage;
-use telegraft_server_base::process::{beat, faults::spawn_task};
+use telegraft_server_base::process::{faults::spawn_task, periodic};
 use telegraft_server_cluster::machines::Machines;
 use tokio::task::AbortHandle;
 
 use crate::{
-    removal::{Ids, Round},
-    state::{Files, Work},
+    removal::{IdsByOrigin, RemovalRound},
+    state::{Files, StorageOperation},
     storage::{self, storage_of},
-    tasks::is_heir,
+    tasks::may_have_inherited_files,
 };
 
 /// Interval at which the directory is looked at.
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two rounds is this part of `keep_deleted`, up to a maximum.
-const ROUNDS: u64 = 8;
+const ROUNDS_PER_KEEP_DELETED: u64 = 8;
 const PAUSE_MAX: Duration = Duration::from_hours(6);
 /// The pause after a failure doubles up to this.
 const RETRY_PAUSE_MAX: Duration = Duration::from_mins(30);
 
 /// Starts and ends the projects' tasks, as long as the host runs.
 pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
-    let mut rules = Edition::default();
+    let mut rules = RecordsVersion::default();
     let mut wanted = BTreeMap::<String, FileStorage>::new();
     let mut running: BTreeMap<String, (FileStorage, AbortHandle)> = BTreeMap::new();
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(POLL_INTERVAL).await;
         let directory = machines.shared().host.directory.current();
         if !rules.has_rules_of(&directory) {
-            rules = directory.edition();
+            rules = directory.records_version();
             wanted = directory.projects().filter_map(|one| Some((one.name, one.current?.files?))).collect();
         }
         let leads = machines.directory().group.leads();
@@ -46,7 +46,7 @@ pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
             let stays = leads && wanted.get(project) == Some(&*storage);
             if !stays {
                 task.abort();
-                files.clear(project, Work::Removal);
+                files.clear_failure(project, StorageOperation::Removal);
             }
             stays
         });
@@ -57,58 +57,60 @@ pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
             running.entry(project.clone()).or_insert_with(|| {
                 let files = files.clone();
                 let faults = machines.shared().faults.clone();
-                let rounds = Rounds {
+                let rounds = RemovalTask {
                     files,
                     machines: machines.clone(),
                     project: project.clone(),
-                    claimed: 0,
-                    free: Ids::new(),
+                    claimed_through: 0,
+                    free: IdsByOrigin::new(),
                 };
-                let pause = Duration::from_millis(storage.keep_deleted_ms / ROUNDS).clamp(INTERVAL, PAUSE_MAX);
+                let pause = Duration::from_millis(storage.keep_deleted_ms / ROUNDS_PER_KEEP_DELETED)
+                    .clamp(POLL_INTERVAL, PAUSE_MAX);
                 (storage.clone(), spawn_task("a project's files", faults, rounds.run(pause)))
             });
         }
     }
 }
 
-struct Rounds {
+struct RemovalTask {
     files: Arc<Files>,
     machines: Arc<Machines>,
     project: String,
     /// The group up to which all restored machines have their claims.
-    claimed: u64,
+    claimed_through: u64,
     /// What the last round has found free.
-    free: Ids,
+    free: IdsByOrigin,
 }
 
-impl Rounds {
+impl RemovalTask {
     /// Runs a round that removes objects after each `pause`, and one that only records claims whenever a machine was
     /// restored. After a failure, it backs off.
     async fn run(mut self, pause: Duration) {
         let mut due = Instant::now();
-        let mut retry_pause = INTERVAL;
+        let mut retry_pause = POLL_INTERVAL;
         loop {
             let removes = Instant::now() >= due;
             let last_group = self.machines.shared().host.directory.current().last_group;
-            if !removes && !self.has_new_heirs() {
-                beat::wait(INTERVAL).await;
+            if !removes && !self.has_new_claimants() {
+                periodic::wait(POLL_INTERVAL).await;
             } else if let Err(error) = Box::pin(self.round(removes)).await {
-                self.files.failed(&self.project, Work::Removal, &error);
+                self.files.record_failure(&self.project, StorageOperation::Removal, &error);
                 retry_pause = (retry_pause * 2).min(RETRY_PAUSE_MAX).min(pause);
                 due = due.max(Instant::now() + retry_pause);
                 // The pause ends early for a newly restored machine: one that does not answer must not delay the next
                 // claim.
                 let end = Instant::now() + retry_pause;
                 loop {
-                    beat::wait(INTERVAL).await;
-                    if Instant::now() >= end || has_heirs(&self.machines.shared().host.directory.current(), last_group)
+                    periodic::wait(POLL_INTERVAL).await;
+                    if Instant::now() >= end
+                        || has_claimants_after(&self.machines.shared().host.directory.current(), last_group)
                     {
                         break;
                     }
                 }
             } else {
-                self.files.clear(&self.project, Work::Removal);
-                retry_pause = INTERVAL;
+                self.files.clear_failure(&self.project, StorageOperation::Removal);
+                retry_pause = POLL_INTERVAL;
                 if removes {
                     due = Instant::now() + pause;
                 }
@@ -116,12 +118,12 @@ impl Rounds {
         }
     }
 
-    /// Whether a machine was restored whose claim is not recorded yet. If not, advances `claimed`.
-    fn has_new_heirs(&mut self) -> bool {
+    /// Whether a machine was restored whose claim is not recorded yet. If not, advances `claimed_through`.
+    fn has_new_claimants(&mut self) -> bool {
         let directory = self.machines.shared().host.directory.current();
-        let has_any = has_heirs(&directory, self.claimed);
+        let has_any = has_claimants_after(&directory, self.claimed_through);
         if !has_any {
-            self.claimed = directory.last_group;
+            self.claimed_through = directory.last_group;
         }
         has_any
     }
@@ -138,9 +140,9 @@ impl Rounds {
         let own_us = host.clock.now_us();
         let now_us = own_us.saturating_add_signed(host.clock.offset_us(host.clock.origin(own_us)).saturating_neg());
         let storage = storage_of(&project).context("it has no [files]")?;
-        let round = Round { machines, directory: &directory, project: &project.name, storage, location, now_us };
-        let claims = round.claim(if removes { 0 } else { self.claimed }).await?;
-        self.claimed = directory.last_group;
+        let round = RemovalRound { machines, directory: &directory, project: &project.name, storage, location, now_us };
+        let claims = round.update_claims(if removes { 0 } else { self.claimed_through }).await?;
+        self.claimed_through = directory.last_group;
         if removes {
             let mut removed = 0;
             let free = round.remove(claims, &self.free, &mut removed).await;
@@ -151,6 +153,6 @@ impl Rounds {
     }
 }
 
-fn has_heirs(directory: &State, after: u64) -> bool {
-    directory.machines.range(after + 1..).any(|(_, record)| is_heir(record))
+fn has_claimants_after(directory: &State, after: u64) -> bool {
+    directory.machines.range(after + 1..).any(|(_, record)| may_have_inherited_files(record))
 }

@@ -12,8 +12,9 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_backup::streams::PART_BYTES;
 use telegraft_ports::{
-    chain, cut,
+    chain,
     memory::{HOST, Holder},
+    truncate_text,
 };
 use telegraft_server_outside::{
     client::Client,
@@ -22,10 +23,10 @@ use telegraft_server_outside::{
 };
 use tokio::time::timeout;
 
-use crate::failed::Failed;
+use crate::error::TransferError;
 
 /// How long a transfer waits for memory.
-const TURN_TIME_MAX: Duration = Duration::from_secs(20);
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
 /// What a transfer counts for at least, in bytes. It has a connection to the bucket.
 const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 /// How long a failure is reported, unless the same work succeeds.
@@ -35,7 +36,7 @@ const REASON_BYTES_MAX: usize = 600;
 
 /// What a host does with a project's storage.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Work {
+pub(crate) enum StorageOperation {
     Upload,
     Download,
     Removal,
@@ -62,11 +63,11 @@ impl Memory {
         Self { long_uploads: pool(bytes), short_uploads: pool(bytes / 2), downloads: pool(bytes) }
     }
 
-    async fn take(&self, work: Work, machine: &str, bytes: u64) -> Option<Share> {
+    async fn take(&self, work: StorageOperation, machine: &str, bytes: u64) -> Option<Share> {
         let shares = match work {
-            Work::Upload if bytes > PART_BYTES => &self.long_uploads,
-            Work::Upload => &self.short_uploads,
-            Work::Download | Work::Removal => &self.downloads,
+            StorageOperation::Upload if bytes > PART_BYTES => &self.long_uploads,
+            StorageOperation::Upload => &self.short_uploads,
+            StorageOperation::Download | StorageOperation::Removal => &self.downloads,
         };
         shares.take(&Arc::from(machine), bytes.clamp(TRANSFER_BYTES_MIN, PART_BYTES)).await
     }
@@ -78,7 +79,7 @@ pub struct Files {
     pub(crate) client: Client,
     pub(crate) counts: Counts,
     memory: Memory,
-    failures: Mutex<BTreeMap<(String, Work), (Instant, String)>>,
+    failures: Mutex<BTreeMap<(String, StorageOperation), (Instant, String)>>,
 }
 
 impl Files {
@@ -95,29 +96,34 @@ impl Files {
     }
 
     /// Waits for the memory of a machine's transfer, which is at most a part.
-    pub(crate) async fn room(&self, work: Work, machine: &str, bytes: u64) -> Result<Share, Failed> {
-        let share = timeout(TURN_TIME_MAX, self.memory.take(work, machine, bytes)).await;
-        share.ok().flatten().ok_or(Failed::Busy)
+    pub(crate) async fn reserve_memory(
+        &self,
+        work: StorageOperation,
+        machine: &str,
+        bytes: u64,
+    ) -> Result<Share, TransferError> {
+        let share = timeout(MEMORY_WAIT_MAX, self.memory.take(work, machine, bytes)).await;
+        share.ok().flatten().ok_or(TransferError::Busy)
     }
 
     /// Records a failure for operators. Returns what a user may know of it.
-    pub(crate) fn failed(&self, project: &str, work: Work, error: &anyhow::Error) -> Failed {
+    pub(crate) fn record_failure(&self, project: &str, work: StorageOperation, error: &anyhow::Error) -> TransferError {
         let what = match work {
-            Work::Upload => "stored",
-            Work::Download => "read",
-            Work::Removal => "removed",
+            StorageOperation::Upload => "stored",
+            StorageOperation::Download => "read",
+            StorageOperation::Removal => "removed",
         };
-        let why = cut(&chain(&**error), REASON_BYTES_MAX).replace(char::is_control, " ");
+        let why = truncate_text(&chain(&**error), REASON_BYTES_MAX).replace(char::is_control, " ");
         let text = format!("files of the project {project} cannot be {what}: {why}; see docs/modules/files.md");
         self.counts.failures.fetch_add(1, Relaxed);
         if self.failures.lock().insert((project.to_owned(), work), (Instant::now(), text.clone())).is_none() {
             tracing::warn!("{text}");
         }
-        Failed::Storage(what)
+        TransferError::Storage(what)
     }
 
     /// Ends the report of a failure.
-    pub(crate) fn clear(&self, project: &str, work: Work) {
+    pub(crate) fn clear_failure(&self, project: &str, work: StorageOperation) {
         self.failures.lock().remove(&(project.to_owned(), work));
     }
 
@@ -137,9 +143,9 @@ mod tests {
     #[test]
     fn long_uploads_hold_up_no_other_transfer() {
         let memory = Memory::new(32 << 20);
-        let take = |work: Work, bytes: u64| memory.take(work, "a", bytes).now_or_never().flatten();
-        let long: Vec<Share> = std::iter::from_fn(|| take(Work::Upload, 1 << 30)).collect();
+        let take = |work: StorageOperation, bytes: u64| memory.take(work, "a", bytes).now_or_never().flatten();
+        let long: Vec<Share> = std::iter::from_fn(|| take(StorageOperation::Upload, 1 << 30)).collect();
         assert_eq!(long.len(), 4);
-        assert!(take(Work::Upload, PART_BYTES).is_some() && take(Work::Download, 1).is_some());
+        assert!(take(StorageOperation::Upload, PART_BYTES).is_some() && take(StorageOperation::Download, 1).is_some());
     }
 }

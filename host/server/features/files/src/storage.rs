@@ -13,7 +13,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::TryStreamExt as _;
 use telegraft_backup::{
-    Access, Location,
+    BucketAccess, Location,
     streams::{self, Writer},
 };
 use telegraft_config::settings::TEST_USERS_FILE;
@@ -22,7 +22,7 @@ use telegraft_proto::{
     internal::RuleKind,
     v1::{FileStorage, Project},
 };
-use telegraft_server_member::host::{confirmations::Confirmed, state::HostState};
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
 use telegraft_server_outside::{client::Url, guarded::Guard};
 use telegraft_site::files::{check, is_name};
 use tokio::{task::block_in_place, time::timeout};
@@ -30,10 +30,10 @@ use tokio::{task::block_in_place, time::timeout};
 use crate::state::Files;
 
 /// Time limit of one step in a storage, and of listing many files.
-pub const STEP_TIME_MAX: Duration = Duration::from_mins(1);
-pub const LIST_TIME_MAX: Duration = Duration::from_mins(10);
+pub const STEP_TIMEOUT: Duration = Duration::from_mins(1);
+pub const LIST_TIMEOUT: Duration = Duration::from_mins(10);
 /// The end of a draft's name.
-pub const DRAFT: &str = ".part";
+pub const DRAFT_SUFFIX: &str = ".part";
 
 const ONE_HOST: &str = "a `folder` of files is for one host, and this cluster has several: name a `bucket`";
 pub const NO_KEY: &str = "links to files need a key: give all hosts the setting secrets.key_file";
@@ -47,18 +47,18 @@ pub fn check_host(host: &HostState, storage: &FileStorage) -> Result<(), &'stati
     if host.settings.secrets.key_file.as_os_str().is_empty() {
         return Err(NO_KEY);
     }
-    if storage.bucket.is_empty() && folders(host).is_none() { Err(ONE_HOST) } else { Ok(()) }
+    if storage.bucket.is_empty() && shared_files_root(host).is_none() { Err(ONE_HOST) } else { Ok(()) }
 }
 
 /// The folder that has the `folder` of each project. `None` unless all hosts see the same one, which is the case for a
 /// single host, for the hosts of `telegraft dev`, and if an operator has made it a symbolic link.
-fn folders(host: &HostState) -> Option<PathBuf> {
+fn shared_files_root(host: &HostState) -> Option<PathBuf> {
     block_in_place(|| {
         let data = host.settings.data_dir.as_path();
         let configured = anchor::name_of(data);
         let of_dev = configured.ancestors().nth(2).filter(|folder| folder.join(TEST_USERS_FILE).exists());
         let all = of_dev.unwrap_or(data).join("files");
-        (of_dev.is_some() || all.is_symlink() || host.directory.current().present().count() == 1).then_some(all)
+        (of_dev.is_some() || all.is_symlink() || host.directory.current().present_hosts().count() == 1).then_some(all)
     })
 }
 
@@ -68,12 +68,17 @@ pub fn storage_of(project: &Project) -> Option<&FileStorage> {
 }
 
 /// The storage of a project. Sends no request.
-pub async fn open(files: &Files, host: &HostState, directory: &Confirmed, project: &Project) -> Result<Location> {
+pub async fn open(
+    files: &Files,
+    host: &HostState,
+    directory: &ConfirmedDirectory,
+    project: &Project,
+) -> Result<Location> {
     let storage = storage_of(project).context("it has no [files]")?;
     check(storage, &project.machines).map_err(|why| anyhow!(why))?;
     ensure!(is_name(&project.name), "its name cannot be that of a folder");
     if storage.bucket.is_empty() {
-        return Ok(Location::Folder(folders(host).context(ONE_HOST)?.join(&storage.folder)));
+        return Ok(Location::Folder(shared_files_root(host).context(ONE_HOST)?.join(&storage.folder)));
     }
     let url = Url::parse(&storage.endpoint)?;
     let keys = files.keys.current();
@@ -82,13 +87,14 @@ pub async fn open(files: &Files, host: &HostState, directory: &Confirmed, projec
     let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
     let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.settings.destinations.loopback };
     let (reach, credentials) = guard.for_signing(&url, &storage.secret)?;
-    let client = files.client.connections(&url, reach).await?;
-    let access = Access { endpoint: &storage.endpoint, region: &storage.region, credentials: &credentials, client };
+    let client = files.client.pool_for(&url, reach).await?;
+    let access =
+        BucketAccess { endpoint: &storage.endpoint, region: &storage.region, credentials: &credentials, client };
     Location::with_access(&storage.bucket, access)
 }
 
 /// The project and the origin in the `location` of a row, which may come from any backup.
-pub fn parts_of(location: &str) -> Option<(&str, &str)> {
+pub fn split_location(location: &str) -> Option<(&str, &str)> {
     location.split_once('/').filter(|(project, origin)| is_name(project) && split_origin(origin).is_some())
 }
 
@@ -100,16 +106,16 @@ pub fn split_origin(origin: &str) -> Option<(&str, u64)> {
 }
 
 /// Ends a step that hangs.
-pub async fn timed<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(STEP_TIME_MAX, step).await.ok().context("the storage has not answered for a minute")?
+pub async fn with_step_timeout<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(STEP_TIMEOUT, step).await.ok().context("the storage has not answered for a minute")?
 }
 
 /// What `pick` makes of the names in a location, which may be missing. Stops at `max` results.
-pub async fn names<T>(location: &Location, max: usize, pick: impl Fn(String) -> Option<T>) -> Result<Vec<T>> {
-    let mut all = timed(streams::names(location)).await?;
+pub async fn list_names<T>(location: &Location, max: usize, pick: impl Fn(String) -> Option<T>) -> Result<Vec<T>> {
+    let mut all = with_step_timeout(streams::names(location)).await?;
     let mut picked = Vec::new();
     while picked.len() < max {
-        let Some(name) = timed(all.try_next()).await? else { break };
+        let Some(name) = with_step_timeout(all.try_next()).await? else { break };
         picked.extend(pick(name));
     }
     Ok(picked)
@@ -117,13 +123,13 @@ pub async fn names<T>(location: &Location, max: usize, pick: impl Fn(String) -> 
 
 /// Writes a file in one step. Two hosts may do so at once.
 pub async fn put(location: &Location, name: &str, content: Vec<u8>) -> Result<()> {
-    let draft = format!("{:x}{DRAFT}", rand::random::<u64>());
-    let writer = timed(Writer::begin(location, name, &draft)).await?;
-    timed(writer.finish(content)).await
+    let draft = format!("{:x}{DRAFT_SUFFIX}", rand::random::<u64>());
+    let writer = with_step_timeout(Writer::begin(location, name, &draft)).await?;
+    with_step_timeout(writer.finish(content)).await
 }
 
 /// Removes a file, and what an interrupted upload has left of it.
 pub async fn remove(location: &Location, id: &str) -> Result<()> {
-    timed(location.discard(&format!("{id}{DRAFT}"))).await?;
-    timed(location.remove(id)).await
+    with_step_timeout(location.discard(&format!("{id}{DRAFT_SUFFIX}"))).await?;
+    with_step_timeout(location.remove(id)).await
 }

@@ -24,7 +24,7 @@ use tonic::Code;
 
 use crate::{
     spans,
-    storage::{LIST_TIME_MAX, parts_of},
+    storage::{LIST_TIMEOUT, split_location},
 };
 
 /// Number of rows that one task looks at, or that one entry changes.
@@ -32,12 +32,12 @@ pub(crate) const ROWS_MAX: usize = 1_000;
 /// Maximum number of entries by which one task lets files expire.
 const EXPIRIES_MAX: usize = 10;
 /// Time limit of an attempt, the pause before the next one, and their number. Together they outlast an election.
-const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(300);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_PAUSE: Duration = Duration::from_millis(300);
 const ATTEMPTS_MAX: usize = 4;
 
 /// Whether a machine may have rows of files that were uploaded to another one.
-pub(crate) fn is_heir(record: &MachineRecord) -> bool {
+pub(crate) fn may_have_inherited_files(record: &MachineRecord) -> bool {
     record.needs_release || !record.restored.is_empty()
 }
 
@@ -47,42 +47,46 @@ pub(crate) async fn change(
     record: &MachineRecord,
     change: Change,
 ) -> Result<ChangedFiles, Refusal> {
-    let reply = ask(machines, record, Task::Change(ChangeFiles { change: Some(change) })).await?;
+    let reply = run_on_voter(machines, record, Task::Change(ChangeFiles { change: Some(change) })).await?;
     reply.changed.ok_or_else(|| Refusal::defect("a change of files has no outcome"))
 }
 
 /// Has one of a machine's voters carry out a task.
-pub(crate) async fn ask(machines: &Machines, record: &MachineRecord, task: Task) -> Result<FileTaskReply, Refusal> {
+pub(crate) async fn run_on_voter(
+    machines: &Machines,
+    record: &MachineRecord,
+    task: Task,
+) -> Result<FileTaskReply, Refusal> {
     let host = &machines.shared().host;
     let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task) };
     // The machine may have moved during a long upload.
     let mut voters =
         host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
     // This host first, then those that are connected.
-    voters.sort_by_key(|id| (*id != host.id(), host.is_missed(*id)));
+    voters.sort_by_key(|id| (*id != host.id(), host.is_down_or_stalled(*id)));
     let mut last_refusal = Refusal::new(Cause::NoSuchTarget, "the machine was dropped");
     for id in voters.into_iter().cycle().take(ATTEMPTS_MAX) {
-        match ask_host(machines, id, task.clone()).await {
+        match run_on_host(machines, id, task.clone()).await {
             Err(refusal) if matches!(refusal.cause.code(), Code::Unavailable | Code::DeadlineExceeded) => {
                 last_refusal = refusal
             }
             answer => return answer,
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
     Err(last_refusal)
 }
 
 /// Has one host carry out a task.
-pub(crate) async fn ask_host(machines: &Machines, id: u64, task: FileTask) -> Result<FileTaskReply, Refusal> {
+pub(crate) async fn run_on_host(machines: &Machines, id: u64, task: FileTask) -> Result<FileTaskReply, Refusal> {
     let host = &machines.shared().host;
-    let time = if matches!(task.task, Some(Task::Backups(_))) { LIST_TIME_MAX } else { ATTEMPT_TIME_MAX };
+    let time = if matches!(task.task, Some(Task::Backups(_))) { LIST_TIMEOUT } else { ATTEMPT_TIMEOUT };
     let silent = || Refusal::new(Cause::LeaderChanged, format!("host {id} does not answer"));
     if id == host.id() {
         return timeout(time, Box::pin(carry_out(machines, task))).await.map_err(|_| silent())?;
     }
-    Call::to(host, id).within(time).files(task).await.map_err(|failure| match failure {
-        Failure::Status(status) => refusals::said_by_host(&status).unwrap_or_else(silent),
+    Call::to(host, id).with_timeout(time).files(task).await.map_err(|failure| match failure {
+        Failure::Status(status) => refusals::from_status_if_sent_by_host(&status).unwrap_or_else(silent),
         Failure::Unknown | Failure::TimedOut => silent(),
     })
 }
@@ -99,7 +103,7 @@ pub async fn carry_out(
     let host = &machines.shared().host;
     let mut reply = FileTaskReply::default();
     let directory = host.directory.current();
-    let replica = machines.of_group(group).zip(directory.machines.get(&group));
+    let replica = machines.by_group(group).zip(directory.machines.get(&group));
     let found = if directory.supports(ClusterFeature::Files) { replica } else { None };
     let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
     match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
@@ -151,22 +155,23 @@ async fn read<T: Send + 'static>(
     machine.group.refresh().await;
     let reader = machine.reader.clone();
     let found = spawn_blocking(move || rows(&reader)).await;
-    found.map_err(|error| Refusal::panicked("a read of files", error))?.map_err(Refusal::unread)
+    found.map_err(|error| Refusal::panicked("a read of files", error))?.map_err(Refusal::read_failed)
 }
 
 /// The next rows that matter to removal: deleted ones, and those of other machines' objects.
 async fn survey(machine: &Machine, record: &MachineRecord, after: String) -> Result<FileTaskReply, Refusal> {
-    let is_held = machine.hold.stops(Activity::Calls, &machine.reader.call_totals());
+    let is_held = machine.hold.holds_back(Activity::Calls, &machine.reader.call_totals());
     if !is_held {
         expire(machine).await?;
     }
     // An idle machine is not woken. If this replica is behind, objects only stay longer.
-    if !is_heir(record) && machine.reader.file_totals().count(FileState::Deleted) == 0 {
+    if !may_have_inherited_files(record) && machine.reader.file_totals().count(FileState::Deleted) == 0 {
         return Ok(FileTaskReply::default());
     }
     let mut files = read(machine, move |reader| reader.files(&after, ROWS_MAX)).await?;
     let next = files.get(ROWS_MAX - 1).map(|last| last.id.clone()).unwrap_or_default();
-    let is_inherited = |file: &StoredFile| parts_of(&file.location).is_some_and(|(_, origin)| origin != machine.origin);
+    let is_inherited =
+        |file: &StoredFile| split_location(&file.location).is_some_and(|(_, origin)| origin != machine.origin);
     files.retain(|file| file.state == FileState::Deleted || is_inherited(file));
     Ok(FileTaskReply { rows: files.into_iter().map(row_of).collect(), next, is_held, ..FileTaskReply::default() })
 }

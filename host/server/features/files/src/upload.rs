@@ -21,7 +21,7 @@ use telegraft_proto::{
 };
 use telegraft_server_base::{refusal::Refusal, telemetry::histogram::micros};
 use telegraft_server_cluster::machines::Machines;
-use telegraft_site::files::{FileId, Offer, true_type};
+use telegraft_site::files::{FileId, UploadRequest, detect_type};
 use tokio::{
     task::{spawn_blocking, yield_now},
     time::timeout,
@@ -29,9 +29,9 @@ use tokio::{
 use tonic::body::Body;
 
 use crate::{
-    failed::Failed,
-    state::{Files, Work},
-    storage::{self, DRAFT, NO_KEY, STEP_TIME_MAX, timed},
+    error::TransferError,
+    state::{Files, StorageOperation},
+    storage::{self, DRAFT_SUFFIX, NO_KEY, STEP_TIMEOUT, with_step_timeout},
     tasks,
 };
 
@@ -39,16 +39,16 @@ use crate::{
 const LINGER_TIME: Duration = Duration::from_secs(10);
 /// A body of up to this size arrives within [`LINGER_TIME`] even at the lowest rate of a transfer, so its sender sees
 /// any refusal, and need not ask for the quota beforehand.
-const HEARD_BYTES_MAX: u64 = 512 << 10;
+const DRAINED_BYTES_MAX: u64 = 512 << 10;
 
 /// The body of an upload.
-pub struct Incoming {
+pub struct UploadBody {
     body: Body,
     /// What has arrived beyond the last part.
     rest: Bytes,
 }
 
-impl Incoming {
+impl UploadBody {
     /// Takes a request's body.
     pub fn new(body: Body) -> Self {
         Self { body, rest: Bytes::new() }
@@ -62,7 +62,7 @@ impl Incoming {
     }
 
     /// Exactly so many more bytes; `None` if the body breaks off.
-    async fn part(&mut self, bytes: usize) -> Option<Vec<u8>> {
+    async fn read_part(&mut self, bytes: usize) -> Option<Vec<u8>> {
         let mut part = Vec::with_capacity(bytes);
         while part.len() < bytes {
             if self.rest.is_empty() {
@@ -92,7 +92,7 @@ pub struct Upload {
     /// The user's principal.
     pub uploader: String,
     /// What the user says of the file.
-    pub offer: Offer,
+    pub offer: UploadRequest,
 }
 
 impl Upload {
@@ -101,14 +101,14 @@ impl Upload {
     /// # Errors
     ///
     /// If it has none, or the machine does not answer.
-    pub async fn check_quota(&self) -> Result<(), Failed> {
-        if self.offer.size <= HEARD_BYTES_MAX {
+    pub async fn check_quota(&self) -> Result<(), TransferError> {
+        if self.offer.size <= DRAINED_BYTES_MAX {
             return Ok(());
         }
         // Like a reservation, this first frees the quota of what has expired.
         let changed = tasks::change(&self.machines, &self.record, Change::Expire(ExpireFiles {})).await?;
         if changed.used_bytes.saturating_add(self.offer.size) > self.storage.quota {
-            return Err(Failed::OverQuota(self.storage.quota, changed.used_bytes));
+            return Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes));
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Upload {
     /// # Errors
     ///
     /// Says what the user can do.
-    pub async fn run(self, mut body: Incoming) -> Result<CommitFile, Failed> {
+    pub async fn run(self, mut body: UploadBody) -> Result<CommitFile, TransferError> {
         let task = tokio::spawn(async move {
             let stored = self.store(&mut body).await;
             body.linger();
@@ -129,14 +129,15 @@ impl Upload {
 
     /// Reserves the quota, writes the object, and commits its row. If the transfer fails, frees the quota and removes
     /// what was written.
-    async fn store(&self, body: &mut Incoming) -> Result<CommitFile, Failed> {
+    async fn store(&self, body: &mut UploadBody) -> Result<CommitFile, TransferError> {
         let host = &self.machines.shared().host;
         let size = self.offer.size;
-        let _memory = self.files.room(Work::Upload, &self.record.name, size).await?;
+        let _memory = self.files.reserve_memory(StorageOperation::Upload, &self.record.name, size).await?;
         let id = FileId(rand::random()).to_string();
         let origin = host.origin(self.record.group);
-        let place = self.open().await.map_err(|error| self.failed(&error))?.within(&self.project.name).within(&origin);
-        let time = (host.ports.bounds.transfer_time(size) + 2 * STEP_TIME_MAX).min(self.attach_within());
+        let place =
+            self.open().await.map_err(|error| self.record_failure(&error))?.within(&self.project.name).within(&origin);
+        let time = (host.ports.bounds.transfer_time(size) + 2 * STEP_TIMEOUT).min(self.attach_within());
         let reserve = ReserveFile {
             id: id.clone(),
             name: self.offer.name.clone(),
@@ -148,7 +149,7 @@ impl Upload {
             lasts_us: micros(time),
         };
         self.change(Change::Reserve(reserve)).await?;
-        let sent = timeout(time, self.send(&place, &id, body)).await.unwrap_or(Err(Failed::TooSlow));
+        let sent = timeout(time, self.write_object(&place, &id, body)).await.unwrap_or(Err(TransferError::TooSlow));
         let file = match sent {
             Ok(file) => file,
             Err(failed) => {
@@ -160,7 +161,7 @@ impl Upload {
         // If this fails, it may still have been applied, so the object stays until its row expires.
         self.change(Change::Commit(file.clone())).await?;
         self.files.counts.uploaded_bytes.fetch_add(size, Relaxed);
-        self.files.clear(&self.project.name, Work::Upload);
+        self.files.clear_failure(&self.project.name, StorageOperation::Upload);
         Ok(file)
     }
 
@@ -172,21 +173,27 @@ impl Upload {
     }
 
     /// Passes the body on to the storage part by part, and hashes it. Returns the change that commits the file.
-    async fn send(&self, place: &Location, id: &str, body: &mut Incoming) -> Result<CommitFile, Failed> {
+    async fn write_object(
+        &self,
+        place: &Location,
+        id: &str,
+        body: &mut UploadBody,
+    ) -> Result<CommitFile, TransferError> {
         let size = self.offer.size;
-        let failed = |error: anyhow::Error| self.failed(&error);
-        let mut writer = timed(Writer::begin(place, id, &format!("{id}{DRAFT}"))).await.map_err(failed)?;
+        let failed = |error: anyhow::Error| self.record_failure(&error);
+        let mut writer =
+            with_step_timeout(Writer::begin(place, id, &format!("{id}{DRAFT_SUFFIX}"))).await.map_err(failed)?;
         let mut remaining_bytes = size;
         let mut hash = Context::new(&SHA256);
         let mut content_type = String::new();
         let last = loop {
-            timed(self.check_space(place, remaining_bytes)).await.map_err(failed)?;
+            with_step_timeout(self.check_space(place, remaining_bytes)).await.map_err(failed)?;
             let bytes = remaining_bytes.min(PART_BYTES);
             let time = self.machines.shared().host.ports.bounds.transfer_time(bytes);
-            let part = timeout(time, body.part(bytes as usize)).await.map_err(|_| Failed::TooSlow)?;
-            let mut part = part.ok_or(Failed::BrokeOff)?;
+            let part = timeout(time, body.read_part(bytes as usize)).await.map_err(|_| TransferError::TooSlow)?;
+            let mut part = part.ok_or(TransferError::BrokeOff)?;
             if remaining_bytes == size {
-                content_type = true_type(&self.offer.content_type, &part).to_owned();
+                content_type = detect_type(&self.offer.content_type, &part).to_owned();
             }
             let hashed = spawn_blocking(move || {
                 hash.update(&part);
@@ -197,9 +204,9 @@ impl Upload {
             if remaining_bytes == 0 {
                 break part;
             }
-            timed(writer.add(part)).await.map_err(failed)?;
+            with_step_timeout(writer.add(part)).await.map_err(failed)?;
         };
-        timed(writer.finish(last)).await.map_err(failed)?;
+        with_step_timeout(writer.finish(last)).await.map_err(failed)?;
         let digest =
             Digest::try_from(hash.finish().as_ref()).map_err(|_| Refusal::defect("a digest has another size"))?;
         let lasts_us = micros(self.attach_within());
@@ -217,13 +224,13 @@ impl Upload {
         Ok(())
     }
 
-    async fn change(&self, change: Change) -> Result<(), Failed> {
+    async fn change(&self, change: Change) -> Result<(), TransferError> {
         let changed = tasks::change(&self.machines, &self.record, change).await?;
         match changed.outcome() {
             Outcome::Done => Ok(()),
-            Outcome::OverQuota => Err(Failed::OverQuota(self.storage.quota, changed.used_bytes)),
-            Outcome::TooMany => Err(Failed::TooMany),
-            Outcome::Gone => Err(Failed::TooSlow),
+            Outcome::OverQuota => Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes)),
+            Outcome::TooMany => Err(TransferError::TooMany),
+            Outcome::Gone => Err(TransferError::TooSlow),
         }
     }
 
@@ -231,7 +238,7 @@ impl Upload {
         Duration::from_millis(self.storage.attach_within_ms)
     }
 
-    fn failed(&self, error: &anyhow::Error) -> Failed {
-        self.files.failed(&self.project.name, Work::Upload, error)
+    fn record_failure(&self, error: &anyhow::Error) -> TransferError {
+        self.files.record_failure(&self.project.name, StorageOperation::Upload, error)
     }
 }

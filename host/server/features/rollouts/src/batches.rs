@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use telegraft_directory::{Reached, command};
+use telegraft_directory::{MachineOutcome, command};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     ReportRollout, RolloutOutcomes, RolloutRecord, RolloutTaskReply, directory_command::Body, rollout_task::Task,
@@ -26,12 +26,12 @@ use crate::{
 };
 
 /// Interval between two reports, and pause before anything is tried again.
-pub const INTERVAL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of failed attempts before a machine is given up, at least. Others may have kept it waiting.
 const ATTEMPTS_MIN: usize = 5;
 
 /// A machine that has no outcome yet.
-struct Waiting {
+struct PendingMachine {
     group: u64,
     /// When it may be tried.
     due: Instant,
@@ -43,9 +43,9 @@ struct Waiting {
 }
 
 /// The result of one attempt.
-enum Attempt {
+enum AttemptOutcome {
     /// The task is done. A dry run has no outcome to report.
-    Passed(Reached<'static>),
+    Passed(MachineOutcome<'static>),
     Refused(String),
     /// The machine is applying an entry.
     Busy,
@@ -54,15 +54,15 @@ enum Attempt {
     Gone,
 }
 
-impl Attempt {
-    fn of(reply: RolloutTaskReply) -> Self {
+impl AttemptOutcome {
+    fn from_reply(reply: RolloutTaskReply) -> Self {
         let refused = |why: &str| Self::Refused(why.to_owned());
         match reply.taken.map(|taken| taken.outcome()) {
             _ if reply.is_busy => Self::Busy,
             _ if !reply.refused.is_empty() => Self::Refused(reply.refused),
-            None => Self::Passed(Reached::Pending),
-            Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(Reached::Changed),
-            Some(Outcome::Unchanged) => Self::Passed(Reached::Unchanged),
+            None => Self::Passed(MachineOutcome::Pending),
+            Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(MachineOutcome::Changed),
+            Some(Outcome::Unchanged) => Self::Passed(MachineOutcome::Unchanged),
             Some(Outcome::Covered) => refused("another module was activated after the rollout's: roll that back first"),
             Some(Outcome::Refused) => refused("`telegraft machine history` says why"),
             Some(Outcome::Late) => refused("a later rollout has reached the machine"),
@@ -72,14 +72,14 @@ impl Attempt {
 }
 
 /// One turn of a rollout, on the directory's leader.
-pub struct Turn {
+pub struct RolloutTurn {
     /// Carries out the tasks.
     pub worker: Worker,
     /// Which turn of which rollout this is.
     pub id: TurnId,
 }
 
-impl Turn {
+impl RolloutTurn {
     /// This host.
     pub fn host(&self) -> &HostState {
         &self.worker.machines.shared().host
@@ -96,7 +96,7 @@ impl Turn {
     pub async fn unless_over<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let until_over = async {
             while self.record().is_some() {
-                sleep(INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -108,15 +108,16 @@ impl Turn {
 
     /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over,
     /// or when too many machines have refused. Returns those that have passed.
-    pub async fn work(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
+    pub async fn run_tasks(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
         let started_at = Instant::now();
         let mut refusals_left = self.refusals_allowed();
-        let new = |&group| Waiting { group, due: started_at, first_tried: None, failures: 0, failing_since: None };
+        let new =
+            |&group| PendingMachine { group, due: started_at, first_tried: None, failures: 0, failing_since: None };
         let mut queue = groups.iter().map(new).collect::<VecDeque<_>>();
         let mut under_way = FuturesUnordered::new();
         let mut passed = Vec::new();
         let mut outcomes = RolloutOutcomes::default();
-        let mut next_report = started_at + INTERVAL;
+        let mut next_report = started_at + POLL_INTERVAL;
         loop {
             if refusals_left.is_none() || self.record().is_none() {
                 queue.clear();
@@ -131,30 +132,30 @@ impl Turn {
                 biased;
                 () = sleep_until(next_report.into()) => {
                     self.report_outcomes(&mut outcomes).await;
-                    next_report = Instant::now() + INTERVAL;
+                    next_report = Instant::now() + POLL_INTERVAL;
                     continue;
                 }
                 Some(ended) = under_way.next() => ended,
             };
             let group = machine.group;
             match attempt {
-                Attempt::Passed(reached) => {
+                AttemptOutcome::Passed(reached) => {
                     reached.add_to(&mut outcomes, group);
                     passed.push(group);
                 }
-                Attempt::Refused(why) => {
-                    Reached::Refused(&why).add_to(&mut outcomes, group);
+                AttemptOutcome::Refused(why) => {
+                    MachineOutcome::Refused(&why).add_to(&mut outcomes, group);
                     refusals_left = refusals_left.and_then(|left| left.checked_sub(1));
                 }
-                Attempt::Gone => {}
-                Attempt::Busy | Attempt::Failed(_) => match self.again(machine, attempt) {
+                AttemptOutcome::Gone => {}
+                AttemptOutcome::Busy | AttemptOutcome::Failed(_) => match self.schedule_retry(machine, attempt) {
                     Ok(machine) => queue.push_back(machine),
-                    Err(why) => Reached::Unavailable(&why).add_to(&mut outcomes, group),
+                    Err(why) => MachineOutcome::Unavailable(&why).add_to(&mut outcomes, group),
                 },
             }
         }
         while !self.report_outcomes(&mut outcomes).await && self.record().is_some() {
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         passed
     }
@@ -167,22 +168,27 @@ impl Turn {
         allowed.checked_sub(self.host().directory.current().tally(&rollout).refused)
     }
 
-    async fn attempt(&self, waiting: Waiting, task: fn(u64) -> Task) -> (Waiting, Attempt) {
+    async fn attempt(&self, waiting: PendingMachine, task: fn(u64) -> Task) -> (PendingMachine, AttemptOutcome) {
         let Some(machine) = self.host().directory.current().machines.get(&waiting.group).cloned() else {
-            return (waiting, Attempt::Gone);
+            return (waiting, AttemptOutcome::Gone);
         };
         let reply_future =
-            self.worker.ask(self.worker.host_for(&machine, waiting.failures), self.id, task(waiting.group));
-        (waiting, reply_future.await.map_or_else(|refusal| Attempt::Failed(refusal.told()), Attempt::of))
+            self.worker.run_on_host(self.worker.host_for(&machine, waiting.failures), self.id, task(waiting.group));
+        (
+            waiting,
+            reply_future
+                .await
+                .map_or_else(|refusal| AttemptOutcome::Failed(refusal.full_message()), AttemptOutcome::from_reply),
+        )
     }
 
     /// Schedules the next attempt after one that has failed or found the machine busy, or says why the machine is given
     /// up. Failures must have lasted for `requests.timeout_max` and [`ATTEMPTS_MIN`] attempts. A machine may be busy
     /// for longer.
-    fn again(&self, mut waiting: Waiting, attempt: Attempt) -> Result<Waiting, String> {
+    fn schedule_retry(&self, mut waiting: PendingMachine, attempt: AttemptOutcome) -> Result<PendingMachine, String> {
         let now = Instant::now();
         let first_tried = *waiting.first_tried.get_or_insert(now);
-        if let Attempt::Failed(why) = attempt {
+        if let AttemptOutcome::Failed(why) = attempt {
             waiting.failures += 1;
             let has_waited =
                 now - *waiting.failing_since.get_or_insert(now) >= self.host().settings.requests.timeout_max;
@@ -196,7 +202,7 @@ impl Turn {
             waiting.failures = 0;
             waiting.failing_since = None;
         }
-        Ok(Waiting { due: now + INTERVAL, ..waiting })
+        Ok(PendingMachine { due: now + POLL_INTERVAL, ..waiting })
     }
 
     /// Reports outcomes, and takes them away if that has succeeded. Returns whether none is left.
@@ -216,7 +222,7 @@ impl Turn {
         let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
         let deadline = directory.deadline(None);
         match directory.submit(command(Body::ReportRollout(report)), deadline).await {
-            Ok((index, _)) => self.host().directory.until(deadline, |state| state.index >= index).await,
+            Ok((index, _)) => self.host().directory.wait_until(deadline, |state| state.index >= index).await,
             Err(refusal) => {
                 tracing::debug!(number, refusal = %chain(&refusal), "a rollout's progress was not recorded");
                 false

@@ -5,13 +5,13 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use telegraft_directory::{Reached, standing_name};
+use telegraft_directory::{MachineOutcome, rollout_state_name};
 use telegraft_proto::internal::{ReportRollout, RolloutRecord, rollout_record::Stage, rollout_task::Task};
 use telegraft_raft::NodeId;
 use tokio::time::sleep;
 
 use crate::{
-    batches::{INTERVAL, Turn},
+    batches::{POLL_INTERVAL, RolloutTurn},
     first,
     peers::TurnId,
     tasks::Worker,
@@ -26,7 +26,8 @@ pub async fn drive_rollouts(worker: Worker) {
     loop {
         let state = states.borrow_and_update().clone();
         for rollout in state.rollouts.values() {
-            let turn = Turn { worker: worker.clone(), id: TurnId { rollout: rollout.number, turn: rollout.turn } };
+            let turn =
+                RolloutTurn { worker: worker.clone(), id: TurnId { rollout: rollout.number, turn: rollout.turn } };
             if turn.record().is_some() && driven.insert(turn.id) {
                 drivers.push(drive(turn));
             }
@@ -42,13 +43,13 @@ pub async fn drive_rollouts(worker: Worker) {
 }
 
 /// Works until the turn is over, or this host no longer leads. Returns the turn's id.
-async fn drive(turn: Turn) -> TurnId {
+async fn drive(turn: RolloutTurn) -> TurnId {
     let number = turn.id.rollout;
     let mut is_compiled = false;
     tracing::info!(number, "this host drives a rollout");
     while let Some(rollout) = turn.record() {
         let state = turn.host().directory.current();
-        let pending = state.reached(&rollout).filter(|(_, reached)| *reached == Reached::Pending);
+        let pending = state.machine_outcomes(&rollout).filter(|(_, reached)| *reached == MachineOutcome::Pending);
         let pending: Vec<u64> = pending.map(|(machine, _)| machine.group).collect();
         // Without machines, only templates get the module. The calls to their first machine must not wait for a
         // compiler either.
@@ -60,18 +61,18 @@ async fn drive(turn: Turn) -> TurnId {
             // There are no machines, or the last ones were dropped. Any report has the directory notice that.
             turn.report(ReportRollout::default()).await
         } else if rollout.stage() == Stage::Rest {
-            !turn.work(&pending, rollout.at_once.max(1) as usize, Task::Step).await.is_empty()
+            !turn.run_tasks(&pending, rollout.at_once.max(1) as usize, Task::Step).await.is_empty()
         } else {
-            try_first(&turn, &rollout, &pending).await
+            run_canaries(&turn, &rollout, &pending).await
         };
         if !has_progressed {
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     if let Some(rollout) = turn.host().directory.current().rollouts.get(&number) {
         tracing::info!(
             number,
-            state = standing_name(rollout.state()),
+            state = rollout_state_name(rollout.state()),
             why = rollout.why,
             "this host's part of a rollout is over"
         );
@@ -80,7 +81,7 @@ async fn drive(turn: Turn) -> TurnId {
 }
 
 /// Has all hosts that are up compile the module. Stops the rollout if one cannot, and returns whether it may go on.
-async fn compile(turn: &Turn) -> bool {
+async fn compile(turn: &RolloutTurn) -> bool {
     let failures = join_all(turn.worker.hosts().into_iter().map(|id| compile_on(turn, id))).await;
     let Some(stop) = failures.into_iter().flatten().next() else { return true };
     turn.report(ReportRollout { stop, ..ReportRollout::default() }).await;
@@ -89,21 +90,21 @@ async fn compile(turn: &Turn) -> bool {
 
 /// Returns why a host cannot compile the module. One that does not answer, or whose disk has stalled, compiles it when
 /// it applies the first activation.
-async fn compile_on(turn: &Turn, id: NodeId) -> Option<String> {
+async fn compile_on(turn: &RolloutTurn, id: NodeId) -> Option<String> {
     let started_at = Instant::now();
-    while !turn.host().is_missed(id) && started_at.elapsed() < turn.host().settings.requests.timeout_max {
-        if let Ok(reply) = turn.worker.ask(id, turn.id, Task::Compile(true)).await {
+    while !turn.host().is_down_or_stalled(id) && started_at.elapsed() < turn.host().settings.requests.timeout_max {
+        if let Ok(reply) = turn.worker.run_on_host(id, turn.id, Task::Compile(true)).await {
             return (!reply.refused.is_empty())
                 .then(|| format!("host {id} cannot compile the module: {}", reply.refused));
         }
-        sleep(INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
     None
 }
 
 /// Tries the module on a few machines, and activates it on those. Returns whether the rest may follow. If all of them
 /// have failed and the rollout goes on, others are chosen next.
-async fn try_first(turn: &Turn, rollout: &RolloutRecord, pending: &[u64]) -> bool {
+async fn run_canaries(turn: &RolloutTurn, rollout: &RolloutRecord, pending: &[u64]) -> bool {
     let enter = async |stage: Stage, first: Vec<u64>| {
         turn.record().is_some()
             && turn.report(ReportRollout { stage: stage.into(), first, ..ReportRollout::default() }).await
@@ -115,12 +116,12 @@ async fn try_first(turn: &Turn, rollout: &RolloutRecord, pending: &[u64]) -> boo
         if !enter(Stage::Trying, first.clone()).await {
             return false;
         }
-        let mut passed = turn.unless_over(turn.work(&first, 1, Task::DryRun)).await.unwrap_or_default();
+        let mut passed = turn.unless_over(turn.run_tasks(&first, 1, Task::DryRun)).await.unwrap_or_default();
         // The smallest comes first, because a mistake costs least there.
         passed.reverse();
         if passed.is_empty()
             || !enter(Stage::First, Vec::new()).await
-            || turn.work(&passed, 1, Task::Step).await.is_empty()
+            || turn.run_tasks(&passed, 1, Task::Step).await.is_empty()
         {
             return false;
         }

@@ -18,8 +18,8 @@ mod driver;
 mod first;
 mod metrics;
 mod peers;
+mod reports;
 pub mod requests;
-mod shown;
 pub mod tasks;
 pub mod templates;
 
@@ -44,7 +44,7 @@ impl Feature for Rollouts {
 
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         if let Subject::Cluster = subject {
-            problems.warnings.extend(shown::warnings(&machines.shared().host.directory.current()));
+            problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
         }
     }
 

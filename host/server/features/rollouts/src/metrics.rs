@@ -10,7 +10,7 @@ pub fn render(host: &HostState, page: &mut Page) {
     let count = |wanted| state.rollouts.values().filter(|rollout| rollout.state() == wanted).count() as u64;
     let tallies = state.rollouts.values().filter(|rollout| rollout.is_open()).map(|rollout| state.tally(rollout));
     let left = tallies.map(|tally| u64::from(tally.pending + tally.refused + tally.unavailable)).sum();
-    page.rows([
+    page.add_rows([
         (
             "rollouts_running",
             "Rollouts that the cluster is carrying out or rolling back.",

@@ -4,8 +4,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use prost::Message as _;
-use telegraft_directory::{ClusterFeature, Permission, State, does_the_same, prefixes_overlap, unknown_rollout};
-use telegraft_ports::cut;
+use telegraft_directory::{
+    ClusterFeature, Permission, State, is_same_rollout, prefixes_overlap, unknown_rollout_message,
+};
+use telegraft_ports::truncate_text;
 use telegraft_proto::{
     Selector,
     internal::{
@@ -22,7 +24,7 @@ use telegraft_server_cluster::{
     requester::Requester,
 };
 
-use crate::{shown, tasks::Worker};
+use crate::{reports, tasks::Worker};
 
 /// Number of machines that a rollout changes at a time, unless the request says otherwise.
 const AT_ONCE_DEFAULT: u32 = 8;
@@ -43,7 +45,7 @@ pub async fn start(worker: &Worker, requester: &Requester<'_>, request: StartRol
         return Err(Refusal::bad_call(format!("`at_once` is {at_once}, at most {AT_ONCE_MAX} are allowed")));
     }
     let module = cluster::find(&worker.machines, &worker.compiler, requester, &digest, &machines).await?;
-    let new = record(requester, machines, ClusterModule { reuse, ..module });
+    let new = new_record(requester, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
     let deferred = deferred_groups(requester, &new.machines);
     begin(requester, RolloutRecord { max_failures, at_once, pause_after_first, returns, deferred, ..new }).await
@@ -66,13 +68,13 @@ fn deferred_groups(requester: &Requester<'_>, prefix: &str) -> Vec<u64> {
 async fn begin(requester: &Requester<'_>, new: RolloutRecord) -> Result<Rollout, Refusal> {
     let state = requester.host.directory.current();
     let stopped =
-        state.rollouts.values().find(|known| known.state() == RolloutState::Stopped && does_the_same(known, &new));
-    stopped.map_or(Ok(()), |stopped| permit_all(requester, &state, stopped))?;
+        state.rollouts.values().find(|known| known.state() == RolloutState::Stopped && is_same_rollout(known, &new));
+    stopped.map_or(Ok(()), |stopped| permit_renamed_machines(requester, &state, stopped))?;
     submit(requester, Body::StartRollout(new)).await
 }
 
 /// The record with which a rollout is started, with the default options.
-pub fn record(requester: &Requester<'_>, machines: String, module: ClusterModule) -> RolloutRecord {
+pub fn new_record(requester: &Requester<'_>, machines: String, module: ClusterModule) -> RolloutRecord {
     RolloutRecord {
         machines,
         module: Some(module),
@@ -86,7 +88,7 @@ pub fn record(requester: &Requester<'_>, machines: String, module: ClusterModule
 async fn submit(requester: &Requester<'_>, body: Body) -> Result<Rollout, Refusal> {
     let (_, reply) = requester.change_directory(body).await?;
     let rollout = RolloutRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
-    Ok(shown::summary(&requester.host.directory.current(), &rollout))
+    Ok(reports::summary(&requester.host.directory.current(), &rollout))
 }
 
 /// Rolls back the machines of a prefix on which a module is active. If the newest rollout of the prefix has that
@@ -108,7 +110,7 @@ pub async fn revert(worker: &Worker, requester: &Requester<'_>, request: RevertM
             && state.outside_prefix(rollout).next().is_none()
     };
     let Some(rollout) = newest.filter(can_be_rolled_back) else {
-        return begin(requester, RolloutRecord { back, ..record(requester, machines, module) }).await;
+        return begin(requester, RolloutRecord { back, ..new_record(requester, machines, module) }).await;
     };
     let number = rollout.number;
     let state = RolloutState::Running.into();
@@ -133,7 +135,8 @@ fn module_to_leave(
         if digits.len() < PREFIX_DIGITS_MIN {
             return Err(Refusal::bad_call(format!("`from_digest` needs at least {PREFIX_DIGITS_MIN} digits")));
         }
-        let problem = format!("none of these machines has a module with the digest `{}` active", cut(&digits, 64));
+        let problem =
+            format!("none of these machines has a module with the digest `{}` active", truncate_text(&digits, 64));
         (rolled_out.into_iter().chain(active).find(is_named), problem)
     } else if active.is_empty() {
         (None, "none of these machines has an active module".to_owned())
@@ -151,7 +154,7 @@ fn module_to_leave(
             labels if labels.is_empty() => "see `telegraft machine list`".to_owned(),
             labels => format!("name the module to roll back from with --from DIGEST; active are {labels}"),
         };
-        let cause = if active.is_empty() { Cause::NoModule } else { Cause::NotChanged };
+        let cause = if active.is_empty() { Cause::NoModule } else { Cause::PreconditionFailed };
         Refusal::new(cause, format!("{problem}: {advice}"))
     })
 }
@@ -169,7 +172,7 @@ pub async fn change(requester: &Requester<'_>, request: ChangeRollout) -> Result
     };
     requester.permit(Permission::Modules, &rollout.machines)?;
     if to == RolloutState::Running {
-        permit_all(requester, &state, &rollout)?;
+        permit_renamed_machines(requester, &state, &rollout)?;
     }
     let max_failures = if request.change() == Change::Resume { request.max_failures } else { None };
     let number = request.number;
@@ -179,7 +182,7 @@ pub async fn change(requester: &Requester<'_>, request: ChangeRollout) -> Result
 }
 
 /// Refuses a caller that may not change the machines which a rollout has followed to other names.
-fn permit_all(requester: &Requester<'_>, state: &State, rollout: &RolloutRecord) -> Result<(), Refusal> {
+fn permit_renamed_machines(requester: &Requester<'_>, state: &State, rollout: &RolloutRecord) -> Result<(), Refusal> {
     state.outside_prefix(rollout).try_for_each(|machine| requester.permit(Permission::Modules, &machine.name))
 }
 
@@ -204,7 +207,7 @@ async fn find(requester: &Requester<'_>, number: u64) -> Result<(Arc<State>, Arc
     // Whether the rollouts of others exist is not the caller's business.
     let missing = || {
         if may_see(requester, "*") {
-            Refusal::new(Cause::NoSuchTarget, unknown_rollout(number))
+            Refusal::new(Cause::NoSuchTarget, unknown_rollout_message(number))
         } else {
             Refusal::new(Cause::Denied, format!("there is no rollout {number} for machines that you may inspect"))
         }
@@ -215,24 +218,24 @@ async fn find(requester: &Requester<'_>, number: u64) -> Result<(Arc<State>, Arc
 /// Describes a rollout.
 pub async fn get(worker: &Worker, requester: &Requester<'_>, request: GetRollout) -> Result<Rollout, Refusal> {
     let (state, rollout) = find(requester, request.number).await?;
-    let outcomes = request.with_outcomes.then(|| shown::outcomes(&state, &rollout, |name| may_see(requester, name)));
-    let mut summary = shown::summary(&state, &rollout);
+    let outcomes = request.with_outcomes.then(|| reports::outcomes(&state, &rollout, |name| may_see(requester, name)));
+    let mut summary = reports::summary(&state, &rollout);
     summary.first.retain(|name| may_see(requester, name));
     if request.with_outcomes && rollout.back.is_some() && rollout.state() != RolloutState::Running {
-        summary.left_machines = left_with_module(worker, &state, &rollout).await;
+        summary.left_machines = machines_still_with_module(worker, &state, &rollout).await;
         summary.left_machines.retain(|name| may_see(requester, name));
-        summary.left_templates = state.templates_with(&rollout).map(str::to_owned).collect();
+        summary.left_templates = state.templates_with_module_of(&rollout).map(str::to_owned).collect();
     }
     Ok(Rollout { outcomes: outcomes.unwrap_or_default(), ..summary })
 }
 
 /// The machines of a rollout's prefix on which its module is active, however it has got there.
-async fn left_with_module(worker: &Worker, state: &State, rollout: &RolloutRecord) -> Vec<String> {
+async fn machines_still_with_module(worker: &Worker, state: &State, rollout: &RolloutRecord) -> Vec<String> {
     let surveyed = worker.survey_all(&rollout.machines).await;
     let digest = rollout.module.as_ref().map(|module| &module.digest);
     let has_it =
         |group| surveyed.get(group).and_then(|machine| machine.module.as_ref()).map(|module| &module.digest) == digest;
-    let all = state.named(Selector(&rollout.machines).stem(), None);
+    let all = state.machines_with_prefix(Selector(&rollout.machines).stem(), None);
     all.filter(|machine| has_it(&machine.group)).map(|machine| machine.name.clone()).collect()
 }
 
@@ -240,5 +243,5 @@ async fn left_with_module(worker: &Worker, state: &State, rollout: &RolloutRecor
 pub fn list(requester: &Requester<'_>) -> Vec<Rollout> {
     let state = requester.host.directory.current();
     let visible = state.rollouts.values().rev().filter(|rollout| may_see(requester, &rollout.machines));
-    visible.map(|rollout| shown::summary(&state, rollout)).collect()
+    visible.map(|rollout| reports::summary(&state, rollout)).collect()
 }

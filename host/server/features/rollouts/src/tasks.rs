@@ -21,11 +21,11 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
     activations::{
-        changes::activation,
-        cluster::{bytes_of, digest_of},
+        changes::activation_entry,
+        cluster::{digest_of, read_module_bytes},
         requests::candidate,
     },
-    machines::{Machines, beginning::limits_of, inheritance::until_inherited, named::Named},
+    machines::{Machines, inheritance::until_inherited, initial_config::effective_limits, resolved::ResolvedMachine},
 };
 use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_wasm::Compiler;
@@ -56,18 +56,18 @@ impl Worker {
     /// Returns what has kept this host from it, this time.
     pub async fn carry_out(&self, request: RolloutTask) -> Result<RolloutTaskReply, Refusal> {
         let directory = &self.machines.shared().host.directory;
-        if !directory.until(Instant::now() + CATCH_UP_TIME, |state| state.index >= request.directory_index).await {
+        if !directory.wait_until(Instant::now() + CATCH_UP_TIME, |state| state.index >= request.directory_index).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the host's copy of the directory is behind"));
         }
         let running = || {
             let record =
                 directory.current().rollouts.get(&request.number).filter(|one| one.runs_in(request.turn)).cloned();
-            record.ok_or_else(|| Refusal::new(Cause::NotChanged, "the rollout no longer runs"))
+            record.ok_or_else(|| Refusal::new(Cause::PreconditionFailed, "the rollout no longer runs"))
         };
         let outcome = match &request.task {
             Some(Task::Survey(prefix)) => Ok(self.survey(prefix)),
             Some(Task::Compile(_)) => self.compile(&module_of(&*running()?)).await,
-            Some(Task::DryRun(group) | Task::Step(group)) => match self.current(*group).await? {
+            Some(Task::DryRun(group) | Task::Step(group)) => match self.caught_up_machine(*group).await? {
                 None => Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
                 Some(machine) if matches!(request.task, Some(Task::DryRun(_))) => dry_run(&machine, &*running()?).await,
                 Some(machine) => self.step(&machine, &*running()?).await,
@@ -77,7 +77,7 @@ impl Worker {
         // These failures are the machine's verdict on the module. The driver retries all others.
         match outcome {
             Err(refusal) if matches!(refusal.cause, Cause::Rejected(_) | Cause::BadModule | Cause::TrialNoSpace) => {
-                Ok(refused(refusal.told()))
+                Ok(refusal_reply(refusal.full_message()))
             }
             outcome => outcome,
         }
@@ -86,7 +86,9 @@ impl Worker {
     /// Describes replicas from memory, without opening or waking any.
     fn survey(&self, prefix: &str) -> RolloutTaskReply {
         let state = self.machines.shared().host.directory.current();
-        let here = state.named(Selector(prefix).stem(), None).filter_map(|one| self.machines.of_group(one.group));
+        let here = state
+            .machines_with_prefix(Selector(prefix).stem(), None)
+            .filter_map(|one| self.machines.by_group(one.group));
         let surveyed = here.map(|machine| SurveyedMachine {
             group: machine.group.id,
             data_bytes: machine.reader.data_bytes(),
@@ -109,16 +111,16 @@ impl Worker {
         let compiler = self.compiler.clone();
         let files = self.machines.module_files().clone();
         let compiled = spawn_blocking(move || compiler.prepare(&digest, || files.bytes(&digest))).await;
-        let compiled = compiled.map_err(|e| Refusal::panicked("the compiler", e))?.map_err(Refusal::unread)?;
-        Ok(compiled.map_or_else(|bad| refused(chain(&bad)), |_| RolloutTaskReply::default()))
+        let compiled = compiled.map_err(|e| Refusal::panicked("the compiler", e))?.map_err(Refusal::read_failed)?;
+        Ok(compiled.map_or_else(|bad| refusal_reply(chain(&bad)), |_| RolloutTaskReply::default()))
     }
 
     /// The machine of a group, when this host has applied all of its entries. `None` while it is still applying one,
     /// which may be the long migration of an earlier attempt.
-    async fn current(&self, group: u64) -> Result<Option<Named>, Refusal> {
+    async fn caught_up_machine(&self, group: u64) -> Result<Option<ResolvedMachine>, Refusal> {
         let state = self.machines.shared().host.directory.current();
         let moved = || Refusal::new(Cause::NoSuchTarget, "the machine was renamed or dropped");
-        let machine = self.machines.named(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
+        let machine = self.machines.resolve_for_reading(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
         if machine.group.id != group {
             return Err(moved());
         }
@@ -130,7 +132,7 @@ impl Worker {
     }
 
     /// Proposes a machine's step. The machine decides whether there is anything to do.
-    async fn step(&self, machine: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
+    async fn step(&self, machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
         let module = module_of(rollout);
         let timeout = Some(machine.host.settings.requests.timeout_max);
         let step = RolloutStep {
@@ -144,9 +146,9 @@ impl Worker {
         let body = if let Some(back) = rollout.back {
             let back =
                 WayBack { discards: back.discards && rollout.spared.binary_search(&machine.group.id).is_err(), ..back };
-            let rollback = rollback(machine, &module, back)?;
+            let rollback = rollback_entry(machine, &module, back)?;
             if machine.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
-                machine.readiness.compile(&machine.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
+                machine.readiness.compile_for_rollback(&machine.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
             }
             Body::Rollback(Rollback { step: Some(step), ..rollback })
         } else {
@@ -163,15 +165,15 @@ impl Worker {
             {
                 Ok(true) => {}
                 Ok(false) => return Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
-                Err(refusal) => return Ok(refused(refusal.told())),
+                Err(refusal) => return Ok(refusal_reply(refusal.full_message())),
             }
             let digest = machine
-                .give_module(&self.machines.directory().writes, &module, limits_of(machine)?.limits, None)
+                .add_cluster_module(&self.machines.directory().writes, &module, effective_limits(machine)?.limits, None)
                 .await?;
             Body::Activate(Activate {
                 step: Some(step),
                 returns: rollout.returns,
-                ..activation(&machine.host, digest, module.reuse, machine.host.initial_limits())
+                ..activation_entry(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };
         let (_, reply) = machine
@@ -179,7 +181,7 @@ impl Worker {
             .await?;
         let taken = TakenStep::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         let why = if taken.outcome() == Outcome::Refused { last_refusal(machine)? } else { String::new() };
-        Ok(RolloutTaskReply { taken: Some(taken), ..refused(why) })
+        Ok(RolloutTaskReply { taken: Some(taken), ..refusal_reply(why) })
     }
 }
 
@@ -187,35 +189,35 @@ fn module_of(rollout: &RolloutRecord) -> ClusterModule {
     rollout.module.clone().unwrap_or_default()
 }
 
-fn refused(why: String) -> RolloutTaskReply {
+fn refusal_reply(why: String) -> RolloutTaskReply {
     RolloutTaskReply { refused: why, ..RolloutTaskReply::default() }
 }
 
 /// Why the machine has refused an earlier attempt, whose answer was lost. Empty if its newest entries do not say.
-fn last_refusal(machine: &Named) -> Result<String, Refusal> {
+fn last_refusal(machine: &ResolvedMachine) -> Result<String, Refusal> {
     let newest = read_blocking(|| machine.reader.history(HISTORY_MAX))?;
     let line = newest.into_iter().find(|line| matches!(&*line.what, "activation-refused" | "rollback-refused"));
     Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
-async fn dry_run(machine: &Named, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
+async fn dry_run(machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
     until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
     let module = module_of(rollout);
     let read = async {
-        let bytes = bytes_of(&machine.host, digest_of(&module)?).await?;
+        let bytes = read_module_bytes(&machine.host, digest_of(&module)?).await?;
         Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&machine.host, bytes, module.reuse) })
     };
     let rejection = machine.trials.dry_run(read).await?.activation.refused;
-    Ok(refused(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
+    Ok(refusal_reply(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
 }
 
 /// The entry that rolls a machine back from a module, if that is to be done.
-fn rollback(machine: &Named, from: &ClusterModule, back: WayBack) -> Result<Rollback, Refusal> {
+fn rollback_entry(machine: &ResolvedMachine, from: &ClusterModule, back: WayBack) -> Result<Rollback, Refusal> {
     let is_active = machine.reader.active().is_some_and(|active| active.record.digest.0 == *from.digest);
     // Each replica that lacks the state would halt at the entry.
     if is_active && back.discards && read_blocking(|| machine.reader.lacks_kept_state())? {
         let message = "the state from before the activation is damaged or lost on the host";
-        return Err(Refusal::new(Cause::NotChanged, message));
+        return Err(Refusal::new(Cause::PreconditionFailed, message));
     }
     let before = read_blocking(|| machine.reader.module_before())?;
     Ok(Rollback {

@@ -3,7 +3,7 @@
 
 use telegraft_directory::{Permission, REPLICAS_DEFAULT, State};
 use telegraft_machine::Limits;
-use telegraft_ports::{Digest, cut};
+use telegraft_ports::{Digest, truncate_text};
 use telegraft_proto::{
     internal::{self, ChangeTemplate, ClusterModule, DropTemplate, TemplateRecord, directory_command::Body},
     v1::{self, ChangedTemplate, ModuleInfo, SetTemplate, Template},
@@ -13,7 +13,7 @@ use telegraft_server_cluster::{
     activations::cluster,
     machines::{
         Machines,
-        limits::{checked, to_client},
+        limits::{to_client, validate_requested},
         settings::permit_prefix,
     },
     requester::Requester,
@@ -35,9 +35,9 @@ pub async fn set(
     let is_for_module = !module.is_empty() || requester.who.may(requester.host, Permission::Modules, &pattern);
     let needed = if is_for_module && !has_others { Permission::Modules } else { Permission::Machines };
     let prefix = permit_prefix(requester, needed, &pattern)?;
-    requester.check_templates_level().await?;
-    let limits = limits.map(|limits| checked(Some(limits))).transpose()?;
-    let unset_limits = named_limits(&unset_limits, limits.unwrap_or_default())?;
+    requester.require_templates().await?;
+    let limits = limits.map(|limits| validate_requested(Some(limits))).transpose()?;
+    let unset_limits = limits_mask(&unset_limits, limits.unwrap_or_default())?;
     let module = match &*module {
         "" => None,
         digest => {
@@ -54,23 +54,28 @@ pub async fn set(
     let directory = requester.host.directory.current();
     if directory.index < version {
         let message = "the change is made, but this host has not applied it yet";
-        return Err(Refusal::new(Cause::NotCaughtUp, message).in_doubt());
+        return Err(Refusal::new(Cause::NotCaughtUp, message).with_unknown_outcome());
     }
     Ok(ChangedTemplate {
-        template: directory.templates.get(&pattern).map(|template| shown(&directory, template)),
-        machines: directory.named(prefix, None).map(|machine| machine.name.clone()).collect(),
+        template: directory.templates.get(&pattern).map(|template| template_message(&directory, template)),
+        machines: directory.machines_with_prefix(prefix, None).map(|machine| machine.name.clone()).collect(),
         version,
     })
 }
 
 /// Marks the limits with these names as 1, and the others as 0. `None` without names. Refuses an unknown name, and one
 /// that is also `set`.
-fn named_limits(names: &[String], set: internal::Limits) -> Result<Option<internal::Limits>, Refusal> {
+fn limits_mask(names: &[String], set: internal::Limits) -> Result<Option<internal::Limits>, Refusal> {
     for name in names {
         match set.named().into_iter().find(|(known, _)| known == name) {
             Some((_, 0)) => {}
             Some(_) => return Err(Refusal::bad_call(format!("the limit {name} is both set and unset"))),
-            None => return Err(Refusal::bad_call(format!("there is no limit {:?}", cut(name, NAME_BYTES_SHOWN_MAX)))),
+            None => {
+                return Err(Refusal::bad_call(format!(
+                    "there is no limit {:?}",
+                    truncate_text(name, NAME_BYTES_SHOWN_MAX)
+                )));
+            }
         }
     }
     Ok((!names.is_empty()).then(|| set.map(|known, _| u64::from(names.iter().any(|name| name == known)))))
@@ -101,15 +106,15 @@ pub async fn list(machines: &Machines, requester: &Requester<'_>) -> Result<Vec<
         .templates
         .values()
         .filter(|one| requester.who.may(requester.host, Permission::Inspect, &one.machines));
-    Ok(visible.map(|template| shown(&directory, template)).collect())
+    Ok(visible.map(|template| template_message(&directory, template)).collect())
 }
 
 /// Removes a template. Returns what it was.
 pub async fn remove(machines: &Machines, requester: &Requester<'_>, pattern: String) -> Result<Template, Refusal> {
     permit_prefix(requester, Permission::Machines, &pattern)?;
-    requester.check_templates_level().await?;
+    requester.require_templates().await?;
     let directory = machines.current_directory(requester.deadline()).await?;
-    let removed = directory.templates.get(&pattern).map(|template| shown(&directory, template));
+    let removed = directory.templates.get(&pattern).map(|template| template_message(&directory, template));
     requester.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
     Ok(removed.unwrap_or_default())
 }
@@ -121,7 +126,7 @@ pub fn cluster_module_info(module: &ClusterModule) -> ModuleInfo {
     ModuleInfo { digest, name, version, schema, size, reuse, ..ModuleInfo::default() }
 }
 
-fn shown(directory: &State, template: &TemplateRecord) -> Template {
+fn template_message(directory: &State, template: &TemplateRecord) -> Template {
     Template {
         machines: template.machines.clone(),
         module: template.module.as_ref().map(cluster_module_info),

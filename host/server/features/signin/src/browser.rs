@@ -10,33 +10,33 @@ use telegraft_server_outside::{
 };
 
 /// The name of a login's cookie, after the prefix of all.
-pub(crate) const LOGIN: &str = "login";
+pub(crate) const LOGIN_COOKIE: &str = "login";
 /// Maximum length of the path to which a user returns, in bytes. It must fit into a cookie.
 const PATH_BYTES_MAX: usize = 1024;
 
-fn text<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
+fn header_text<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
     head.headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 /// The name and the port that a request was sent to.
-fn called(head: &Parts) -> &str {
-    head.uri.authority().map(Authority::as_str).or(text(head, "host")).unwrap_or_default()
+fn request_authority(head: &Parts) -> &str {
+    head.uri.authority().map(Authority::as_str).or(header_text(head, "host")).unwrap_or_default()
 }
 
 fn domain(head: &Parts) -> &str {
-    called(head).split(':').next().unwrap_or_default()
+    request_authority(head).split(':').next().unwrap_or_default()
 }
 
 /// The prefix of the cookies' names, and their last attribute. `__Host-` keeps neighboring domains from setting them,
 /// and needs TLS.
-fn protection(head: &Parts) -> (&'static str, &'static str) {
+fn cookie_protection(head: &Parts) -> (&'static str, &'static str) {
     if is_localhost(domain(head)) { ("telegraft-", "") } else { ("__Host-telegraft-", "; Secure") }
 }
 
 /// The names and values of our cookies, the oldest first. Other cookies may have any bytes.
 pub(crate) fn cookies(head: &Parts) -> impl DoubleEndedIterator<Item = (&str, &str)> {
     let lines = head.headers.get_all(header::COOKIE).into_iter();
-    let prefix = protection(head).0;
+    let prefix = cookie_protection(head).0;
     let pairs = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
     pairs.filter_map(move |pair| str::from_utf8(pair.trim_ascii()).ok()?.strip_prefix(prefix)?.split_once('='))
 }
@@ -47,7 +47,7 @@ pub(crate) fn cookie<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
 
 /// Sets a cookie for so many seconds. 0 removes it.
 pub(crate) fn set_cookie(response: &mut Response<Bytes>, head: &Parts, name: &str, value: &str, life_s: u64) {
-    let (prefix, secure) = protection(head);
+    let (prefix, secure) = cookie_protection(head);
     // With `Strict`, the provider's redirect would come without the flow's cookie.
     let line = format!("{prefix}{name}={value}; Path=/; Max-Age={life_s}; HttpOnly; SameSite=Lax{secure}");
     if let Ok(mut line) = HeaderValue::try_from(line) {
@@ -64,20 +64,22 @@ pub fn parameter(head: &Parts, name: &str) -> Option<String> {
 
 /// Whether the project's own page has made a request. A proxy may drop the port from `Host`, so the browser's word
 /// comes first.
-fn is_own(head: &Parts) -> bool {
-    match text(head, "sec-fetch-site") {
+fn is_same_origin(head: &Parts) -> bool {
+    match header_text(head, "sec-fetch-site") {
         Some(site) => site == "same-origin",
-        None => text(head, "origin").and_then(|origin| origin.split_once("://")).is_some_and(|(scheme, address)| {
-            address == called(head) && (scheme == "https" || is_localhost(domain(head)))
-        }),
+        None => {
+            header_text(head, "origin").and_then(|origin| origin.split_once("://")).is_some_and(|(scheme, address)| {
+                address == request_authority(head) && (scheme == "https" || is_localhost(domain(head)))
+            })
+        }
     }
 }
 
 /// The origin of a request, if that is the project's own page.
 pub fn own_origin(head: &Parts) -> Result<String, Refusal> {
-    let origin = text(head, "origin").and_then(|origin| Url::parse(origin).ok()).filter(|url| {
+    let origin = header_text(head, "origin").and_then(|origin| Url::parse(origin).ok()).filter(|url| {
         let is_local = is_localhost(domain(head)) && is_loopback(url);
-        is_own(head) && (is_local || (url.scheme() == "https" && url.host_str() == Some(domain(head))))
+        is_same_origin(head) && (is_local || (url.scheme() == "https" && url.host_str() == Some(domain(head))))
     });
     let rule = "sign-in works only from the project's own page, and needs https unless its domain ends with .localhost";
     origin.map(|url| url.origin().ascii_serialization()).ok_or_else(|| Refusal::new(Cause::Denied, rule))
@@ -86,12 +88,16 @@ pub fn own_origin(head: &Parts) -> Result<String, Refusal> {
 /// The token in the cookie of a request for a route, if it comes from the project's own page and has no other
 /// credentials.
 pub fn login_for_route(head: &Parts) -> Option<&str> {
-    if is_own(head) && !head.headers.contains_key(header::AUTHORIZATION) { cookie(head, LOGIN) } else { None }
+    if is_same_origin(head) && !head.headers.contains_key(header::AUTHORIZATION) {
+        cookie(head, LOGIN_COOKIE)
+    } else {
+        None
+    }
 }
 
 /// Keeps caches from giving a response to another user. They do that by themselves only for `Authorization` (RFC 9111,
 /// 3.5).
-pub fn private(mut response: Response<Bytes>) -> Response<Bytes> {
+pub fn mark_private(mut response: Response<Bytes>) -> Response<Bytes> {
     response.headers_mut().append(header::CACHE_CONTROL, HeaderValue::from_static("private"));
     response.headers_mut().append(header::VARY, HeaderValue::from_static("cookie"));
     response
@@ -178,7 +184,10 @@ mod tests {
     #[test]
     fn the_cookies_of_neighbors_neither_count_nor_hide_ours() {
         let lines = ["telegraft-login=1; \u{2000}__Host-telegraft-login=2", "é; __Host-telegraft-login=3"];
-        assert_eq!(cookie(&head(&[("host", "a.test"), ("cookie", lines[0]), ("cookie", lines[1])]), LOGIN), Some("3"));
+        assert_eq!(
+            cookie(&head(&[("host", "a.test"), ("cookie", lines[0]), ("cookie", lines[1])]), LOGIN_COOKIE),
+            Some("3")
+        );
     }
 
     #[test]

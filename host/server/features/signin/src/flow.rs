@@ -15,9 +15,9 @@ use telegraft_site::RESERVED_PATH;
 use crate::browser::{cookie, cookies, parameter, set_cookie};
 
 /// What the name of a flow's cookie begins with.
-const COOKIE: &str = "flow-";
+const COOKIE_PREFIX: &str = "flow-";
 /// The time that a user has at the provider, in seconds.
-const LIFE_S: u64 = 30 * 60;
+const LIFETIME_S: u64 = 30 * 60;
 /// Maximum size of the cookies of earlier flows, in bytes. Abandoned ones would pile up until proxies refuse all
 /// requests.
 const EARLIER_BYTES_MAX: usize = 2 << 10;
@@ -49,15 +49,15 @@ impl Flow {
             nonce: URL_SAFE_NO_PAD.encode(rand::random::<[u8; 16]>()),
             verifier: URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()),
             origin,
-            expires_us: now_us().saturating_add(LIFE_S * 1_000_000),
+            expires_us: now_us().saturating_add(LIFETIME_S * 1_000_000),
         }
     }
 
     /// The flow that a callback belongs to, if this browser has begun it with that provider (RFC 9700, 4.4.2.2 and
     /// 4.7.1).
-    pub fn of(head: &Parts, keys: &Keys, project: &str) -> Option<Self> {
+    pub fn from_callback(head: &Parts, keys: &Keys, project: &str) -> Option<Self> {
         let state = parameter(head, "state")?;
-        let bytes = keys.reveal(&purpose(project, &state), cookie(head, &format!("{COOKIE}{state}"))?)?;
+        let bytes = keys.reveal(&purpose(project, &state), cookie(head, &format!("{COOKIE_PREFIX}{state}"))?)?;
         let flow: Self = serde_json::from_slice(&bytes).ok()?;
         (now_us() < flow.expires_us && head.uri.path() == flow.path()).then_some(flow)
     }
@@ -76,7 +76,7 @@ impl Flow {
     }
 
     /// Sets its cookie, and removes the oldest ones.
-    pub fn keep(
+    pub fn store_in_cookie(
         &self,
         response: &mut Response<Bytes>,
         head: &Parts,
@@ -84,20 +84,20 @@ impl Flow {
         project: &str,
     ) -> Result<(), Refusal> {
         let text = serde_json::to_vec(self).ok().and_then(|bytes| keys.protect(&purpose(project, &self.state), &bytes));
-        let text = text.ok_or_else(|| Refusal::new(Cause::NotChanged, NO_KEY))?;
+        let text = text.ok_or_else(|| Refusal::new(Cause::PreconditionFailed, NO_KEY))?;
         let mut bytes = 0;
-        for (name, value) in cookies(head).rev().filter(|(name, _)| name.starts_with(COOKIE)) {
+        for (name, value) in cookies(head).rev().filter(|(name, _)| name.starts_with(COOKIE_PREFIX)) {
             bytes += name.len() + value.len();
             if bytes > EARLIER_BYTES_MAX {
                 set_cookie(response, head, name, "", 0);
             }
         }
-        set_cookie(response, head, &format!("{COOKIE}{}", self.state), &text, LIFE_S);
+        set_cookie(response, head, &format!("{COOKIE_PREFIX}{}", self.state), &text, LIFETIME_S);
         Ok(())
     }
 
     /// Removes its cookie.
-    pub fn end(&self, response: &mut Response<Bytes>, head: &Parts) {
-        set_cookie(response, head, &format!("{COOKIE}{}", self.state), "", 0);
+    pub fn remove_cookie(&self, response: &mut Response<Bytes>, head: &Parts) {
+        set_cookie(response, head, &format!("{COOKIE_PREFIX}{}", self.state), "", 0);
     }
 }

@@ -22,5 +22,5 @@ mod visit;
 
 pub use self::{
     requests::SignIn,
-    visit::{Endpoint, Visit},
+    visit::{Endpoint, SignInRequest},
 };

@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use telegraft_config::settings::KeysRoute;
+use telegraft_config::settings::UrlProtection;
 use telegraft_proto::v1::SignInProvider;
 use telegraft_server_outside::client::Url;
 use telegraft_site::sign_in::GITHUB;
@@ -31,7 +31,7 @@ pub struct Endpoints {
 }
 
 /// Whether a provider is known to take the secret in the body, and to let a user choose among accounts.
-fn is_known(issuer: &str) -> bool {
+fn is_known_provider(issuer: &str) -> bool {
     issuer == GOOGLE || issuer == GITHUB || issuer.starts_with(ENTRA)
 }
 
@@ -50,7 +50,7 @@ impl Endpoints {
     }
 
     /// Reads the OpenID configuration of an issuer.
-    pub fn of(issuer: &str, configuration: &Value) -> Result<Self> {
+    pub fn from_configuration(issuer: &str, configuration: &Value) -> Result<Self> {
         let claimed_issuer = configuration["issuer"].as_str().unwrap_or_default();
         ensure!(
             claimed_issuer == issuer,
@@ -58,8 +58,9 @@ impl Endpoints {
         );
         let url = |name: &str| {
             let url = configuration[name].as_str().and_then(|text| Url::parse(text).ok()).filter(|url| {
-                KeysRoute::of(url.as_str())
-                    .is_some_and(|route| route == KeysRoute::Https || Some(route) == KeysRoute::of(issuer))
+                UrlProtection::from_url(url.as_str()).is_some_and(|route| {
+                    route == UrlProtection::Https || Some(route) == UrlProtection::from_url(issuer)
+                })
             });
             url.with_context(|| format!("its `{name}` must be an https URL without a password"))
         };
@@ -71,7 +72,7 @@ impl Endpoints {
             token: url("token_endpoint")?,
             keys: Some(url("jwks_uri")?),
             user: url("userinfo_endpoint").ok(),
-            posts_secret: is_known(issuer)
+            posts_secret: is_known_provider(issuer)
                 || methods.is_some_and(|all| !all.contains(&Value::from("client_secret_basic"))),
             iss: issuer.to_owned(),
             always_sends_iss,
@@ -79,7 +80,7 @@ impl Endpoints {
     }
 
     /// Where the browser goes to sign in.
-    pub(crate) fn authorization(&self, provider: &SignInProvider, flow: &Flow) -> Url {
+    pub(crate) fn authorization_url(&self, provider: &SignInProvider, flow: &Flow) -> Url {
         let usual = if provider.issuer == GITHUB { "user:email" } else { "openid email profile" };
         let mut url = self.authorization.clone();
         url.query_pairs_mut()
@@ -91,7 +92,7 @@ impl Endpoints {
             .append_pair("nonce", &flow.nonce)
             .append_pair("code_challenge", &flow.challenge())
             .append_pair("code_challenge_method", "S256");
-        if is_known(&provider.issuer) {
+        if is_known_provider(&provider.issuer) {
             // Otherwise a user whose account is not allowed would get the same one again.
             url.query_pairs_mut().append_pair("prompt", "select_account");
         }
@@ -117,7 +118,7 @@ mod tests {
         let url = "https://a.test/x";
         let mut all = json!({"issuer": url, "authorization_endpoint": url, "token_endpoint": url, "jwks_uri": url});
         all[name] = value;
-        Endpoints::of(url, &all)
+        Endpoints::from_configuration(url, &all)
     }
 
     #[test]

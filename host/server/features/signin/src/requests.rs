@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use telegraft_config::settings::IssuerSettings;
 use telegraft_proto::v1::SignInProvider;
-use telegraft_server_access::jwt::{Claimed, Keys};
+use telegraft_server_access::jwt::{Keys, UnverifiedJwt};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
     problems::{Problems, Subject},
@@ -17,7 +17,7 @@ use telegraft_server_cluster::machines::{
 use telegraft_server_outside::{
     addresses::Reach,
     client::{Attempt, Url},
-    guarded::Allowed,
+    guarded::AllowedRequest,
     keys::KeyFile,
     sender::{AttemptOutcome, Sender},
 };
@@ -34,9 +34,9 @@ use crate::{
 };
 
 /// Time limit of one request, and of the wait for its turn.
-const TIME_MAX: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an issuer's configuration is kept.
-const CONFIGURATION_LIFE: Duration = Duration::from_mins(5);
+const CONFIGURATION_CACHE_TIME: Duration = Duration::from_mins(5);
 /// How long the failure of an endpoint is reported, unless it answers again.
 const REPORT_TIME: Duration = Duration::from_hours(1);
 /// The name under which all sign-ins share the sender. No machine can have it.
@@ -47,7 +47,7 @@ pub struct SignIn {
     pub(crate) keys: Arc<KeyFile>,
     http: Arc<Sender>,
     /// By issuer, with the time of their request.
-    known: Mutex<BTreeMap<String, (Instant, Arc<Endpoints>)>>,
+    endpoints_cache: Mutex<BTreeMap<String, (Instant, Arc<Endpoints>)>>,
     /// By endpoint, with their time.
     failures: Mutex<BTreeMap<String, (Instant, String)>>,
 }
@@ -63,7 +63,7 @@ impl Feature for SignIn {
 }
 
 /// What is needed to exchange an authorization code for a user.
-pub(crate) struct Trade<'a> {
+pub(crate) struct CodeExchange<'a> {
     pub provider: &'a SignInProvider,
     pub endpoints: &'a Endpoints,
     pub flow: &'a Flow,
@@ -71,7 +71,7 @@ pub(crate) struct Trade<'a> {
     pub code: String,
 }
 
-impl Trade<'_> {
+impl CodeExchange<'_> {
     /// The header `Authorization` and the body of the request for tokens (RFC 6749, 2.3.1 and 4.1.3).
     fn request(&self) -> (Option<String>, String) {
         let mut form = form_urlencoded::Serializer::new(String::new());
@@ -95,50 +95,52 @@ impl Trade<'_> {
 impl SignIn {
     /// Creates the feature. `keys` protect its cookies, and decrypt the secrets of clients.
     pub fn new(keys: Arc<KeyFile>, http: Arc<Sender>) -> Arc<Self> {
-        Arc::new(Self { keys, http, known: Mutex::default(), failures: Mutex::default() })
+        Arc::new(Self { keys, http, endpoints_cache: Mutex::default(), failures: Mutex::default() })
     }
 
     pub(crate) async fn endpoints(&self, issuer: &str) -> Result<Arc<Endpoints>> {
         if issuer == GITHUB {
             return Endpoints::of_github().map(Arc::new);
         }
-        self.known.lock().retain(|_, (fetched_at, _)| fetched_at.elapsed() < CONFIGURATION_LIFE);
-        let cached = self.known.lock().get(issuer).cloned();
+        self.endpoints_cache.lock().retain(|_, (fetched_at, _)| fetched_at.elapsed() < CONFIGURATION_CACHE_TIME);
+        let cached = self.endpoints_cache.lock().get(issuer).cloned();
         if let Some((_, endpoints)) = cached {
             return Ok(endpoints);
         }
         let url = Url::parse(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
-        let configuration = self.ask(&url, None, None).await.context("its OpenID configuration")?;
-        let endpoints = Arc::new(Endpoints::of(issuer, &configuration)?);
-        self.known.lock().insert(issuer.to_owned(), (Instant::now(), endpoints.clone()));
+        let configuration = self.fetch_json(&url, None, None).await.context("its OpenID configuration")?;
+        let endpoints = Arc::new(Endpoints::from_configuration(issuer, &configuration)?);
+        self.endpoints_cache.lock().insert(issuer.to_owned(), (Instant::now(), endpoints.clone()));
         Ok(endpoints)
     }
 
     /// Exchanges a code for its user, with the `wanted` claims if the provider has them. The UserInfo endpoint is asked
     /// only if the ID token lacks one of them, or an allowed address.
-    pub(crate) async fn user(&self, exchange: Trade<'_>, wanted: &[String]) -> Result<User> {
+    pub(crate) async fn exchange_code(&self, exchange: CodeExchange<'_>, wanted: &[String]) -> Result<User> {
         let (basic, form) = exchange.request();
-        let Trade { provider, endpoints, flow, .. } = exchange;
-        let tokens = self.ask(&endpoints.token, basic.as_deref(), Some(form)).await.context("its token endpoint")?;
+        let CodeExchange { provider, endpoints, flow, .. } = exchange;
+        let tokens =
+            self.fetch_json(&endpoints.token, basic.as_deref(), Some(form)).await.context("its token endpoint")?;
         let bearer = tokens["access_token"].as_str().map(|token| format!("Bearer {token}"));
         let Some(keys) = &endpoints.keys else { return self.github_user(endpoints, bearer.as_deref()).await };
         // Only a valid code gets here, so the keys can be fetched each time, and are never outdated.
-        let keys = self.ask(keys, None, None).await.context("its keys")?;
+        let keys = self.fetch_json(keys, None, None).await.context("its keys")?;
         let owned_provider = provider.clone();
-        let claims = spawn_blocking(move || verified(&tokens, &keys, owned_provider)).await??;
+        let claims = spawn_blocking(move || verify_id_token(&tokens, &keys, owned_provider)).await??;
         ensure!(claims["nonce"] == flow.nonce, "its ID token belongs to another sign-in (`nonce`)");
-        let mut user = User::of(&provider.issuer, &claims)?;
+        let mut user = User::from_claims(&provider.issuer, &claims)?;
         let is_allowed = allows(provider, user.email());
-        let is_complete = is_allowed && wanted.iter().all(|name| user.has(name));
+        let is_complete = is_allowed && wanted.iter().all(|name| user.has_claim(name));
         if !is_complete && let Some(url) = &endpoints.user {
-            let (status, more) = self.answer(url, bearer.as_deref(), None).await.context("its UserInfo endpoint")?;
+            let (status, more) =
+                self.fetch_with_status(url, bearer.as_deref(), None).await.context("its UserInfo endpoint")?;
             // AD FS and Entra refuse their own access token if it is for another resource, so no further claim can be
             // had.
             if is_allowed && status == 401 {
                 return Ok(user);
             }
             let more = more.context("its UserInfo endpoint")?;
-            user.add(User::of(&provider.issuer, &more)?)?;
+            user.merge(User::from_claims(&provider.issuer, &more)?)?;
         }
         Ok(user)
     }
@@ -146,28 +148,28 @@ impl SignIn {
     async fn github_user(&self, endpoints: &Endpoints, bearer: Option<&str>) -> Result<User> {
         let url = endpoints.user.as_ref().context("it has no endpoint for profiles")?;
         let emails = Url::parse(&format!("{url}/emails?per_page=100"))?;
-        let profile = self.ask(url, bearer, None).await.context("the user's profile")?;
-        User::of_github(&profile, &self.ask(&emails, bearer, None).await.context("the user's addresses")?)
+        let profile = self.fetch_json(url, bearer, None).await.context("the user's profile")?;
+        User::of_github(&profile, &self.fetch_json(&emails, bearer, None).await.context("the user's addresses")?)
     }
 
     /// Gets JSON, or posts a form for it.
-    async fn ask(&self, url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<Value> {
-        self.answer(url, authorization, form).await?.1
+    async fn fetch_json(&self, url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<Value> {
+        self.fetch_with_status(url, authorization, form).await?.1
     }
 
-    /// The status and the [`content`] of a response.
-    async fn answer(
+    /// The status and the [`successful_json`] of a response.
+    async fn fetch_with_status(
         &self,
         url: &Url,
         authorization: Option<&str>,
         form: Option<String>,
     ) -> Result<(u32, Result<Value>)> {
         let is_token_request = form.is_some();
-        let attempt = attempt(url, authorization, form)?;
+        let attempt = json_request(url, authorization, form)?;
         let server = url.origin().ascii_serialization();
-        let permit = timeout(TIME_MAX, self.http.turn(SENDER.into(), &server, 0)).await;
+        let permit = timeout(REQUEST_TIMEOUT, self.http.acquire_permit(SENDER.into(), &server, 0)).await;
         let permit = permit.ok().context("too many requests wait for it")?;
-        let (outcome, _memory) = self.http.send(permit, Ok(Allowed::of_operator(attempt))).await;
+        let (outcome, _memory) = self.http.send(permit, Ok(AllowedRequest::unguarded(attempt))).await;
         let response = match outcome {
             AttemptOutcome::Responded(response, _) => response,
             AttemptOutcome::Refused(why)
@@ -176,7 +178,7 @@ impl SignIn {
             | AttemptOutcome::Broken(why)
             | AttemptOutcome::TimedOut(why)
             | AttemptOutcome::TooLarge(why) => {
-                self.record(url, Some(why.as_str()));
+                self.record_outcome(url, Some(why.as_str()));
                 bail!(why)
             }
         };
@@ -192,12 +194,12 @@ impl SignIn {
             500.. => Some("the server answers with an error of its own"),
             _ => None,
         };
-        self.record(url, failure);
-        Ok((status, content(status, json)))
+        self.record_outcome(url, failure);
+        Ok((status, successful_json(status, json)))
     }
 
     /// Begins or ends the report of an endpoint's failure.
-    fn record(&self, url: &Url, failure: Option<&str>) {
+    fn record_outcome(&self, url: &Url, failure: Option<&str>) {
         let endpoint = format!("{}{:.200}", url.origin().ascii_serialization(), url.path());
         let mut failures = self.failures.lock();
         failures.retain(|known, (at, _)| *known != endpoint && at.elapsed() < REPORT_TIME);
@@ -208,7 +210,7 @@ impl SignIn {
     }
 }
 
-fn attempt(url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<Attempt> {
+fn json_request(url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<Attempt> {
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
     if let Some(text) = authorization {
@@ -224,7 +226,7 @@ fn attempt(url: &Url, authorization: Option<&str>, form: Option<String>) -> Resu
         url: url.clone(),
         headers,
         body: form.unwrap_or_default().into(),
-        timeout: TIME_MAX,
+        timeout: REQUEST_TIMEOUT,
         // An admin of the cluster has chosen the issuer, which is often in a private network.
         reach: Reach::Everything,
         wants_content: true,
@@ -232,7 +234,7 @@ fn attempt(url: &Url, authorization: Option<&str>, form: Option<String>) -> Resu
 }
 
 /// The JSON of a response that is no error. GitHub's errors have the status 200.
-fn content(status: u32, json: Value) -> Result<Value> {
+fn successful_json(status: u32, json: Value) -> Result<Value> {
     if let Some(error) = json["error"].as_str() {
         // Any other text may repeat the request.
         let is_name = error.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
@@ -244,10 +246,10 @@ fn content(status: u32, json: Value) -> Result<Value> {
 }
 
 /// The claims of the ID token among `tokens` (OpenID Connect Core, 3.1.3.7).
-fn verified(tokens: &Value, keys: &Value, provider: SignInProvider) -> Result<Value> {
+fn verify_id_token(tokens: &Value, keys: &Value, provider: SignInProvider) -> Result<Value> {
     let jwt = tokens["id_token"].as_str().context("it has sent no ID token")?;
     let mut settings = IssuerSettings { issuer: provider.issuer, audience: provider.client_id, ..Default::default() };
-    if settings.issuer == GOOGLE && Claimed::by(jwt).is_ok_and(|claimed| !claimed.is_from(&settings)) {
+    if settings.issuer == GOOGLE && UnverifiedJwt::parse(jwt).is_ok_and(|claimed| !claimed.is_from(&settings)) {
         // Google documents both forms.
         settings.issuer = GOOGLE.replace("https://", "");
     }
@@ -279,7 +281,7 @@ mod tests {
 
     impl GitHub {
         async fn start() -> Self {
-            let sign_in = SignIn::new(KeyFile::of(&Settings::default()), Arc::default());
+            let sign_in = SignIn::new(KeyFile::from_settings(&Settings::default()), Arc::default());
             let provider = SignInProvider { issuer: GITHUB.into(), client_id: "app".into(), ..Default::default() };
             let flow = Flow::new(&provider, "https://a.test".into(), "/".into());
             Self { sign_in, listener: TcpListener::bind("127.0.0.1:0").await.unwrap(), provider, flow }
@@ -308,7 +310,7 @@ mod tests {
             let mut endpoints = Endpoints::of_github().unwrap();
             endpoints.token = local(&endpoints.token);
             endpoints.user = endpoints.user.as_ref().map(local);
-            let trade = Trade {
+            let trade = CodeExchange {
                 provider: &self.provider,
                 endpoints: &endpoints,
                 flow: &self.flow,
@@ -321,8 +323,8 @@ mod tests {
                     requests.push(self.answer(*status, body).await);
                 }
             };
-            let both = async { tokio::join!(Box::pin(self.sign_in.user(trade, &[])), server).0 };
-            let user = timeout(3 * TIME_MAX, both).await.expect("each answer is asked for");
+            let both = async { tokio::join!(Box::pin(self.sign_in.exchange_code(trade, &[])), server).0 };
+            let user = timeout(3 * REQUEST_TIMEOUT, both).await.expect("each answer is asked for");
             (user, requests)
         }
     }
@@ -389,13 +391,13 @@ mod tests {
         let keys =
             json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "PM2vqZRalcHQjP5XOJWO5DYEbPeaMLYxuCHhEPJjZTs"}]});
         let of = |issuer: &str| SignInProvider { issuer: issuer.into(), client_id: "app".into(), ..Default::default() };
-        assert_eq!(verified(&tokens, &keys, of(GOOGLE)).unwrap()["sub"], "7");
-        assert!(verified(&tokens, &keys, of("https://a.test")).unwrap_err().to_string().contains("`iss`"));
+        assert_eq!(verify_id_token(&tokens, &keys, of(GOOGLE)).unwrap()["sub"], "7");
+        assert!(verify_id_token(&tokens, &keys, of("https://a.test")).unwrap_err().to_string().contains("`iss`"));
     }
 
     #[test]
     fn an_error_counts_with_any_status_and_repeats_no_code() {
-        let why = |body: &str| content(200, serde_json::from_str(body).unwrap()).unwrap_err().to_string();
+        let why = |body: &str| successful_json(200, serde_json::from_str(body).unwrap()).unwrap_err().to_string();
         assert_eq!(why(r#"{"error": "bad_code", "error_description": "c0de"}"#), "the server answers bad_code");
         assert_eq!(why(r#"{"error": "c0de is wrong"}"#), "the server answers with an error");
     }

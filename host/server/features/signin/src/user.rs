@@ -38,7 +38,7 @@ impl User {
     }
 
     /// The user in the claims of an ID token, or in the answer of a UserInfo endpoint.
-    pub fn of(issuer: &str, claims: &Value) -> Result<Self> {
+    pub fn from_claims(issuer: &str, claims: &Value) -> Result<Self> {
         let subject =
             claims["sub"].as_str().filter(|subject| !subject.is_empty()).context("it names no user (`sub`)")?;
         // Entra has a claim of its own, and some providers write a string.
@@ -76,7 +76,7 @@ impl User {
     }
 
     /// Adds the claims that only a further statement has.
-    pub(crate) fn add(&mut self, more: Self) -> Result<()> {
+    pub(crate) fn merge(&mut self, more: Self) -> Result<()> {
         ensure!(more.id == self.id, "its UserInfo endpoint names another user than its ID token");
         for (name, value) in more.claims {
             self.claims.entry(name).or_insert(value);
@@ -84,7 +84,7 @@ impl User {
         Ok(())
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn has_claim(&self, name: &str) -> bool {
         claim(&self.claims, name).is_some()
     }
 
@@ -94,7 +94,7 @@ impl User {
     }
 
     /// The claims with these names, sorted.
-    pub fn chosen(&self, names: &[String]) -> Result<Vec<Claim>, Refusal> {
+    pub fn chosen_claims(&self, names: &[String]) -> Result<Vec<Claim>, Refusal> {
         let chosen = BTreeSet::from_iter(names).into_iter().filter_map(|name| {
             let value = claim(&self.claims, name)?;
             Some(Claim { name: name.clone(), value: value.as_str().map_or_else(|| value.to_string(), str::to_owned) })
@@ -130,17 +130,21 @@ mod tests {
             (GOOGLE, json!({"email_verified": true, "hd": "a.test"}), true),
         ] {
             (claims["sub"], claims["email"]) = ("1".into(), "Ada@A.test".into());
-            assert_eq!(User::of(issuer, &claims).unwrap().email(), if counts { "ada@a.test" } else { "" }, "{claims}");
+            assert_eq!(
+                User::from_claims(issuer, &claims).unwrap().email(),
+                if counts { "ada@a.test" } else { "" },
+                "{claims}"
+            );
         }
     }
 
     #[test]
     fn one_statement_verifies_nothing_of_another() {
-        let of = |claims: Value| User::of("a", &claims).unwrap();
+        let of = |claims: Value| User::from_claims("a", &claims).unwrap();
         let mut user = of(json!({"sub": "1", "email_verified": true}));
-        user.add(of(json!({"sub": "1", "email": "ada@a.test", "name": "Ada"}))).unwrap();
-        assert!(user.has("name") && !user.has("email"));
-        assert!(user.add(of(json!({"sub": "2"}))).is_err());
+        user.merge(of(json!({"sub": "1", "email": "ada@a.test", "name": "Ada"}))).unwrap();
+        assert!(user.has_claim("name") && !user.has_claim("email"));
+        assert!(user.merge(of(json!({"sub": "2"}))).is_err());
     }
 
     #[test]
@@ -152,7 +156,7 @@ mod tests {
                 {"email": "private@a.test", "primary": true, "verified": verified},
             ]);
             let user = User::of_github(&profile, &emails).unwrap();
-            let claims = user.chosen(&["name".into(), "email".into()]).unwrap();
+            let claims = user.chosen_claims(&["name".into(), "email".into()]).unwrap();
             assert_eq!(claims.into_iter().map(|one| one.value).collect::<Vec<_>>().join(" "), expected);
             assert_eq!(user.id, user_id(GITHUB, "7"));
         }

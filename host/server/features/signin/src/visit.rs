@@ -25,17 +25,17 @@ use telegraft_site::{
 };
 
 use crate::{
-    browser::{self, LOGIN, parameter, set_cookie},
+    browser::{self, LOGIN_COOKIE, parameter, set_cookie},
     flow::Flow,
-    requests::{SignIn, Trade},
+    requests::{CodeExchange, SignIn},
     user::User,
 };
 
 const SECOND_US: u64 = 1_000_000;
 /// The life of the token that a page's scripts get. They cannot read the cookie.
-const TOKEN_LIFE_US: u64 = 15 * 60 * SECOND_US;
+const TOKEN_LIFETIME_US: u64 = 15 * 60 * SECOND_US;
 
-type Answer = Result<Response<Bytes>, Refusal>;
+type HttpResult = Result<Response<Bytes>, Refusal>;
 
 /// What a request asks for.
 #[derive(Clone, Copy)]
@@ -52,7 +52,7 @@ pub enum Endpoint {
 
 impl Endpoint {
     /// The endpoint of a request, if it has one.
-    pub fn of(method: &Method, path: &str) -> Option<Self> {
+    pub fn from_request(method: &Method, path: &str) -> Option<Self> {
         match (method.as_str(), path.strip_prefix(RESERVED_PATH)?) {
             ("POST", "session") => Some(Self::Session),
             ("POST", "sign-in") => Some(Self::Begin),
@@ -64,7 +64,7 @@ impl Endpoint {
 }
 
 /// One request, and what answers it.
-pub struct Visit<'a> {
+pub struct SignInRequest<'a> {
     /// The feature.
     pub feature: &'a SignIn,
     /// The machines that run on this host.
@@ -83,22 +83,22 @@ fn denied(why: impl Into<String>) -> Refusal {
 
 /// When a script's token expires. It never outlasts its login, so a token that is sent as the cookie gets no later one.
 fn token_expiry_us(login_expires_us: u64, now_us: u64) -> u64 {
-    login_expires_us.min(now_us.saturating_add(TOKEN_LIFE_US))
+    login_expires_us.min(now_us.saturating_add(TOKEN_LIFETIME_US))
 }
 
-impl Visit<'_> {
+impl SignInRequest<'_> {
     /// Whether the request may lead to one to a provider. Other sites cannot have their visitors' browsers send such a
     /// request.
     pub fn may_ask_provider(&self, endpoint: Endpoint) -> bool {
         match endpoint {
             Endpoint::Begin => browser::own_origin(self.head).is_ok(),
-            Endpoint::Callback => Flow::of(self.head, &self.feature.keys.current(), self.project).is_some(),
+            Endpoint::Callback => Flow::from_callback(self.head, &self.feature.keys.current(), self.project).is_some(),
             Endpoint::Session | Endpoint::SignOut => false,
         }
     }
 
     /// Answers the request.
-    pub async fn answer(&self, endpoint: Endpoint) -> Answer {
+    pub async fn answer(&self, endpoint: Endpoint) -> HttpResult {
         match (endpoint, browser::own_origin(self.head)) {
             (Endpoint::Callback, _) => Ok(self.callback().await),
             (_, Err(refusal)) => Err(refusal),
@@ -117,12 +117,15 @@ impl Visit<'_> {
 
     /// The login in the cookie. It may have been ended.
     fn login(&self) -> Option<Login> {
-        self.logins.open(browser::cookie(self.head, LOGIN)?).ok().filter(|login| login.project == self.project)
+        self.logins
+            .decrypt_token(browser::cookie(self.head, LOGIN_COOKIE)?)
+            .ok()
+            .filter(|login| login.project == self.project)
     }
 
     /// Tells the page who is signed in, with a short-lived token. Without a valid login, the user and the token are
     /// null.
-    async fn session(&self) -> Answer {
+    async fn session(&self) -> HttpResult {
         let (rules, _) = self.rules().await?;
         let providers: Vec<&str> = rules.providers.iter().map(|one| one.name.as_str()).collect();
         let users = self.logins.test_users();
@@ -137,12 +140,12 @@ impl Visit<'_> {
         let expires_us = token_expiry_us(identity.expires_us, now_us());
         body["user"] = json!({"id": login.principal, "provider": login.provider, "claims": claims});
         body["expiresIn"] = (expires_us.saturating_sub(now_us()) / SECOND_US).into();
-        body["token"] = self.logins.token(&Login { expires_us, ..login })?.into();
+        body["token"] = self.logins.issue_token(&Login { expires_us, ..login })?.into();
         Ok(browser::json(&body))
     }
 
     /// Begins a sign-in: returns the provider's URL, and sets the flow's cookie. A test user is signed in at once.
-    async fn begin(&self, origin: String) -> Answer {
+    async fn begin(&self, origin: String) -> HttpResult {
         let return_to = browser::return_path(parameter(self.head, "return_to").as_deref().unwrap_or("/"))?;
         let (rules, _) = self.rules().await?;
         if let Some(name) = parameter(self.head, "test_user") {
@@ -160,17 +163,17 @@ impl Visit<'_> {
             return Err(Refusal::bad_call(format!("name one of the project's providers: [{}]", names.join(", "))));
         };
         let endpoints =
-            self.feature.endpoints(&provider.issuer).await.map_err(|error| self.failed(provider, &error))?;
+            self.feature.endpoints(&provider.issuer).await.map_err(|error| self.record_failure(provider, &error))?;
         let flow = Flow::new(provider, origin, return_to);
-        let url = endpoints.authorization(provider, &flow);
+        let url = endpoints.authorization_url(provider, &flow);
         let mut response = browser::json(&json!({ "url": url.as_str() }));
-        flow.keep(&mut response, self.head, &self.feature.keys.current(), self.project)?;
+        flow.store_in_cookie(&mut response, self.head, &self.feature.keys.current(), self.project)?;
         Ok(response)
     }
 
     /// Answers the provider's redirect. A browser shows the response, so failures are pages.
     async fn callback(&self) -> Response<Bytes> {
-        let Some(flow) = Flow::of(self.head, &self.feature.keys.current(), self.project) else {
+        let Some(flow) = Flow::from_callback(self.head, &self.feature.keys.current(), self.project) else {
             // The browser's back button leads here.
             if let Some(login) = self.login()
                 && self.logins.verify(&login).await.is_ok()
@@ -188,19 +191,19 @@ impl Visit<'_> {
             }
             Err(refusal) => browser::refusal_page(StatusCode::FORBIDDEN, &refusal.message, &flow.return_to),
         };
-        flow.end(&mut response, self.head);
+        flow.remove_cookie(&mut response, self.head);
         response
     }
 
     /// Checks the provider's answer, exchanges its code for the user, and sets the login's cookie.
-    async fn finish(&self, flow: &Flow) -> Answer {
+    async fn finish(&self, flow: &Flow) -> HttpResult {
         // A code works once, so all that needs a majority comes before it is used.
         let id = self.new_id().await?;
         let (rules, secrets) = self.rules().await?;
         let provider = rules.providers.iter().find(|one| one.name == flow.provider && one.issuer == flow.issuer);
         let provider = provider.ok_or_else(|| denied("the project no longer has this provider"))?;
         let endpoints =
-            self.feature.endpoints(&provider.issuer).await.map_err(|error| self.failed(provider, &error))?;
+            self.feature.endpoints(&provider.issuer).await.map_err(|error| self.record_failure(provider, &error))?;
         let name = &provider.name;
         if !endpoints.may_answer(parameter(self.head, "iss").as_deref()) {
             return Err(denied(format!("the answer does not come from {name} (`iss`)")));
@@ -210,14 +213,15 @@ impl Visit<'_> {
             return Err(denied(format!("{name} has refused with {error:.64}. {description:.500}")));
         }
         let code = parameter(self.head, "code").ok_or_else(|| denied(format!("{name} has sent no code")))?;
-        let exchange = Trade { provider, endpoints: &endpoints, flow, secret: self.secret(provider, &secrets)?, code };
+        let exchange =
+            CodeExchange { provider, endpoints: &endpoints, flow, secret: self.secret(provider, &secrets)?, code };
         // A failure counts as a denial, not as a 503: the code may be used up, so a retry cannot help, and a proxy
         // would take hosts that answer 503 out of service.
         let user = self
             .feature
-            .user(exchange, &rules.claims)
+            .exchange_code(exchange, &rules.claims)
             .await
-            .map_err(|error| denied(self.failed(provider, &error).message))?;
+            .map_err(|error| denied(self.record_failure(provider, &error).message))?;
         if !allows(provider, user.email()) {
             return Err(denied(match user.email() {
                 "" => format!("{name} has not verified your email address"),
@@ -238,17 +242,25 @@ impl Visit<'_> {
         }
         let secret = secrets.nearest(RuleKind::Secret, machines, &name).filter(|secret| {
             Url::parse(&provider.issuer)
-                .is_ok_and(|url| secret.destinations.iter().any(|one| Pattern::of(one).matches(&url)))
+                .is_ok_and(|url| secret.destinations.iter().any(|one| Pattern::split(one).matches(&url)))
         });
         secret.and_then(|secret| self.feature.keys.current().decrypt(secret)).map(Some).ok_or_else(|| {
-            self.failed(provider, &anyhow::anyhow!("this host lacks the secret {name} for this issuer, or its key"))
+            self.record_failure(
+                provider,
+                &anyhow::anyhow!("this host lacks the secret {name} for this issuer, or its key"),
+            )
         })
     }
 
     /// Counts and logs a failure that an operator may have to repair.
-    fn failed(&self, provider: &SignInProvider, error: &anyhow::Error) -> Refusal {
+    fn record_failure(&self, provider: &SignInProvider, error: &anyhow::Error) -> Refusal {
         let why = format!("signing in with {} has failed: {}", provider.name, chain(&**error));
-        self.machines.shared().host.ports.bounds.count(Bound::RouteAccess, &format!("{}: {why:?}", self.project));
+        self.machines
+            .shared()
+            .host
+            .ports
+            .bounds
+            .count_refusal(Bound::RouteAccess, &format!("{}: {why:?}", self.project));
         Refusal::new(Cause::IssuerDown, why)
     }
 
@@ -265,31 +277,31 @@ impl Visit<'_> {
             principal: user.id.clone(),
             id: Some(id),
             email: user.email().to_owned(),
-            claims: user.chosen(&rules.claims)?,
+            claims: user.chosen_claims(&rules.claims)?,
             began_us,
             expires_us: began_us.saturating_add(u64::from(rules.days.min(DAYS_MAX)) * DAY_US),
             ..Login::default()
         })
     }
 
-    fn with_login(&self, mut response: Response<Bytes>, login: &Login) -> Answer {
+    fn with_login(&self, mut response: Response<Bytes>, login: &Login) -> HttpResult {
         let life_s = (login.expires_us - login.began_us) / SECOND_US;
-        set_cookie(&mut response, self.head, LOGIN, &self.logins.token(login)?, life_s);
+        set_cookie(&mut response, self.head, LOGIN_COOKIE, &self.logins.issue_token(login)?, life_s);
         Ok(response)
     }
 
-    async fn sign_out(&self) -> Answer {
+    async fn sign_out(&self) -> HttpResult {
         let directory = self.machines.shared().host.confirmations.recent().await?;
-        if let Some(login) = self.login().filter(|login| !directory.has_ended(login, directory.by)) {
+        if let Some(login) = self.login().filter(|login| !directory.has_login_ended(login, directory.confirmation)) {
             let end =
                 EndLogins { project: login.project, principal: login.principal, only: login.id, time_us: now_us() };
             let writes = &self.machines.directory().writes;
             let deadline = writes.deadline(None);
             let (index, _) = writes.submit(command(Body::EndLogins(end)), deadline).await?;
-            self.machines.shared().host.directory.until(deadline, |state| state.index >= index).await;
+            self.machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;
         }
         let mut response = browser::json(&json!({}));
-        set_cookie(&mut response, self.head, LOGIN, "", 0);
+        set_cookie(&mut response, self.head, LOGIN_COOKIE, "", 0);
         Ok(response)
     }
 }

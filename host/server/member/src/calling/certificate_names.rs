@@ -15,13 +15,13 @@ use crate::host::state::HostState;
 pub struct CertificateNames {
     directory: watch::Receiver<Arc<State>>,
     /// The names when this host joined. They count until it has its copy of the directory.
-    at_joining: BTreeMap<NodeId, String>,
+    names_at_joining: BTreeMap<NodeId, String>,
 }
 
 impl CertificateNames {
     /// The names that `host` knows, now and later.
-    pub fn of(host: &HostState) -> Self {
-        Self { directory: host.directory.subscribe(), at_joining: host.member.certificate_names.clone() }
+    pub fn new(host: &HostState) -> Self {
+        Self { directory: host.directory.subscribe(), names_at_joining: host.member.certificate_names.clone() }
     }
 
     /// Checks that the holder of a certificate with `name` may be host `id`: the name must be the recorded one of that
@@ -33,8 +33,8 @@ impl CertificateNames {
     pub fn check(&self, id: NodeId, name: &str, is_up: impl Fn(NodeId) -> bool) -> Result<(), String> {
         let state = self.directory.borrow().clone();
         let (recorded, holder) = if state.hosts.is_empty() {
-            let holder = self.at_joining.iter().find(|(_, known)| *known == name);
-            (self.at_joining.get(&id), holder.map(|(id, _)| *id))
+            let holder = self.names_at_joining.iter().find(|(_, known)| *known == name);
+            (self.names_at_joining.get(&id), holder.map(|(id, _)| *id))
         } else {
             (state.hosts.get(&id).map(|host| &host.certificate_name), state.holder_of_certificate(name))
         };
@@ -69,25 +69,25 @@ impl CertificateNames {
 }
 
 /// The name of this host's peer certificate; `None` without TLS.
-pub fn own(host: &HostState) -> Option<Arc<str>> {
+pub fn own_name(host: &HostState) -> Option<Arc<str>> {
     host.ports.peer.tls()?.current().own.name.clone()
 }
 
 /// The certificate name that this host's record in the directory should have. That is the name of its own certificate
 /// if the record has none yet and no other member has that name. Otherwise it is the recorded name, since the directory
 /// would refuse a change.
-pub fn to_record(host: &HostState, state: &State) -> String {
+pub fn name_to_record(host: &HostState, state: &State) -> String {
     let recorded = state.hosts.get(&host.id()).map(|known| known.certificate_name.clone()).unwrap_or_default();
     let can_be_set = |name: &Arc<str>| {
         recorded.is_empty() && !state.cluster_id.is_empty() && state.holder_of_certificate(name).is_none()
     };
-    own(host).filter(can_be_set).map_or(recorded, |name| name.to_string())
+    own_name(host).filter(can_be_set).map_or(recorded, |name| name.to_string())
 }
 
 /// Why other hosts do not accept this host's certificate as that of this member; `None` if they do.
 pub fn trouble(host: &HostState) -> Option<String> {
-    let name = own(host)?;
-    CertificateNames::of(host).check(host.id(), &name, |_| true).err()
+    let name = own_name(host)?;
+    CertificateNames::new(host).check(host.id(), &name, |_| true).err()
 }
 
 #[cfg(test)]
@@ -99,7 +99,8 @@ mod tests {
     #[test]
     fn a_certificate_speaks_only_as_its_member() {
         let directory = watch::Sender::<Arc<State>>::default();
-        let names = CertificateNames { directory: directory.subscribe(), at_joining: [(1, "a".to_owned())].into() };
+        let names =
+            CertificateNames { directory: directory.subscribe(), names_at_joining: [(1, "a".to_owned())].into() };
         let may = |id, name, is_up| names.check(id, name, |_| is_up).is_ok();
         assert!(may(1, "a", true) && !may(1, "b", true) && !may(2, "a", true), "before it has the directory");
 

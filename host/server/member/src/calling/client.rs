@@ -13,17 +13,17 @@ use super::identity::{STARTING_KEY, add_identity};
 use crate::{host::state::HostState, peers::peer::PeerState};
 
 /// Time limit for an answer that a leader or a write waits for, and that another host could give instead.
-pub const AT_ONCE: Duration = Duration::from_millis(500);
+pub const URGENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for an answer from the other host's memory.
-pub const SOON: Duration = Duration::from_secs(2);
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time by which a slow link extends a time limit. It grows with the limits of the link's connections.
 const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum size of an answer without a machine's data, in bytes.
-const SMALL: usize = 4 << 20;
+const SMALL_REPLY_BYTES_MAX: usize = 4 << 20;
 /// The size of other answers is limited by the machine, or by the host that sends them.
-const LARGE: usize = usize::MAX;
+const LARGE_REPLY_BYTES_MAX: usize = usize::MAX;
 
 /// Why a call has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +67,7 @@ impl Call {
     }
 
     /// A call over a particular connection.
-    pub fn over(host: &HostState, channel: Channel) -> Self {
+    pub fn over_channel(host: &HostState, channel: Channel) -> Self {
         Self::new(host, Some(channel))
     }
 
@@ -84,7 +84,7 @@ impl Call {
     }
 
     /// Sets another time limit than the method's.
-    pub fn within(self, timeout: Duration) -> Self {
+    pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
@@ -117,28 +117,28 @@ macro_rules! methods {
 
 methods! {
     // Is answered when the stream ends.
-    raft(ReceiverStream<wire::RaftFrames>) -> wire::RaftEnd, Duration::MAX, SMALL;
-    forward(ReceiverStream<wire::ForwardRequest>) -> Streaming<wire::ForwardReply>, AT_ONCE, LARGE;
-    condition(wire::ConditionRequest) -> wire::ConditionReply, SOON, SMALL;
-    survey(wire::SurveyRequest) -> wire::SurveyReply, SOON, SMALL;
-    members(wire::MembersRequest) -> wire::MembersReply, SOON, SMALL;
-    log_ends(wire::LogEndsRequest) -> wire::LogEndsReply, SOON, SMALL;
-    replicas(wire::ReplicasRequest) -> wire::ReplicasReply, SOON, LARGE;
+    raft(ReceiverStream<wire::RaftFrames>) -> wire::RaftEnd, Duration::MAX, SMALL_REPLY_BYTES_MAX;
+    forward(ReceiverStream<wire::ForwardRequest>) -> Streaming<wire::ForwardReply>, URGENT_TIMEOUT, LARGE_REPLY_BYTES_MAX;
+    condition(wire::ConditionRequest) -> wire::ConditionReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
+    survey(wire::SurveyRequest) -> wire::SurveyReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
+    members(wire::MembersRequest) -> wire::MembersReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
+    log_ends(wire::LogEndsRequest) -> wire::LogEndsReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
+    replicas(wire::ReplicasRequest) -> wire::ReplicasReply, SHORT_TIMEOUT, LARGE_REPLY_BYTES_MAX;
     // The callers of these two ask the hosts in turn, or leave out those that do not answer.
-    state_for(wire::StateForRequest) -> wire::SnapshotInfo, Duration::from_secs(1), SMALL;
-    services(wire::ServicesRequest) -> wire::ServicesReply, Duration::from_secs(1), LARGE;
-    join(wire::JoinRequest) -> wire::JoinReply, Duration::from_secs(5), SMALL;
-    snapshot(wire::SnapshotRequest) -> Streaming<wire::SnapshotChunk>, Duration::from_secs(10), LARGE;
+    state_for(wire::StateForRequest) -> wire::SnapshotInfo, Duration::from_secs(1), SMALL_REPLY_BYTES_MAX;
+    services(wire::ServicesRequest) -> wire::ServicesReply, Duration::from_secs(1), LARGE_REPLY_BYTES_MAX;
+    join(wire::JoinRequest) -> wire::JoinReply, Duration::from_secs(5), SMALL_REPLY_BYTES_MAX;
+    snapshot(wire::SnapshotRequest) -> Streaming<wire::SnapshotChunk>, Duration::from_secs(10), LARGE_REPLY_BYTES_MAX;
     // The host may have thousands of machines.
-    needed_modules(wire::NeededModulesRequest) -> wire::NeededModulesReply, Duration::from_secs(20), SMALL;
+    needed_modules(wire::NeededModulesRequest) -> wire::NeededModulesReply, Duration::from_secs(20), SMALL_REPLY_BYTES_MAX;
     // The caller sets a time that fits the task. A survey describes thousands of machines.
-    rollout(wire::RolloutTask) -> wire::RolloutTaskReply, SOON, LARGE;
+    rollout(wire::RolloutTask) -> wire::RolloutTaskReply, SHORT_TIMEOUT, LARGE_REPLY_BYTES_MAX;
     // The caller sets a time that fits the task. A host may have backups of any number of machines.
-    files(wire::FileTask) -> wire::FileTaskReply, SOON, LARGE;
+    files(wire::FileTask) -> wire::FileTaskReply, SHORT_TIMEOUT, LARGE_REPLY_BYTES_MAX;
     // The calls wait for their turn, and for a majority. Sending them again is harmless.
-    deliver(wire::DeliverRequest) -> wire::DeliverReply, Duration::from_secs(5), LARGE;
-    attempts(wire::AttemptsRequest) -> wire::AttemptsReply, SOON, SMALL;
+    deliver(wire::DeliverRequest) -> wire::DeliverReply, Duration::from_secs(5), LARGE_REPLY_BYTES_MAX;
+    attempts(wire::AttemptsRequest) -> wire::AttemptsReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
     // The callers of these two set the time that their client has left.
-    transfer(wire::TransferRequest) -> wire::TransferReply, SOON, SMALL;
-    read(wire::ReadRequest) -> wire::ReadReply, SOON, LARGE;
+    transfer(wire::TransferRequest) -> wire::TransferReply, SHORT_TIMEOUT, SMALL_REPLY_BYTES_MAX;
+    read(wire::ReadRequest) -> wire::ReadReply, SHORT_TIMEOUT, LARGE_REPLY_BYTES_MAX;
 }

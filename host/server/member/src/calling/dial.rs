@@ -6,11 +6,11 @@ use telegraft_config::{
     settings::Plaintext,
     tls::{
         dial::{self, DialError, HandshakeError},
-        pem::NotAHost,
+        pem::HostCertificateError,
         stream::Stream,
     },
 };
-use telegraft_ports::overdue::{self, Work};
+use telegraft_ports::overdue::{self, WaitKind};
 use telegraft_raft::NodeId;
 use telegraft_server_transport::{connections::Port, port_tls::PortTls, slowness::Slowness};
 use tokio::net::{TcpStream, lookup_host};
@@ -44,10 +44,10 @@ impl Callee {
     pub fn member(host: &HostState, id: NodeId) -> Self {
         // The number of peers comes from the lists of members, because a host that is starting has not added all peers
         // yet.
-        let member_count = host.member.hosts.len().max(host.directory.current().present().count());
+        let member_count = host.member.hosts.len().max(host.directory.current().present_hosts().count());
         Self {
             port: host.ports.peer.clone(),
-            member: Some((id, CertificateNames::of(host))),
+            member: Some((id, CertificateNames::new(host))),
             peers: member_count.saturating_sub(1),
             slowness: Slowness::NONE,
         }
@@ -73,10 +73,10 @@ impl Callee {
     /// one.
     async fn connect(self, tls: Arc<PortTls>, address: String, timeout: Duration) -> Result<Stream, DialError> {
         let config = tls.current().dialer.clone().ok_or("the peer port has no CA")?;
-        let socket = socket(&address, timeout).await?;
+        let socket = connect_socket(&address, timeout).await?;
         let answered = dial::handshake(socket, &address, config, self.slowness.scale(HANDSHAKE_TIMEOUT)).await;
         let checked = answered.and_then(|(stream, facts)| {
-            let name = facts.map_or(Err(NotAHost::Nameless), |facts| facts.host_name());
+            let name = facts.map_or(Err(HostCertificateError::Nameless), |facts| facts.host_name());
             let name = name.map_err(HandshakeError::NotAHost)?;
             if let Some((id, names)) = &self.member {
                 names.check(*id, &name, |_| false).map_err(HandshakeError::OtherHost)?;
@@ -96,13 +96,13 @@ impl Callee {
 ///
 /// The lookup of the name has no time limit. A lookup that hangs keeps its thread even after a timeout, so each further
 /// attempt would only take another thread.
-async fn socket(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let wait = overdue::begin(Work::Names);
+async fn connect_socket(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let wait = overdue::begin(WaitKind::Names);
     let resolved_addresses: Vec<_> = lookup_host(address).await?.collect();
     drop(wait);
     let mut failure = io::Error::other("its name has no address");
     for resolved in resolved_addresses {
-        match dial::socket(&resolved.to_string(), timeout).await {
+        match dial::connect_tcp(&resolved.to_string(), timeout).await {
             Ok(socket) => return Ok(socket),
             Err(error) => failure = error,
         }

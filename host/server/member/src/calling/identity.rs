@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use http::HeaderMap;
 use telegraft_config::settings::{HostAddress, Settings, format_duration};
-use telegraft_directory::{FEATURE_LEVEL, NotMember};
+use telegraft_directory::{FEATURE_LEVEL, MembershipError};
 use telegraft_machine::engine_name;
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, REMOVED_KEY, Refusal};
@@ -105,7 +105,7 @@ pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
 fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
     Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL.max(heartbeats::for_strangers(callee.peers)))
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL.max(heartbeats::interval_for_strangers(callee.peers)))
         .keep_alive_timeout(callee.slowness.scale(KEEP_ALIVE_TIMEOUT))
         .user_agent(callee.slowness.user_agent())?
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -114,14 +114,14 @@ fn endpoint(address: &str, callee: &Callee) -> anyhow::Result<Endpoint> {
 }
 
 /// The refusal for a host that was removed from the cluster.
-pub fn removed(id: NodeId) -> Refusal {
+pub fn removed_host_refusal(id: NodeId) -> Refusal {
     let message = format!("host {id} was removed from the cluster: stop it");
     Refusal::new(Cause::NoMember, message).with_metadata(REMOVED_KEY, id)
 }
 
 /// The timing settings that must be equal on all hosts, as text. A leader's lease depends on how long the others wait
 /// before they elect another leader.
-pub fn timing(settings: &Settings) -> String {
+pub fn timing_settings_text(settings: &Settings) -> String {
     let raft = &settings.raft;
     match raft.lease() {
         None => "raft.read=read-index".to_owned(),
@@ -134,7 +134,7 @@ pub fn timing(settings: &Settings) -> String {
 }
 
 /// A request to another host's services for clients, with this host's identity.
-pub fn introduced<T>(host: &HostState, message: T, timeout: Option<Duration>) -> Request<T> {
+pub fn request_with_identity<T>(host: &HostState, message: T, timeout: Option<Duration>) -> Request<T> {
     let mut request = Request::new(message);
     add_identity(request.metadata_mut(), host);
     if let Some(timeout) = timeout {
@@ -144,7 +144,7 @@ pub fn introduced<T>(host: &HostState, message: T, timeout: Option<Duration>) ->
 }
 
 /// Whether the caller claims to be a host.
-pub fn is_introduced(headers: &HeaderMap) -> bool {
+pub fn has_host_identity(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM_KEY)
 }
 
@@ -165,7 +165,7 @@ pub fn add_identity(metadata: &mut MetadataMap, host: &HostState) {
         (FOLDER_KEY, host.folder_id.to_string()),
         (CLIENT_ADDRESS_KEY, host.address.client.clone()),
         (PEER_ADDRESS_KEY, host.address.peer.clone()),
-        (TIMING_KEY, timing(&host.settings)),
+        (TIMING_KEY, timing_settings_text(&host.settings)),
         (ENGINE_KEY, engine_name().to_owned()),
     ];
     for (key, text) in texts {
@@ -228,15 +228,15 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
         return Err(refuse(format!("the caller claims to be host {id}, which is this host")));
     }
     host.directory.current().check_caller(id, text(FOLDER_KEY)?).map_err(|why| match why {
-        NotMember::Removed => removed(id),
-        NotMember::OtherFolder => {
+        MembershipError::Removed => removed_host_refusal(id),
+        MembershipError::OtherFolder => {
             let message = format!("another process runs as host {id}, with another data folder: stop one of the two");
             Refusal::new(Cause::NoMember, message)
         }
     })?;
     check_version(metadata, id, host.directory.current().level)?;
     let timing_theirs = text(TIMING_KEY)?;
-    let timing_ours = timing(&host.settings);
+    let timing_ours = timing_settings_text(&host.settings);
     if timing_theirs != timing_ours {
         let message = format!(
             "hosts of one cluster must have the same timing, or leases are not safe: host {id} has {timing_theirs}, host {} \
@@ -287,8 +287,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_is_known_by_its_cluster_and_its_folder() {
-        let host = HostState::alone(Settings::default());
-        let mut request = introduced(&host, (), None);
+        let host = HostState::standalone_for_tests(Settings::default());
+        let mut request = request_with_identity(&host, (), None);
         let own = identify(request.metadata(), &host).unwrap_err();
         assert_eq!(own.cause, Cause::WrongCluster, "it has called itself");
         request.metadata_mut().insert(FROM_KEY, 2.into());
@@ -302,14 +302,14 @@ mod tests {
             host.directory.replace(directory(standing, folder));
             assert_eq!(asked(&host).unwrap_err().cause, Cause::NoMember);
         }
-        let other = HostState::alone(Settings::default());
+        let other = HostState::standalone_for_tests(Settings::default());
         assert_eq!(asked(&other).unwrap_err().cause, Cause::WrongCluster, "of another cluster with the same name");
         assert_eq!(identify(&MetadataMap::new(), &other).unwrap_err().cause, Cause::WrongCluster);
     }
 
     #[tokio::test]
     async fn refused_calls_do_not_fill_the_log() {
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         identify(&MetadataMap::new(), &host).unwrap_err();
         assert!(!host.ports.peer.may_log(), "the next one comes too soon");
     }
@@ -331,10 +331,10 @@ mod tests {
     #[test]
     fn timing_matters_only_for_leases() {
         let mut settings = Settings::default();
-        let before = timing(&settings);
+        let before = timing_settings_text(&settings);
         settings.raft.election_min *= 2;
-        assert_eq!(timing(&settings), before);
+        assert_eq!(timing_settings_text(&settings), before);
         settings.raft.read = ReadKind::Lease;
-        assert_eq!(timing(&settings), "raft.read=lease raft.election_min=300ms raft.tick=10ms");
+        assert_eq!(timing_settings_text(&settings), "raft.read=lease raft.election_min=300ms raft.tick=10ms");
     }
 }

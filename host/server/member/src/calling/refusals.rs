@@ -5,35 +5,35 @@ use std::collections::BTreeMap;
 
 use prost::Message as _;
 use telegraft_proto::internal::ForwardFailure;
-use telegraft_server_base::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_KEY, Refusal};
+use telegraft_server_base::refusal::{APPLIED_KEY, AppliedStatus, Cause, DOMAIN, LEADER_KEY, Refusal};
 use tonic::{Code, Status};
 use tonic_types::{RpcStatusExt as _, pb};
 
 /// Decodes the leader's refusal of a forwarded write.
-pub fn of_failure(failure: ForwardFailure) -> Refusal {
-    read(Code::from_i32(failure.code), failure.message, &failure.details)
+pub fn from_forward_failure(failure: ForwardFailure) -> Refusal {
+    decode(Code::from_i32(failure.code), failure.message, &failure.details)
 }
 
 /// Decodes the status that ended a call or a stream between hosts. The status is not the refusal's source, because
 /// both say the same.
-pub fn of_status(status: &Status) -> Refusal {
-    read(status.code(), status.message().to_owned(), status.details())
+pub fn from_status(status: &Status) -> Refusal {
+    decode(status.code(), status.message().to_owned(), status.details())
 }
 
 /// Decodes a status if the other host itself sent it. Returns `None` if the connection failed instead.
-pub fn said_by_host(status: &Status) -> Option<Refusal> {
-    let refusal = of_status(status);
+pub fn from_status_if_sent_by_host(status: &Status) -> Option<Refusal> {
+    let refusal = from_status(status);
     refusal.cause.reason().is_some().then_some(refusal)
 }
 
 /// Translates another host's refusal of this host, as when one of the two was just removed or replaced, into a refusal
 /// for the client. The original code, `PERMISSION_DENIED`, would blame the client, which only needs to ask another
 /// host. Returns `None` for all other statuses.
-pub fn of_this_host(status: &Status) -> Option<Refusal> {
+pub fn from_status_if_shut_out(status: &Status) -> Option<Refusal> {
     if status.code() != Code::PermissionDenied {
         return None;
     }
-    let refusal = of_status(status);
+    let refusal = from_status(status);
     if !matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster) {
         return None;
     }
@@ -43,22 +43,22 @@ pub fn of_this_host(status: &Status) -> Option<Refusal> {
 
 /// Decodes the status of a call that this host has made for a client.
 pub fn for_client(status: &Status) -> Refusal {
-    of_this_host(status).unwrap_or_else(|| of_status(status))
+    from_status_if_shut_out(status).unwrap_or_else(|| from_status(status))
 }
 
 /// Rebuilds a refusal from the parts of a status. Without Telegraft's `ErrorInfo` the status comes from the transport,
 /// so it is unknown whether the call was applied.
-fn read(code: Code, message: String, details: &[u8]) -> Refusal {
+fn decode(code: Code, message: String, details: &[u8]) -> Refusal {
     let status = pb::Status::decode(details).unwrap_or_default();
     let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) else {
         let cause = Cause::Foreign { code, reason: None };
-        return Refusal::new(cause, message).with_applied(Applied::Unknown);
+        return Refusal::new(cause, message).with_applied(AppliedStatus::Unknown);
     };
     let mut metadata: BTreeMap<_, _> = info.metadata.into_iter().collect();
-    let applied = Applied::of_name(metadata.remove(APPLIED_KEY).as_deref());
+    let applied = AppliedStatus::from_name(metadata.remove(APPLIED_KEY).as_deref());
     let leader = metadata.remove(LEADER_KEY).unwrap_or_default();
     let pause = status.get_details_retry_info().and_then(|retry| retry.retry_delay).unwrap_or_default();
-    Refusal { applied, leader, metadata, ..Refusal::new(Cause::of_wire(code, &info.reason), message) }
+    Refusal { applied, leader, metadata, ..Refusal::new(Cause::from_wire(code, &info.reason), message) }
         .with_retry_after(pause)
 }
 
@@ -75,10 +75,10 @@ mod tests {
         let further = BTreeMap::from([("limit".to_owned(), "fuel".to_owned())]);
         let foreign = Cause::Foreign { code: Code::NotFound, reason: Some("OF_A_LATER_VERSION".into()) };
         for cause in [Cause::Halted, Cause::Rejected(Code::Aborted), Cause::NotCaughtUp, foreign] {
-            for applied in [Applied::Yes, Applied::No, Applied::Unknown] {
+            for applied in [AppliedStatus::Yes, AppliedStatus::No, AppliedStatus::Unknown] {
                 let refusal = Refusal::new(cause.clone(), "why").with_applied(applied).with_leader("a:1");
                 let refusal = Refusal { metadata: further.clone(), ..refusal };
-                assert_eq!(said_by_host(&Status::from(refusal.clone())), Some(refusal));
+                assert_eq!(from_status_if_sent_by_host(&Status::from(refusal.clone())), Some(refusal));
             }
         }
     }
@@ -87,7 +87,7 @@ mod tests {
     fn a_refusal_of_this_host_is_one_that_its_client_retries() {
         for cause in [Cause::NoMember, Cause::WrongCluster] {
             let refusal = for_client(&Status::from(Refusal::new(cause, "who?")));
-            assert_eq!((refusal.cause.code(), refusal.applied), (Code::Unavailable, Applied::No));
+            assert_eq!((refusal.cause.code(), refusal.applied), (Code::Unavailable, AppliedStatus::No));
         }
         for cause in [Cause::Denied, Cause::Rejected(Code::PermissionDenied)] {
             assert_eq!(for_client(&Status::from(Refusal::new(cause.clone(), "no"))).cause, cause);
@@ -97,9 +97,9 @@ mod tests {
     #[test]
     fn what_the_transport_says_is_no_hosts_word() {
         let broken = Status::unavailable("connection reset");
-        assert_eq!(said_by_host(&broken), None);
-        let refusal = of_status(&broken);
-        assert_eq!((refusal.cause.code(), refusal.applied), (Code::Unavailable, Applied::Unknown));
+        assert_eq!(from_status_if_sent_by_host(&broken), None);
+        let refusal = from_status(&broken);
+        assert_eq!((refusal.cause.code(), refusal.applied), (Code::Unavailable, AppliedStatus::Unknown));
         let status = Status::from(refusal);
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "connection reset"));
     }

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_proto::internal::ConditionRequest;
 use telegraft_raft::NodeId;
-use telegraft_server_base::{process::beat, telemetry::meters::METERS};
+use telegraft_server_base::{process::periodic, telemetry::meters::METERS};
 
 use super::client::{Call, Failure};
 use crate::host::state::HostState;
@@ -24,12 +24,12 @@ const PEERS_MAX: usize = 4;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measures the round trips to the hosts that are not down, a few at a time and in rotation. Runs as long as the host.
-pub async fn measure(host: Arc<HostState>) {
+pub async fn run_round_trip_probes(host: Arc<HostState>) {
     let mut last_measured = host.id();
     loop {
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
         let peers = host.peers.all();
-        METERS.keep_round_trips(|id| peers.contains_key(&id));
+        METERS.retain_round_trips(|id| peers.contains_key(&id));
         let rotation =
             peers.range((Excluded(last_measured), Unbounded)).chain(peers.range(..=last_measured)).map(|(id, _)| *id);
         let next: Vec<_> = rotation.filter(|id| !host.is_down(*id)).take(PEERS_MAX).collect();
@@ -41,7 +41,7 @@ pub async fn measure(host: Arc<HostState>) {
 /// Measures the round trip to the host `id` once.
 async fn measure_one(host: &HostState, id: NodeId) {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
-    let call = Call::to(host, id).within(TIMEOUT);
+    let call = Call::to(host, id).with_timeout(TIMEOUT);
     let started_at = Instant::now();
     let answer = call.condition(request).await;
     let round_trip = started_at.elapsed();

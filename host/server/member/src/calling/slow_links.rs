@@ -55,6 +55,10 @@ async fn changed_round_trip(host: &HostState, peer: &PeerState) -> Option<Durati
 async fn time_call(host: &HostState, channel: &Channel) -> Option<Duration> {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
     let started_at = Instant::now();
-    Call::over(host, channel.clone()).within(Slowness::MAX.scale(CALL_TIMEOUT)).condition(request).await.ok()?;
+    Call::over_channel(host, channel.clone())
+        .with_timeout(Slowness::MAX.scale(CALL_TIMEOUT))
+        .condition(request)
+        .await
+        .ok()?;
     Some(started_at.elapsed())
 }

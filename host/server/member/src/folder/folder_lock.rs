@@ -30,7 +30,7 @@ impl FolderLock {
     /// # Errors
     ///
     /// Fails if another host has it.
-    pub fn of(data_dir: &Path) -> anyhow::Result<Self> {
+    pub fn acquire(data_dir: &Path) -> anyhow::Result<Self> {
         let folder = match File::open(data_dir) {
             Ok(folder) => folder,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -40,7 +40,7 @@ impl FolderLock {
         };
         match folder.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => bail!(in_use(data_dir)),
+            Err(TryLockError::WouldBlock) => bail!(in_use_message(data_dir)),
             // Some network file systems cannot lock folders. The log's lock remains.
             Err(TryLockError::Error(error)) => tracing::warn!(%error, "the data folder cannot be locked"),
         }
@@ -69,7 +69,7 @@ impl FolderLock {
             let data_dir = &self.data_dir.clone();
             fs::create_dir_all(data_dir)
                 .with_context(|| format!("cannot create the data folder {}", data_dir.display()))?;
-            *self = Self::of(data_dir)?;
+            *self = Self::acquire(data_dir)?;
             if Identity::read(self.path())?.is_some() {
                 bail!(
                     "the data folder {} did not exist when this host started, and now has a host's data. If it is this host's, \
@@ -82,7 +82,7 @@ impl FolderLock {
     }
 }
 
-fn in_use(data_dir: &Path) -> String {
+fn in_use_message(data_dir: &Path) -> String {
     format!(
         "another process uses the data folder {}: stop it, or give this host a `data_dir` of its own. Nothing was changed",
         data_dir.display()
@@ -97,16 +97,16 @@ mod tests {
     fn a_folder_that_appears_later_is_not_taken_from_its_host() {
         let parent = tempfile::tempdir().unwrap();
         let folder = parent.path().join("data");
-        let [mut first, mut second] = [(); 2].map(|()| FolderLock::of(&folder).unwrap());
+        let [mut first, mut second] = [(); 2].map(|()| FolderLock::acquire(&folder).unwrap());
         assert!(!folder.exists());
         first.create().unwrap();
         Identity::new().write(first.path()).unwrap();
         first.create().unwrap();
         assert!(second.create().unwrap_err().to_string().contains("another process"));
-        assert!(FolderLock::of(&folder).is_err());
+        assert!(FolderLock::acquire(&folder).is_err());
 
         let late = parent.path().join("late");
-        let mut third = FolderLock::of(&late).unwrap();
+        let mut third = FolderLock::acquire(&late).unwrap();
         Identity::new().write(&late).unwrap();
         assert!(third.create().unwrap_err().to_string().contains("mounted late"));
     }

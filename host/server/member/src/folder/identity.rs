@@ -32,7 +32,7 @@ impl Id {
     }
 
     /// The id that every host derives from this text: the first half of its SHA-256.
-    pub fn derived(text: &str) -> Self {
+    pub fn derived_from(text: &str) -> Self {
         let Digest(digest) = Digest::of(text.as_bytes());
         Self(digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
     }
@@ -197,7 +197,7 @@ impl Identity {
     /// # Errors
     ///
     /// Fails if the file exists and cannot be removed.
-    pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
+    pub fn remove_file(data_dir: &Path) -> anyhow::Result<()> {
         match fs::remove_file(data_dir.join(FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error).context("cannot remove `identity`"),
             _ => Ok(()),
@@ -244,8 +244,8 @@ mod tests {
         let identity = Identity { member: Some(member), has_log: true, ..Identity::new() };
         identity.write(&folder).unwrap();
         assert_eq!(Identity::read(&folder).unwrap(), Some(identity));
-        Identity::forget(&folder).unwrap();
-        Identity::forget(&folder).unwrap();
+        Identity::remove_file(&folder).unwrap();
+        Identity::remove_file(&folder).unwrap();
         assert_eq!(Identity::read(&folder).unwrap(), None);
     }
 

@@ -7,18 +7,18 @@ use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path,
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_ports::{
     free_bytes,
-    overdue::{self, Work},
+    overdue::{self, WaitKind},
 };
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 use telegraft_server_base::{
     disk::{LOG_FOLDER, MACHINES_FOLDER, diagnosis, space::Level},
-    process::{beat, simulated::Simulated},
+    process::{periodic, simulated::SimulatedConditions},
 };
 
 use super::state::HostState;
 use crate::{
-    clock::Origin,
+    clock::ClockOrigin,
     peers::{liveness::Verdict, peer::PeerState},
 };
 
@@ -31,9 +31,9 @@ const CLOCK_CHANGE_US: u64 = 1_000_000;
 
 /// Examines this host's condition as long as the host runs. The part that touches the disk is a loop of its own, so
 /// that a disk that hangs does not keep the other part from noticing that.
-pub async fn watch(host: Arc<HostState>) {
-    Simulated::announce();
-    tokio::join!(watch_disk(&host), watch_the_rest(&host));
+pub async fn run_condition_monitor(host: Arc<HostState>) {
+    SimulatedConditions::announce();
+    tokio::join!(watch_disk(&host), watch_delays(&host));
 }
 
 /// Measures the free space, and the time of a sync whenever the host's own writes have not shown it lately.
@@ -42,41 +42,42 @@ async fn watch_disk(host: &Arc<HostState>) {
         let host = host.clone();
         let probe = tokio::task::spawn_blocking(move || {
             if host.delays.databases_need_probe() {
-                host.delays.databases_synced(time_databases(&host.settings.data_dir).unwrap_or_default());
+                host.delays.record_database_sync(measure_database_sync(&host.settings.data_dir).unwrap_or_default());
             }
-            let _wait = overdue::begin(Work::DataFolder);
-            examine_space(&host, Simulated::now().free_bytes);
+            let _wait = overdue::begin(WaitKind::DataFolder);
+            update_disk_space(&host, SimulatedConditions::now().free_bytes);
             if host.delays.needs_probe() {
                 // A failed probe counts as a sync without delay. The next write of the log will report the error.
-                host.delays
-                    .synced(diagnosis::time_a_sync(&host.settings.data_dir.join(LOG_FOLDER)).unwrap_or_default());
+                host.delays.record_sync(
+                    diagnosis::measure_sync_time(&host.settings.data_dir.join(LOG_FOLDER)).unwrap_or_default(),
+                );
             }
-            judge(&host);
+            update_fitness_to_lead(&host);
         });
         let _ = probe.await;
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
     }
 }
 
 /// Measures a sync in the folder of the machines. `None` if that folder is on the log's disk, or cannot be written.
-fn time_databases(data_dir: &Path) -> Option<Duration> {
-    let _wait = overdue::begin(Work::DataFolder);
+fn measure_database_sync(data_dir: &Path) -> Option<Duration> {
+    let _wait = overdue::begin(WaitKind::DataFolder);
     let folder = data_dir.join(MACHINES_FOLDER);
     let machines = fs::symlink_metadata(&folder).ok()?;
     let log = fs::metadata(data_dir.join(LOG_FOLDER)).ok()?;
     let may_be_other_disk = machines.is_symlink() || machines.dev() != log.dev();
-    if may_be_other_disk { diagnosis::time_a_sync(&folder).ok() } else { None }
+    if may_be_other_disk { diagnosis::measure_sync_time(&folder).ok() } else { None }
 }
 
 /// Compares this host's delays with those of its peers, and logs each problem when it begins and when it ends.
-async fn watch_the_rest(host: &HostState) {
+async fn watch_delays(host: &HostState) {
     let mut previous_problems = BTreeMap::new();
     loop {
         let peers = host.peers.all();
         let others = peers.values().filter(|peer| peer.connected()).filter_map(|peer| peer.condition().disk_ms);
         let others = others.map(|ms| Duration::from_millis(ms.into())).collect();
         let problems = host.delays.advance(INTERVAL, overdue::advance(INTERVAL), others);
-        judge(host);
+        update_fitness_to_lead(host);
         for (_, text) in problems.iter().filter(|(what, _)| !previous_problems.contains_key(*what)) {
             tracing::warn!("{text}");
         }
@@ -84,15 +85,15 @@ async fn watch_the_rest(host: &HostState) {
             tracing::info!(what, "a delay has ended");
         }
         previous_problems = problems;
-        beat::wait(INTERVAL).await;
+        periodic::wait(INTERVAL).await;
     }
 }
 
 /// Decides whether other hosts should lead instead of this one: because its disk is full, its clock is off, or it is
 /// held up.
-fn judge(host: &HostState) {
+fn update_fitness_to_lead(host: &HostState) {
     compare_clocks(host);
-    let clock_off = clock_off(host, host.clock.now_us());
+    let clock_off = clock_problem(host, host.clock.now_us());
     if host.clock.set_off(clock_off.is_some()) {
         match &clock_off {
             Some(why) => tracing::error!("{why}"),
@@ -103,12 +104,12 @@ fn judge(host: &HostState) {
 }
 
 /// Measures the free disk space, and logs a change of its level. `simulated` replaces the measurement, for tests.
-fn examine_space(host: &HostState, simulated: Option<u64>) {
+fn update_disk_space(host: &HostState, simulated: Option<u64>) {
     let settings = &host.settings.disk;
     let data_dir = &host.settings.data_dir;
     // If the disk does not tell, the next write will.
-    if let Some(free) = simulated.or_else(|| free_in_all(data_dir))
-        && let Some(level) = host.space.measured(free, settings)
+    if let Some(free) = simulated.or_else(|| least_free_bytes(data_dir))
+        && let Some(level) = host.space.record_measurement(free, settings)
     {
         match host.space.describe(settings) {
             None => tracing::info!(free_bytes = free, "there is enough disk space again"),
@@ -125,11 +126,11 @@ fn examine_space(host: &HostState, simulated: Option<u64>) {
 fn compare_clocks(host: &HostState) {
     let peers = host.peers.all();
     let up = peers.values().filter(|peer| host.steady_verdict(peer.address.id) != Verdict::Down);
-    host.clock.compare(|| up.filter_map(|peer| peer.clock()).collect());
+    host.clock.update_median(|| up.filter_map(|peer| peer.clock()).collect());
 }
 
 /// The least free space of the data folder and the folders in it, which may be on other disks.
-fn free_in_all(data_dir: &Path) -> Option<u64> {
+fn least_free_bytes(data_dir: &Path) -> Option<u64> {
     let folders = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|item| item.path());
     let all = folders.filter(|path| path.is_dir()).chain([data_dir.to_owned()]);
     all.filter_map(|folder| free_bytes(&folder).ok()).min()
@@ -137,7 +138,7 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
 
 /// This host's condition, as it is sent to another host. `pause` announces by how much the next heartbeat to that host
 /// will be later than usual.
-pub fn of(host: &HostState, pause: Duration) -> HostCondition {
+pub fn own_condition(host: &HostState, pause: Duration) -> HostCondition {
     let leading = host.leading.condition();
     HostCondition {
         disk_full: host.space.is_full(),
@@ -147,7 +148,7 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
         held_up: host.delays.is_held_up(),
         has_unstarted: host.findings.need_healing(),
         // Without this count, no other host hands a leadership to this one for the sake of balance.
-        leads: if host.delays.is_shy() { None } else { leading.leads },
+        leads: if host.delays.is_cooling_down() { None } else { leading.leads },
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
@@ -156,9 +157,9 @@ pub fn of(host: &HostState, pause: Duration) -> HostCondition {
 }
 
 /// Takes in what another host says of its condition.
-pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
+pub fn record_peer_condition(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     let clock = host.clock.origin(condition.clock_us);
-    let previous_clock = peer.heard(condition, clock);
+    let previous_clock = peer.record_frame(condition, clock);
     // A new or changed clock is compared at once, and not only at the next interval: a host that has just been elected
     // must know the clocks of its voters before its first entry.
     if previous_clock.is_none_or(|previous| clock.abs_diff(previous) > CLOCK_CHANGE_US) {
@@ -167,21 +168,21 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
 }
 
 /// Whether another host may get this one's leadership.
-pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
+pub fn is_fit_to_lead(host: &HostState, peer: &PeerState) -> bool {
     let HostCondition { disk_full, disk_stalled, held_up, stopping, .. } = peer.condition();
-    !(disk_full || disk_stalled || held_up || stopping) && peer.clock().is_none_or(|clock| !is_off(host, clock))
+    !(disk_full || disk_stalled || held_up || stopping) && peer.clock().is_none_or(|clock| !is_clock_off(host, clock))
 }
 
 /// Whether a clock differs from the median of all hosts' clocks by more than `clock.max_offset`.
-fn is_off(host: &HostState, clock: Origin) -> bool {
+fn is_clock_off(host: &HostState, clock: ClockOrigin) -> bool {
     Duration::from_micros(host.clock.offset_us(clock).unsigned_abs()) > host.settings.clock.max_offset
 }
 
 /// If this host's clock, which shows `now_us`, is too far from the median to give entries their time: a message that
 /// says so, and what to do. Otherwise `None`.
-pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
+pub fn clock_problem(host: &HostState, now_us: u64) -> Option<String> {
     let clock = host.clock.origin(now_us);
-    is_off(host, clock).then(|| {
+    is_clock_off(host, clock).then(|| {
         let offset_us = host.clock.offset_us(clock);
         let offset = format_roughly(Duration::from_secs(offset_us.unsigned_abs() / 1_000_000));
         let direction = if offset_us > 0 { "ahead of" } else { "behind" };
@@ -196,7 +197,7 @@ pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
 
 /// Why a group takes no clients' writes, and what to do; `None` if it takes them. They are refused when too few of the
 /// voters have enough disk space, so that no majority of them is ever stopped by a full disk.
-pub fn lacks_space(host: &HostState, members: impl FnOnce() -> ConfState) -> Option<String> {
+pub fn disk_space_problem(host: &HostState, members: impl FnOnce() -> ConfState) -> Option<String> {
     if !host.space.any_is_full() {
         return None;
     }
@@ -263,49 +264,49 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let disk = DiskSettings { free_alarm: 2 << 30, free_min: 1 << 30 };
         let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
-        let host = HostState::alone(settings);
+        let host = HostState::standalone_for_tests(settings);
         for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
-            examine_space(&host, Some(mib << 20));
-            judge(&host);
-            let why = lacks_space(&host, || ConfState { voters: vec![1], ..ConfState::default() });
-            assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
+            update_disk_space(&host, Some(mib << 20));
+            update_fitness_to_lead(&host);
+            let why = disk_space_problem(&host, || ConfState { voters: vec![1], ..ConfState::default() });
+            assert_eq!((why.is_some(), *host.leading.watch_unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
             assert!(why.is_none_or(|why| why.contains("on host 1.")));
         }
     }
 
     #[tokio::test]
     async fn a_host_whose_clock_is_off_stamps_nothing_and_should_not_lead() {
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
-        let [second, third] = [2, 3].map(|id| host.peers.add(id, channel.clone()));
-        assert!(second.opened() && third.opened());
+        let [second, third] = [2, 3].map(|id| host.peers.add_for_tests(id, channel.clone()));
+        assert!(second.record_stream_opened() && third.record_stream_opened());
         let set = |peer: &PeerState, ahead_s: i64| {
             let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);
-            heard(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
+            record_peer_condition(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
         };
-        let off = || clock_off(&host, host.clock.now_us());
-        assert!(off().is_none() && is_fit(&host, &second), "nothing is known of the others");
+        let off = || clock_problem(&host, host.clock.now_us());
+        assert!(off().is_none() && is_fit_to_lead(&host, &second), "nothing is known of the others");
         set(&second, 3600);
-        assert!(off().is_none() && !is_fit(&host, &second), "of two clocks, the earlier one counts");
+        assert!(off().is_none() && !is_fit_to_lead(&host, &second), "of two clocks, the earlier one counts");
         set(&second, -3600);
         assert!(off().is_some_and(|why| why.contains("host 1 is 1h ahead of the median") || why.contains("59m")));
         set(&third, 5);
-        assert!(off().is_none() && !is_fit(&host, &second), "two of three agree");
+        assert!(off().is_none() && !is_fit_to_lead(&host, &second), "two of three agree");
         // This host's clock is set to 2099 while it runs: not even one entry gets this time.
         host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
         assert!(off().is_some());
-        judge(&host);
-        assert!(*host.leading.unfit().borrow());
+        update_fitness_to_lead(&host);
+        assert!(*host.leading.watch_unfit().borrow());
         host.clock.simulate(0);
-        judge(&host);
-        assert!(off().is_none() && !*host.leading.unfit().borrow());
+        update_fitness_to_lead(&host);
+        assert!(off().is_none() && !*host.leading.watch_unfit().borrow());
     }
 
     #[test]
     fn the_free_space_is_that_of_the_fullest_disk() {
         let folder = tempfile::tempdir().unwrap();
         fs::create_dir(folder.path().join("log")).unwrap();
-        assert!(free_in_all(folder.path()).is_some_and(|free| free > 0));
-        assert_eq!(free_in_all(&folder.path().join("nowhere")), None);
+        assert!(least_free_bytes(folder.path()).is_some_and(|free| free > 0));
+        assert_eq!(least_free_bytes(&folder.path().join("nowhere")), None);
     }
 }

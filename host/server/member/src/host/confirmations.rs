@@ -4,7 +4,7 @@
 //! before the read began. Only calls ask for a confirmation, so an idle cluster stays idle. All calls share the newest
 //! one, and ask for the next when half of its lifetime is over, so no call has to wait as long as calls keep coming.
 //!
-//! Whatever grants access by the directory needs a [`Confirmed`] or its [`Confirmation`], which only this file makes.
+//! Whatever grants access by the directory needs a [`ConfirmedDirectory`] or its [`Confirmation`], which only this file makes.
 
 use std::{
     ops::Deref,
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::{Access, Confirmation, Rules, State};
+use telegraft_directory::{AccessRecords, Confirmation, Rules, State};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::sync::{Notify, watch};
 
@@ -23,23 +23,23 @@ use crate::clock::since_boot;
 
 /// How long a call waits for a confirmation. Less than the first attempt of a client library, which then gets a refusal
 /// instead of being left in doubt.
-const PATIENCE: Duration = Duration::from_millis(1_500);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pause after a confirmation has failed. Then the calls that still wait ask again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later state. Use it for
 /// one decision, and do not keep it, because it does not expire by itself.
-pub struct Confirmed {
+pub struct ConfirmedDirectory {
     state: Arc<State>,
     /// Its confirmation.
-    pub by: Confirmation,
+    pub confirmation: Confirmation,
     /// Its tokens, grants, custom roles and signers.
-    pub access: Access,
+    pub access: AccessRecords,
     /// Its destinations and secrets.
     pub rules: Rules,
 }
 
-impl Deref for Confirmed {
+impl Deref for ConfirmedDirectory {
     type Target = State;
 
     fn deref(&self) -> &State {
@@ -47,7 +47,7 @@ impl Deref for Confirmed {
     }
 }
 
-/// The refusal of a call that needs a [`Confirmed`].
+/// The refusal of a call that needs a [`ConfirmedDirectory`].
 pub fn unconfirmed() -> Refusal {
     let message = "this host runs, but no majority confirms that its tokens, grants, roles and routes are current \
                    (access.revocation_time): ask another host, or call as an admin of its configuration, such as with the \
@@ -61,9 +61,9 @@ pub struct Confirmations {
     /// Whether no majority is ever asked.
     is_waived: bool,
     /// How long a confirmation lasts, in microseconds; `None`: calls need none.
-    lasts_us: Option<u64>,
+    lifetime_us: Option<u64>,
     /// When the newest one began, in microseconds of the boot clock; 0 if there was none.
-    newest: AtomicU64,
+    newest_began_us: AtomicU64,
     /// Wakes [`Self::serve`] when a call needs a new confirmation.
     wanted: Notify,
     /// Wakes the waiting calls after each attempt at a confirmation, also after one that has failed.
@@ -87,8 +87,8 @@ impl Confirmations {
         Self {
             directory,
             is_waived: false,
-            lasts_us,
-            newest: AtomicU64::new(0),
+            lifetime_us: lasts_us,
+            newest_began_us: AtomicU64::new(0),
             wanted: Notify::new(),
             renewed: Notify::new(),
         }
@@ -102,25 +102,25 @@ impl Confirmations {
 
     /// The newest confirmation. It covers the states of the directory that are read after this call.
     fn newest(&self) -> Confirmation {
-        Confirmation::vouch(self.newest.load(SeqCst))
+        Confirmation::vouch(self.newest_began_us.load(SeqCst))
     }
 
     /// The current state of the directory, with the confirmation `by`, which the caller must have read beforehand.
-    fn covered_by(&self, by: Confirmation) -> Confirmed {
+    fn covered_by(&self, by: Confirmation) -> ConfirmedDirectory {
         let state = self.directory.borrow().clone();
-        let (access, rules) = state.granting(by);
-        Confirmed { state, by, access, rules }
+        let (access, rules) = state.confirmed_records(by);
+        ConfirmedDirectory { state, confirmation: by, access, rules }
     }
 
     /// The directory, if its newest confirmation is still valid. Does not wait.
-    pub fn lasting(&self) -> Option<Confirmed> {
+    pub fn current_if_valid(&self) -> Option<ConfirmedDirectory> {
         let newest = self.newest();
-        self.lasts(newest).then(|| self.covered_by(newest))
+        self.is_valid(newest).then(|| self.covered_by(newest))
     }
 
     /// The directory, after a new confirmation if the newest one has expired. Fails if no majority confirms it in time.
-    pub async fn recent(&self) -> Result<Confirmed, Refusal> {
-        match self.lasting() {
+    pub async fn recent(&self) -> Result<ConfirmedDirectory, Refusal> {
+        match self.current_if_valid() {
             Some(confirmed) => Ok(confirmed),
             None => Box::pin(self.confirm()).await.ok_or_else(unconfirmed),
         }
@@ -133,12 +133,12 @@ impl Confirmations {
 
     /// Whether a call may still rely on a state that `confirmed` covers. If so, and the newest confirmation has reached
     /// half of its lifetime, also asks for the next one in the background.
-    pub fn lasts(&self, confirmed: Confirmation) -> bool {
-        self.lasts_at(confirmed, now_us().unwrap_or(u64::MAX))
+    pub fn is_valid(&self, confirmed: Confirmation) -> bool {
+        self.is_valid_at(confirmed, now_us().unwrap_or(u64::MAX))
     }
 
-    fn lasts_at(&self, confirmed: Confirmation, now_us: u64) -> bool {
-        let Some(lasts_us) = self.lasts_us else { return true };
+    fn is_valid_at(&self, confirmed: Confirmation, now_us: u64) -> bool {
+        let Some(lasts_us) = self.lifetime_us else { return true };
         let began_us = confirmed.began_us();
         let is_valid = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
         if is_valid && now_us.saturating_sub(self.newest().began_us()) >= lasts_us / 2 {
@@ -149,9 +149,9 @@ impl Confirmations {
 
     /// Waits until the copy has every change that was acknowledged before this call. Returns `None` if no majority
     /// confirms that soon.
-    pub async fn confirm(&self) -> Option<Confirmed> {
+    pub async fn confirm(&self) -> Option<ConfirmedDirectory> {
         if self.is_waived {
-            return self.lasting();
+            return self.current_if_valid();
         }
         let requested_at_us = now_us()?;
         let renewed = async {
@@ -167,7 +167,7 @@ impl Confirmations {
                 renewed.await;
             }
         };
-        tokio::time::timeout(PATIENCE, renewed).await.ok()
+        tokio::time::timeout(CONFIRMATION_TIMEOUT, renewed).await.ok()
     }
 
     /// Makes a confirmation whenever a call asks for one. Never ends. `read` makes a linearizable read of the directory
@@ -176,9 +176,9 @@ impl Confirmations {
         loop {
             self.wanted.notified().await;
             if let Some(began_us) = now_us()
-                && read(Instant::now() + PATIENCE).await
+                && read(Instant::now() + CONFIRMATION_TIMEOUT).await
             {
-                self.newest.store(began_us.max(1), SeqCst);
+                self.newest_began_us.store(began_us.max(1), SeqCst);
             } else {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
@@ -200,10 +200,10 @@ mod tests {
     #[test]
     fn a_confirmation_is_renewed_at_half_of_its_time_and_ends_before_the_revocation_time() {
         let confirmations = lasting_for(Duration::from_micros(1_000));
-        assert!(!confirmations.lasts_at(confirmations.newest(), 1), "there was none");
-        confirmations.newest.store(5_000, SeqCst);
+        assert!(!confirmations.is_valid_at(confirmations.newest(), 1), "there was none");
+        confirmations.newest_began_us.store(5_000, SeqCst);
         for (now_us, lasts, is_wanted) in [(5_449, true, false), (5_450, true, true), (5_900, false, false)] {
-            assert_eq!(confirmations.lasts_at(confirmations.newest(), now_us), lasts, "{now_us}");
+            assert_eq!(confirmations.is_valid_at(confirmations.newest(), now_us), lasts, "{now_us}");
             assert_eq!(confirmations.wanted.notified().now_or_never().is_some(), is_wanted, "{now_us}");
         }
     }
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn without_a_revocation_time_calls_need_no_confirmation() {
         let confirmations = lasting_for(Duration::ZERO);
-        assert!(confirmations.lasts_at(confirmations.newest(), u64::MAX));
+        assert!(confirmations.is_valid_at(confirmations.newest(), u64::MAX));
         assert!(confirmations.wanted.notified().now_or_never().is_none());
     }
 }

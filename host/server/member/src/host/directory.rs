@@ -40,7 +40,7 @@ impl DirectoryCopy {
     }
 
     /// Waits until `wanted` is true of the state. Returns `false` if the deadline passes first.
-    pub async fn until(&self, deadline: Instant, wanted: impl Fn(&State) -> bool) -> bool {
+    pub async fn wait_until(&self, deadline: Instant, wanted: impl Fn(&State) -> bool) -> bool {
         let mut states = self.subscribe();
         tokio::time::timeout_at(deadline.into(), states.wait_for(|state| wanted(state))).await.is_ok()
     }
@@ -48,7 +48,7 @@ impl DirectoryCopy {
     /// Replaces the state.
     pub fn replace(&self, state: Arc<State>) {
         let settings = (state.settings_version(), state.level);
-        let removed = state.hosts.len() - state.present().count();
+        let removed = state.hosts.len() - state.present_hosts().count();
         self.state.send_replace(state);
         self.removed.send_if_modified(|known| std::mem::replace(known, removed) != removed);
         self.settings.send_if_modified(|known| std::mem::replace(known, settings) != settings);

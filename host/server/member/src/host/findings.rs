@@ -9,14 +9,14 @@ use telegraft_raft::NodeId;
 
 /// The findings of one host.
 #[derive(Default)]
-pub struct Findings {
+pub struct FailureFindings {
     failures: Mutex<Vec<ReplicaFailure>>,
     /// Whether one of the `failures` still lasts. Each frame to another host asks for this.
     has_present_failure: AtomicBool,
-    long_missed: Mutex<Vec<NodeId>>,
+    long_absent_hosts: Mutex<Vec<NodeId>>,
 }
 
-impl Findings {
+impl FailureFindings {
     /// Publishes the replicas that fail, or did until they were replaced.
     pub fn set_failures(&self, failures: Vec<ReplicaFailure>) {
         self.has_present_failure.store(failures.iter().any(|failure| failure.stage() != Stage::Past), Relaxed);
@@ -29,17 +29,17 @@ impl Findings {
     }
 
     /// Publishes the hosts that have been missed for `heal.after`, in one outage or in many.
-    pub fn set_long_missed(&self, hosts: Vec<NodeId>) {
-        *self.long_missed.lock() = hosts;
+    pub fn set_long_absent_hosts(&self, hosts: Vec<NodeId>) {
+        *self.long_absent_hosts.lock() = hosts;
     }
 
     /// The hosts that have been missed for `heal.after`.
-    pub fn long_missed(&self) -> Vec<NodeId> {
-        self.long_missed.lock().clone()
+    pub fn long_absent_hosts(&self) -> Vec<NodeId> {
+        self.long_absent_hosts.lock().clone()
     }
 
     /// Whether the planner may have something to replace.
     pub fn need_healing(&self) -> bool {
-        self.has_present_failure.load(Relaxed) || !self.long_missed.lock().is_empty()
+        self.has_present_failure.load(Relaxed) || !self.long_absent_hosts.lock().is_empty()
     }
 }

@@ -15,11 +15,11 @@ use tokio::sync::watch;
 /// Maximum number of processes of each kind that are remembered. A few are enough to act on.
 const REMEMBERED_MAX: usize = 16;
 /// How long a host counts as waiting after its request. It asks several times a second.
-const APPLICANT_LASTS: Duration = Duration::from_secs(3);
+const APPLICANT_TTL: Duration = Duration::from_secs(3);
 /// The longest pause between the calls of one process that runs as another member. It calls several times a second.
-const RIVAL_LASTS: Duration = Duration::from_secs(3);
+const RIVAL_TTL: Duration = Duration::from_secs(3);
 /// How long a duplicate is reported after its last call.
-const DUPLICATE_LASTS: Duration = Duration::from_secs(600);
+const DUPLICATE_TTL: Duration = Duration::from_secs(600);
 
 /// The processes that are no members.
 #[derive(Default)]
@@ -39,27 +39,27 @@ pub struct Outsiders {
 
 impl Outsiders {
     /// Records that a host asks to be admitted.
-    pub fn applies(&self, folder_id: &str, client_address: &str) {
-        self.applicants.note((folder_id.to_owned(), client_address.to_owned()), APPLICANT_LASTS);
+    pub fn record_applicant(&self, folder_id: &str, client_address: &str) {
+        self.applicants.note((folder_id.to_owned(), client_address.to_owned()), APPLICANT_TTL);
     }
 
     /// The client addresses of the hosts that wait to be admitted to the cluster with this directory.
     pub fn applicants(&self, directory: &State) -> Vec<String> {
         let is_new = |folder_id: &str| directory.hosts.values().all(|host| host.folder_id != folder_id);
-        let all = self.applicants.within(APPLICANT_LASTS).into_iter();
+        let all = self.applicants.within(APPLICANT_TTL).into_iter();
         all.filter(|((folder_id, _), _)| is_new(folder_id)).map(|((_, address), _)| address).collect()
     }
 
     /// Records the call of a process with the id of a member that is connected from another address. Returns for how
     /// long it has been calling.
-    pub fn rivals(&self, id: NodeId, address: &str) -> Duration {
-        self.rivals.note((id, address.to_owned()), RIVAL_LASTS)
+    pub fn record_rival(&self, id: NodeId, address: &str) -> Duration {
+        self.rivals.note((id, address.to_owned()), RIVAL_TTL)
     }
 
     /// Records that the process at `address` is a duplicate of the member at `original`. Returns the refusal that keeps
     /// it out.
     pub fn refuse_duplicate(&self, id: NodeId, address: &str, original: &str) -> Refusal {
-        self.duplicates.note((id, address.to_owned()), DUPLICATE_LASTS);
+        self.duplicates.note((id, address.to_owned()), DUPLICATE_TTL);
         let message = format!("host {id} runs at {original}, so this process is a duplicate: stop it");
         let mut refusal = Refusal::new(Cause::NoMember, message);
         refusal.metadata.insert(ORIGINAL_KEY.to_owned(), original.to_owned());
@@ -67,17 +67,17 @@ impl Outsiders {
     }
 
     /// Records that another host has refused this process as a duplicate of the member at `original`.
-    pub fn was_refused_for(&self, original: &str) {
+    pub fn record_refusal_as_duplicate(&self, original: &str) {
         self.original.send_replace(Some(original.to_owned()));
     }
 
     /// Waits until this process is refused as a duplicate, and returns the address of the original.
-    pub async fn until_refused(&self) -> Option<String> {
+    pub async fn until_refused_as_duplicate(&self) -> Option<String> {
         self.original.subscribe().wait_for(Option::is_some).await.ok()?.clone()
     }
 
     /// Records that the host with this client address has refused this process because its member was removed.
-    pub fn was_refused_as_removed(&self, client_address: &str) {
+    pub fn record_refusal_as_removed(&self, client_address: &str) {
         *self.removal_witness.lock() = Some(client_address.to_owned());
     }
 
@@ -87,8 +87,8 @@ impl Outsiders {
     }
 
     /// Describes the duplicates that have lately been refused.
-    pub fn duplicates(&self) -> impl Iterator<Item = String> {
-        self.duplicates.within(DUPLICATE_LASTS).into_iter().map(|((id, address), ago)| {
+    pub fn duplicate_warnings(&self) -> impl Iterator<Item = String> {
+        self.duplicates.within(DUPLICATE_TTL).into_iter().map(|((id, address), ago)| {
             format!(
                 "a process at {address} has a copy of the data folder of host {id}, and was refused {} s ago: stop it; see \
                  docs/operating/repair/copied-disk.md",

@@ -6,7 +6,7 @@ use crate::folder::advice::{RUNBOOK, replace_command};
 impl HostState {
     /// Says that this host was removed from its cluster, and what to do; `None` unless another host has refused it for
     /// that.
-    pub fn removal(&self) -> Option<String> {
+    pub fn removal_message(&self) -> Option<String> {
         let witness = self.outsiders.removal_witness()?;
         Some(format!(
             "host {} was removed from the cluster: stop it. If its disk is not mounted, mount that, and start it again. Otherwise, \

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use telegraft_config::settings::{HostAddress, Settings};
-use telegraft_directory::{REPLICAS_DEFAULT, bad_name};
+use telegraft_directory::{REPLICAS_DEFAULT, machine_name_mistake};
 use telegraft_machine::Limits;
 use telegraft_ports::Digest;
 use telegraft_raft::NodeId;
@@ -15,15 +15,15 @@ use telegraft_server_base::{
 use telegraft_server_transport::connections::Ports;
 
 use super::{
-    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, findings::Findings, hints::Hints,
-    leading::Leading, outsiders::Outsiders,
+    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, findings::FailureFindings, hints::Hints,
+    leading::LeadershipState, outsiders::Outsiders,
 };
 use crate::{
     clock::HostClock,
     folder::identity::{Id, Membership},
     peers::{
         list::Peers,
-        liveness::{Load, Verdict},
+        liveness::{ClusterLoad, Verdict},
         peer::PeerState,
     },
 };
@@ -56,11 +56,11 @@ pub struct HostState {
     /// What is overdue or slow.
     pub delays: Delays,
     /// The replicas and hosts that it has seen failing.
-    pub findings: Findings,
+    pub findings: FailureFindings,
     /// This host's clock.
     pub clock: HostClock,
     /// How much this host leads, and whether it should.
-    pub leading: Leading,
+    pub leading: LeadershipState,
     /// Where to forward the calls of machines that have no replica here.
     pub hints: Hints,
 }
@@ -71,7 +71,7 @@ thread_safe!(
 );
 
 /// The number that stands for an origin in entries. Never 0.
-pub fn number_of(origin: &str) -> u64 {
+pub fn origin_to_number(origin: &str) -> u64 {
     let Digest(digest) = Digest::of(origin.as_bytes());
     digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)).max(1)
 }
@@ -99,16 +99,16 @@ impl HostState {
             ports,
             space: Space::default(),
             delays: Delays::default(),
-            findings: Findings::default(),
+            findings: FailureFindings::default(),
             clock: HostClock::default(),
-            leading: Leading::default(),
+            leading: LeadershipState::default(),
             hints: Hints::default(),
         })
     }
 
     /// Creates a host without others, for tests.
     #[doc(hidden)]
-    pub fn alone(settings: Settings) -> Arc<Self> {
+    pub fn standalone_for_tests(settings: Settings) -> Arc<Self> {
         let member = Membership {
             cluster_id: Id::random(),
             cluster: settings.cluster.clone(),
@@ -142,19 +142,19 @@ impl HostState {
 
     /// Stands for the origin of a machine in its entries. Never 0.
     pub fn origin_number(&self, group: u64) -> u64 {
-        number_of(&self.origin(group))
+        origin_to_number(&self.origin(group))
     }
 
     /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know
     /// them.
     pub fn unknown_machine(&self, name: &str) -> Refusal {
         if !name.is_empty()
-            && let Some(rule) = bad_name(name)
+            && let Some(rule) = machine_name_mistake(name)
         {
             return Refusal::bad_call(rule);
         }
         let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
-        Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name))
+        Refusal::new(Cause::NoSuchTarget, directory.unknown_machine_message(name))
     }
 
     /// The limits of a machine that has none yet: the cluster's defaults, and else those in this host's settings.
@@ -187,8 +187,8 @@ impl HostState {
     }
 
     /// The free space, in bytes, that a copy of a machine's data must leave on this host's disk.
-    pub fn left_by_copies(&self) -> u64 {
-        self.space.left_by_copies(&self.settings.disk)
+    pub fn reserve_bytes_for_copies(&self) -> u64 {
+        self.space.reserve_bytes_for_copies(&self.settings.disk)
     }
 
     /// The failure detector's verdict on a host. This host is up, and one that is not known is down.
@@ -197,7 +197,7 @@ impl HostState {
             return Verdict::Up;
         }
         let Some(peer) = self.peer(id) else { return Verdict::Down };
-        let load = || Load { stretch: self.peers.stretch(), machines: self.directory.current().machines.len() };
+        let load = || ClusterLoad { stretch: self.peers.stretch(), machines: self.directory.current().machines.len() };
         // On a slow link, a single lost packet delays the heartbeats by more than an election timeout.
         peer.liveness().verdict(Instant::now(), peer.slowness.scale(self.settings.raft.election_min), load)
     }
@@ -207,16 +207,17 @@ impl HostState {
     /// A host is always avoided if it is suspect or down, stalled, held up, or out of disk space. A host that is only
     /// low on disk space is avoided if there are enough good hosts for a machine's replicas, and one of them is in the
     /// same zone.
-    pub fn suspects(&self) -> Vec<NodeId> {
+    pub fn hosts_to_avoid(&self) -> Vec<NodeId> {
         let directory = self.directory.current();
         let is_unusable = |id| {
             self.verdict(id) >= Verdict::Suspect
                 || self.is_stalled(id)
                 || self.is_held_up(id)
-                || self.space_of(id) >= Level::Full
+                || self.disk_level(id) >= Level::Full
         };
-        let (good, mut others): (Vec<_>, Vec<_>) =
-            directory.active().partition(|host| !is_unusable(host.id) && self.space_of(host.id) == Level::Enough);
+        let (good, mut others): (Vec<_>, Vec<_>) = directory
+            .active_hosts()
+            .partition(|host| !is_unusable(host.id) && self.disk_level(host.id) == Level::Enough);
         let has_enough_good_hosts = good.len() >= REPLICAS_DEFAULT as usize;
         others.retain(|host| {
             is_unusable(host.id) || has_enough_good_hosts && good.iter().any(|other| other.zone == host.zone)
@@ -259,12 +260,12 @@ impl HostState {
     }
 
     /// Whether a host stores no entries now: it is down, or its disk has stalled.
-    pub fn is_missed(&self, id: NodeId) -> bool {
+    pub fn is_down_or_stalled(&self, id: NodeId) -> bool {
         self.is_down(id) || self.is_stalled(id)
     }
 
     /// How much disk space a host has. Other hosts do not report [`Level::Reserve`], which counts as [`Level::Full`].
-    pub fn space_of(&self, id: NodeId) -> Level {
+    pub fn disk_level(&self, id: NodeId) -> Level {
         if id == self.id() {
             return self.space.level();
         }

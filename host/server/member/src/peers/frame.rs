@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use telegraft_raft::{Index, Message, MessageKind, Term};
 
-use super::outboxes::Outgoing;
+use super::outboxes::OutgoingMessage;
 
 /// How long empty appends wait for other messages. The runtime's timers may add a millisecond.
-pub const HOLD: Duration = Duration::from_millis(1);
+pub const EMPTY_APPEND_DELAY: Duration = Duration::from_millis(1);
 /// Size of an append's entries, in bytes, from which the append is not sent twice within [`REPEATED_AFTER`].
 const LARGE_BYTES: usize = 64 << 10;
 /// Time after which a large append may be sent again.
@@ -20,7 +20,7 @@ const REPEATED_AFTER: Duration = Duration::from_millis(500);
 /// The large appends that a stream has carried lately. A leader repeats its probe whenever a heartbeat is answered, and
 /// heartbeats overtake appends: on a slow link, the copies would pile up.
 #[derive(Default)]
-pub struct Carried(Vec<(AppendPosition, Instant)>);
+pub struct RecentLargeAppends(Vec<(AppendPosition, Instant)>);
 
 /// Where an append begins. Two large appends with the same position count as copies.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,9 +30,9 @@ struct AppendPosition {
     index: Index,
 }
 
-impl Carried {
+impl RecentLargeAppends {
     /// Removes the large appends that begin where a recent one did, and records the others.
-    pub fn drop_copies(&mut self, messages: &mut Vec<Outgoing>) {
+    pub fn drop_copies(&mut self, messages: &mut Vec<OutgoingMessage>) {
         messages.retain(|(group, message)| {
             if message.entries.iter().map(|entry| entry.data.len()).sum::<usize>() < LARGE_BYTES {
                 return true;
@@ -53,13 +53,13 @@ fn is_empty_append(message: &Message) -> bool {
     message.kind == MessageKind::Append && message.entries.is_empty()
 }
 
-/// Whether all of these messages can wait for [`HOLD`].
-pub fn can_wait(messages: &[Outgoing]) -> bool {
+/// Whether all of these messages can wait for [`EMPTY_APPEND_DELAY`].
+pub fn can_wait(messages: &[OutgoingMessage]) -> bool {
     messages.iter().all(|(_, message)| is_empty_append(message))
 }
 
 /// Removes each empty append that is directly followed by an append of its group at the same position.
-pub fn drop_repeated(messages: &mut Vec<Outgoing>) {
+pub fn drop_superseded_empty_appends(messages: &mut Vec<OutgoingMessage>) {
     messages.dedup_by(|(group, next), (earlier_group, earlier)| {
         let repeats = is_empty_append(earlier)
             && next.kind == MessageKind::Append
@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    fn append(group: u64, index: Index, entries: u64) -> Outgoing {
+    fn append(group: u64, index: Index, entries: u64) -> OutgoingMessage {
         let entry = |number| Entry { term: 1, index: index + number, kind: EntryKind::Normal, data: Bytes::new() };
         let entries = (1..=entries).map(entry).collect();
         (group, Message { term: 1, index, entries, ..Message::new(MessageKind::Append, 1, 2) })
@@ -101,7 +101,7 @@ mod tests {
         };
         let kept = [large(1, 5), large(2, 5), large(1, 6), append(1, 5, 1), append(1, 5, 1)];
         let mut messages = [&kept[..], &[large(1, 5)]].concat();
-        Carried::default().drop_copies(&mut messages);
+        RecentLargeAppends::default().drop_copies(&mut messages);
         assert!(messages == kept);
     }
 
@@ -109,7 +109,7 @@ mod tests {
     fn an_empty_append_is_left_out_only_if_the_next_one_says_the_same() {
         let kept = [append(1, 5, 2), append(1, 5, 1), append(1, 7, 0), append(2, 7, 0), append(2, 3, 1)];
         let mut messages = [&[append(1, 5, 0), append(1, 5, 0)], &kept[..]].concat();
-        drop_repeated(&mut messages);
+        drop_superseded_empty_appends(&mut messages);
         assert_eq!(messages, kept);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::liveness::{IDLE_HEARTBEAT, PAUSE_MAX};
@@ -19,7 +19,7 @@ const PEERS_PER_IDLE_HEARTBEAT: usize = 3;
 
 /// The interval of the heartbeats to a stranger, on a host with so many `peers`. All its strangers together get about
 /// as many as three idle partners.
-pub fn for_strangers(peers: usize) -> Duration {
+pub fn interval_for_strangers(peers: usize) -> Duration {
     let factor = u32::try_from(peers / PEERS_PER_IDLE_HEARTBEAT).unwrap_or(u32::MAX);
     (IDLE_HEARTBEAT * factor).clamp(IDLE_HEARTBEAT, PAUSE_MAX)
 }
@@ -28,17 +28,17 @@ pub fn for_strangers(peers: usize) -> Duration {
 pub struct Heartbeats {
     timer: Interval,
     /// Number of ticks of the timer since Raft messages were last sent.
-    since_messages: u32,
+    ticks_since_messages: u32,
     /// What will be left of the announced interval at the timer's next tick.
-    left: Duration,
+    announced_remaining: Duration,
 }
 
 impl Heartbeats {
     /// Begins with one heartbeat every `interval`.
     pub fn new(interval: Duration) -> Self {
-        let mut timer = interval_at(beat::next(interval), interval);
+        let mut timer = interval_at(periodic::next(interval), interval);
         timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        Self { timer, since_messages: 0, left: Duration::ZERO }
+        Self { timer, ticks_since_messages: 0, announced_remaining: Duration::ZERO }
     }
 
     /// Waits until a heartbeat is due. Returns by how much the next one may be later than usual. May be canceled.
@@ -47,12 +47,12 @@ impl Heartbeats {
     pub async fn next(&mut self, idle: impl Fn() -> Duration) -> Duration {
         loop {
             self.timer.tick().await;
-            self.since_messages = self.since_messages.saturating_add(1);
+            self.ticks_since_messages = self.ticks_since_messages.saturating_add(1);
             // Zero means that the stream is not idle, and sends a heartbeat at each tick.
-            let allowed = if self.since_messages >= IDLE_AFTER { idle() } else { Duration::ZERO };
+            let allowed = if self.ticks_since_messages >= IDLE_AFTER { idle() } else { Duration::ZERO };
             let idle = if allowed > self.timer.period() { allowed } else { Duration::ZERO };
             if !idle.is_zero() {
-                self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
+                self.timer.reset_at(periodic::next(IDLE_HEARTBEAT));
             }
             if self.is_due(idle) {
                 return idle.saturating_sub(self.timer.period());
@@ -64,16 +64,16 @@ impl Heartbeats {
     /// announced interval is over, or if the interval `idle` that the peer allows now is no longer than what is left of
     /// it.
     fn is_due(&mut self, idle: Duration) -> bool {
-        let is_due = self.left.is_zero() || self.left >= idle;
-        let remaining = if is_due { idle } else { self.left };
-        self.left = remaining.saturating_sub(IDLE_HEARTBEAT);
+        let is_due = self.announced_remaining.is_zero() || self.announced_remaining >= idle;
+        let remaining = if is_due { idle } else { self.announced_remaining };
+        self.announced_remaining = remaining.saturating_sub(IDLE_HEARTBEAT);
         is_due
     }
 
     /// Notes that Raft messages are sent. That ends a pause, because the next heartbeats carry the digests of a write.
     pub fn note_messages(&mut self) {
-        if std::mem::take(&mut self.since_messages) >= IDLE_AFTER {
-            self.timer.reset_at(beat::next(self.timer.period()));
+        if std::mem::take(&mut self.ticks_since_messages) >= IDLE_AFTER {
+            self.timer.reset_at(periodic::next(self.timer.period()));
         }
     }
 }
@@ -117,7 +117,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_stranger_gets_few_heartbeats_and_each_within_its_announced_pause() {
-        assert_eq!([2, 5, 6, 29, 63].map(|peers| for_strangers(peers).as_millis()), [500, 500, 1_000, 3_500, 3_500]);
+        assert_eq!(
+            [2, 5, 6, 29, 63].map(|peers| interval_for_strangers(peers).as_millis()),
+            [500, 500, 1_000, 3_500, 3_500]
+        );
         let mut heartbeats = Heartbeats::new(Duration::from_millis(50));
         // The numbers of the ticks at which a heartbeat is sent.
         let mut sent = |idle, ticks| {

@@ -73,7 +73,7 @@ impl Peers {
 
     /// Adds a peer that gets no Raft messages, for tests.
     #[doc(hidden)]
-    pub fn add(&self, id: NodeId, channel: tonic::transport::Channel) -> Arc<PeerState> {
+    pub fn add_for_tests(&self, id: NodeId, channel: tonic::transport::Channel) -> Arc<PeerState> {
         let address = telegraft_config::settings::HostAddress { id, client: String::new(), peer: String::new() };
         let peer = Arc::new(PeerState::new(address, 0, channel.clone(), channel));
         self.insert(peer.clone(), Outboxes::new().0);
@@ -86,7 +86,7 @@ impl Peers {
     }
 
     /// Why another host refuses this one; `None` if none does.
-    pub fn refused(&self) -> Option<String> {
+    pub fn refusal_message(&self) -> Option<String> {
         self.all().iter().find_map(|(id, peer)| {
             Some(format!("host {id} refuses this host: {}; see docs/operating/repair/no-leader.md", peer.refusal()?))
         })
@@ -97,12 +97,12 @@ impl Peers {
     /// It must not if a majority of the hosts that it knows refuse it: then its data belongs to another cluster, or is
     /// outdated. Fewer refusals prove nothing, because the refusing host may be the wrong one: a host that all others
     /// refuse refuses each of them too.
-    pub fn shut_out(&self) -> Option<String> {
+    pub fn shut_out_message(&self) -> Option<String> {
         let peers = self.all();
         let hosts = peers.len() + 1;
         let majority = hosts / 2 + 1;
         let refusing = peers.values().filter(|peer| peer.refusal().is_some()).count();
-        if refusing < majority { None } else { self.refused() }
+        if refusing < majority { None } else { self.refusal_message() }
     }
 
     /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (the replicas'
@@ -119,7 +119,7 @@ impl Peers {
     }
 
     /// Asks all hosts for ticks that are longer by this factor.
-    pub fn want_stretch(&self, factor: u32) {
+    pub fn set_own_stretch(&self, factor: u32) {
         self.own_stretch.store(factor, Relaxed);
     }
 
@@ -152,13 +152,16 @@ mod tests {
     async fn a_host_is_shut_out_by_a_majority_alone() {
         let peers = Peers::default();
         let [second, third] =
-            [2, 3].map(|id| peers.add(id, Endpoint::from_static("http://127.0.0.1:1").connect_lazy()));
-        assert_eq!(peers.shut_out(), None);
-        third.refuses("the caller is of another cluster");
-        assert!(peers.refused().is_some() && peers.shut_out().is_none(), "host 3 may be the one of another cluster");
-        second.refuses("the caller is of another cluster");
+            [2, 3].map(|id| peers.add_for_tests(id, Endpoint::from_static("http://127.0.0.1:1").connect_lazy()));
+        assert_eq!(peers.shut_out_message(), None);
+        third.record_refusal("the caller is of another cluster");
+        assert!(
+            peers.refusal_message().is_some() && peers.shut_out_message().is_none(),
+            "host 3 may be the one of another cluster"
+        );
+        second.record_refusal("the caller is of another cluster");
         assert_eq!(
-            peers.shut_out().as_deref(),
+            peers.shut_out_message().as_deref(),
             Some("host 2 refuses this host: the caller is of another cluster; see docs/operating/repair/no-leader.md")
         );
     }

@@ -36,7 +36,7 @@ pub enum Verdict {
 }
 
 /// What delays the heartbeats of all hosts.
-pub struct Load {
+pub struct ClusterLoad {
     /// The factor by which ticks are longer.
     pub stretch: u32,
     /// Number of machines in the cluster.
@@ -51,7 +51,7 @@ pub struct Liveness {
     /// Whether it has ever had one.
     was_up: bool,
     /// When it was last heard from, or the end of the pause that it has announced.
-    heard: Instant,
+    heard_at: Instant,
     /// The factor by which it wants ticks to be longer.
     stretch: u32,
 }
@@ -59,38 +59,38 @@ pub struct Liveness {
 impl Liveness {
     /// Begins with a host that is down.
     pub fn new(now: Instant) -> Self {
-        Self { streams: 0, was_up: false, heard: now, stretch: 1 }
+        Self { streams: 0, was_up: false, heard_at: now, stretch: 1 }
     }
 
     /// Records that the host has opened a stream. Returns whether it was down.
-    pub fn opened(&mut self, now: Instant) -> bool {
-        self.heard = self.heard.max(now);
+    pub fn record_stream_opened(&mut self, now: Instant) -> bool {
+        self.heard_at = self.heard_at.max(now);
         self.streams += 1;
         self.was_up = true;
         self.streams == 1
     }
 
     /// Records the end of a stream that was [opened](Self::opened). Returns whether the host is down.
-    pub fn closed(&mut self) -> bool {
+    pub fn record_stream_closed(&mut self) -> bool {
         self.streams -= 1;
         self.is_down()
     }
 
     /// Records a frame, which says that the next heartbeat comes `pause` later than usual, and which `stretch` the host
     /// wants.
-    pub fn frame(&mut self, now: Instant, pause: Duration, stretch: u32) {
+    pub fn record_frame(&mut self, now: Instant, pause: Duration, stretch: u32) {
         // A host has two streams. A frame without a pause on one of them does not end a pause announced on the other.
-        self.heard = self.heard.max(now + pause.min(PAUSE_MAX));
+        self.heard_at = self.heard_at.max(now + pause.min(PAUSE_MAX));
         self.stretch = stretch;
     }
 
     /// The verdict on the host, where `timeout` is the shortest election timeout. `load` is called only if the host has
     /// been silent for at least that long, which keeps the common case cheap.
-    pub fn verdict(&self, now: Instant, timeout: Duration, load: impl FnOnce() -> Load) -> Verdict {
+    pub fn verdict(&self, now: Instant, timeout: Duration, load: impl FnOnce() -> ClusterLoad) -> Verdict {
         let silence = self.silence(now);
         if self.is_down() {
             Verdict::Down
-        } else if silence < timeout || silence < timeout.saturating_mul(load().timeouts()) {
+        } else if silence < timeout || silence < timeout.saturating_mul(load().tolerated_timeouts()) {
             Verdict::Up
         } else if silence <= DELAY_MAX.max(timeout * SUSPECT_TIMEOUTS) {
             Verdict::Late
@@ -120,20 +120,20 @@ impl Liveness {
     }
 
     /// What is left of the pause that the host has announced.
-    pub fn pause_left(&self, now: Instant) -> Duration {
-        self.heard.saturating_duration_since(now)
+    pub fn remaining_pause(&self, now: Instant) -> Duration {
+        self.heard_at.saturating_duration_since(now)
     }
 
     /// Time since the host was last heard from, not counting a pause that it has announced. Use it to compare hosts;
     /// use [`Self::verdict`] to decide whether a host is well.
     pub fn silence(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.heard)
+        now.saturating_duration_since(self.heard_at)
     }
 }
 
-impl Load {
+impl ClusterLoad {
     /// Number of election timeouts for which a host may be silent.
-    fn timeouts(&self) -> u32 {
+    fn tolerated_timeouts(&self) -> u32 {
         self.stretch.max(u32::try_from(1 + self.machines / MACHINES_PER_TIMEOUT).unwrap_or(u32::MAX))
     }
 }
@@ -148,32 +148,32 @@ mod tests {
     fn connected() -> (Liveness, Instant) {
         let now = Instant::now();
         let mut host = Liveness::new(now);
-        assert!(host.is_down() && host.opened(now));
+        assert!(host.is_down() && host.record_stream_opened(now));
         (host, now)
     }
 
     /// The verdicts at these milliseconds after `begun`, with this stretch and number of machines.
     fn at<const N: usize>(host: &Liveness, begun: Instant, load: (u32, usize), ms: [u32; N]) -> [Verdict; N] {
-        ms.map(|ms| host.verdict(begun + MS * ms, MS * 150, || Load { stretch: load.0, machines: load.1 }))
+        ms.map(|ms| host.verdict(begun + MS * ms, MS * 150, || ClusterLoad { stretch: load.0, machines: load.1 }))
     }
 
     #[test]
     fn silence_makes_a_host_late_and_then_suspect_but_never_down() {
         let (mut host, now) = connected();
         assert_eq!(at(&host, now, (1, 1), [149, 150, 1_000, 1_001, 9_000_000]), [Up, Late, Late, Suspect, Suspect]);
-        host.frame(now + MS * 2_000, Duration::ZERO, 1);
+        host.record_frame(now + MS * 2_000, Duration::ZERO, 1);
         assert_eq!(at(&host, now, (1, 1), [2_149, 2_150]), [Up, Late]);
     }
 
     #[test]
     fn a_host_is_down_as_soon_as_its_last_stream_ends() {
         let (mut host, now) = connected();
-        host.frame(now, IDLE_HEARTBEAT, 4);
-        assert!(!host.opened(now) && !host.closed());
+        host.record_frame(now, IDLE_HEARTBEAT, 4);
+        assert!(!host.record_stream_opened(now) && !host.record_stream_closed());
         assert_eq!((at(&host, now, (1, 1), [0]), host.stretch()), ([Up], 4));
-        assert!(host.closed());
+        assert!(host.record_stream_closed());
         assert_eq!((at(&host, now, (8, 1), [0]), host.stretch()), ([Down], 1));
-        assert!(host.opened(now + MS * 5_000));
+        assert!(host.record_stream_opened(now + MS * 5_000));
         assert_eq!(at(&host, now, (1, 1), [5_000]), [Up]);
     }
 
@@ -181,14 +181,14 @@ mod tests {
     fn only_a_host_that_was_just_heard_may_be_reconnecting() {
         let (mut host, now) = connected();
         assert!(!host.may_reconnect(now) && !Liveness::new(now).may_reconnect(now));
-        host.closed();
+        host.record_stream_closed();
         assert!(host.may_reconnect(now + MS * 600) && !host.may_reconnect(now + MS * 601));
     }
 
     #[test]
     fn a_long_election_timeout_delays_suspicion_but_not_the_loss_of_messages() {
         let (host, now) = connected();
-        let at = |ms| host.verdict(now + MS * ms, MS * 1_000, || Load { stretch: 1, machines: 1 });
+        let at = |ms| host.verdict(now + MS * ms, MS * 1_000, || ClusterLoad { stretch: 1, machines: 1 });
         assert_eq!([at(999), at(4_000), at(4_001)], [Up, Late, Suspect]);
         assert!(host.may_miss_messages(now + MS * 1_001));
     }
@@ -196,11 +196,11 @@ mod tests {
     #[test]
     fn an_announced_pause_is_no_silence_up_to_a_limit() {
         let (mut host, now) = connected();
-        host.frame(now, MS * 400, 1);
-        host.frame(now + MS * 10, Duration::ZERO, 1);
-        assert_eq!((at(&host, now, (1, 1), [549, 550]), host.pause_left(now + MS * 100)), ([Up, Late], MS * 300));
-        host.frame(now, Duration::MAX, 1);
-        assert_eq!(host.pause_left(now), PAUSE_MAX);
+        host.record_frame(now, MS * 400, 1);
+        host.record_frame(now + MS * 10, Duration::ZERO, 1);
+        assert_eq!((at(&host, now, (1, 1), [549, 550]), host.remaining_pause(now + MS * 100)), ([Up, Late], MS * 300));
+        host.record_frame(now, Duration::MAX, 1);
+        assert_eq!(host.remaining_pause(now), PAUSE_MAX);
     }
 
     #[test]

@@ -10,41 +10,41 @@ use tokio::sync::{SetOnce, mpsc};
 const OUTBOX_MAX: usize = 4_096;
 
 /// A Raft message to another host, with the number of its group.
-pub type Outgoing = (u64, Message);
+pub type OutgoingMessage = (u64, Message);
 
 /// The sending ends of the queues. Dropping them ends the streams.
 #[derive(Clone)]
 pub struct Outboxes {
-    urgent: mpsc::Sender<Outgoing>,
-    appends: mpsc::Sender<Outgoing>,
-    first: Arc<SetOnce<()>>,
+    urgent: mpsc::Sender<OutgoingMessage>,
+    appends: mpsc::Sender<OutgoingMessage>,
+    has_sent: Arc<SetOnce<()>>,
 }
 
 /// The receiving ends of the queues.
-pub struct Queued {
+pub struct OutboxReceivers {
     /// Small messages: votes, heartbeats, acknowledgements, read indexes.
-    pub urgent: mpsc::Receiver<Outgoing>,
+    pub urgent: mpsc::Receiver<OutgoingMessage>,
     /// Appends, and offers of snapshots.
-    pub appends: mpsc::Receiver<Outgoing>,
+    pub appends: mpsc::Receiver<OutgoingMessage>,
     /// Is set by the first message of either kind, which makes the host a [partner](super::heartbeats).
-    pub first: Arc<SetOnce<()>>,
+    pub has_sent: Arc<SetOnce<()>>,
 }
 
 impl Outboxes {
     /// Creates the queues.
-    pub fn new() -> (Self, Queued) {
+    pub fn new() -> (Self, OutboxReceivers) {
         let (urgent_sender, urgent_receiver) = mpsc::channel(OUTBOX_MAX);
         let (appends_sender, appends_receiver) = mpsc::channel(OUTBOX_MAX);
         let first = Arc::<SetOnce<()>>::default();
         (
-            Self { urgent: urgent_sender, appends: appends_sender, first: first.clone() },
-            Queued { urgent: urgent_receiver, appends: appends_receiver, first },
+            Self { urgent: urgent_sender, appends: appends_sender, has_sent: first.clone() },
+            OutboxReceivers { urgent: urgent_receiver, appends: appends_receiver, has_sent: first },
         )
     }
 
     /// Queues a message. Returns `false` if its queue is full.
     pub fn send(&self, group: u64, message: Message) -> bool {
-        let _ = self.first.set(());
+        let _ = self.has_sent.set(());
         let is_large = matches!(message.kind, MessageKind::Append | MessageKind::Snapshot);
         let queue = if is_large { &self.appends } else { &self.urgent };
         queue.try_send((group, message)).is_ok()

@@ -18,10 +18,10 @@ use tokio::sync::{Notify, futures::Notified};
 use tonic::transport::Channel;
 
 use super::{digests::WaitingDigests, liveness::Liveness};
-use crate::clock::Origin;
+use crate::clock::ClockOrigin;
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
-const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+const REFUSAL_TTL: Duration = Duration::from_secs(2);
 
 /// What was measured of the link to a peer.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ pub struct PeerState {
     /// A connection for calls. Raft messages have a connection of their own.
     pub channel: Channel,
     /// A connection for the calls of this host's clients, which may read their answers slowly.
-    pub for_clients: Channel,
+    pub relay_channel: Channel,
     /// What the next frames to the peer say about replicas.
     pub digests: WaitingDigests,
     /// The time of the last call that the peer has answered from memory. Zero until one was measured.
@@ -58,9 +58,9 @@ pub struct PeerState {
     pub link_check: Notify,
     /// What is known from the peer's streams. It is shared with the states of the peer's earlier addresses, because the
     /// streams that the peer has opened stay open when its address changes.
-    heard: Arc<Mutex<Heard>>,
+    inbound: Arc<Mutex<InboundState>>,
     /// Notified when the peer opens a stream after it was down. It is shared in the same way.
-    returns: Arc<Notify>,
+    reconnected: Arc<Notify>,
     /// Whether the peer is lost, and the groups in which it is a learner will be woken when it is back.
     is_away: AtomicBool,
     /// Why the peer refuses this host, and when it last did.
@@ -68,7 +68,7 @@ pub struct PeerState {
 }
 
 /// What is known from the streams that the peer opens.
-struct Heard {
+struct InboundState {
     liveness: Liveness,
     /// The name of its engine. Empty until it has opened a stream.
     engine: Arc<str>,
@@ -76,20 +76,20 @@ struct Heard {
     /// Whether its disk has stalled, and the groups in which it falls behind will be woken afterward.
     is_excused: bool,
     /// How often it has opened a stream after it was down.
-    return_count: u64,
-    clock: Option<Origin>,
+    reconnection_count: u64,
+    clock: Option<ClockOrigin>,
 }
 
 impl PeerState {
     /// Creates the state of a peer that has not been heard from.
     pub fn new(address: HostAddress, as_of: Index, channel: Channel, for_clients: Channel) -> Self {
         let liveness = Liveness::new(Instant::now());
-        let inbound = Heard {
+        let inbound = InboundState {
             liveness,
             engine: Arc::default(),
             condition: HostCondition::default(),
             is_excused: false,
-            return_count: 0,
+            reconnection_count: 0,
             clock: None,
         };
         let inbound = Arc::new(Mutex::new(inbound));
@@ -98,13 +98,13 @@ impl PeerState {
             address,
             as_of,
             channel,
-            for_clients,
+            relay_channel: for_clients,
             digests: WaitingDigests::default(),
             round_trip: Mutex::default(),
             slowness: Slowness::NONE,
             link_check: Notify::new(),
-            heard: inbound,
-            returns,
+            inbound,
+            reconnected: returns,
             is_away: false.into(),
             refusal: Mutex::default(),
         }
@@ -117,60 +117,60 @@ impl PeerState {
 
     /// Takes over what was heard from the same peer at its earlier address.
     pub fn moved_from(self, earlier: &Self) -> Self {
-        Self { heard: earlier.heard.clone(), returns: earlier.returns.clone(), ..self }
+        Self { inbound: earlier.inbound.clone(), reconnected: earlier.reconnected.clone(), ..self }
     }
 
     /// Records the name of the peer's engine.
-    pub fn runs_on(&self, engine: &str) {
-        self.heard.lock().engine = engine.into();
+    pub fn set_engine(&self, engine: &str) {
+        self.inbound.lock().engine = engine.into();
     }
 
     /// Records that the peer has opened a stream. Returns whether it was down.
-    pub fn opened(&self) -> bool {
-        let mut inbound = self.heard.lock();
-        let was_down = inbound.liveness.opened(Instant::now());
+    pub fn record_stream_opened(&self) -> bool {
+        let mut inbound = self.inbound.lock();
+        let was_down = inbound.liveness.record_stream_opened(Instant::now());
         if was_down {
             // The clocks are then compared with its next frame.
             inbound.clock = None;
-            inbound.return_count += 1;
-            self.returns.notify_waiters();
+            inbound.reconnection_count += 1;
+            self.reconnected.notify_waiters();
         }
         was_down
     }
 
     /// How often the peer has opened a stream after it was down. It shows restarts that are too quick to be seen
     /// otherwise.
-    pub fn return_count(&self) -> u64 {
-        self.heard.lock().return_count
+    pub fn reconnection_count(&self) -> u64 {
+        self.inbound.lock().reconnection_count
     }
 
     /// Ends when the peer opens a stream after it was down, counted from this call.
-    pub fn next_return(&self) -> Notified<'_> {
-        self.returns.notified()
+    pub fn next_reconnection(&self) -> Notified<'_> {
+        self.reconnected.notified()
     }
 
     /// Records the end of a stream that was [opened](Self::opened). Returns whether the peer is down.
-    pub fn closed(&self) -> bool {
-        self.heard.lock().liveness.closed()
+    pub fn record_stream_closed(&self) -> bool {
+        self.inbound.lock().liveness.record_stream_closed()
     }
 
     /// Records a frame with the peer's condition, whose clock has this origin. Returns the clock that was known before.
-    pub fn heard(&self, condition: &HostCondition, clock: Origin) -> Option<Origin> {
-        let mut inbound = self.heard.lock();
+    pub fn record_frame(&self, condition: &HostCondition, clock: ClockOrigin) -> Option<ClockOrigin> {
+        let mut inbound = self.inbound.lock();
         let pause = Duration::from_millis(condition.pause_ms.unwrap_or(0).into());
-        inbound.liveness.frame(Instant::now(), pause, condition.stretch);
+        inbound.liveness.record_frame(Instant::now(), pause, condition.stretch);
         inbound.condition = *condition;
         inbound.clock.replace(clock)
     }
 
     /// Records a frame without a condition.
-    pub fn heard_bare_frame(&self) {
-        self.heard.lock().liveness.frame(Instant::now(), Duration::ZERO, 1);
+    pub fn record_frame_without_condition(&self) {
+        self.inbound.lock().liveness.record_frame(Instant::now(), Duration::ZERO, 1);
     }
 
     /// The peer's signs of life until now.
     pub fn liveness(&self) -> Liveness {
-        self.heard.lock().liveness
+        self.inbound.lock().liveness
     }
 
     /// Whether the peer is not [down](super::liveness::Verdict::Down).
@@ -180,7 +180,7 @@ impl PeerState {
 
     /// The name of the peer's engine; `None` while the peer is not connected.
     pub fn engine(&self) -> Option<Arc<str>> {
-        self.connected().then(|| self.heard.lock().engine.clone())
+        self.connected().then(|| self.inbound.lock().engine.clone())
     }
 
     /// Whether the peer is connected, and has this host's engine.
@@ -190,7 +190,7 @@ impl PeerState {
 
     /// What the peer has last said of its condition.
     pub fn condition(&self) -> HostCondition {
-        self.heard.lock().condition
+        self.inbound.lock().condition
     }
 
     /// Whether the peer has too little disk space for clients' writes.
@@ -204,8 +204,8 @@ impl PeerState {
     }
 
     /// The peer's clock; `None` if it has not said it.
-    pub fn clock(&self) -> Option<Origin> {
-        self.heard.lock().clock
+    pub fn clock(&self) -> Option<ClockOrigin> {
+        self.inbound.lock().clock
     }
 
     /// Whether the groups in which the peer is a learner need not wait for it: they will be woken when it is back.
@@ -220,22 +220,22 @@ impl PeerState {
 
     /// Whether groups need not wait for the peer's stalled disk.
     pub fn is_excused(&self) -> bool {
-        self.heard.lock().is_excused
+        self.inbound.lock().is_excused
     }
 
     /// Sets [`Self::is_excused`] to whether the peer says that its disk is stalled. Returns `true` if the stall has
     /// just ended. Then the caller must wake the groups in which the peer has fallen behind.
     pub fn update_excuse(&self) -> bool {
-        let inbound = &mut *self.heard.lock();
+        let inbound = &mut *self.inbound.lock();
         let was_excused = inbound.is_excused;
         inbound.is_excused = inbound.condition.disk_stalled;
         was_excused && !inbound.is_excused
     }
 
     /// Records that the peer refuses this host. Logs it unless the peer has just given the same reason.
-    pub fn refuses(&self, why: &str) {
+    pub fn record_refusal(&self, why: &str) {
         let mut refusal = self.refusal.lock();
-        if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_LASTS) {
+        if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_TTL) {
             tracing::error!(peer = self.address.id, why, "another host refuses this one");
         }
         *refusal = Some((why.into(), Instant::now()));
@@ -244,6 +244,6 @@ impl PeerState {
     /// Why the peer refuses this host; `None` if it does not.
     pub(super) fn refusal(&self) -> Option<Arc<str>> {
         let refusal = self.refusal.lock();
-        refusal.as_ref().filter(|(_, at)| at.elapsed() < REFUSAL_LASTS).map(|(why, _)| why.clone())
+        refusal.as_ref().filter(|(_, at)| at.elapsed() < REFUSAL_TTL).map(|(why, _)| why.clone())
     }
 }

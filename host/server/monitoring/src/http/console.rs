@@ -10,7 +10,7 @@ use axum::{
 use telegraft_server_cluster::machines::Machines;
 
 /// Redirects to the console. Behind a port mapping, the host cannot know its address, and says how to find it.
-pub async fn lead_to(State(machines): State<Arc<Machines>>, uri: Uri, headers: HeaderMap) -> Response {
+pub async fn redirect_to_console(State(machines): State<Arc<Machines>>, uri: Uri, headers: HeaderMap) -> Response {
     let host = &machines.shared().host;
     let settings = &host.settings;
     let listen = host.settings.client_listen;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use telegraft_server_base::telemetry::{
-    meters::{Ending, METERS},
+    meters::{CallOutcome, METERS},
     methods::{CODES, METHODS, Method},
     page::{Labels, Page, labels},
 };
@@ -14,15 +14,15 @@ use crate::overview::Overview;
 
 /// Writes these metrics.
 pub fn render(machines: &Machines, overview: &Overview, page: &mut Page) {
-    of_machines(overview, page);
-    of_logs(machines, page);
-    of_calls(page);
-    of_consensus(page);
-    of_methods(page);
+    render_machine_counts(overview, page);
+    render_log_sizes(machines, page);
+    render_calls(page);
+    render_consensus(page);
+    render_grpc_methods(page);
 }
 
-fn of_machines(overview: &Overview, page: &mut Page) {
-    page.rows([
+fn render_machine_counts(overview: &Overview, page: &mut Page) {
+    page.add_rows([
         ("machines", "Machines that run on this host.", overview.running),
         ("machines_open", "Machines whose databases are open.", overview.open),
         ("machines_leading", "Machines that this host leads.", overview.leading),
@@ -48,12 +48,12 @@ fn of_machines(overview: &Overview, page: &mut Page) {
         ),
     ]);
     let help = "The largest part of its limit database_bytes that the data of a machine takes.";
-    page.one("telegraft_machines_database_usage_max_ratio", help, overview.database_usage_max);
+    page.add_metric("telegraft_machines_database_usage_max_ratio", help, overview.database_usage_max);
 }
 
-fn of_logs(machines: &Machines, page: &mut Page) {
+fn render_log_sizes(machines: &Machines, page: &mut Page) {
     let settings = &machines.shared().host.settings;
-    page.rows([
+    page.add_rows([
         ("log_bytes", "Size of the logs of all machines on this host.", machines.log_bytes()),
         ("snapshot_due_bytes", "The setting snapshots.log_bytes.", settings.snapshots.log_bytes),
         ("snapshot_due_entries", "The setting snapshots.entries.", settings.snapshots.entries),
@@ -61,18 +61,18 @@ fn of_logs(machines: &Machines, page: &mut Page) {
     ]);
 }
 
-fn of_calls(page: &mut Page) {
+fn render_calls(page: &mut Page) {
     let kinds = [("write", &METERS.writes), ("read", &METERS.reads)];
     let ended = kinds.iter().flat_map(|(kind, meters)| {
-        let value = |ending| meters.ended(ending).get();
-        Ending::ALL.map(|ending| (labels(&[("kind", kind), ("outcome", ending.name())]), value(ending)))
+        let value = |ending| meters.count_of(ending).get();
+        CallOutcome::ALL.map(|ending| (labels(&[("kind", kind), ("outcome", ending.name())]), value(ending)))
     });
     let help = "Clients' calls of this host's machines, also in streams. rejected: by the machine, or invalid; failed: the \
                 cluster could not carry it out; canceled: the caller was gone.";
-    page.many("telegraft_calls_total", help, ended);
+    page.add_labeled_metric("telegraft_calls_total", help, ended);
     let times = kinds.map(|(kind, meters)| (labels(&[("kind", kind)]), &meters.time));
-    page.histograms("telegraft_call_seconds", "Duration of clients' calls of this host's machines.", times);
-    page.counters([
+    page.add_histograms("telegraft_call_seconds", "Duration of clients' calls of this host's machines.", times);
+    page.add_counters([
         ("slow_calls", "Clients' calls that took telemetry.slow_time or longer.", &METERS.slow_calls),
         ("slow_commands", "Commands and reads in which a module ran that long.", &METERS.slow_commands),
         ("module_alarms_fired", "Alarms that have fired while this host led.", &METERS.alarms_fired),
@@ -88,23 +88,23 @@ fn of_calls(page: &mut Page) {
     ]);
 }
 
-fn of_consensus(page: &mut Page) {
-    page.counters([
+fn render_consensus(page: &mut Page) {
+    page.add_counters([
         ("elections", "Elections in which this host was a candidate, in all groups.", &METERS.elections),
         ("leader_changes", "New leaders that this host has learned of, in all groups.", &METERS.leader_changes),
         ("proposals", "Commands that this host has proposed as a leader.", &METERS.proposals),
         ("proposals_failed", "Proposals that were not applied while their callers waited.", &METERS.proposals_failed),
     ]);
     let help = "Duration of a write of the log with its fsync.";
-    page.histograms("telegraft_log_fsync_seconds", help, [(Labels::new(), &METERS.log_sync)]);
+    page.add_histograms("telegraft_log_fsync_seconds", help, [(Labels::new(), &METERS.log_sync)]);
     let help = "Duration of applying one batch of entries.";
-    page.histograms("telegraft_apply_seconds", help, [(Labels::new(), &METERS.apply)]);
+    page.add_histograms("telegraft_apply_seconds", help, [(Labels::new(), &METERS.apply)]);
     let round_trips = METERS.round_trips.lock();
     let by_peer = round_trips.iter().map(|(peer, times)| (labels(&[("peer", &peer.to_string())]), times));
-    page.histograms("telegraft_peer_round_trip_seconds", "Duration of a small call to another host.", by_peer);
+    page.add_histograms("telegraft_peer_round_trip_seconds", "Duration of a small call to another host.", by_peer);
 }
 
-fn of_methods(page: &mut Page) {
+fn render_grpc_methods(page: &mut Page) {
     let labeled = |method: Arc<Method>| {
         let (service, name) = method.name.split_once('/').unwrap_or_default();
         (labels(&[("grpc_type", method.streams.name()), ("grpc_service", service), ("grpc_method", name)]), method)
@@ -112,13 +112,17 @@ fn of_methods(page: &mut Page) {
     let called = METHODS.all().into_iter().filter(|method| method.started.get() > 0);
     let methods: Vec<(Labels, Arc<Method>)> = called.map(labeled).collect();
     let started = methods.iter().map(|(labels, method)| (labels.clone(), method.started.get()));
-    page.many("grpc_server_started_total", "Calls that have begun on the client port.", started);
+    page.add_labeled_metric("grpc_server_started_total", "Calls that have begun on the client port.", started);
     let handled = methods.iter().flat_map(|(own, method)| {
         let counts = CODES.iter().zip(&method.handled).map(|(code, count)| (code, count.get()));
         let shown = counts.filter(|(code, count)| *count > 0 || **code == "OK");
         shown.map(move |(code, count)| ([own.clone(), labels(&[("grpc_code", code)])].concat(), count))
     });
-    page.many("grpc_server_handled_total", "Calls that have ended on the client port, by status.", handled);
+    page.add_labeled_metric(
+        "grpc_server_handled_total",
+        "Calls that have ended on the client port, by status.",
+        handled,
+    );
     let times = methods.iter().map(|(labels, method)| (labels.clone(), &method.time));
-    page.histograms("grpc_server_handling_seconds", "Duration of the calls on the client port.", times);
+    page.add_histograms("grpc_server_handling_seconds", "Duration of the calls on the client port.", times);
 }

@@ -8,7 +8,7 @@ use telegraft_raft::Role;
 use telegraft_server_base::telemetry::page::{Page, Row, labels};
 use telegraft_server_cluster::machines::{Machine, Machines};
 use telegraft_server_member::host::{delays::Delays, state::HostState};
-use telegraft_server_replica::{Shared, group::state::GroupState, machine_time};
+use telegraft_server_replica::{ReplicaServices, group::state::GroupState, machine_time};
 use telegraft_server_transport::connections::Port;
 
 use super::{bounds, meters, tls};
@@ -19,13 +19,13 @@ pub fn render(machines: &Machines) -> String {
     let host = &*machines.shared().host;
     let directory = machines.replica(DIRECTORY_GROUP);
     let directory = directory.as_ref().map(|replica| &*replica.group);
-    let overview = Overview::of(machines, host.settings.telemetry.metrics_machines_max);
+    let overview = Overview::collect(machines, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let group = &machine.group;
         let reader = &machine.reader;
-        let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
+        let rows = consensus_rows(group).into_iter().chain(work_rows(group)).chain(health_rows(group, reader));
         let rows = rows
-            .chain(sizes(machines, machine))
+            .chain(size_rows(machines, machine))
             .chain(machines.features().iter().flat_map(|feature| feature.machine_metrics(machine)));
         (host.machine_name(group.id), rows.collect::<Vec<Row>>())
     };
@@ -37,18 +37,18 @@ pub fn render(machines: &Machines) -> String {
             host.peers.stretch().into(),
         ),
     ];
-    let counts = counts.into_iter().chain(condition(machines.shared())).chain(in_directory(host, directory));
+    let counts = counts.into_iter().chain(condition_rows(machines.shared())).chain(directory_rows(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
     let machine_rows: Vec<(String, Vec<Row>)> =
         overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
     let mut page = Page::default();
     process::render(host, &mut page);
     meters::render(machines, &overview, &mut page);
-    page.rows(counts);
+    page.add_rows(counts);
     // All machines have the same rows.
     for (position, (name, help, _)) in machine_rows.iter().take(1).flat_map(|(_, rows)| rows).enumerate() {
         let values = machine_rows.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
-        page.many(&format!("telegraft_{name}"), help, values);
+        page.add_labeled_metric(&format!("telegraft_{name}"), help, values);
     }
     render_delays(host, &mut page);
     render_connections(host, &mut page);
@@ -59,7 +59,7 @@ pub fn render(machines: &Machines) -> String {
 }
 
 /// Metrics of the directory.
-fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
+fn directory_rows(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
     let first = group.map_or(0, |group| group.positions.first.get());
     let bytes = host.directory.current().modules.values().map(|module| module.stored).sum();
     [
@@ -69,7 +69,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
 }
 
 /// Metrics of the free disk space, the clock and damaged data.
-fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
+fn condition_rows(ReplicaServices { host, damage, .. }: &ReplicaServices) -> [Row; 5] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -88,14 +88,14 @@ fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
         (
             "log_damaged",
             "1 if a table of the log is damaged, so that the log no longer frees its disk space. Replace the host.",
-            u64::from(damage.of_log_table().is_some()),
+            u64::from(damage.log_table_damage().is_some()),
         ),
     ]
 }
 
 /// Waits until the disk has stalled, and then returns a page with only the metrics of what is overdue. The caller races
 /// this against the whole page, which may wait for that disk. Never ends while the disk works.
-pub async fn despite_stall(host: &HostState) -> String {
+pub async fn fallback_page_on_stall(host: &HostState) -> String {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
         if host.delays.is_stalled() {
@@ -109,27 +109,31 @@ pub async fn despite_stall(host: &HostState) -> String {
 fn render_delays(host: &HostState, page: &mut Page) {
     let problems = host.delays.problems();
     let values = Delays::labels().map(|what| (labels(&[("what", what)]), u64::from(problems.contains_key(what))));
-    page.many("telegraft_overdue", "1 while something that the host waits for is overdue or far too slow.", values);
+    page.add_labeled_metric(
+        "telegraft_overdue",
+        "1 while something that the host waits for is overdue or far too slow.",
+        values,
+    );
 }
 
 fn render_connections(host: &HostState, page: &mut Page) {
     type Value = fn(&Port) -> u64;
     let peers = host.peers.all();
     let open = peers.iter().map(|(id, peer)| (labels(&[("peer", &id.to_string())]), u64::from(peer.connected())));
-    page.many("telegraft_peer_connected", "1 while a stream from the peer is open.", open);
+    page.add_labeled_metric("telegraft_peer_connected", "1 while a stream from the peer is open.", open);
     let rows: [(&str, &str, Value); 3] = [
-        ("connections", "Open connections to a port of this host.", Port::open),
+        ("connections", "Open connections to a port of this host.", Port::open_connections),
         ("connections_max", "Connections that a port may have.", |port| port.max),
-        ("connections_refused_total", "Connections that were closed at once.", Port::refused),
+        ("connections_refused_total", "Connections that were closed at once.", Port::refused_connections),
     ];
     for (name, help, value) in rows {
         let values = host.ports.all().map(|port| (labels(&[("port", port.name)]), value(port)));
-        page.many(&format!("telegraft_{name}"), help, values);
+        page.add_labeled_metric(&format!("telegraft_{name}"), help, values);
     }
 }
 
 /// Metrics of the consensus core and its log.
-fn consensus(group: &GroupState) -> [Row; 11] {
+fn consensus_rows(group: &GroupState) -> [Row; 11] {
     let leadership = group.leadership();
     let positions = &group.positions;
     [
@@ -152,7 +156,7 @@ fn consensus(group: &GroupState) -> [Row; 11] {
 }
 
 /// Metrics of clients' calls: completed work and queues.
-fn work(group: &GroupState) -> [Row; 9] {
+fn work_rows(group: &GroupState) -> [Row; 9] {
     let positions = &group.positions;
     [
         ("entries_applied_total", "Entries applied.", positions.entries_applied.get()),
@@ -176,7 +180,7 @@ fn work(group: &GroupState) -> [Row; 9] {
 }
 
 /// Metrics of the machine's data, and of its log since the newest snapshot.
-fn sizes(machines: &Machines, machine: &Machine) -> [Row; 6] {
+fn size_rows(machines: &Machines, machine: &Machine) -> [Row; 6] {
     let group = &machine.group;
     let (bytes, bytes_max) = machine.database_usage();
     let age = machine.snapshots.taken_at(group.snapshots.index()).and_then(|at| at.elapsed().ok()).unwrap_or_default();
@@ -195,18 +199,18 @@ fn sizes(machines: &Machines, machine: &Machine) -> [Row; 6] {
 }
 
 /// Metrics of the machine's health: halts, comparisons of replicas, clock, warnings.
-fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
-    let warnings = machine.alarms().len() as u64 + u64::from(group.doubts.count() > 0);
+fn health_rows(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
+    let warnings = machine.warnings().len() as u64 + u64::from(group.doubts.count() > 0);
     [
         (
             "machine_halted",
             "1 while the machine is halted, except while it waits for an upgrade of the other hosts.",
-            u64::from(group.status.now().needs_repair()),
+            u64::from(group.status.current().needs_repair()),
         ),
         (
             "machine_waits_for_engine",
             "1 while this host does not serve the machine because most hosts do not have its version yet.",
-            u64::from(group.status.now().waits_for_engine()),
+            u64::from(group.status.current().waits_for_engine()),
         ),
         (
             "effect_digest_verified_index",
@@ -216,7 +220,7 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
         (
             "machine_time_ahead_seconds",
             "Seconds by which the machine's time is ahead of this host's clock.",
-            machine_time::ahead(machine).as_secs(),
+            machine_time::time_ahead(machine).as_secs(),
         ),
         ("alarms", "Warnings about the machine; `telegraft status` lists them.", warnings),
     ]
@@ -240,7 +244,7 @@ mod tests {
         let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).unwrap();
         let (mut machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
         let ahead = || {
-            let rows = verification(&GroupState::new(1, 0), &reader);
+            let rows = health_rows(&GroupState::new(1, 0), &reader);
             rows.iter().find(|(name, ..)| *name == "machine_time_ahead_seconds").map(|(.., value)| *value)
         };
         assert_eq!(ahead(), Some(0));

@@ -25,8 +25,8 @@ pub fn router(machines: Arc<Machines>) -> Router {
         .route("/metrics", get(metrics))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
-        .route("/ui", get(console::lead_to))
-        .route("/ui/{*page}", get(console::lead_to))
+        .route("/ui", get(console::redirect_to_console))
+        .route("/ui/{*page}", get(console::redirect_to_console))
         .with_state(machines)
 }
 
@@ -37,10 +37,10 @@ async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResp
 async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
     // Rendering looks at every machine and at files, so it runs on a thread that may block, where it cannot delay
     // Raft's messages. The lock keeps concurrent requests from taking many such threads.
-    static TURN: Mutex<()> = Mutex::const_new(());
+    static RENDER_LOCK: Mutex<()> = Mutex::const_new(());
     let host = machines.shared().host.clone();
     let whole = async {
-        let guard = TURN.lock().await;
+        let guard = RENDER_LOCK.lock().await;
         let render = move || {
             let _guard = guard;
             metrics::render(&machines)
@@ -49,7 +49,7 @@ async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoRespo
     };
     let text = tokio::select! {
         text = whole => text,
-        text = metrics::despite_stall(&host) => Ok(text),
+        text = metrics::fallback_page_on_stall(&host) => Ok(text),
     };
     Ok(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }

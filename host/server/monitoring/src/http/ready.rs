@@ -27,18 +27,18 @@ struct Parameters {
     timeout: Duration,
     /// `None` asks about the host as a whole.
     machine: Option<String>,
-    may_stop: Option<Leaving>,
+    may_stop: Option<StopCandidate>,
 }
 
 /// The host that `may_stop` asks about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leaving {
+enum StopCandidate {
     AnyHost,
     Host(NodeId),
 }
 
-impl Leaving {
-    fn of(value: &str) -> Result<Self, String> {
+impl StopCandidate {
+    fn parse(value: &str) -> Result<Self, String> {
         if value.is_empty() {
             return Ok(Self::AnyHost);
         }
@@ -51,7 +51,7 @@ impl Leaving {
 
 impl Parameters {
     /// Reads a query. An unknown parameter is an error: a probe with a misspelled `sync` would pass too early.
-    fn of(query: &str) -> Result<Self, String> {
+    fn parse(query: &str) -> Result<Self, String> {
         let mut parameters = Self { verbose: false, sync: false, timeout: SYNC_TIMEOUT, machine: None, may_stop: None };
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let switch = || match &*value {
@@ -64,7 +64,7 @@ impl Parameters {
                 "sync" => parameters.sync = switch()?,
                 "timeout" => parameters.timeout = parse_duration(&value)?,
                 "machine" => parameters.machine = Some(value.to_string()),
-                "may_stop" => parameters.may_stop = Some(Leaving::of(&value)?),
+                "may_stop" => parameters.may_stop = Some(StopCandidate::parse(&value)?),
                 other => {
                     return Err(format!(
                         "there is no parameter {other:?}: use verbose, sync, timeout, machine and may_stop"
@@ -81,7 +81,7 @@ impl Parameters {
 
 /// The status and the text of the answer to a request with this query.
 pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, String) {
-    let parameters = match Parameters::of(query) {
+    let parameters = match Parameters::parse(query) {
         Ok(parameters) => parameters,
         Err(why) => return (StatusCode::BAD_REQUEST, format!("{why}\n")),
     };
@@ -115,10 +115,10 @@ pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, Strin
 
 /// The answer to `/readyz?may_stop`: a line for each note and each obstacle, with the status 200 only if the host may
 /// stop.
-async fn answer_may_stop(machines: &Arc<Machines>, leaving: Leaving) -> (StatusCode, String) {
+async fn answer_may_stop(machines: &Arc<Machines>, leaving: StopCandidate) -> (StatusCode, String) {
     let id = match leaving {
-        Leaving::AnyHost => None,
-        Leaving::Host(id) => Some(id),
+        StopCandidate::AnyHost => None,
+        StopCandidate::Host(id) => Some(id),
     };
     let check = match stop_check::check(machines, id).await {
         Ok(check) => check,
@@ -158,7 +158,7 @@ async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String
     };
     machines.check_directory().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
-    if let Some(machine) = machines.running_as(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
+    if let Some(machine) = machines.by_name(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
         until_current(machine.group.id, "the machine").await?;
     }
     if parameters.machine.is_none() {

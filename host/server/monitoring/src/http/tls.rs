@@ -18,7 +18,7 @@ const ROWS: [Row; 7] = [
     (
         "certificates_expiring",
         "Certificates and CAs of the port that expire within tls.expiry_alarm, and are in the last quarter of their life.",
-        |tls| Some(tls.expiring().len() as u64),
+        |tls| Some(tls.expiry_warnings().len() as u64),
     ),
     ("files_broken", "1 while the port's files cannot be used, so that it keeps older certificates.", |tls| {
         Some(tls.is_broken().into())
@@ -41,6 +41,6 @@ pub fn render(ports: &Ports, page: &mut Page) {
     for (name, help, value) in ROWS {
         let values =
             ports.all().into_iter().filter_map(|port| Some((labels(&[("port", port.name)]), value(port.tls()?)?)));
-        page.many(&format!("telegraft_tls_{name}"), help, values);
+        page.add_labeled_metric(&format!("telegraft_tls_{name}"), help, values);
     }
 }

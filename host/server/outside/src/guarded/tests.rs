@@ -104,7 +104,7 @@ struct Host {
     keys: Keys,
     allows_loopback: bool,
     client: Client,
-    tokens: Tokens,
+    tokens: TokenCache,
 }
 
 impl Host {
@@ -115,7 +115,7 @@ impl Host {
         self.rules.push(Rule { kind: RuleKind::Destination.into(), machines, name, networks, ..Rule::default() });
     }
 
-    fn check(&self, machine: &str, request: &Request) -> Result<Allowed, Failure> {
+    fn check(&self, machine: &str, request: &Request) -> Result<AllowedRequest, Failure> {
         let rules = &Rules::new(self.rules.clone(), 0);
         Guard { machine, rules, keys: &self.keys, allows_loopback: self.allows_loopback }.allow(request)
     }
@@ -268,9 +268,9 @@ async fn a_secret_can_be_a_password_or_a_part_of_the_query() {
     let get = |path| server.get("127.0.0.1", path);
     let echo = echoed(&host, get("/"), "authorization", "Basic ", "login").await.unwrap();
     assert!(server.heads.lock()[0].contains("Basic YWRhOm9wZW4gc2VzYW1l\r\n") && echo.contains("Basic [secret]\r\n"));
-    let echo = echoed(&host, get("/?q=1"), QUERY, "api_key=", "key").await.unwrap();
+    let echo = echoed(&host, get("/?q=1"), QUERY_PSEUDO_HEADER, "api_key=", "key").await.unwrap();
     assert!(server.heads.lock()[1].starts_with("GET /?q=1&api_key=a%2Bb%2Fc%26d%3De+1 "));
-    assert!(echo.starts_with("GET /?q=1&api_key=[secret] ") && !echo.contains(QUERY), "{echo}");
+    assert!(echo.starts_with("GET /?q=1&api_key=[secret] ") && !echo.contains(QUERY_PSEUDO_HEADER), "{echo}");
     assert_eq!(echoed(&host, get("/brotli"), "x-key", "", "key").await.unwrap(), "unreadable");
 }
 

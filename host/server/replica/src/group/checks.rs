@@ -13,12 +13,12 @@ use super::{doubts, state::GroupState};
 const READY_LAG_MAX: u64 = 10_000;
 
 /// How long a read waits for a replica that has applied nothing yet.
-const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
+const FIRST_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for which a host stays ready during an election. Calls wait for the new leader meanwhile. All hosts lose their
 /// leader in the same moment, also in a planned transfer, so failing at once would leave a load balancer without any
 /// host.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
@@ -28,7 +28,7 @@ impl GroupState {
     /// That needs another host as the leader. This host leads only if no other one can serve the machine.
     pub fn is_served_elsewhere(&self, host: &HostState) -> bool {
         let leader = self.leader();
-        self.status.now().waits_for_engine() && leader != 0 && leader != host.id()
+        self.status.current().waits_for_engine() && leader != 0 && leader != host.id()
     }
 
     /// Why a new replica has no data yet; `None` unless it waits for a snapshot. Its commit index does not show that.
@@ -47,7 +47,7 @@ impl GroupState {
             return Ok(());
         }
         let now = Instant::now();
-        self.until_visible(1, now + FIRST_STATE_PATIENCE.min(deadline.saturating_duration_since(now) / 2)).await;
+        self.until_visible(1, now + FIRST_STATE_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)).await;
         self.check_first_state()
     }
 
@@ -77,28 +77,29 @@ impl GroupState {
     /// Whether the group has lost its leader only a moment ago, and has the voters to elect another.
     fn expects_leader_soon(&self, host: &HostState) -> bool {
         let lost_at = *self.leader_lost_at.lock();
-        lost_at.is_some_and(|lost_at| lost_at.elapsed() < ELECTION_PATIENCE) && !self.is_cut_off(host)
+        lost_at.is_some_and(|lost_at| lost_at.elapsed() < ELECTION_GRACE_PERIOD) && !self.is_cut_off(host)
     }
 
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
     pub fn checks(&self, host: &HostState) -> Vec<Check> {
         if self.is_served_elsewhere(host) {
-            return vec![("upgrade", self.moves_here(host))];
+            return vec![("upgrade", self.pending_engine_change(host))];
         }
         let leader = if self.is_cut_off(host) { 0 } else { self.leader() };
         let lag = self.apply_lag();
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
         let lacks_leader = leader == 0 && !self.expects_leader_soon(host);
-        let no_leader = || lacks_leader.then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
+        let no_leader =
+            || lacks_leader.then(|| host.peers.refusal_message().unwrap_or_else(|| "no leader is known".into()));
         // A migration does not count as lag. All replicas migrate at once, so every host would be unready, also for the
         // other machines.
         let lags = (lag > READY_LAG_MAX && !self.is_migrating())
             .then(|| format!("{lag} committed entries are not applied yet"));
         vec![
-            ("disk", host.delays.stall()),
+            ("disk", host.delays.stall_message()),
             ("running", self.status.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
-            ("leader", host.peers.shut_out().or_else(no_leader)),
+            ("leader", host.peers.shut_out_message().or_else(no_leader)),
             ("replicas", self.status.unsettled()),
             ("module", self.status.lacks_module()),
             ("lag", self.awaits_first_state().or(lags)),

@@ -14,7 +14,7 @@ pub struct Compactions(Mutex<BTreeSet<Index>>);
 
 impl Compactions {
     /// Records that the replica no longer needs the entries up to this index.
-    pub fn ask(&self, through: Index) {
+    pub fn request(&self, through: Index) {
         self.0.lock().insert(through);
     }
 
@@ -45,10 +45,10 @@ mod tests {
     fn compaction_waits_for_the_archive_but_not_without_bound() {
         let compactions = Compactions::default();
         for through in [10, 20, 30, 40, 50, 60, 70, 80, 80] {
-            compactions.ask(through);
+            compactions.request(through);
             assert_eq!(compactions.take(Some(0)), None);
         }
-        compactions.ask(90);
+        compactions.request(90);
         assert_eq!(compactions.take(Some(0)), Some(10));
         assert_eq!((compactions.take(Some(45)), compactions.are_waiting()), (Some(40), true));
         assert_eq!((compactions.take(None), compactions.are_waiting()), (Some(90), false));

@@ -14,11 +14,11 @@ use tokio::sync::{Notify, watch};
 
 /// Damage within this time after the last one counts as the same problem. The first time, the data is rebuilt from this
 /// host's snapshots, the second time from another host, and then not again: the disk or the memory is probably faulty.
-const MEMORY: Duration = Duration::from_secs(600);
+const REPEAT_WINDOW: Duration = Duration::from_secs(600);
 
 /// The machines whose data is or was damaged on this host, or is to be rebuilt on request.
 #[derive(Default)]
-pub struct Damage {
+pub struct DamageTracker {
     state: Mutex<State>,
     changed: Notify,
     /// What RocksDB has found in a table of the log that it could not merge.
@@ -28,20 +28,20 @@ pub struct Damage {
 #[derive(Default)]
 struct State {
     /// When the data of a machine was last damaged, and how often in a short time.
-    found: BTreeMap<u64, (Instant, u32)>,
+    history: BTreeMap<u64, (Instant, u32)>,
     /// The machines that are to be rebuilt now, each with the index of the newest snapshot that may be used: with 0,
     /// the data comes from another host.
     waiting: BTreeMap<u64, Index>,
 }
 
-impl Damage {
+impl DamageTracker {
     /// Records damage, and requests a rebuild unless two rebuilds have not helped. Returns the reason for the machine's
     /// halt, for operators.
     pub fn report(&self, group: u64, fault: &MachineFault) -> String {
         let mut state = self.state.lock();
         let why = chain(fault);
         // The first rebuild may use all snapshots of this host, and the second none.
-        let trusted_index = match state.count(group) {
+        let trusted_index = match state.record_damage(group) {
             1 => Index::MAX,
             2 => 0,
             _ => {
@@ -62,34 +62,34 @@ impl Damage {
 
     /// Records that damage was found and repaired while a machine was started.
     pub fn repaired(&self, group: u64) {
-        self.state.lock().count(group);
+        self.state.lock().record_damage(group);
     }
 
     /// Has a machine's data rebuilt although it may not be damaged, from snapshots up to the index `trusted`.
-    pub fn ask(&self, group: u64, trusted: Index) {
+    pub fn request_rebuild(&self, group: u64, trusted: Index) {
         self.state.lock().waiting.insert(group, trusted);
         self.changed.notify_one();
     }
 
     /// Waits until machines are to be rebuilt, and returns them.
-    pub async fn found(&self) -> Vec<u64> {
+    pub async fn wait_for_rebuilds(&self) -> Vec<u64> {
         self.changed.notified().await;
         self.state.lock().waiting.keys().copied().collect()
     }
 
     /// Whether a machine's data is to be rebuilt.
-    pub fn concerns(&self, group: u64) -> bool {
+    pub fn needs_rebuild(&self, group: u64) -> bool {
         self.state.lock().waiting.contains_key(&group)
     }
 
     /// Takes the request to rebuild a machine's data. Returns the index of the newest snapshot that may be used; `None`
     /// if no rebuild is requested anymore.
-    pub fn begin(&self, group: u64) -> Option<Index> {
+    pub fn begin_rebuild(&self, group: u64) -> Option<Index> {
         self.state.lock().waiting.remove(&group)
     }
 
     /// Requests a rebuild again after it has failed. A newer request takes precedence.
-    pub fn again(&self, group: u64, trusted: Index) {
+    pub fn retry_rebuild(&self, group: u64, trusted: Index) {
         self.state.lock().waiting.entry(group).or_insert(trusted);
     }
 
@@ -99,30 +99,30 @@ impl Damage {
     }
 
     /// The damage to a table of the log; `None` if none was found.
-    pub fn of_log_table(&self) -> Option<String> {
+    pub fn log_table_damage(&self) -> Option<String> {
         self.log_table.borrow().clone()
     }
 
     /// Waits until a table of the log turns out to be damaged.
-    pub async fn until_in_log_table(&self) {
+    pub async fn until_log_table_is_damaged(&self) {
         let _ = self.log_table.subscribe().wait_for(Option::is_some).await;
     }
 
     /// The number of machines whose data was damaged since the host's start.
     pub fn count(&self) -> usize {
-        self.state.lock().found.len()
+        self.state.lock().history.len()
     }
 
     /// When the data of any machine was last found damaged.
     pub fn last_found(&self) -> Option<Instant> {
-        self.state.lock().found.values().map(|(found_at, _)| *found_at).max()
+        self.state.lock().history.values().map(|(found_at, _)| *found_at).max()
     }
 
     /// Describes the damage since the host's start. `None` if there was none. `name` returns the name of a machine.
     pub fn describe(&self, name: impl Fn(u64) -> String) -> Option<String> {
         let state = self.state.lock();
-        let first = name(*state.found.keys().next()?);
-        let others = match state.found.len() {
+        let first = name(*state.history.keys().next()?);
+        let others = match state.history.len() {
             1 => String::new(),
             all => format!(" and of {} more", all - 1),
         };
@@ -135,10 +135,11 @@ impl Damage {
 
 impl State {
     /// Records that a machine's data is damaged. Returns how often that has happened in a row, with less than
-    /// [`MEMORY`] in between, including this time.
-    fn count(&mut self, group: u64) -> u32 {
-        let before = self.found.get(&group).filter(|(at, _)| at.elapsed() < MEMORY).map_or(0, |(_, times)| *times);
-        self.found.insert(group, (Instant::now(), before + 1));
+    /// [`REPEAT_WINDOW`] in between, including this time.
+    fn record_damage(&mut self, group: u64) -> u32 {
+        let before =
+            self.history.get(&group).filter(|(at, _)| at.elapsed() < REPEAT_WINDOW).map_or(0, |(_, times)| *times);
+        self.history.insert(group, (Instant::now(), before + 1));
         before + 1
     }
 }
@@ -149,19 +150,19 @@ mod tests {
 
     #[test]
     fn damage_is_repaired_from_here_then_from_others_and_then_left_to_the_operator() {
-        let damage = Damage::default();
+        let damage = DamageTracker::default();
         let fault = MachineFault::new("bad page");
         for trusted in [Index::MAX, 0] {
             let why = damage.report(3, &fault);
             assert!(why.contains("being rebuilt") && why.contains("bad page"), "{why}");
-            assert!(damage.concerns(3) && !damage.concerns(4));
-            assert_eq!((damage.begin(3), damage.begin(3)), (Some(trusted), None));
+            assert!(damage.needs_rebuild(3) && !damage.needs_rebuild(4));
+            assert_eq!((damage.begin_rebuild(3), damage.begin_rebuild(3)), (Some(trusted), None));
         }
         let said = damage.describe(|group| format!("machine {group}")).unwrap();
         assert!(said.contains("machine 3 was damaged") && damage.count() == 1, "{said}");
         assert!(damage.report(3, &fault).contains("damaged again"));
-        assert!(!damage.concerns(3), "it is not rebuilt again and again");
-        damage.ask(3, 7);
-        assert_eq!(damage.begin(3), Some(7), "an operator can ask for it");
+        assert!(!damage.needs_rebuild(3), "it is not rebuilt again and again");
+        damage.request_rebuild(3, 7);
+        assert_eq!(damage.begin_rebuild(3), Some(7), "an operator can ask for it");
     }
 }

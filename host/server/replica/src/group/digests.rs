@@ -12,29 +12,29 @@ use tokio::sync::Notify;
 const OWN_MAX: usize = 8;
 
 /// An applied index, and a replica's effect digest at it.
-pub type Point = (Index, [u8; 32]);
+pub type DigestPoint = (Index, [u8; 32]);
 
 /// What the leader knows of another member.
 #[derive(Default)]
-struct Other {
+struct MemberDigests {
     id: NodeId,
     /// Its newest digest, until this replica has one at the same index.
-    heard: Option<Point>,
+    uncompared: Option<DigestPoint>,
     /// The last digest that was compared, if it was equal.
-    matched: Option<Point>,
+    matched: Option<DigestPoint>,
     /// The index of the last digest that was compared, if it was different.
     differs_at: Option<Index>,
     /// The agreed index that was last sent to this member.
-    told: Index,
+    announced_index: Index,
 }
 
 #[derive(Default)]
-struct Known {
+struct DigestState {
     /// This replica's digests, the newest first.
-    own: VecDeque<Point>,
+    own: VecDeque<DigestPoint>,
     /// The newest own digest, until a leader says that all agree with it.
-    unconfirmed: Option<Point>,
-    others: Vec<Other>,
+    unconfirmed: Option<DigestPoint>,
+    others: Vec<MemberDigests>,
     /// The index up to which all replicas are known to agree.
     agreed: Index,
 }
@@ -42,7 +42,7 @@ struct Known {
 /// The digests of one group. They only decide whether a checkpoint is needed, and never halt a replica.
 #[derive(Default)]
 pub struct Digests {
-    known: Mutex<Known>,
+    state: Mutex<DigestState>,
     /// Told when a member differs at another index than before.
     pub(crate) difference: Notify,
 }
@@ -56,23 +56,23 @@ impl Digests {
 
     /// The index up to which all replicas have had the same effects; 0 if that is not known.
     pub(crate) fn agreed(&self) -> Index {
-        self.known.lock().agreed
+        self.state.lock().agreed
     }
 
     /// The highest index at which the last comparison with a member found a difference.
     pub(crate) fn differs_at(&self) -> Option<Index> {
-        self.known.lock().others.iter().filter_map(|other| other.differs_at).max()
+        self.state.lock().others.iter().filter_map(|other| other.differs_at).max()
     }
 
     /// This replica's newest digest, unless an agreement has covered it since it was recorded.
-    pub(crate) fn unconfirmed(&self) -> Option<Point> {
-        self.known.lock().unconfirmed
+    pub(crate) fn unconfirmed(&self) -> Option<DigestPoint> {
+        self.state.lock().unconfirmed
     }
 
     /// Records this replica's newest digest. An earlier agreement does not confirm it: a new leader may have been
     /// rebuilt.
-    pub(crate) fn note_own(&self, point: Point) {
-        let mut state = self.known.lock();
+    pub(crate) fn note_own(&self, point: DigestPoint) {
+        let mut state = self.state.lock();
         state.own.retain(|(index, _)| *index < point.0);
         state.own.truncate(OWN_MAX - 1);
         state.own.push_front(point);
@@ -80,18 +80,18 @@ impl Digests {
     }
 
     /// Records another host's newest digest.
-    pub(crate) fn note_other(&self, id: NodeId, point: Point) {
-        let mut state = self.known.lock();
+    pub(crate) fn note_other(&self, id: NodeId, point: DigestPoint) {
+        let mut state = self.state.lock();
         match state.others.iter().position(|other| other.id == id) {
-            Some(at) => state.others[at].heard = Some(point),
-            None => state.others.push(Other { id, heard: Some(point), ..Other::default() }),
+            Some(at) => state.others[at].uncompared = Some(point),
+            None => state.others.push(MemberDigests { id, uncompared: Some(point), ..MemberDigests::default() }),
         }
     }
 
     /// Records the leader's report that all replicas agree up to `agreed`. `point` is the digest of this replica that
     /// the leader has compared. If this replica does not have that digest, as after a rebuild, the report is ignored.
-    pub(crate) fn note_agreement(&self, point: Point, agreed: Index) {
-        let mut state = self.known.lock();
+    pub(crate) fn note_agreement(&self, point: DigestPoint, agreed: Index) {
+        let mut state = self.state.lock();
         if state.own.contains(&point) {
             state.agreed = state.agreed.max(agreed.min(point.0));
             state.unconfirmed = state.unconfirmed.filter(|newest| newest.0 > agreed.min(point.0));
@@ -100,14 +100,16 @@ impl Digests {
 
     /// Compares this replica's digests with those of the other `members`. Returns whom to tell of an agreement: the
     /// member, its digest, and the index up to which all agree.
-    pub(crate) fn compare(&self, members: &[NodeId]) -> Vec<(NodeId, Point, Index)> {
-        let mut state = self.known.lock();
-        let Known { own, others, agreed, .. } = &mut *state;
+    pub(crate) fn compare(&self, members: &[NodeId]) -> Vec<(NodeId, DigestPoint, Index)> {
+        let mut state = self.state.lock();
+        let DigestState { own, others, agreed, .. } = &mut *state;
         others.retain(|other| members.contains(&other.id));
         for other in others.iter_mut() {
             // Digests can be compared only at the same index. One that this replica has no counterpart for stays
             // waiting.
-            let Some(heard) = other.heard.take_if(|heard| own.iter().any(|point| point.0 == heard.0)) else { continue };
+            let Some(heard) = other.uncompared.take_if(|heard| own.iter().any(|point| point.0 == heard.0)) else {
+                continue;
+            };
             let differs = !own.contains(&heard);
             if differs && other.differs_at != Some(heard.0) {
                 self.difference.notify_one();
@@ -120,15 +122,15 @@ impl Digests {
                 other.differs_at = None;
             }
             // A member that sends a digest may have restarted, so it gets the agreed index again.
-            other.told = 0;
+            other.announced_index = 0;
         }
         let matched = |id: &NodeId| others.iter().find(|other| other.id == *id).and_then(|other| other.matched);
         // A digest covers all entries before it, so all agree up to the lowest index at which each has matched.
         let common = members.iter().map(|id| matched(id).map_or(0, |point| point.0)).min().unwrap_or(0);
         *agreed = common.max(*agreed);
         let mut announcements = Vec::new();
-        for other in others.iter_mut().filter(|other| other.told < common) {
-            other.told = common;
+        for other in others.iter_mut().filter(|other| other.announced_index < common) {
+            other.announced_index = common;
             announcements.extend(other.matched.map(|point| (other.id, point, common)));
         }
         announcements
@@ -141,11 +143,11 @@ mod tests {
 
     use super::*;
 
-    fn right(index: u8) -> Point {
+    fn right(index: u8) -> DigestPoint {
         (index.into(), [index; 32])
     }
 
-    fn hear(leader: &Digests, id: NodeId, point: Point) -> Vec<(NodeId, Point, Index)> {
+    fn hear(leader: &Digests, id: NodeId, point: DigestPoint) -> Vec<(NodeId, DigestPoint, Index)> {
         leader.note_other(id, point);
         leader.compare(&[2, 3])
     }
@@ -170,7 +172,7 @@ mod tests {
         (1..=20).for_each(|number| leader.note_own(right(2 * number)));
         hear(&leader, 2, right(39));
         hear(&leader, 3, (2, [0; 32]));
-        assert_eq!((leader.agreed(), leader.differs_at(), leader.known.lock().own.len()), (0, None, OWN_MAX));
+        assert_eq!((leader.agreed(), leader.differs_at(), leader.state.lock().own.len()), (0, None, OWN_MAX));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use telegraft_raft::{Index, StepError};
 use tokio::sync::watch;
 
 /// How long a doubt lasts after the message that caused it. A leader repeats the message at every heartbeat.
-const DOUBT_LASTS: Duration = Duration::from_secs(5);
+const DOUBT_DURATION: Duration = Duration::from_secs(5);
 
 /// The doubts of one group.
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub struct Doubts {
     count: AtomicU64,
     loss: OnceLock<Contradiction>,
     /// The index at which this host should compare its log with those of the others.
-    question: watch::Sender<Index>,
+    comparison_index: watch::Sender<Index>,
 }
 
 impl Doubts {
@@ -45,18 +45,18 @@ impl Doubts {
             self.loss.get_or_init(|| contradiction);
         }
         *self.newest.lock() = Some((contradiction, Instant::now()));
-        self.ask(contradiction.index().unwrap_or(Index::MAX));
+        self.request_comparison(contradiction.index().unwrap_or(Index::MAX));
     }
 
     /// Requests a comparison of this host's log with those of the others at `index`, or at the newest entry that this
     /// host has applied if that is older.
-    pub(crate) fn ask(&self, index: Index) {
-        self.question.send_replace(index);
+    pub(crate) fn request_comparison(&self, index: Index) {
+        self.comparison_index.send_replace(index);
     }
 
     /// Changes whenever a comparison is [requested](Self::ask).
-    pub(crate) fn questions(&self) -> watch::Receiver<Index> {
-        self.question.subscribe()
+    pub(crate) fn watch_comparison_requests(&self) -> watch::Receiver<Index> {
+        self.comparison_index.subscribe()
     }
 
     /// Describes the proof that this replica has lost entries that it had acknowledged; `None` if there is none.
@@ -65,13 +65,13 @@ impl Doubts {
     /// is acknowledged only when it is durable. A log gets shorter only in a later term, and a replica that takes the
     /// place of one that was given up begins in a later term: then the core takes the heartbeat for an old one. So
     /// neither delays nor crashes lead to this, and no other host needs to confirm it.
-    pub fn loss(&self) -> Option<String> {
+    pub fn lost_entries(&self) -> Option<String> {
         self.loss.get().map(describe)
     }
 
     /// The newest doubt, if it still lasts.
     pub fn current(&self) -> Option<Contradiction> {
-        self.newest.lock().filter(|(_, at)| at.elapsed() < DOUBT_LASTS).map(|(contradiction, _)| contradiction)
+        self.newest.lock().filter(|(_, at)| at.elapsed() < DOUBT_DURATION).map(|(contradiction, _)| contradiction)
     }
 
     /// A warning about the contradictions since the start, which outlasts them. `None` if there were none.

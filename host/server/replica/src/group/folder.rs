@@ -10,29 +10,29 @@ use tokio::sync::watch;
 
 /// Counts the work in a replica's folder.
 #[derive(Debug, Default)]
-pub struct Folder {
+pub struct FolderUsers {
     closed: watch::Sender<bool>,
     users: Mutex<usize>,
-    left: Condvar,
+    user_left: Condvar,
 }
 
 /// Work in a folder, until this is dropped.
-pub(crate) struct Entered<'a>(&'a Folder);
+pub(crate) struct FolderGuard<'a>(&'a FolderUsers);
 
-impl Drop for Entered<'_> {
+impl Drop for FolderGuard<'_> {
     fn drop(&mut self) {
         *self.0.users.lock() -= 1;
-        self.0.left.notify_all();
+        self.0.user_left.notify_all();
     }
 }
 
-impl Folder {
+impl FolderUsers {
     /// Begins work, unless the folder is closed. The work must wait for other hosts only through
     /// [`Self::unless_closed`], so that it cannot hold up the replica's stop.
-    pub(crate) fn enter(&self) -> Result<Entered<'_>, MachineFault> {
+    pub(crate) fn enter(&self) -> Result<FolderGuard<'_>, MachineFault> {
         // Count first, and check then, so that work cannot begin unseen while the folder is being closed.
         *self.users.lock() += 1;
-        let entered = Entered(self);
+        let entered = FolderGuard(self);
         if self.is_closed() { Err(stopped()) } else { Ok(entered) }
     }
 
@@ -82,7 +82,7 @@ impl Folder {
 
     /// Blocks until all work has ended, but at most for `timeout`.
     pub fn wait_until_unused(&self, timeout: Duration) {
-        let _ = self.left.wait_while_for(&mut self.users.lock(), |users| *users > 0, timeout);
+        let _ = self.user_left.wait_while_for(&mut self.users.lock(), |users| *users > 0, timeout);
     }
 }
 
@@ -99,8 +99,8 @@ mod tests {
 
     #[test]
     fn only_a_running_replica_has_damage() {
-        let folder = Folder::default();
-        let miss = || Err::<(), _>(MachineFault::new("a file is missing").of_kind(FaultKind::Damaged));
+        let folder = FolderUsers::default();
+        let miss = || Err::<(), _>(MachineFault::new("a file is missing").with_kind(FaultKind::Damaged));
         assert_eq!(folder.run(miss).unwrap_err().kind, FaultKind::Damaged);
         let overtaken = folder.run(|| {
             folder.close();
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_stop_ends_waits_and_outlasts_work() {
-        let folder = Folder::default();
+        let folder = FolderUsers::default();
         let entered = folder.enter().unwrap();
         let mut waiting = Box::pin(folder.unless_closed(std::future::pending::<()>()));
         assert!((&mut waiting).now_or_never().is_none());

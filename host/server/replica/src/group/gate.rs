@@ -15,7 +15,7 @@ pub struct Gate {
 }
 
 /// A closed gate. It opens when this is dropped.
-type Closed<'g> = (RwLockWriteGuard<'g, ()>, MutexGuard<'g, ()>);
+type ClosedGateGuard<'g> = (RwLockWriteGuard<'g, ()>, MutexGuard<'g, ()>);
 
 impl Gate {
     /// Lets a write in, until the result is dropped; `None` if the gate is closed.
@@ -25,7 +25,7 @@ impl Gate {
 
     /// Closes the gate, and waits until all writes have left. `None` if that takes longer than `timeout`, or if someone
     /// else has closed it.
-    pub async fn close(&self, timeout: Duration) -> Option<Closed<'_>> {
+    pub async fn close(&self, timeout: Duration) -> Option<ClosedGateGuard<'_>> {
         let closing = self.closing.try_lock().ok()?;
         let empty = tokio::time::timeout(timeout, self.inside.write()).await.ok()?;
         Some((empty, closing))

@@ -12,7 +12,7 @@ use super::inbox::NodeHandle;
 /// Maximum number of groups that wait to be started first. The others start in their order.
 const WANTED_MAX: usize = 4_096;
 /// Maximum number of peers' requests that are kept for a group that does not run yet.
-const EARLY_MAX: usize = 8;
+const EARLY_MESSAGES_MAX: usize = 8;
 
 /// A map from group numbers to nodes. Cheap to clone.
 #[derive(Clone, Default)]
@@ -33,7 +33,7 @@ impl Groups {
         let early = self.0.wanted.lock().remove(&group);
         for message in early.into_iter().flatten() {
             // The inbox of a new node has room.
-            let _ = node.peer(Input::Peer(message)).now_or_never();
+            let _ = node.send_input(Input::Peer(message)).now_or_never();
         }
     }
 
@@ -49,13 +49,13 @@ impl Groups {
 
     /// Asks for a group that does not run yet to be started before the others. If `message` is a request for a vote, it
     /// is kept, and the group's node gets it when it starts.
-    pub fn want(&self, group: u64, message: Option<Message>) {
+    pub fn request_start(&self, group: u64, message: Option<Message>) {
         let mut wanted = self.0.wanted.lock();
         if wanted.len() >= WANTED_MAX && !wanted.contains_key(&group) {
             return;
         }
         let early = wanted.entry(group).or_default();
-        if early.len() < EARLY_MAX {
+        if early.len() < EARLY_MESSAGES_MAX {
             early.extend(message.filter(|message| matches!(message.kind, MessageKind::PreVote | MessageKind::Vote)));
         }
     }

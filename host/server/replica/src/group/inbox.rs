@@ -8,8 +8,8 @@ use telegraft_node::{AppliedEntry, Input, ReadOutcome, Responder, WriteOutcome};
 use telegraft_raft::{ConfChangeV2, Entry, Index, NodeId, Snapshot, SnapshotMeta};
 use tokio::sync::{Notify, oneshot};
 
-pub use super::queue::Refused;
-use super::{queue::Queue, state::GroupState, successor::Unfit};
+pub use super::queue::EnqueueError;
+use super::{queue::Queue, state::GroupState, successor::TransferError};
 
 /// Maximum number of peers' messages that wait for a turn. When it is reached, the peers' streams wait.
 pub const PEER_INBOX_MAX: usize = 4_096;
@@ -20,7 +20,7 @@ const TRANSFER_INBOX_MAX: usize = 16;
 
 /// The answer to a waiting caller.
 #[derive(Debug)]
-pub enum Answer<T> {
+pub enum NodeAnswer<T> {
     /// The node's outcome.
     Outcome(T),
     /// The deadline passed before anything was done.
@@ -30,19 +30,19 @@ pub enum Answer<T> {
 /// The channel for the answer to one call. Its receiver is dropped when the caller is gone.
 pub enum Waiter {
     /// Waits for a write, which is applied even if the caller is gone.
-    Write(oneshot::Sender<Answer<WriteOutcome>>),
+    Write(oneshot::Sender<NodeAnswer<WriteOutcome>>),
     /// Waits for a read.
-    Read(oneshot::Sender<Answer<ReadOutcome>>),
+    Read(oneshot::Sender<NodeAnswer<ReadOutcome>>),
     /// Waits for the description of a snapshot.
     Snapshot(oneshot::Sender<Option<SnapshotMeta>>),
 }
 
 impl Waiter {
     /// Answers a call whose deadline passed before anything was done.
-    pub fn expired(self) {
+    pub fn answer_expired(self) {
         match self {
-            Self::Write(sender) => drop(sender.send(Answer::Expired)),
-            Self::Read(sender) => drop(sender.send(Answer::Expired)),
+            Self::Write(sender) => drop(sender.send(NodeAnswer::Expired)),
+            Self::Read(sender) => drop(sender.send(NodeAnswer::Expired)),
             Self::Snapshot(sender) => drop(sender.send(None)),
         }
     }
@@ -51,13 +51,13 @@ impl Waiter {
 impl Responder for Waiter {
     fn respond(self, outcome: WriteOutcome) {
         if let Self::Write(sender) = self {
-            let _ = sender.send(Answer::Outcome(outcome));
+            let _ = sender.send(NodeAnswer::Outcome(outcome));
         }
     }
 
     fn respond_read(self, outcome: ReadOutcome) {
         if let Self::Read(sender) = self {
-            let _ = sender.send(Answer::Outcome(outcome));
+            let _ = sender.send(NodeAnswer::Outcome(outcome));
         }
     }
 
@@ -87,11 +87,11 @@ pub struct QueuedRead {
 }
 
 /// A request to transfer leadership.
-pub struct HandOver {
+pub struct TransferOrder {
     /// The new leader. `None`: any suitable host.
     pub to: Option<NodeId>,
     /// Receives the host that the leader has chosen.
-    pub answer: oneshot::Sender<Result<NodeId, Unfit>>,
+    pub answer: oneshot::Sender<Result<NodeId, TransferError>>,
 }
 
 /// Notifies a node that a queue has a new item, so that its next turn is due.
@@ -105,7 +105,7 @@ impl Bell {
     }
 
     /// Whether anyone else has this bell: false once its node has stopped.
-    pub fn is_heard(&self) -> bool {
+    pub fn has_listener(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
@@ -116,7 +116,7 @@ impl Bell {
 }
 
 /// Work that the log or the machine has completed.
-pub enum Done {
+pub enum Completion {
     /// This number of the log writes that the node has requested are now durable, counted from the oldest.
     Persisted(usize),
     /// The entries that were applied.
@@ -125,32 +125,32 @@ pub enum Done {
     Restored,
 }
 
-impl From<Done> for Input<Waiter> {
-    fn from(done: Done) -> Self {
+impl From<Completion> for Input<Waiter> {
+    fn from(done: Completion) -> Self {
         match done {
-            Done::Persisted(count) => Input::Persisted { count },
-            Done::Applied(entries) => Input::Applied(entries),
-            Done::Restored => Input::Restored,
+            Completion::Persisted(count) => Input::Persisted { count },
+            Completion::Applied(entries) => Input::Applied(entries),
+            Completion::Restored => Input::Restored,
         }
     }
 }
 
 /// Reports completed work to the node.
 #[derive(Clone)]
-pub struct DoneSender {
-    done: Sender<Done>,
+pub struct CompletionSender {
+    done: Sender<Completion>,
     bell: Bell,
 }
 
 /// Creates the channel for completed work. The work that the node has requested bounds its length.
-pub fn done_channel(bell: Bell) -> (DoneSender, Receiver<Done>) {
+pub fn completion_channel(bell: Bell) -> (CompletionSender, Receiver<Completion>) {
     let (done, receiver) = unbounded();
-    (DoneSender { done, bell }, receiver)
+    (CompletionSender { done, bell }, receiver)
 }
 
-impl DoneSender {
+impl CompletionSender {
     /// Reports completed work. Has no effect if the node has stopped.
-    pub fn send(&self, done: Done) {
+    pub fn send(&self, done: Completion) {
         if self.done.send(done).is_ok() {
             self.bell.ring();
         }
@@ -178,7 +178,7 @@ pub struct Queues {
     /// Clients' reads.
     pub(crate) reads: Queue<QueuedRead>,
     /// Operators' requests to transfer leadership.
-    pub(crate) transfers: Queue<HandOver>,
+    pub(crate) transfers: Queue<TransferOrder>,
 }
 
 /// The receiving end of a node's queues. Dropping it closes them.
@@ -241,7 +241,7 @@ impl NodeHandle {
 
     /// Passes a peer's message, or a report about a peer, to the node. Waits while the queue is full, which slows down
     /// the peer's stream.
-    pub async fn peer(&self, input: Input<Waiter>) -> Result<(), Refused> {
+    pub async fn send_input(&self, input: Input<Waiter>) -> Result<(), EnqueueError> {
         self.0.peers.send(input).await?;
         self.0.bell.ring();
         Ok(())
@@ -249,7 +249,11 @@ impl NodeHandle {
 
     /// Passes a write to the node, which proposes it if it leads. The receiver gets the answer; it fails if the host
     /// stops first.
-    pub fn write(&self, data: Bytes, deadline: Instant) -> Result<oneshot::Receiver<Answer<WriteOutcome>>, Refused> {
+    pub fn write(
+        &self,
+        data: Bytes,
+        deadline: Instant,
+    ) -> Result<oneshot::Receiver<NodeAnswer<WriteOutcome>>, EnqueueError> {
         let (sender, receiver) = oneshot::channel();
         self.0.writes.try_send(QueuedWrite { data, deadline, waiter: Waiter::Write(sender) })?;
         self.0.bell.ring();
@@ -260,9 +264,9 @@ impl NodeHandle {
     pub async fn change_members(
         &self,
         change: ConfChangeV2,
-    ) -> Result<oneshot::Receiver<Answer<WriteOutcome>>, Refused> {
+    ) -> Result<oneshot::Receiver<NodeAnswer<WriteOutcome>>, EnqueueError> {
         let (sender, receiver) = oneshot::channel();
-        self.peer(Input::ChangeMembers { change, responder: Waiter::Write(sender) }).await?;
+        self.send_input(Input::ChangeMembers { change, responder: Waiter::Write(sender) }).await?;
         Ok(receiver)
     }
 
@@ -271,13 +275,13 @@ impl NodeHandle {
     pub async fn snapshot_meta(&self, index: Index) -> Option<SnapshotMeta> {
         let (sender, receiver) = oneshot::channel();
         let responder = Waiter::Snapshot(sender);
-        self.peer(Input::DescribeSnapshot { index, responder }).await.ok()?;
+        self.send_input(Input::DescribeSnapshot { index, responder }).await.ok()?;
         receiver.await.ok().flatten()
     }
 
     /// Asks the node for a read index: the index from which on a read of this host's machine is linearizable. All reads
     /// that wait at a turn share one request to the leader.
-    pub fn read(&self, deadline: Instant) -> Result<oneshot::Receiver<Answer<ReadOutcome>>, Refused> {
+    pub fn read(&self, deadline: Instant) -> Result<oneshot::Receiver<NodeAnswer<ReadOutcome>>, EnqueueError> {
         let (sender, receiver) = oneshot::channel();
         self.0.reads.try_send(QueuedRead { deadline, waiter: Waiter::Read(sender) })?;
         self.0.bell.ring();
@@ -287,10 +291,10 @@ impl NodeHandle {
     /// Asks the node to transfer leadership. The outer error says that the node did not get the request. The inner
     /// result is the host that the node has chosen, or why there is none. The transfer has only begun then:
     /// [`GroupState::leadership()`] shows when that host leads.
-    pub async fn hand_over(&self, to: Option<NodeId>) -> Result<Result<NodeId, Unfit>, Refused> {
+    pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<Result<NodeId, TransferError>, EnqueueError> {
         let (answer, receiver) = oneshot::channel();
-        self.0.transfers.try_send(HandOver { to, answer })?;
+        self.0.transfers.try_send(TransferOrder { to, answer })?;
         self.0.bell.ring();
-        receiver.await.map_err(|_| Refused::Stopped)
+        receiver.await.map_err(|_| EnqueueError::Stopped)
     }
 }

@@ -13,28 +13,28 @@ const MOVES_MAX: usize = 8;
 /// Time between the beginnings of two moves that are not urgent. Even an empty replica takes time to start.
 const MOVE_PAUSE: Duration = Duration::from_millis(100);
 /// The time for which unused bytes are saved. Longer than the interval of heartbeats, at which a group asks again.
-const SAVED_MAX: Duration = Duration::from_millis(100);
+const BURST_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Time without a sent byte after which the moves count as stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The moves of a host.
-pub struct Moves {
+pub struct MoveLimiter {
     urgent: Semaphore,
     paced: Semaphore,
     /// Held by the move that begins next.
-    turn: tokio::sync::Mutex<()>,
-    pace: Pace,
+    start_lock: tokio::sync::Mutex<()>,
+    pace: RateLimiter,
 }
 
-impl Moves {
+impl MoveLimiter {
     /// Allows `rate` bytes a second for the moves that are not urgent.
     pub fn new(rate: u64) -> Self {
         Self {
             urgent: Semaphore::new(MOVES_MAX),
             paced: Semaphore::new(MOVES_MAX),
-            turn: tokio::sync::Mutex::default(),
-            pace: Pace::new(rate),
+            start_lock: tokio::sync::Mutex::default(),
+            pace: RateLimiter::new(rate),
         }
     }
 
@@ -46,7 +46,7 @@ impl Moves {
     /// The same for a move that is not urgent.
     pub async fn begin_paced(&self) -> Option<SemaphorePermit<'_>> {
         let permit = self.paced.acquire().await.ok();
-        let _turn = self.turn.lock().await;
+        let _turn = self.start_lock.lock().await;
         tokio::time::sleep(MOVE_PAUSE).await;
         permit
     }
@@ -58,14 +58,14 @@ impl Moves {
 
     /// The rate limit of the moves that are not urgent; `None` while an urgent move runs. A receiver takes only a few
     /// snapshots at a time, so an urgent move may be waiting for the others to finish.
-    pub fn pace(&self) -> Option<&Pace> {
+    pub fn pace(&self) -> Option<&RateLimiter> {
         (self.urgent.available_permits() == MOVES_MAX).then_some(&self.pace)
     }
 }
 
 /// How a new voter gets its data in a move that is not urgent.
 #[derive(Clone, Copy)]
-pub struct Paced {
+pub struct PacedMove {
     /// Whether the data begins with a snapshot, even if the log has all entries.
     pub by_snapshot: bool,
     /// Whether it gets nothing for now, because a voter is down and the group could lose no other.
@@ -77,13 +77,13 @@ pub struct Paced {
 pub struct MemberChange {
     /// Notified when the group's members change, or its record in the directory.
     pub(crate) may_be_due: Notify,
-    pub(crate) paced: Mutex<Option<Paced>>,
+    pub(crate) paced: Mutex<Option<PacedMove>>,
     late_voters: Mutex<Vec<NodeId>>,
 }
 
 impl MemberChange {
     /// On the leader: how a new voter gets its data, if that is sent at the host's limited rate.
-    pub fn paced(&self) -> Option<Paced> {
+    pub fn paced(&self) -> Option<PacedMove> {
         *self.paced.lock()
     }
 
@@ -98,27 +98,27 @@ impl MemberChange {
 }
 
 /// A token bucket that limits the bytes per second.
-pub struct Pace {
+pub struct RateLimiter {
     rate: f64,
     /// The time until which the rate is used up. It lies in the future after more was sent than was available.
     used_until: Mutex<Instant>,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(rate: u64) -> Self {
         Self { rate: rate.max(1) as f64, used_until: Mutex::new(Instant::now()) }
     }
 
     /// The bytes that may be sent at this time.
     fn available(&self, now: Instant) -> u64 {
-        (now.saturating_duration_since(*self.used_until.lock()).min(SAVED_MAX).as_secs_f64() * self.rate) as u64
+        (now.saturating_duration_since(*self.used_until.lock()).min(BURST_TIME_MAX).as_secs_f64() * self.rate) as u64
     }
 
     /// Waits until any bytes are available, and then counts `bytes` as sent. It polls about as often as a group that
     /// sends entries asks for bytes, so that neither snapshots nor entries take the whole rate.
     pub async fn take(&self, bytes: u64) {
         while self.available(Instant::now()) == 0 {
-            tokio::time::sleep(SAVED_MAX / 2).await;
+            tokio::time::sleep(BURST_TIME_MAX / 2).await;
         }
         self.spend(bytes, Instant::now());
     }
@@ -126,27 +126,27 @@ impl Pace {
     /// Counts bytes that were sent, even if they were not available.
     fn spend(&self, bytes: u64, now: Instant) {
         let mut until = self.used_until.lock();
-        let begin = now.checked_sub(SAVED_MAX).map_or(*until, |oldest| oldest.max(*until));
+        let begin = now.checked_sub(BURST_TIME_MAX).map_or(*until, |oldest| oldest.max(*until));
         *until = begin + Duration::from_secs_f64(bytes as f64 / self.rate);
     }
 }
 
-/// One group's budget for a move: the host's shared [`Pace`], plus as many bytes as the group's machine has applied
+/// One group's budget for a move: the host's shared [`RateLimiter`], plus as many bytes as the group's machine has applied
 /// since the move began. So the new replica catches up however fast the log grows.
 #[derive(Default)]
-pub struct Share {
+pub struct MoveBudget {
     /// The part of the machine's applied bytes that has been used; `None` before the first use.
     used: Option<u64>,
 }
 
-impl Share {
+impl MoveBudget {
     /// The bytes that the group may send now, if its machine has applied so many.
-    pub fn available(&mut self, pace: &Pace, applied_bytes: u64, now: Instant) -> u64 {
+    pub fn available(&mut self, pace: &RateLimiter, applied_bytes: u64, now: Instant) -> u64 {
         pace.available(now) + applied_bytes.saturating_sub(*self.used.get_or_insert(applied_bytes))
     }
 
     /// Counts bytes that the group has sent: first against its own credit, and the rest against the shared rate.
-    pub fn spend(&mut self, pace: &Pace, applied_bytes: u64, bytes: u64, now: Instant) {
+    pub fn spend(&mut self, pace: &RateLimiter, applied_bytes: u64, bytes: u64, now: Instant) {
         let used = self.used.get_or_insert(applied_bytes);
         let from_credit = bytes.min(applied_bytes.saturating_sub(*used));
         *used += from_credit;
@@ -162,8 +162,8 @@ mod tests {
 
     #[test]
     fn moves_are_sending_only_while_they_use_the_rate() {
-        let moves = Moves::new(1_000);
-        let mut share = Share::default();
+        let moves = MoveLimiter::new(1_000);
+        let mut share = MoveBudget::default();
         let now = Instant::now() + STALLED_AFTER;
         share.spend(&moves.pace, 0, 0, now);
         assert!(!moves.are_sending(now), "a turn that sends nothing");
@@ -173,7 +173,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_urgent_move_waits_for_no_other_and_ends_the_limit() {
-        let moves = Moves::new(1);
+        let moves = MoveLimiter::new(1);
         let _paced = moves.paced.acquire_many(MOVES_MAX as u32).await;
         let urgent = tokio::time::timeout(Duration::from_secs(10), moves.begin_urgent()).await.unwrap();
         assert!(moves.pace().is_none());
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn little_is_saved_and_a_debt_is_paid_first() {
-        let pace = Pace::new(10_000);
+        let pace = RateLimiter::new(10_000);
         let now = Instant::now() + Duration::from_secs(60);
         assert_eq!(pace.available(now), 1_000);
         pace.spend(11_000, now);
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn a_busy_machine_may_also_send_what_it_has_applied_since_the_move_began() {
-        let pace = Pace::new(10_000);
-        let mut share = Share::default();
+        let pace = RateLimiter::new(10_000);
+        let mut share = MoveBudget::default();
         let now = Instant::now() + Duration::from_secs(60);
         assert_eq!(share.available(&pace, 70_000, now), 1_000);
         assert_eq!(share.available(&pace, 75_000, now), 6_000);

@@ -14,7 +14,7 @@ use super::compactions::Compactions;
 
 /// How long a snapshot is kept after a part of it was sent, with the log after it. The receiver needs both until it has
 /// restored the state.
-const USE_LASTS: Duration = Duration::from_secs(900);
+const RETENTION_AFTER_SEND: Duration = Duration::from_secs(900);
 
 /// The newest snapshot of a machine, as the group's node and the rest of the host see it.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub struct Snapshots {
     /// Whether a leader has announced one to this replica since the start.
     announced: AtomicBool,
     /// Whether the log should have no entries from before the newest change of the machine's modules.
-    forgets: AtomicBool,
+    full_compaction_requested: AtomicBool,
     /// The size of all entries applied since the host's start, when the newest snapshot was taken.
     applied_bytes: AtomicU64,
     /// The snapshots that are being sent, by receiver, and when a part was last sent.
@@ -43,7 +43,7 @@ impl Snapshots {
     }
 
     /// The newest snapshot, if a log that begins at `first_index` can follow it. Otherwise, asks for a new one.
-    pub fn before(&self, first_index: Index) -> Option<Snapshot> {
+    pub fn newest_for_log(&self, first_index: Index) -> Option<Snapshot> {
         let newest = self.newest.lock();
         let usable = newest.as_ref().filter(|snapshot| snapshot.meta.index + 1 >= first_index).cloned();
         if usable.is_none() {
@@ -53,7 +53,7 @@ impl Snapshots {
     }
 
     /// The newest snapshot, if it is at this index.
-    pub fn offered(&self, index: Index) -> Option<Snapshot> {
+    pub fn at_index(&self, index: Index) -> Option<Snapshot> {
         let newest = self.newest.lock();
         newest.as_ref().filter(|snapshot| snapshot.meta.index == index).cloned()
     }
@@ -74,7 +74,7 @@ impl Snapshots {
     }
 
     /// Records that a part of a snapshot is being sent to this host.
-    pub fn sending(&self, index: Index, to: NodeId) {
+    pub fn record_sending(&self, index: Index, to: NodeId) {
         self.sent.lock().insert(to, (index, Instant::now()));
     }
 
@@ -89,9 +89,15 @@ impl Snapshots {
     /// Returns the indexes of those snapshots, and the index up to which the log may be compacted, which is at most
     /// `wanted`. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.
     /// A receiver is forgotten once it has reached `wanted`, or has fetched nothing for long.
-    pub fn needed(&self, wanted: Index, match_index: impl Fn(NodeId) -> Option<Index>) -> (Vec<Index>, Index) {
+    pub fn needed_by_receivers(
+        &self,
+        wanted: Index,
+        match_index: impl Fn(NodeId) -> Option<Index>,
+    ) -> (Vec<Index>, Index) {
         let mut sent = self.sent.lock();
-        sent.retain(|to, (_, at)| at.elapsed() < USE_LASTS && match_index(*to).is_some_and(|has| has < wanted));
+        sent.retain(|to, (_, at)| {
+            at.elapsed() < RETENTION_AFTER_SEND && match_index(*to).is_some_and(|has| has < wanted)
+        });
         let spared =
             sent.iter().map(|(to, (index, _))| match_index(*to).unwrap_or(0).max(*index)).fold(wanted, Index::min);
         (sent.values().map(|(index, _)| *index).collect(), spared)
@@ -99,17 +105,17 @@ impl Snapshots {
 
     /// Asks for the log to be compacted as far as possible, so that the machine no longer needs the modules that it has
     /// removed.
-    pub fn forget(&self) {
-        self.forgets.store(true, Relaxed);
+    pub fn request_full_compaction(&self) {
+        self.full_compaction_requested.store(true, Relaxed);
     }
 
     /// Whether a full compaction was requested since the last call.
-    pub fn takes_forget(&self) -> bool {
-        self.forgets.swap(false, Relaxed)
+    pub fn take_full_compaction_request(&self) -> bool {
+        self.full_compaction_requested.swap(false, Relaxed)
     }
 
     /// Records that a leader has announced a snapshot to this replica.
-    pub(crate) fn announced(&self) {
+    pub(crate) fn record_announcement(&self) {
         self.announced.store(true, Relaxed);
     }
 
@@ -137,20 +143,20 @@ impl Snapshots {
 
 /// A snapshot with which the machine is to continue although its log has all entries. The machine's task takes it.
 #[derive(Debug, Default)]
-pub struct Replacement {
+pub struct ReplacementSlot {
     given: Mutex<Option<Snapshot>>,
     notify: Notify,
 }
 
-impl Replacement {
+impl ReplacementSlot {
     /// Gives the machine a snapshot. Its files must have arrived.
-    pub fn give(&self, snapshot: Snapshot) {
+    pub fn put(&self, snapshot: Snapshot) {
         *self.given.lock() = Some(snapshot);
         self.notify.notify_one();
     }
 
     /// Waits for a snapshot.
-    pub async fn given(&self) -> Snapshot {
+    pub async fn wait(&self) -> Snapshot {
         loop {
             self.notify.notified().await;
             if let Some(snapshot) = self.given.lock().take() {
@@ -167,21 +173,21 @@ mod tests {
     #[test]
     fn a_snapshot_is_needed_until_its_receiver_has_caught_up() {
         let snapshots = Snapshots::default();
-        snapshots.sending(10, 2);
-        assert_eq!(snapshots.needed(50, |_| Some(0)), (vec![10], 10), "it is being fetched");
+        snapshots.record_sending(10, 2);
+        assert_eq!(snapshots.needed_by_receivers(50, |_| Some(0)), (vec![10], 10), "it is being fetched");
         assert_eq!(
-            snapshots.needed(50, |_| Some(30)),
+            snapshots.needed_by_receivers(50, |_| Some(30)),
             (vec![10], 30),
             "it was restored, and the log brings the host up to date"
         );
-        assert_eq!(snapshots.needed(50, |_| Some(50)), (vec![], 50));
+        assert_eq!(snapshots.needed_by_receivers(50, |_| Some(50)), (vec![], 50));
     }
 
     #[test]
     fn nothing_is_kept_for_a_receiver_that_has_left_the_group() {
         let snapshots = Snapshots::default();
-        snapshots.sending(10, 2);
-        assert_eq!(snapshots.needed(50, |_| None), (vec![], 50));
-        assert_eq!(snapshots.needed(50, |_| Some(0)), (vec![], 50), "it is forgotten");
+        snapshots.record_sending(10, 2);
+        assert_eq!(snapshots.needed_by_receivers(50, |_| None), (vec![], 50));
+        assert_eq!(snapshots.needed_by_receivers(50, |_| Some(0)), (vec![], 50), "it is forgotten");
     }
 }

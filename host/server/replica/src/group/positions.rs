@@ -7,9 +7,9 @@ use telegraft_raft::Index;
 
 /// A position or a counter. It does not order other accesses to memory.
 #[derive(Debug, Default)]
-pub struct Figure(AtomicU64);
+pub struct Gauge(AtomicU64);
 
-impl Figure {
+impl Gauge {
     /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
@@ -27,16 +27,16 @@ impl Figure {
         self.0.fetch_max(value, Relaxed);
     }
 
-    pub(super) fn begin_one(&self) -> UnderWay<'_> {
+    pub(super) fn begin_one(&self) -> InFlightGuard<'_> {
         self.add(1);
-        UnderWay(self)
+        InFlightGuard(self)
     }
 }
 
 /// Counts a call until it is dropped.
-pub struct UnderWay<'a>(&'a Figure);
+pub struct InFlightGuard<'a>(&'a Gauge);
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
     }
@@ -46,58 +46,58 @@ impl Drop for UnderWay<'_> {
 #[derive(Debug, Default)]
 pub struct Positions {
     /// Index of the oldest entry in the log.
-    pub first: Figure,
+    pub first: Gauge,
     /// Index of the newest entry in the log.
-    pub last: Figure,
+    pub last: Gauge,
     /// Index of the newest committed entry.
-    pub commit: Figure,
+    pub commit: Gauge,
     /// Index of the entry, or snapshot, that put the group's members into effect. A replica can lead once it has
     /// applied that.
-    pub members: Figure,
+    pub members: Gauge,
     /// Index that the machine must apply before it counts as caught up; 0 while it keeps up.
-    pub apply_due: Figure,
+    pub apply_due: Gauge,
     /// Index up to which the machine's state is known to survive a power loss.
-    pub durable: Figure,
+    pub durable: Gauge,
     /// On the leader: the size of the entries that it has proposed and not applied yet, in bytes.
-    pub uncommitted_bytes: Figure,
+    pub uncommitted_bytes: Gauge,
     /// Number of writes that wait for their answers.
-    pub pending: Figure,
+    pub pending: Gauge,
     /// Number of linearizable reads that wait for confirmation.
-    pub pending_reads: Figure,
+    pub pending_reads: Gauge,
     /// Number of reads that are running on threads.
-    pub reads_running: Figure,
+    pub reads_running: Gauge,
     /// Number of reads that were canceled since the start.
-    pub reads_canceled: Figure,
+    pub reads_canceled: Gauge,
     /// Number of reads that failed on this host since the start.
-    pub reads_failed: Figure,
+    pub reads_failed: Gauge,
     /// Number of writes that other hosts forwarded here and that are not answered yet.
-    forwarded: Figure,
+    forwarded: Gauge,
     /// Number of writes that other hosts have forwarded here since the start.
-    pub all_forwarded: Figure,
+    pub all_forwarded: Gauge,
     /// Number of entries applied since the start.
-    pub entries_applied: Figure,
+    pub entries_applied: Gauge,
     /// Size of the entries applied since the start, in bytes.
-    pub applied_bytes: Figure,
+    pub applied_bytes: Gauge,
     /// Number of batches in which the machine applied them.
-    pub apply_batches: Figure,
+    pub apply_batches: Gauge,
     /// Time that applying them took, in microseconds.
-    pub apply_us: Figure,
+    pub apply_us: Gauge,
     /// Number of reads that have run since the start.
-    pub reads: Figure,
+    pub reads: Gauge,
     /// Number of synced writes of the log since the start.
-    pub log_writes: Figure,
+    pub log_writes: Gauge,
     /// Number of changes of the term that this host has seen.
-    pub term_changes: Figure,
+    pub term_changes: Gauge,
     /// Index of the newest applied entry other than checkpoints and the answers to them; 0 if there was none since the
     /// start.
-    pub work: Figure,
+    pub work: Gauge,
     /// Index of the newest applied checkpoint; 0 if there was none since the start.
-    pub checkpoint: Figure,
+    pub checkpoint: Gauge,
 }
 
 impl Positions {
     /// Counts a write that another host has forwarded, so that a host that is stopping can wait for its answer.
-    pub fn begin_forwarded(&self) -> UnderWay<'_> {
+    pub fn begin_forwarded(&self) -> InFlightGuard<'_> {
         self.all_forwarded.add(1);
         self.forwarded.begin_one()
     }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 /// Why a node did not accept an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum EnqueueError {
     /// The queue is full: try again later.
     Full,
     /// The node has stopped, because the host is stopping.
@@ -31,27 +31,27 @@ impl<T> Queue<T> {
     }
 
     /// Adds an item, or returns it.
-    fn push(&self, item: T) -> Result<(), (Refused, T)> {
+    fn push(&self, item: T) -> Result<(), (EnqueueError, T)> {
         match &mut *self.items.lock() {
-            None => return Err((Refused::Stopped, item)),
-            Some(items) if items.len() >= self.max => return Err((Refused::Full, item)),
+            None => return Err((EnqueueError::Stopped, item)),
+            Some(items) if items.len() >= self.max => return Err((EnqueueError::Full, item)),
             Some(items) => items.push_back(item),
         }
         Ok(())
     }
 
     /// Adds an item if there is room.
-    pub fn try_send(&self, item: T) -> Result<(), Refused> {
+    pub fn try_send(&self, item: T) -> Result<(), EnqueueError> {
         self.push(item).map_err(|(why, _)| why)
     }
 
     /// Adds an item as soon as there is room.
-    pub async fn send(&self, mut item: T) -> Result<(), Refused> {
+    pub async fn send(&self, mut item: T) -> Result<(), EnqueueError> {
         loop {
             // Created before the attempt, so that it misses no notification.
             let room = self.room.notified();
             match self.push(item) {
-                Err((Refused::Full, returned)) => item = returned,
+                Err((EnqueueError::Full, returned)) => item = returned,
                 pushed => return pushed.map_err(|(why, _)| why),
             }
             room.await;
@@ -99,12 +99,12 @@ mod tests {
     #[test]
     fn a_sender_waits_for_room_or_until_the_queue_is_closed() {
         let queue = Queue::new(1);
-        assert_eq!((queue.try_send(1), queue.try_send(2)), (Ok(()), Err(Refused::Full)));
+        assert_eq!((queue.try_send(1), queue.try_send(2)), (Ok(()), Err(EnqueueError::Full)));
         let [mut second, mut third] = [2, 3].map(|item| Box::pin(queue.send(item)));
         assert!((&mut second).now_or_never().is_none() && (&mut third).now_or_never().is_none());
         assert_eq!((queue.take(), second.now_or_never()), (Some(1), Some(Ok(()))));
         assert!((&mut third).now_or_never().is_none() && queue.len() == 1);
         queue.close();
-        assert_eq!(third.now_or_never(), Some(Err(Refused::Stopped)));
+        assert_eq!(third.now_or_never(), Some(Err(EnqueueError::Stopped)));
     }
 }

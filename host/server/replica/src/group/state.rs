@@ -21,18 +21,18 @@ use telegraft_server_member::host::state::HostState;
 use tokio::sync::watch;
 
 use super::{
-    damage::Damage,
+    damage::DamageTracker,
     digests::Digests,
     doubts::Doubts,
     engines,
-    files::Files,
-    folder::Folder,
+    files::MachineFiles,
+    folder::FolderUsers,
     gate::Gate,
     moves::MemberChange,
-    newest::{Replacement, Snapshots},
+    newest::{ReplacementSlot, Snapshots},
     positions::Positions,
     status::StatusWatch,
-    visible::Ahead,
+    visible::UncommittedEntries,
 };
 use crate::{
     process::{blame::Blame, crashes::Work},
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// How long a read that may be stale waits for the machine's open transaction.
-pub const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
+pub const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The group's leadership, as this host sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,11 +66,11 @@ pub struct GroupState {
     /// Index of the newest applied entry that the read threads can see, because SQLite has committed it.
     pub(crate) applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied in its open SQLite transaction. Raft has committed them too.
-    pub ahead: Ahead,
+    pub uncommitted: UncommittedEntries,
     /// Whether the machine runs, and why not.
     pub status: StatusWatch,
     /// Another host's state with which the machine is to continue.
-    pub replacement: Replacement,
+    pub replacement: ReplacementSlot,
     /// Lets writes be proposed on this host.
     pub gate: Gate,
     /// Admits the writes of this host's clients.
@@ -88,9 +88,9 @@ pub struct GroupState {
     /// Counters and log positions.
     pub positions: Positions,
     /// Whether the machine's files are open.
-    pub files: Files,
+    pub files: MachineFiles,
     /// The background work in the machine's folder.
-    pub folder: Folder,
+    pub folder: FolderUsers,
     /// The machine's newest snapshot.
     pub snapshots: Snapshots,
     /// The change of the group's members that is under way.
@@ -98,16 +98,16 @@ pub struct GroupState {
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
     pub(crate) is_electing: AtomicBool,
     /// Whether the node neither leads nor campaigns, as its peers see it ([`crate::blocked`]).
-    pub(crate) gives_way: AtomicBool,
+    pub(crate) is_stepping_down: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     logger: Logger,
-    damage: Arc<Damage>,
+    damage: Arc<DamageTracker>,
 }
 
 thread_safe!(
-    GroupState: id, resumption, leadership, applied, ahead, status, replacement, gate, write_queue, read_queue,
-    quiescent, members, doubts, positions, files, folder, snapshots, change, is_electing, gives_way, match_indexes,
+    GroupState: id, resumption, leadership, applied, uncommitted, status, replacement, gate, write_queue, read_queue,
+    quiescent, members, doubts, positions, files, folder, snapshots, change, is_electing, is_stepping_down, match_indexes,
     logger, damage, digests, leader_lost_at
 );
 
@@ -115,37 +115,37 @@ impl GroupState {
     /// Creates the state of a group whose machine has applied `applied`, for tests.
     #[doc(hidden)]
     pub fn new(id: u64, applied: Index) -> Arc<Self> {
-        Self::resumed(id, applied, Resumption::default(), Arc::default())
+        Self::with_resumption(id, applied, Resumption::default(), Arc::default())
     }
 
     /// Creates the state of a group whose machine has applied `applied`, and may have orders to resume. Its damage is
     /// reported to `damage`.
-    pub fn resumed(id: u64, applied: Index, resumption: Resumption, damage: Arc<Damage>) -> Arc<Self> {
+    pub fn with_resumption(id: u64, applied: Index, resumption: Resumption, damage: Arc<DamageTracker>) -> Arc<Self> {
         Arc::new(Self {
             id,
             resumption,
             leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
             leader_lost_at: Mutex::default(),
             applied: watch::Sender::new(applied),
-            ahead: Ahead::default(),
+            uncommitted: UncommittedEntries::default(),
             status: StatusWatch::new(id),
-            replacement: Replacement::default(),
+            replacement: ReplacementSlot::default(),
             gate: Gate::default(),
-            write_queue: QueueTime::of_writes(),
-            read_queue: QueueTime::of_reads(),
+            write_queue: QueueTime::for_writes(),
+            read_queue: QueueTime::for_reads(),
             quiescent: AtomicBool::new(false),
             members: Mutex::default(),
             doubts: Doubts::default(),
             digests: Digests::default(),
             positions: Positions::default(),
-            files: Files::default(),
-            folder: Folder::default(),
+            files: MachineFiles::default(),
+            folder: FolderUsers::default(),
             snapshots: Snapshots::default(),
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
-            gives_way: AtomicBool::new(false),
+            is_stepping_down: AtomicBool::new(false),
             match_indexes: Mutex::default(),
-            logger: Logger::of(id),
+            logger: Logger::new(id),
             damage,
         })
     }
@@ -220,23 +220,23 @@ impl GroupState {
 
     /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries
     /// at once, each replica at another time, so only this index says how far it is.
-    pub fn applied_ahead(&self) -> Index {
-        self.ahead.index().max(self.applied_index())
+    pub fn newest_applied_index(&self) -> Index {
+        self.uncommitted.index().max(self.applied_index())
     }
 
     /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
     pub async fn until_visible(&self, index: Index, deadline: Instant) -> bool {
-        self.ahead.until_visible(index, &self.applied, deadline).await
+        self.uncommitted.until_visible(index, &self.applied, deadline).await
     }
 
     /// Waits until reads see all entries that are applied now, unless the machine is busy with a long write.
     pub async fn refresh(&self) {
-        self.until_visible(self.ahead.index(), Instant::now() + REFRESH_PATIENCE).await;
+        self.until_visible(self.uncommitted.index(), Instant::now() + REFRESH_TIMEOUT).await;
     }
 
     /// Number of committed entries that are not applied yet.
     pub fn apply_lag(&self) -> u64 {
-        self.positions.commit.get().saturating_sub(self.applied_ahead())
+        self.positions.commit.get().saturating_sub(self.newest_applied_index())
     }
 
     /// Whether the machine is applying an entry that takes long.
@@ -256,10 +256,10 @@ impl GroupState {
     }
 
     /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.
-    pub fn moves_here(&self, host: &HostState) -> Option<String> {
+    pub fn pending_engine_change(&self, host: &HostState) -> Option<String> {
         // A replica that waits may not have applied the newest changes of members.
         let voters = || self.wanted_voters(host).unwrap_or_else(|| self.members().voters);
-        if self.status.now().waits_for_engine() { engines::moves_here(host, &voters()) } else { None }
+        if self.status.current().waits_for_engine() { engines::pending_engine_change(host, &voters()) } else { None }
     }
 
     /// The voters that the directory wants for this group. `None` if it does not know the group.
@@ -281,11 +281,11 @@ impl GroupState {
         &self,
         query: impl FnOnce() -> Result<Option<T>, MachineFault>,
     ) -> Result<Option<T>, MachineFault> {
-        self.files.used();
+        self.files.record_use();
         self.positions.reads.add(1);
         let _running = self.positions.reads_running.begin_one();
         let _blame = self.blame(Work::Read);
-        let answer = guests::watched(self.logger(), Source::Read, query);
+        let answer = guests::capture(self.logger(), Source::Read, query);
         match answer {
             Ok(Some(_)) => {}
             Ok(None) => self.positions.reads_canceled.add(1),
@@ -319,7 +319,7 @@ mod tests {
         let group = GroupState::new(1, 100);
         group.positions.commit.set(6_000);
         assert_eq!(group.apply_lag(), 5_900);
-        group.ahead.applied(5_990);
+        group.uncommitted.record_applied(5_990);
         assert_eq!((group.apply_lag(), group.applied_index()), (10, 100));
     }
 

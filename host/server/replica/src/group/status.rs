@@ -12,16 +12,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::{Digest, Machine, WaitsFor};
+use telegraft_ports::{Digest, Machine, WaitReason};
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::sync::watch;
 
 /// Time after which a machine that waits for a module is reported. Usually the module arrives at the same moment.
-const MODULE_PATIENCE: Duration = Duration::from_secs(5);
+const MODULE_REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// What happened, and what to do about it, for people.
-type Why = Arc<str>;
+type Reason = Arc<str>;
 
 /// The status of a replica. If several variants apply, it is the last of them. All from `Halted` on count as halted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,20 +29,20 @@ pub enum ReplicaStatus {
     /// The machine runs.
     Runs,
     /// It runs, but the replicas differ, and no digest has a majority. Writes and linearizable reads are refused.
-    Unsettled(Why),
+    Unsettled(Reason),
     /// It has halted by itself, for example because it differs from the majority. The host votes and keeps the log.
-    Halted(Why),
+    Halted(Reason),
     /// Its data is damaged, or is to be replaced. The host votes and keeps the log.
-    Unusable(Why),
+    Unusable(Reason),
     /// The log has forked or is damaged. The host takes no part in the group's consensus.
-    Forked(Why),
+    Forked(Reason),
     /// The machine waits for another engine or another host's state. Other hosts answer its calls.
-    Waits(WaitsFor, Why),
+    Waits(WaitReason, Reason),
 }
 
 impl ReplicaStatus {
     /// Why the machine's state must not be copied or relied on; `None` if it runs, and no replica is known to differ.
-    pub fn unsound(self) -> Option<Why> {
+    pub fn unsound(self) -> Option<Reason> {
         match self {
             Self::Runs => None,
             Self::Unsettled(why) | Self::Halted(why) | Self::Unusable(why) | Self::Forked(why) => Some(why),
@@ -63,11 +63,11 @@ impl ReplicaStatus {
 
 /// What a machine says about itself.
 #[derive(Clone, Default, PartialEq, Eq)]
-struct Report {
+struct MachineReport {
     /// Why it applies nothing.
-    halted: Option<Why>,
+    halted: Option<Reason>,
     /// What it waits for. Then it is halted too.
-    waits_for: Option<WaitsFor>,
+    waits_for: Option<WaitReason>,
     /// Whether it has halted until the disk has room for it.
     lacks_space: bool,
     /// The module that this host must have before it can continue.
@@ -79,7 +79,7 @@ struct Report {
 /// All conditions of a replica.
 #[derive(Default)]
 pub struct Conditions {
-    report: Report,
+    report: MachineReport,
     /// When the report's missing module last changed.
     missing_since: Option<Instant>,
     has_forked: bool,
@@ -88,12 +88,12 @@ pub struct Conditions {
     has_stopped: bool,
     /// Why the host has halted the replica, if `has_forked` or `has_unusable_data` is set; the newer reason if both
     /// are. It takes precedence over the machine's own reason.
-    found: Option<Why>,
+    host_halt_reason: Option<Reason>,
 }
 
 impl Conditions {
-    fn halted(&self) -> Option<Why> {
-        self.found.as_ref().or(self.report.halted.as_ref()).cloned()
+    fn halted(&self) -> Option<Reason> {
+        self.host_halt_reason.as_ref().or(self.report.halted.as_ref()).cloned()
     }
 
     fn unsettled(&self) -> Option<String> {
@@ -134,22 +134,22 @@ impl StatusWatch {
     /// Records what the machine says about itself.
     pub(crate) fn observe(&self, machine: &dyn Machine) {
         let waits_for = machine.waits_for();
-        let halted = waits_for.as_ref().map(WaitsFor::to_string).or_else(|| machine.halted()).map(Why::from);
-        self.record(Report {
+        let halted = waits_for.as_ref().map(WaitReason::to_string).or_else(|| machine.halted()).map(Reason::from);
+        self.record(MachineReport {
             halted,
             waits_for,
             lacks_space: machine.lacks_space(),
-            missing: machine.missing(),
-            unsettled: machine.unsettled(),
+            missing: machine.missing_module(),
+            unsettled: machine.unsettled_checkpoint(),
         });
     }
 
-    fn record(&self, report: Report) {
+    fn record(&self, report: MachineReport) {
         self.conditions.send_if_modified(|conditions| {
             if conditions.report == report {
                 return false;
             }
-            if conditions.found.is_none() && conditions.report.halted != report.halted {
+            if conditions.host_halt_reason.is_none() && conditions.report.halted != report.halted {
                 let group = self.group;
                 match report.halted.as_deref() {
                     Some(why) if report.waits_for.is_some() => tracing::info!(group, why, "the machine waits"),
@@ -178,7 +178,7 @@ impl StatusWatch {
         );
         self.conditions.send_modify(|conditions| {
             conditions.has_forked = true;
-            conditions.found = Some(why.into());
+            conditions.host_halt_reason = Some(why.into());
         });
     }
 
@@ -194,7 +194,7 @@ impl StatusWatch {
             let why = why();
             tracing::error!(group, why, "the machine has halted: its data on this host is not used any more");
             conditions.has_unusable_data = true;
-            conditions.found = Some(why.into());
+            conditions.host_halt_reason = Some(why.into());
             true
         });
     }
@@ -210,17 +210,17 @@ impl StatusWatch {
     }
 
     /// The current status.
-    pub fn now(&self) -> ReplicaStatus {
+    pub fn current(&self) -> ReplicaStatus {
         self.conditions.borrow().status()
     }
 
     /// Why the machine has halted or waits; `None` while it runs.
-    pub fn halted(&self) -> Option<Why> {
+    pub fn halted(&self) -> Option<Reason> {
         self.conditions.borrow().halted()
     }
 
     /// What the machine waits for.
-    pub fn waits_for(&self) -> Option<WaitsFor> {
+    pub fn waits_for(&self) -> Option<WaitReason> {
         self.conditions.borrow().report.waits_for.clone()
     }
 
@@ -241,8 +241,8 @@ impl StatusWatch {
 
     /// Whether this replica applies nothing more, whatever its machine says: the log has forked, or the data is
     /// unusable.
-    pub fn has_ended(&self) -> bool {
-        self.conditions.borrow().found.is_some()
+    pub fn is_halted_by_host(&self) -> bool {
+        self.conditions.borrow().host_halt_reason.is_some()
     }
 
     /// That the replicas differ, and what to do, even if the machine has halted since; `None` if they are not known to.
@@ -254,7 +254,7 @@ impl StatusWatch {
     pub fn lacks_module(&self) -> Option<String> {
         let conditions = self.conditions.borrow();
         let (digest, since) = conditions.report.missing.zip(conditions.missing_since)?;
-        (since.elapsed() >= MODULE_PATIENCE).then(|| {
+        (since.elapsed() >= MODULE_REPORT_DELAY).then(|| {
             format!(
                 "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \
                  module again; see docs/operating/repair/halted-machine.md"
@@ -264,7 +264,7 @@ impl StatusWatch {
 
     /// Refuses to copy a state that is [unsound](ReplicaStatus::unsound).
     pub fn check_sound(&self) -> Result<(), Refusal> {
-        match self.now() {
+        match self.current() {
             ReplicaStatus::Unsettled(why) => Err(Refusal::new(Cause::Unsettled, why.to_string())),
             other => other.unsound().map_or(Ok(()), |why| Err(Refusal::halted(&why))),
         }
@@ -288,16 +288,16 @@ impl StatusWatch {
     }
 
     /// Waits until the machine halts or waits, and returns the reason.
-    pub async fn until_halted(&self) -> Why {
+    pub async fn until_halted(&self) -> Reason {
         self.until(Conditions::halted).await
     }
 
     /// Waits until the machine applies no more entries, and returns the reason. A machine that only waits for the entry
     /// that sets its engine does not count, because it will apply that entry.
-    pub async fn until_stuck(&self) -> Why {
+    pub async fn until_stuck(&self) -> Reason {
         self.until(
             |conditions| {
-                if conditions.report.waits_for == Some(WaitsFor::Entry) { None } else { conditions.halted() }
+                if conditions.report.waits_for == Some(WaitReason::Entry) { None } else { conditions.halted() }
             },
         )
         .await
@@ -323,16 +323,16 @@ mod tests {
 
     use super::{ReplicaStatus::*, *};
 
-    fn halted(why: &str) -> Report {
-        Report { halted: Some(why.into()), ..Report::default() }
+    fn halted(why: &str) -> MachineReport {
+        MachineReport { halted: Some(why.into()), ..MachineReport::default() }
     }
 
-    fn waiting(wait: WaitsFor) -> Report {
-        Report { waits_for: Some(wait), ..halted("it waits") }
+    fn waiting(wait: WaitReason) -> MachineReport {
+        MachineReport { waits_for: Some(wait), ..halted("it waits") }
     }
 
-    fn differing(report: Report) -> Report {
-        Report { unsettled: Some(7), ..report }
+    fn differing(report: MachineReport) -> MachineReport {
+        MachineReport { unsettled: Some(7), ..report }
     }
 
     #[test]
@@ -341,13 +341,13 @@ mod tests {
         let mut changes = status.subscribe();
         for (report, expected, needs_repair) in [
             (halted("it differs"), Halted("it differs".into()), true),
-            (waiting(WaitsFor::Data), Waits(WaitsFor::Data, "it waits".into()), true),
-            (waiting(WaitsFor::State), Waits(WaitsFor::State, "it waits".into()), false),
-            (Report::default(), Runs, false),
+            (waiting(WaitReason::Data), Waits(WaitReason::Data, "it waits".into()), true),
+            (waiting(WaitReason::State), Waits(WaitReason::State, "it waits".into()), false),
+            (MachineReport::default(), Runs, false),
         ] {
             status.record(report.clone());
-            assert_eq!((status.now(), status.now().needs_repair()), (expected, needs_repair));
-            assert!(changes.has_changed().unwrap() && !status.has_ended());
+            assert_eq!((status.current(), status.current().needs_repair()), (expected, needs_repair));
+            assert!(changes.has_changed().unwrap() && !status.is_halted_by_host());
             changes.mark_unchanged();
             status.record(report);
             assert!(!changes.has_changed().unwrap());
@@ -365,16 +365,16 @@ mod tests {
     #[tokio::test]
     async fn a_difference_between_replicas_outlasts_a_halt() {
         let status = StatusWatch::new(1);
-        status.record(differing(waiting(WaitsFor::Entry)));
-        assert!(status.now().waits_for_engine() && status.unsettled().is_some());
+        status.record(differing(waiting(WaitReason::Entry)));
+        assert!(status.current().waits_for_engine() && status.unsettled().is_some());
         assert_eq!(status.check_sound().unwrap_err().cause, Cause::Halted);
         assert!(status.until_settled(Instant::now()).await.is_err());
 
-        status.record(differing(Report::default()));
-        assert!(matches!(status.now(), Unsettled(why) if why.contains("checkpoint at 7")));
+        status.record(differing(MachineReport::default()));
+        assert!(matches!(status.current(), Unsettled(why) if why.contains("checkpoint at 7")));
         assert_eq!((status.halted(), status.check_sound().unwrap_err().cause), (None, Cause::Unsettled));
 
-        status.record(Report::default());
+        status.record(MachineReport::default());
         assert!(status.check_sound().is_ok() && status.until_settled(Instant::now()).await.is_ok());
     }
 
@@ -382,14 +382,14 @@ mod tests {
     fn a_fork_outlasts_whatever_the_machine_says() {
         let status = StatusWatch::new(1);
         let mut forked = Box::pin(status.until_forked());
-        status.record(waiting(WaitsFor::State));
+        status.record(waiting(WaitReason::State));
         assert_eq!((&mut forked).now_or_never(), None);
         status.halt_forked("forked".to_owned());
-        assert_eq!(status.now(), Waits(WaitsFor::State, "forked".into()));
-        assert!(status.has_forked() && status.has_ended() && forked.now_or_never().is_some());
-        for report in [halted("it differs"), differing(Report::default()), Report::default()] {
+        assert_eq!(status.current(), Waits(WaitReason::State, "forked".into()));
+        assert!(status.has_forked() && status.is_halted_by_host() && forked.now_or_never().is_some());
+        for report in [halted("it differs"), differing(MachineReport::default()), MachineReport::default()] {
             status.record(report);
-            assert_eq!(status.now(), Forked("forked".into()));
+            assert_eq!(status.current(), Forked("forked".into()));
         }
     }
 
@@ -398,15 +398,15 @@ mod tests {
         let status = StatusWatch::new(1);
         status.halt_for_data(|| "damaged".to_owned());
         status.halt_for_data(|| unreachable!("the same damage"));
-        status.record(Report::default());
-        assert_eq!((status.now(), status.has_ended()), (Unusable("damaged".into()), true));
+        status.record(MachineReport::default());
+        assert_eq!((status.current(), status.is_halted_by_host()), (Unusable("damaged".into()), true));
         status.halt_forked("forked".to_owned());
-        assert_eq!((status.now(), status.has_unusable_data()), (Forked("forked".into()), true));
+        assert_eq!((status.current(), status.has_unusable_data()), (Forked("forked".into()), true));
 
         let status = StatusWatch::new(1);
         status.halt_forked("forked".to_owned());
         status.halt_for_data(|| "damaged".to_owned());
-        assert_eq!((status.now(), status.has_unusable_data()), (Forked("damaged".into()), true));
+        assert_eq!((status.current(), status.has_unusable_data()), (Forked("damaged".into()), true));
     }
 
     #[test]
@@ -414,25 +414,26 @@ mod tests {
         let status = StatusWatch::new(1);
         let mut stuck = Box::pin(status.until_stuck());
         assert_eq!(status.until_halted().now_or_never(), None);
-        status.record(waiting(WaitsFor::Entry));
+        status.record(waiting(WaitReason::Entry));
         assert!(status.until_halted().now_or_never().is_some() && (&mut stuck).now_or_never().is_none());
-        status.record(waiting(WaitsFor::State));
+        status.record(waiting(WaitReason::State));
         assert_eq!(stuck.now_or_never(), Some("it waits".into()));
     }
 
     #[test]
     fn a_missing_module_is_reported_only_after_a_wait_for_that_module() {
         let status = StatusWatch::new(1);
-        let lacking = |byte| Report { missing: Some(Digest([byte; 32])), ..Report::default() };
-        let wait = || status.conditions.send_modify(|now| now.missing_since = Some(Instant::now() - MODULE_PATIENCE));
+        let lacking = |byte| MachineReport { missing: Some(Digest([byte; 32])), ..MachineReport::default() };
+        let wait =
+            || status.conditions.send_modify(|now| now.missing_since = Some(Instant::now() - MODULE_REPORT_DELAY));
         status.record(lacking(1));
-        assert_eq!((status.now(), status.lacks_module()), (Runs, None));
+        assert_eq!((status.current(), status.lacks_module()), (Runs, None));
         wait();
         status.record(differing(lacking(1)));
         assert!(status.lacks_module().is_some(), "another condition does not begin the wait again");
         status.record(lacking(2));
         assert_eq!(status.lacks_module(), None);
-        status.record(Report::default());
+        status.record(MachineReport::default());
         wait();
         assert_eq!(status.lacks_module(), None);
     }

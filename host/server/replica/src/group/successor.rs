@@ -10,7 +10,7 @@ use telegraft_server_member::{
 
 /// Why leadership cannot be transferred as requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unfit {
+pub enum TransferError {
     /// This host does not lead.
     NotLeader,
     /// The group has no member with this id.
@@ -36,16 +36,16 @@ struct Voter {
 
 /// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine.
 /// Must run on the current leader.
-pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, Unfit> {
+pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, TransferError> {
     if raft.role() != Role::Leader {
-        return Err(Unfit::NotLeader);
+        return Err(TransferError::NotLeader);
     }
     let status = raft.status();
     let voters = status.progress.iter().filter(|(id, progress)| **id != raft.id() && !progress.is_learner);
     let voters: Vec<Voter> = voters
         .map(|(id, progress)| {
             let same_engine = host.peer(*id).is_some_and(|peer| peer.has_same_engine());
-            let is_fit = host.peer(*id).is_some_and(|peer| condition::is_fit(host, &peer));
+            let is_fit = host.peer(*id).is_some_and(|peer| condition::is_fit_to_lead(host, &peer));
             Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine, is_fit }
         })
         .collect();
@@ -57,20 +57,20 @@ fn choose_among(
     configuration: &Configuration,
     voters: &[Voter],
     to: Option<NodeId>,
-) -> Result<NodeId, Unfit> {
+) -> Result<NodeId, TransferError> {
     let reachable = voters.iter().filter(|voter| voter.verdict < Verdict::Suspect);
     match to {
-        Some(to) if !configuration.members().contains(&to) => Err(Unfit::Unknown(to)),
-        Some(to) if !configuration.is_voter(to) => Err(Unfit::Learner(to)),
+        Some(to) if !configuration.members().contains(&to) => Err(TransferError::Unknown(to)),
+        Some(to) if !configuration.is_voter(to) => Err(TransferError::Learner(to)),
         Some(to) if to == me || reachable.clone().any(|voter| voter.id == to) => Ok(to),
-        Some(to) => Err(Unfit::Silent(to)),
+        Some(to) => Err(TransferError::Silent(to)),
         None => {
             // The order of preference: this host's engine, a host that should lead, the most complete log, the best
             // verdict, the lowest id.
             let best = reachable.min_by_key(|voter| {
                 (!voter.same_engine, !voter.is_fit, Reverse(voter.match_index), voter.verdict, voter.id)
             });
-            best.map(|voter| voter.id).ok_or(Unfit::Alone)
+            best.map(|voter| voter.id).ok_or(TransferError::Alone)
         }
     }
 }
@@ -83,7 +83,7 @@ mod tests {
         Voter { id, match_index, verdict, same_engine: true, is_fit: true }
     }
 
-    fn chosen(voters: &[Voter], to: Option<NodeId>) -> Result<NodeId, Unfit> {
+    fn chosen(voters: &[Voter], to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let mut configuration = Configuration { voters: [1].into(), learners: [9].into(), ..Configuration::default() };
         configuration.voters.extend(voters.iter().map(|voter| voter.id));
         choose_among(1, &configuration, voters, to)
@@ -99,8 +99,8 @@ mod tests {
         assert_eq!(chosen(&[voter(2, 5, Late), voter(3, 7, Down)], None), Ok(2));
         let upgraded = Voter { same_engine: false, ..voter(2, 9, Up) };
         assert_eq!(chosen(&[upgraded, voter(3, 7, Up)], None), Ok(3));
-        assert_eq!(chosen(&[voter(2, 5, Suspect)], None), Err(Unfit::Alone));
-        assert_eq!(chosen(&[], None), Err(Unfit::Alone));
+        assert_eq!(chosen(&[voter(2, 5, Suspect)], None), Err(TransferError::Alone));
+        assert_eq!(chosen(&[], None), Err(TransferError::Alone));
     }
 
     #[test]
@@ -108,8 +108,8 @@ mod tests {
         let voters = [voter(2, 5, Up), voter(3, 7, Suspect)];
         assert_eq!(chosen(&voters, Some(2)), Ok(2));
         assert_eq!(chosen(&voters, Some(1)), Ok(1), "the leader itself");
-        assert_eq!(chosen(&voters, Some(3)), Err(Unfit::Silent(3)));
-        assert_eq!(chosen(&voters, Some(9)), Err(Unfit::Learner(9)));
-        assert_eq!(chosen(&voters, Some(4)), Err(Unfit::Unknown(4)));
+        assert_eq!(chosen(&voters, Some(3)), Err(TransferError::Silent(3)));
+        assert_eq!(chosen(&voters, Some(9)), Err(TransferError::Learner(9)));
+        assert_eq!(chosen(&voters, Some(4)), Err(TransferError::Unknown(4)));
     }
 }

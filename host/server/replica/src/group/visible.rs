@@ -11,26 +11,26 @@ use std::{
     time::Instant,
 };
 
-use telegraft_ports::ReadsNeed;
+use telegraft_ports::PendingReads;
 use telegraft_raft::Index;
 use tokio::sync::{Notify, watch};
 
 /// The entries that the machine has applied, and the reads that wait to see them.
 #[derive(Default)]
-pub struct Ahead {
+pub struct UncommittedEntries {
     applied: watch::Sender<Index>,
     /// Whether there was a read since the last batch. Then the next read is likely to need the next batch.
     was_read: AtomicBool,
     /// Counts the reads that wait for a commit: each holds a clone, so that a canceled read stops counting by itself.
     waiting: Arc<()>,
-    wanted: Notify,
-    offered: Notify,
+    commit_wanted: Notify,
+    turn_wanted: Notify,
 }
 
-impl Ahead {
+impl UncommittedEntries {
     /// Records the newest applied entry after a batch. Returns whether the machine should commit now, because a read
     /// waits for that, or one has come since the last batch.
-    pub(crate) fn applied(&self, index: Index) -> bool {
+    pub(crate) fn record_applied(&self, index: Index) -> bool {
         self.applied.send_replace(index);
         self.was_read.swap(false, SeqCst) || Arc::strong_count(&self.waiting) > 1
     }
@@ -46,22 +46,22 @@ impl Ahead {
     }
 
     /// Wakes the machine's task for reads.
-    pub fn ask(&self, need: ReadsNeed) {
+    pub fn wake_machine(&self, need: PendingReads) {
         match need {
-            ReadsNeed::Nothing => {}
-            ReadsNeed::Turn => self.offered.notify_one(),
-            ReadsNeed::Commit => self.wanted.notify_one(),
+            PendingReads::Nothing => {}
+            PendingReads::Turn => self.turn_wanted.notify_one(),
+            PendingReads::Commit => self.commit_wanted.notify_one(),
         }
     }
 
     /// Waits until short reads ask for a turn.
-    pub async fn offered(&self) {
-        self.offered.notified().await;
+    pub async fn until_turn_wanted(&self) {
+        self.turn_wanted.notified().await;
     }
 
     /// Waits until a read asks for the entries that are not visible.
-    pub async fn wanted(&self) {
-        self.wanted.notified().await;
+    pub async fn until_commit_wanted(&self) {
+        self.commit_wanted.notified().await;
     }
 
     /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
@@ -72,7 +72,7 @@ impl Ahead {
             return true;
         }
         let _waiting = self.waiting.clone();
-        self.wanted.notify_one();
+        self.commit_wanted.notify_one();
         let mut visible = visible.subscribe();
         tokio::time::timeout_at(deadline.into(), visible.wait_for(|seen| *seen >= index)).await.is_ok()
     }

@@ -25,8 +25,8 @@ use telegraft_server_member::host::state::HostState;
 use tokio::sync::mpsc;
 use tonic::Code;
 
-use super::schedule::{ENTRIES_BETWEEN_MAX, Facts, Schedule};
-use crate::{group::state::GroupState, routing::writes::Writes};
+use super::schedule::{CheckpointFacts, ENTRIES_BETWEEN_MAX, Schedule};
+use crate::{group::state::GroupState, routing::writes::WriteRouter};
 
 /// Maximum number of the machine's proposals that wait. Further ones are dropped.
 pub const PROPOSALS_MAX: usize = 64;
@@ -34,32 +34,32 @@ pub const PROPOSALS_MAX: usize = 64;
 /// its answers costs as much as four writes that share no batch, so thousands of machines take turns.
 const PER_INTERVAL_MAX: u32 = 100;
 /// Bounds of the shortest time between two checks whether a checkpoint is due.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Maximum number of attempts to submit a proposal of the machine, and the pause between them.
 const ATTEMPTS: u32 = 4;
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Spaces out the checkpoints of all machines of a host. The machine whose checkpoint is next holds the lock, and the
 /// others wait in the order of their arrival. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Turn(Arc<tokio::sync::Mutex<()>>);
+pub struct CheckpointThrottle(Arc<tokio::sync::Mutex<()>>);
 
 /// Proposes checkpoints while this host leads. Runs as long as the group.
 pub async fn propose_checkpoints(
     host: Arc<HostState>,
     group: Arc<GroupState>,
     machine: MachineReader,
-    writes: Writes,
-    throttle: Turn,
+    writes: WriteRouter,
+    throttle: CheckpointThrottle,
 ) {
     let interval = host.settings.machine.digest_interval;
     if interval.is_zero() {
         return;
     }
-    let pause = (interval / 4).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX);
+    let pause = (interval / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
     let backups = &host.settings.backups;
-    let mut schedule = Schedule::new(interval, backups.archives().then_some(backups.log_interval), Instant::now());
+    let mut schedule = Schedule::new(interval, backups.archives_logs().then_some(backups.log_interval), Instant::now());
     let mut applied = group.watch_applied();
     let mut leadership = group.watch_leadership();
     let mut next_check = Instant::now();
@@ -70,7 +70,7 @@ pub async fn propose_checkpoints(
         next_check = Instant::now() + pause;
         applied.mark_unchanged();
         leadership.mark_unchanged();
-        let facts = facts_of(&host, &group, &machine);
+        let facts = gather_facts(&host, &group, &machine);
         // Followers keep the schedule too, so that elections do not postpone a checkpoint. A single replica has nothing
         // to compare with.
         let due_in = schedule.due_in(facts, Instant::now());
@@ -89,25 +89,25 @@ pub async fn propose_checkpoints(
             continue;
         }
         if !facts.is_urgent() {
-            Box::pin(wait_for_turn(&host, &group, &throttle, facts.compared())).await;
+            Box::pin(wait_for_turn(&host, &group, &throttle, facts.compared_index())).await;
             // The digests may have arrived meanwhile.
-            if schedule.due_in(facts_of(&host, &group, &machine), Instant::now()) != Some(Duration::ZERO) {
+            if schedule.due_in(gather_facts(&host, &group, &machine), Instant::now()) != Some(Duration::ZERO) {
                 continue;
             }
         }
         schedule.note_proposal(Instant::now());
-        let Some(checkpoint) = checkpoint_of(group.members().voters, host.directory.current().level) else { continue };
+        let Some(checkpoint) = new_checkpoint(group.members().voters, host.directory.current().level) else { continue };
         let command = Command { body: Some(Body::Checkpoint(checkpoint)), ..Command::default() };
         // If the checkpoint is not proposed, the next one replaces it.
-        if let Some(Err(refusal)) = Box::pin(writes.submit_here(command, writes.deadline(None))).await {
+        if let Some(Err(refusal)) = Box::pin(writes.submit_if_leader(command, writes.deadline(None))).await {
             tracing::debug!(refusal = %chain(&refusal), "a checkpoint was not proposed");
         }
     }
 }
 
-fn facts_of(host: &HostState, group: &GroupState, machine: &MachineReader) -> Facts {
+fn gather_facts(host: &HostState, group: &GroupState, machine: &MachineReader) -> CheckpointFacts {
     let lacks_voter = group.members().voters.iter().any(|id| host.is_down(*id));
-    Facts {
+    CheckpointFacts {
         work: group.positions.work.get(),
         checkpoint: group.positions.checkpoint.get(),
         verified: machine.verified_index(),
@@ -115,12 +115,12 @@ fn facts_of(host: &HostState, group: &GroupState, machine: &MachineReader) -> Fa
         differs_at: group.digests.differs_at(),
         lacks_digests: lacks_voter || !host.directory.current().supports(ClusterFeature::DigestExchange),
         is_unsettled: group.status.unsettled().is_some(),
-        has_warning: !machine.alarms().is_empty(),
+        has_warning: !machine.warnings().is_empty(),
     }
 }
 
 /// The checkpoint for these voters, as a cluster at the feature level `level` understands it; `None` for a single one.
-fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
+fn new_checkpoint(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
     let voters = u32::try_from(ids.len()).unwrap_or(u32::MAX);
     (voters > 1).then(|| Checkpoint {
         voters,
@@ -130,7 +130,7 @@ fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
 
 /// Waits until the machines before this one have proposed their checkpoints, or until it cannot wait: its replicas
 /// differ, or it has applied too many entries after `compared`.
-async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn, compared: Index) {
+async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &CheckpointThrottle, compared: Index) {
     let turn = async {
         let _turn = turn.0.lock().await;
         tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
@@ -145,7 +145,7 @@ async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn, compar
 }
 
 /// Submits the machine's own proposals to the leader. Runs as long as the group.
-pub async fn carry_proposals(host: Arc<HostState>, writes: Writes, mut proposals: mpsc::Receiver<Bytes>) {
+pub async fn submit_proposals(host: Arc<HostState>, writes: WriteRouter, mut proposals: mpsc::Receiver<Bytes>) {
     let mut waiting = Vec::new();
     while proposals.recv_many(&mut waiting, PROPOSALS_MAX).await > 0 {
         for command in worth_proposing(std::mem::take(&mut waiting), host.id()) {
@@ -179,15 +179,15 @@ fn worth_proposing(proposals: Vec<Bytes>, host_id: u64) -> Vec<Command> {
     others
 }
 
-async fn propose(writes: &Writes, command: Command) {
+async fn propose(writes: &WriteRouter, command: Command) {
     for attempt in 1..=ATTEMPTS {
         match writes.submit(command.clone(), writes.deadline(None)).await {
             Ok(_) => return,
             // No leader is known, the host is overloaded, or the outcome is unknown. The proposal may be applied twice,
             // which is harmless.
-            Err(refusal) if may_pass(&refusal.cause) => {
+            Err(refusal) if is_retryable(&refusal.cause) => {
                 tracing::debug!(refusal = %chain(&refusal), attempt, "a proposal of the machine's was not accepted");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             Err(refusal) => {
                 tracing::warn!(refusal = %chain(&refusal), "a proposal of the machine's was refused");
@@ -198,7 +198,7 @@ async fn propose(writes: &Writes, command: Command) {
 }
 
 /// Whether the same proposal may be accepted if it is submitted again later.
-fn may_pass(cause: &Cause) -> bool {
+fn is_retryable(cause: &Cause) -> bool {
     matches!(cause.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
 }
 
@@ -211,12 +211,12 @@ mod tests {
     #[test]
     fn a_checkpoint_names_its_voters_only_if_all_hosts_understand_that() {
         let named = Checkpoint { voters: 3, voter_ids: vec![1, 2, 4] };
-        assert_eq!(checkpoint_of(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level()), Some(named));
+        assert_eq!(new_checkpoint(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level()), Some(named));
         assert_eq!(
-            checkpoint_of(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level() - 1).unwrap().encode_to_vec(),
+            new_checkpoint(vec![1, 2, 4], ClusterFeature::CheckpointVoters.level() - 1).unwrap().encode_to_vec(),
             [8, 3]
         );
-        assert_eq!(checkpoint_of(vec![1], ClusterFeature::CheckpointVoters.level()), None);
+        assert_eq!(new_checkpoint(vec![1], ClusterFeature::CheckpointVoters.level()), None);
     }
 
     #[test]

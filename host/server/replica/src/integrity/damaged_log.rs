@@ -14,33 +14,33 @@ use std::{
 };
 
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_log::KEEP_DATA;
+use telegraft_log::KEEP_DATA_ADVICE;
 use telegraft_ports::chain;
 use telegraft_raft::{Index, Storage, StorageError};
 use telegraft_server_member::host::state::HostState;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 
-use crate::group::{damage::Damage, state::GroupState};
+use crate::group::{damage::DamageTracker, state::GroupState};
 
 /// The name of the file that records damage, before the group's number.
-pub const RECORD: &str = "damaged-log-";
+pub const RECORD_PREFIX: &str = "damaged-log-";
 
 /// Time from the start of a replica until its log is checked. Until then the host has more urgent work.
-const DELAY: Duration = Duration::from_secs(3);
+const CHECK_DELAY: Duration = Duration::from_secs(3);
 /// Bytes of entries that are checked at a time, and the pause after them.
 const STEP_BYTES: u64 = 256 << 10;
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// One log is checked at a time.
-static TURN: Semaphore = Semaphore::const_new(1);
+static CHECK_PERMIT: Semaphore = Semaphore::const_new(1);
 
 fn record_file(data_dir: &Path, group: u64) -> PathBuf {
-    data_dir.join(format!("{RECORD}{group}"))
+    data_dir.join(format!("{RECORD_PREFIX}{group}"))
 }
 
 /// Describes a damaged table of the log, which concerns the whole host.
-pub fn trouble(damage: &Damage) -> Option<String> {
-    let found = damage.of_log_table()?;
+pub fn describe_table_damage(damage: &DamageTracker) -> Option<String> {
+    let found = damage.log_table_damage()?;
     Some(format!(
         "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
          frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \
@@ -67,7 +67,7 @@ fn halt(group: &GroupState, error: &StorageError) {
         _ => format!(
             "this machine's log is damaged on this host, and is not used any more ({cause}). If the machine has no other \
              replica, save its data with `telegraft backup FILE --machine NAME` first \
-             (docs/operating/repair/damaged-log.md). {KEEP_DATA}"
+             (docs/operating/repair/damaged-log.md). {KEEP_DATA_ADVICE}"
         ),
     });
 }
@@ -102,8 +102,8 @@ pub fn confirm_record(data_dir: &Path, group: u64, log: &dyn Storage) -> Result<
 pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) {
     let end = log.last_index().saturating_add(1);
     let mut from = 0;
-    sleep(DELAY).await;
-    let _turn = TURN.acquire().await;
+    sleep(CHECK_DELAY).await;
+    let _turn = CHECK_PERMIT.acquire().await;
     while !group.status.has_forked() {
         let log = log.clone();
         match spawn_blocking(move || check_step(&*log, from, end)).await {

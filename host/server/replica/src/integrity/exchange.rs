@@ -15,14 +15,14 @@ use telegraft_server_base::process::backoff::Backoff;
 use telegraft_server_member::host::state::HostState;
 
 use crate::group::{
-    digests::{Digests, Point},
+    digests::{DigestPoint, Digests},
     groups::Groups,
     state::GroupState,
 };
 
 /// Minimum time between two digests of a replica. A machine that nobody reads commits less often, so none of its
 /// commits is left out.
-const PAUSE: Duration = Duration::from_millis(100);
+const DIGEST_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The pauses before a digest is repeated. They grow, because no agreement comes while a member is down.
 const REPEAT_PAUSES: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
@@ -33,7 +33,7 @@ pub async fn share_digests(host: Arc<HostState>, group: Arc<GroupState>, machine
     }
     let mut applied = group.watch_applied();
     let mut leadership = group.watch_leadership();
-    let tell_leader = |point: Point| tell(&host, group.leader(), group.id, point, 0);
+    let tell_leader = |point: DigestPoint| queue_digest(&host, group.leader(), group.id, point, 0);
     loop {
         applied.mark_unchanged();
         leadership.mark_unchanged();
@@ -43,14 +43,14 @@ pub async fn share_digests(host: Arc<HostState>, group: Arc<GroupState>, machine
             let point = machine.effect_digest();
             group.digests.note_own(point);
             if leads {
-                compare(&host, &group);
+                compare_and_announce(&host, &group);
             } else {
                 tell_leader(point);
             }
         }
-        let next = tokio::time::Instant::now() + PAUSE;
+        let next = tokio::time::Instant::now() + DIGEST_INTERVAL_MIN;
         let repeating = async {
-            repeat(&group.digests, REPEAT_PAUSES, tell_leader).await;
+            repeat_until_confirmed(&group.digests, REPEAT_PAUSES, tell_leader).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
@@ -65,16 +65,16 @@ pub async fn share_digests(host: Arc<HostState>, group: Arc<GroupState>, machine
 }
 
 /// Sends the newest digest after each pause, until it is confirmed.
-async fn repeat(digests: &Digests, mut pauses: Backoff, mut send: impl FnMut(Point)) {
+async fn repeat_until_confirmed(digests: &Digests, mut pauses: Backoff, mut send: impl FnMut(DigestPoint)) {
     loop {
-        tokio::time::sleep(pauses.pause()).await;
+        tokio::time::sleep(pauses.next_pause()).await;
         let Some(point) = digests.unconfirmed() else { return };
         send(point);
     }
 }
 
 /// Takes the digests in a frame of another host.
-pub(crate) fn heard(host: &HostState, groups: &Groups, from: NodeId, digests: &[GroupDigest]) {
+pub(crate) fn receive_digests(host: &HostState, groups: &Groups, from: NodeId, digests: &[GroupDigest]) {
     for received in digests {
         let (Some(node), Ok(digest)) = (groups.get(received.group), <[u8; 32]>::try_from(&*received.digest)) else {
             continue;
@@ -88,24 +88,24 @@ pub(crate) fn heard(host: &HostState, groups: &Groups, from: NodeId, digests: &[
             // A new leader may hear from its followers before it has published that it leads.
             group.digests.note_other(from, point);
             if group.leads() {
-                compare(host, group);
+                compare_and_announce(host, group);
             }
         }
     }
 }
 
 /// On the leader: compares the members' digests, and queues the agreed index for those that do not know it yet.
-fn compare(host: &HostState, group: &GroupState) {
+fn compare_and_announce(host: &HostState, group: &GroupState) {
     let ConfState { voters, voters_outgoing, learners, .. } = group.members();
     let others: Vec<NodeId> =
         voters.into_iter().chain(voters_outgoing).chain(learners).filter(|id| *id != host.id()).collect();
     for (to, point, agreed) in group.digests.compare(&others) {
-        tell(host, to, group.id, point, agreed);
+        queue_digest(host, to, group.id, point, agreed);
     }
 }
 
 /// Queues a digest for the next frame to a peer. `agreed` is 0 when a follower reports its own digest.
-fn tell(host: &HostState, to: NodeId, group: u64, (index, digest): Point, agreed: Index) {
+fn queue_digest(host: &HostState, to: NodeId, group: u64, (index, digest): DigestPoint, agreed: Index) {
     if let Some(peer) = host.peer(to) {
         peer.digests.add(GroupDigest { group, index, digest: Bytes::copy_from_slice(&digest), agreed });
     }
@@ -118,13 +118,13 @@ mod tests {
     #[tokio::test]
     async fn a_digest_is_repeated_to_each_leader_until_the_agreement_arrives() {
         let follower: Digests = Digests::default();
-        let point: Point = (5, [5; 32]);
+        let point: DigestPoint = (5, [5; 32]);
         for leader in [Digests::default(), Digests::default()] {
             leader.note_own(point);
             follower.note_own(point);
             let mut sent = 0;
             // The first digest is lost, and then the first answer.
-            let send = |told: Point| {
+            let send = |told: DigestPoint| {
                 sent += 1;
                 assert!(sent <= 3);
                 if sent > 1 {
@@ -136,7 +136,7 @@ mod tests {
                     follower.note_agreement(matched, agreed);
                 }
             };
-            repeat(&follower, Backoff::new(Duration::ZERO, Duration::ZERO), send).await;
+            repeat_until_confirmed(&follower, Backoff::new(Duration::ZERO, Duration::ZERO), send).await;
             assert_eq!((sent, leader.agreed(), follower.agreed()), (3, 5, 5));
         }
     }

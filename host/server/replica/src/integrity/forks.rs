@@ -23,7 +23,7 @@ use anyhow::Context as _;
 use telegraft_proto::internal::ConditionRequest;
 use telegraft_raft::{Index, NodeId, Storage, Term};
 use telegraft_server_member::{
-    calling::client::{AT_ONCE, Call},
+    calling::client::{Call, URGENT_TIMEOUT},
     host::state::HostState,
 };
 use tokio::task::spawn_blocking;
@@ -34,12 +34,12 @@ use crate::group::state::GroupState;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The name of the file that records a fork, before the group's number.
-pub const RECORD: &str = "forked-";
+pub const RECORD_PREFIX: &str = "forked-";
 
 /// The file that records that a group's log has forked, and how that was found. A host that restarts must not take part
 /// in the group while the file exists.
 fn record_file(data_dir: &Path, group: u64) -> PathBuf {
-    data_dir.join(format!("{RECORD}{group}"))
+    data_dir.join(format!("{RECORD_PREFIX}{group}"))
 }
 
 /// Returns why a group's log in this data folder is known to have forked, or `None` if it has not.
@@ -47,7 +47,7 @@ fn record_file(data_dir: &Path, group: u64) -> PathBuf {
 /// # Errors
 ///
 /// Fails if the record exists but cannot be read.
-pub fn recorded(data_dir: &Path, group: u64) -> anyhow::Result<Option<String>> {
+pub fn recorded_fork(data_dir: &Path, group: u64) -> anyhow::Result<Option<String>> {
     let path = record_file(data_dir, group);
     match fs::read_to_string(&path) {
         Ok(why) => Ok(Some(why)),
@@ -78,13 +78,13 @@ fn record(data_dir: &Path, group: u64, why: &str) -> io::Result<()> {
 
 /// Compares the log of one group with those of the other hosts. Cheap to clone.
 #[derive(Clone)]
-pub struct Forks {
+pub struct ForkDetector {
     host: Arc<HostState>,
     group: Arc<GroupState>,
     log: Arc<dyn Storage + Send + Sync>,
 }
 
-impl Forks {
+impl ForkDetector {
     /// Creates the detector for `group`, whose log is `log`.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) -> Self {
         Self { host, group, log }
@@ -102,23 +102,23 @@ impl Forks {
     pub async fn differs_from(&self, index: Index, term: Term) -> bool {
         let differs = self.committed_term(index).await.is_some_and(|ours| ours != term);
         if differs {
-            self.group.doubts.ask(index);
+            self.group.doubts.request_comparison(index);
         }
         differs
     }
 
     /// Examines this host's log whenever there is a doubt. Ends when the log is found to have forked, or lost entries.
     pub async fn examine_in_doubt(self) {
-        let mut requests = self.group.doubts.questions();
+        let mut requests = self.group.doubts.watch_comparison_requests();
         loop {
-            if let Some(why) = self.group.doubts.loss() {
+            if let Some(why) = self.group.doubts.lost_entries() {
                 // The group's turn has halted the replica.
                 return Box::pin(self.record(why)).await;
             }
             if requests.changed().await.is_err() {
                 return;
             }
-            if self.group.doubts.loss().is_some() {
+            if self.group.doubts.lost_entries().is_some() {
                 continue;
             }
             let index = *requests.borrow_and_update();
@@ -168,6 +168,10 @@ impl Forks {
             entry_term: term,
             ..ConditionRequest::default()
         };
-        Call::to(&self.host, id).within(AT_ONCE).condition(question).await.is_ok_and(|reply| reply.has_other_entry)
+        Call::to(&self.host, id)
+            .with_timeout(URGENT_TIMEOUT)
+            .condition(question)
+            .await
+            .is_ok_and(|reply| reply.has_other_entry)
     }
 }

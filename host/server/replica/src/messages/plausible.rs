@@ -3,7 +3,7 @@
 
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::files_of;
+use telegraft_machine::decode_snapshot_info;
 use telegraft_proto::internal::DirectoryState;
 use telegraft_raft::{Message, MessageKind, Snapshot, Term};
 use telegraft_server_base::admission::bounds::Bound;
@@ -16,21 +16,21 @@ const TERM_ALWAYS_MAX: Term = 1 << 32;
 const TERMS_AHEAD_MAX: Term = 16;
 
 /// Whether a peer's message may be passed to its group, whose term on this host is `own_term`. Counts it if not.
-pub fn admits(host: &HostState, group: u64, message: &Message, own_term: impl FnOnce() -> Term) -> bool {
+pub fn is_plausible(host: &HostState, group: u64, message: &Message, own_term: impl FnOnce() -> Term) -> bool {
     let Message { from, term, .. } = *message;
     let (bound, what) = if term > TERM_ALWAYS_MAX && term > term_max(host.clock.now_us(), own_term()) {
         (Bound::PeerTerm, format!("the term {term}, which elections cannot have reached"))
     } else if message.kind == MessageKind::Propose {
         // Hosts forward commands by `Peer.Forward`, where they are checked.
         (Bound::PeerCommand, "a proposal in a Raft message".to_owned())
-    } else if let Some(flaw) = message.snapshot.as_ref().and_then(|snapshot| flaw_of(host, group, snapshot)) {
+    } else if let Some(flaw) = message.snapshot.as_ref().and_then(|snapshot| snapshot_flaw(host, group, snapshot)) {
         (Bound::PeerSnapshot, format!("a snapshot that {flaw}"))
     } else {
         return true;
     };
     let why =
         format!("a message was dropped: host {from}, or a process that claims to be it, sent {what} (group {group})");
-    host.ports.bounds.count(bound, &why);
+    host.ports.bounds.count_refusal(bound, &why);
     false
 }
 
@@ -44,7 +44,7 @@ fn term_max(now_us: u64, own_term: Term) -> Term {
 
 /// Why a machine could not be restored from a snapshot; `None` if it could. A failed restoration stops the host,
 /// because the core has already given up its log. The files of a snapshot are checked when they have arrived.
-fn flaw_of(host: &HostState, group: u64, snapshot: &Snapshot) -> Option<&'static str> {
+fn snapshot_flaw(host: &HostState, group: u64, snapshot: &Snapshot) -> Option<&'static str> {
     if group == DIRECTORY_GROUP {
         // Compare with the directory's id, not the host's. The directory keeps the id with which it was founded, while
         // a recovery gives the hosts another one. A host that has joined since has no directory yet, and accepts any
@@ -55,7 +55,7 @@ fn flaw_of(host: &HostState, group: u64, snapshot: &Snapshot) -> Option<&'static
             _ => Some("is not a directory of this cluster"),
         };
     }
-    match files_of(&snapshot.data) {
+    match decode_snapshot_info(&snapshot.data) {
         None => Some("describes no files"),
         Some(info) if (info.index, info.term) != (snapshot.meta.index, snapshot.meta.term) => {
             Some("describes the files of another entry")
@@ -72,8 +72,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_that_was_away_accepts_every_term_that_another_host_has_accepted() {
-        let host = HostState::alone(Settings::default());
-        let accepts = |term, own| admits(&host, 1, &Message { term, ..Message::new(MessageKind::Vote, 2, 1) }, || own);
+        let host = HostState::standalone_for_tests(Settings::default());
+        let accepts =
+            |term, own| is_plausible(&host, 1, &Message { term, ..Message::new(MessageKind::Vote, 2, 1) }, || own);
         assert!(accepts(TERM_ALWAYS_MAX, 0) && accepts(host.clock.now_us(), 0));
         let tomorrow = host.clock.now_us() + 86_400_000_000;
         assert!(!accepts(tomorrow, 7) && !accepts(u64::MAX / 4, 7));

@@ -14,8 +14,8 @@ use telegraft_proto::internal::{ConditionRequest, HostState as Standing};
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::{
     process::{
-        beat,
         faults::{Faults, spawn_task},
+        periodic,
     },
     refusal::{Cause, Refusal},
 };
@@ -34,7 +34,7 @@ use telegraft_server_member::{
     },
 };
 
-use super::{silence, streams::Sender};
+use super::{silence, streams::PeerSender};
 use crate::group::groups::Groups;
 
 /// Maximum number of hosts on the list, which is more than a cluster may have.
@@ -63,19 +63,19 @@ impl Roster {
     pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults, lost: &[NodeId]) -> Self {
         let roster = Self { host, groups, faults, lost: lost.into(), changing: Arc::default() };
         let member = &roster.host.member;
-        member.hosts.iter().for_each(|address| roster.know(address, member.as_of));
+        member.hosts.iter().for_each(|address| roster.update_address(address, member.as_of));
         let mut directory = roster.host.directory.subscribe();
         let mut known = directory.borrow_and_update().clone();
-        roster.follow(&State::default(), &known);
+        roster.apply_directory_changes(&State::default(), &known);
         let following = roster.clone();
         spawn_task("roster", roster.faults.clone(), async move {
             while directory.changed().await.is_ok() {
                 let state = directory.borrow_and_update().clone();
-                following.follow(&known, &state);
+                following.apply_directory_changes(&known, &state);
                 known = state;
             }
         });
-        spawn_task("seek", roster.faults.clone(), roster.clone().seek());
+        spawn_task("seek", roster.faults.clone(), roster.clone().announce_address());
         spawn_task("silence", roster.faults.clone(), silence::watch(roster.host.clone(), roster.groups.clone()));
         roster
     }
@@ -85,17 +85,18 @@ impl Roster {
     /// # Errors
     ///
     /// Fails if the same host has an open stream from another address.
-    pub fn heard_of(&self, caller: &Caller) -> Result<(), Refusal> {
+    pub fn record_caller(&self, caller: &Caller) -> Result<(), Refusal> {
         let Caller { address, as_of } = caller;
         if let Some(known) = self.host.peer(address.id)
             && known.connected()
             && known.address != *address
         {
             let silence = known.liveness().silence(Instant::now());
-            let pause = heartbeats::for_strangers(self.host.peers.all().len());
+            let pause = heartbeats::interval_for_strangers(self.host.peers.all().len());
             // If the known address is still heard long after the first call from the new one, the host has not just
             // moved: two processes run under its id.
-            let has_overlapped = silence + pause + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
+            let has_overlapped =
+                silence + pause + OVERLAP_MIN < self.host.outsiders.record_rival(address.id, &address.peer);
             // Only the directory says which of the two is the member, so that they cannot keep each other out.
             let directory = self.host.directory.current();
             let is_recorded = directory.host(address.id).is_some_and(|host| host.peer_address == known.address.peer);
@@ -109,19 +110,19 @@ impl Roster {
             );
             return Err(Refusal::new(Cause::NoMember, message));
         }
-        self.know(address, (*as_of).max(self.host.directory.current().index));
+        self.update_address(address, (*as_of).max(self.host.directory.current().index));
         Ok(())
     }
 
     /// Sends this host's addresses to the hosts in the settings while any other host has no stream to this one. This is
     /// necessary after several hosts have moved at once, because the addresses in the directory are then outdated.
-    async fn seek(self) {
+    async fn announce_address(self) {
         let settings = &self.host.settings;
         let listed = settings.hosts.iter().map(|host| &host.peer);
         let addresses: Vec<&String> =
             settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
         loop {
-            beat::wait(SEEK_INTERVAL).await;
+            periodic::wait(SEEK_INTERVAL).await;
             if self.host.peers.all().values().all(|peer| peer.connected()) {
                 continue;
             }
@@ -129,14 +130,14 @@ impl Roster {
                 let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
                 let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
                 // If that host belongs to the cluster, it opens a stream to this one.
-                let _ = Call::over(&self.host, channel).within(SEEK_INTERVAL).condition(request).await;
+                let _ = Call::over_channel(&self.host, channel).with_timeout(SEEK_INTERVAL).condition(request).await;
             }
         }
     }
 
     /// Applies the changes between two states of the directory. Unchanged records are skipped, because a host itself
     /// may have reported a newer address.
-    fn follow(&self, before: &State, state: &State) {
+    fn apply_directory_changes(&self, before: &State, state: &State) {
         let changed = state.hosts.values().filter(|host| before.hosts.get(&host.id) != Some(host));
         for host in changed.filter(|host| host.id != self.host.id()) {
             if host.state() == Standing::Removed {
@@ -144,13 +145,13 @@ impl Roster {
             } else {
                 let address =
                     HostAddress { id: host.id, client: host.client_address.clone(), peer: host.peer_address.clone() };
-                self.know(&address, state.index);
+                self.update_address(&address, state.index);
             }
         }
     }
 
     /// Connects to a host, or to its new address, unless a newer address is known.
-    fn know(&self, address: &HostAddress, as_of: Index) {
+    fn update_address(&self, address: &HostAddress, as_of: Index) {
         // The directory of a migrated cluster has no address of a host until that host has reported it.
         if address.id == self.host.id() || address.peer.is_empty() || self.lost.contains(&address.id) {
             return;
@@ -186,7 +187,7 @@ impl Roster {
             None => peer,
         });
         let (outbox, messages) = Outboxes::new();
-        let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), message_channel);
+        let sender = PeerSender::new(self.host.clone(), self.groups.clone(), peer.clone(), message_channel);
         self.host.peers.insert(peer.clone(), outbox);
         let roster = self.clone();
         spawn_task("peer", self.faults.clone(), async move {
@@ -235,12 +236,12 @@ mod tests {
 
     #[tokio::test]
     async fn the_newest_word_of_an_address_counts() {
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         let (faults, _) = mpsc::unbounded_channel();
         let roster = Roster::start(host.clone(), Groups::default(), faults, &[]);
         let heard = |port, as_of| {
             let address = HostAddress { id: 2, client: format!("127.0.0.1:{port}"), peer: "127.0.0.1:1".into() };
-            roster.heard_of(&Caller { address, as_of }).unwrap();
+            roster.record_caller(&Caller { address, as_of }).unwrap();
             host.client_address(2)
         };
         assert_eq!(heard(5, 6), "127.0.0.1:5");
@@ -256,16 +257,16 @@ mod tests {
             state.index = index;
             state
         };
-        roster.follow(&State::default(), &directory(5, 6));
+        roster.apply_directory_changes(&State::default(), &directory(5, 6));
         assert_eq!(host.client_address(2), "127.0.0.1:7", "this host replays what has long changed");
-        roster.follow(&directory(5, 6), &directory(5, 8));
+        roster.apply_directory_changes(&directory(5, 6), &directory(5, 8));
         assert_eq!(host.client_address(2), "127.0.0.1:7", "the directory has not heard of it yet");
-        host.peer(2).unwrap().opened();
-        roster.follow(&directory(6, 8), &directory(5, 9));
+        host.peer(2).unwrap().record_stream_opened();
+        roster.apply_directory_changes(&directory(6, 8), &directory(5, 9));
         assert_eq!(host.client_address(2), "127.0.0.1:5");
         assert!(host.peer(2).unwrap().connected(), "its stream is open, whatever its address");
         let elsewhere = HostAddress { id: 2, client: "127.0.0.1:9".into(), peer: "127.0.0.1:2".into() };
-        let two = roster.heard_of(&Caller { address: elsewhere, as_of: 9 }).unwrap_err();
+        let two = roster.record_caller(&Caller { address: elsewhere, as_of: 9 }).unwrap_err();
         assert_eq!((two.cause, host.client_address(2)), (Cause::NoMember, "127.0.0.1:5".to_owned()));
         roster.forget(2, 8);
         assert_eq!(host.client_address(2), "127.0.0.1:5");

@@ -21,7 +21,7 @@ use std::{
 
 use telegraft_node::Input;
 use telegraft_raft::NodeId;
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use telegraft_server_member::{
     host::state::HostState,
     peers::{liveness::Verdict, peer::PeerState},
@@ -33,11 +33,11 @@ use crate::group::{groups::Groups, inbox::NodeHandle, state::GroupState};
 /// its hosts.
 const WOKEN_MAX: usize = 64;
 /// Time after which a node that is still awake no longer delays others.
-const TURN_MAX: Duration = Duration::from_secs(2);
+const WAKE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Informs the nodes whenever another host is lost, or the stream to it has ended.
 pub async fn watch(host: Arc<HostState>, groups: Groups) {
-    let mut losses: BTreeMap<NodeId, Loss> = BTreeMap::new();
+    let mut losses: BTreeMap<NodeId, HostLoss> = BTreeMap::new();
     loop {
         let heartbeat = host.settings.raft.host_heartbeat();
         match shortest_pause(&host) {
@@ -45,7 +45,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
             Some(pause) if losses.is_empty() => {
                 drop(tokio::time::timeout(pause + heartbeat * 2, host.peers.until_stream_ends()).await);
             }
-            _ => beat::wait(heartbeat).await,
+            _ => periodic::wait(heartbeat).await,
         }
         let peers = host.peers.all();
         // Begin a loss for each host whose stream has ended, or that has newly fallen silent.
@@ -53,13 +53,13 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
             let has_ended = host.peers.take_ended_stream(*id);
             if has_ended || host.verdict(*id) != Verdict::Up && losses.get(id).is_none_or(|loss| loss.is_over) {
                 let missed_messages = has_ended || losses.get(id).is_some_and(|loss| loss.missed_messages);
-                losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
+                losses.insert(*id, HostLoss { missed_messages, ..HostLoss::begin(&host, &groups, *id).await });
             }
         }
         // Queue the groups that may have continued without a host whose disk had stalled.
         for (&id, _) in peers.iter().filter(|(_, peer)| peer.update_excuse()) {
             let over =
-                || Loss { peer: id, waiting: Vec::new(), woken: Vec::new(), is_over: true, missed_messages: true };
+                || HostLoss { peer: id, waiting: Vec::new(), woken: Vec::new(), is_over: true, missed_messages: true };
             let is_behind = |group: &GroupState| {
                 group.leads() && group.progress(id).is_some_and(|has| has < group.positions.last.get())
             };
@@ -95,7 +95,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
 /// What is left of the shortest pause, if all other hosts have announced one.
 fn shortest_pause(host: &HostState) -> Option<Duration> {
     let now = Instant::now();
-    host.peers.all().values().map(|peer| peer.liveness().pause_left(now)).min().filter(|left| !left.is_zero())
+    host.peers.all().values().map(|peer| peer.liveness().remaining_pause(now)).min().filter(|left| !left.is_zero())
 }
 
 /// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and
@@ -103,9 +103,9 @@ fn shortest_pause(host: &HostState) -> Option<Duration> {
 pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, had_lasted: bool) {
     let id = peer.address.id;
     if had_lasted {
-        host.peers.end_stream(id, async { Loss::begin(host, groups, id).await.wake_next(host).await }).await;
+        host.peers.end_stream(id, async { HostLoss::begin(host, groups, id).await.wake_next(host).await }).await;
     } else {
-        tell(&groups.all().into_iter().filter(|node| !node.is_quiescent()).collect::<Vec<_>>(), id).await;
+        report_unreachable(&groups.all().into_iter().filter(|node| !node.is_quiescent()).collect::<Vec<_>>(), id).await;
     }
 }
 
@@ -114,13 +114,13 @@ fn has_quorum(host: &HostState, node: &NodeHandle, without: NodeId) -> bool {
     node.group().has_quorum(|id| id != without && host.verdict(id) == Verdict::Up)
 }
 
-async fn tell(nodes: &[NodeHandle], unreachable: NodeId) {
+async fn report_unreachable(nodes: &[NodeHandle], unreachable: NodeId) {
     // A node that has stopped does not need the input.
-    futures::future::join_all(nodes.iter().map(|node| node.peer(Input::Unreachable(unreachable)))).await;
+    futures::future::join_all(nodes.iter().map(|node| node.send_input(Input::Unreachable(unreachable)))).await;
 }
 
 /// The nodes that are concerned by the loss of one host.
-struct Loss {
+struct HostLoss {
     peer: NodeId,
     /// The quiescent nodes that it or this host leads, and that have not been woken.
     waiting: Vec<NodeHandle>,
@@ -132,7 +132,7 @@ struct Loss {
     missed_messages: bool,
 }
 
-impl Loss {
+impl HostLoss {
     /// Reports the loss at once to the nodes that are awake, and to a batch of the quiescent ones that have no quorum
     /// anymore. The other quiescent nodes that the lost host or this one leads wait for [`Self::wake_next`].
     async fn begin(host: &HostState, groups: &Groups, peer: NodeId) -> Self {
@@ -141,7 +141,7 @@ impl Loss {
         waiting.retain(|node| [peer, host.id()].contains(&node.group().leader()));
         // These stay awake until a quorum is back, and only show that they have no leader.
         notified.extend(waiting.extract_if(.., |node| !has_quorum(host, node, peer)).take(WOKEN_MAX));
-        tell(&notified, peer).await;
+        report_unreachable(&notified, peer).await;
         Self { peer, waiting, woken: Vec::new(), is_over: false, missed_messages: false }
     }
 
@@ -150,7 +150,7 @@ impl Loss {
     async fn wake_next(&mut self, host: &HostState) {
         let peer = self.peer;
         let now = Instant::now();
-        self.woken.retain(|(node, woken_at)| !node.is_quiescent() && now - *woken_at < TURN_MAX);
+        self.woken.retain(|(node, woken_at)| !node.is_quiescent() && now - *woken_at < WAKE_TIME_MAX);
         let is_due = |node: &mut NodeHandle| {
             if self.is_over {
                 self.missed_messages
@@ -161,9 +161,9 @@ impl Loss {
         let next: Vec<_> = self.waiting.extract_if(.., is_due).take(WOKEN_MAX - self.woken.len()).collect();
         if self.is_over {
             // A linearizable read needs the leader and a quorum. Its answer is not needed.
-            next.iter().for_each(|node| drop(node.read(now + TURN_MAX)));
+            next.iter().for_each(|node| drop(node.read(now + WAKE_TIME_MAX)));
         } else {
-            tell(&next, peer).await;
+            report_unreachable(&next, peer).await;
         }
         self.woken.extend(next.into_iter().map(|node| (node, now)));
     }

@@ -23,7 +23,7 @@ use telegraft_server_member::{
     calling::{
         client::{Call, Failure},
         dial::Callee,
-        identity::{append_channel, removed},
+        identity::{append_channel, removed_host_refusal},
         refusals,
     },
     host::{condition, state::HostState},
@@ -31,7 +31,7 @@ use telegraft_server_member::{
         frame,
         heartbeats::{self, Heartbeats},
         liveness::IDLE_HEARTBEAT,
-        outboxes::{Outgoing, Queued},
+        outboxes::{OutboxReceivers, OutgoingMessage},
         peer::PeerState,
         wire,
     },
@@ -41,12 +41,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use super::{plausible, silence};
-use crate::{group::groups::Groups, integrity::exchange, records::entries, snapshots::fetch::Fetches};
+use crate::{group::groups::Groups, integrity::exchange, records::entries, snapshots::fetch::SnapshotFetcher};
 
 /// Maximum number of messages in one frame.
 const FRAME_MESSAGES_MAX: usize = 256;
 /// Maximum number of frames that are buffered in a stream.
-const FRAMES_UNDER_WAY_MAX: usize = 8;
+const FRAMES_IN_FLIGHT_MAX: usize = 8;
 /// Shortest and longest pause before a broken stream is opened again.
 const RECONNECT_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Duration after which a stream counts as accepted, so that the next pause is the shortest one. Longer than
@@ -57,7 +57,7 @@ const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
 const ONE_WAY_ATTEMPTS: u32 = 8;
 
 /// Sends Raft messages to one peer.
-pub struct Sender {
+pub struct PeerSender {
     host: Arc<HostState>,
     groups: Groups,
     peer: Arc<PeerState>,
@@ -66,9 +66,9 @@ pub struct Sender {
 }
 
 /// Groups whose snapshots were in a frame that could not be sent.
-type Lost = Vec<u64>;
+type UnsentSnapshots = Vec<u64>;
 
-impl Sender {
+impl PeerSender {
     /// Creates the sender. It connects when it [runs](Self::run).
     pub fn new(host: Arc<HostState>, groups: Groups, peer: Arc<PeerState>, channel: Channel) -> Self {
         Self { host, groups, peer, channel }
@@ -79,24 +79,24 @@ impl Sender {
     }
 
     /// Sends messages until the host stops, or the peer leaves or moves.
-    pub async fn run(self, Queued { mut urgent, mut appends, first }: Queued) {
+    pub async fn run(self, OutboxReceivers { mut urgent, mut appends, has_sent: first }: OutboxReceivers) {
         let mut pauses = RECONNECT_PAUSES;
         let mut failed_attempts = 0_u32;
         while !urgent.is_closed() {
             let started_at = Instant::now();
-            let mut lost = Lost::new();
-            let returned = self.peer.next_return();
+            let mut lost = UnsentSnapshots::new();
+            let returned = self.peer.next_reconnection();
             let callee = Callee::member(&self.host, self.id()).with_slowness(self.peer.slowness);
             // The address was checked when the other channel was created.
             let Ok(channel) = append_channel(&self.peer.address.peer, callee) else { return };
             let carry_appends = async {
                 // Wait for the first Raft message. A peer that has got none needs no second connection.
                 first.wait().await;
-                self.carry(channel, &mut appends, &first, Some(&mut lost)).await;
+                self.run_stream(channel, &mut appends, &first, Some(&mut lost)).await;
             };
             // If one stream ends, so does the other: the connection for appends is rarely probed.
             tokio::select! {
-                () = self.carry(self.channel.clone(), &mut urgent, &first, None) => {}
+                () = self.run_stream(self.channel.clone(), &mut urgent, &first, None) => {}
                 () = carry_appends => {}
             }
             // The stream may have failed only because its time limits are too short for the link.
@@ -117,7 +117,7 @@ impl Sender {
                 );
             }
             // A peer that is back must hear from this host at once: it may have to learn that this one leads.
-            let _ = tokio::time::timeout(pauses.pause().mul_f64(rand::random_range(0.75..1.25)), returned).await;
+            let _ = tokio::time::timeout(pauses.next_pause().mul_f64(rand::random_range(0.75..1.25)), returned).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
             while urgent.try_recv().is_ok() {}
             while let Ok((group, message)) = appends.try_recv() {
@@ -130,28 +130,28 @@ impl Sender {
     /// Runs one stream until it ends. The stream of appends is given `unsent`, which afterward lists the groups whose
     /// snapshot messages were taken from the queue but not sent. The urgent stream has no `unsent`, and also carries
     /// this host's heartbeats.
-    async fn carry(
+    async fn run_stream(
         &self,
         channel: Channel,
-        outbox: &mut mpsc::Receiver<Outgoing>,
+        outbox: &mut mpsc::Receiver<OutgoingMessage>,
         first: &SetOnce<()>,
-        mut unsent: Option<&mut Lost>,
+        mut unsent: Option<&mut UnsentSnapshots>,
     ) {
-        let (frames, stream) = mpsc::channel(FRAMES_UNDER_WAY_MAX);
+        let (frames, stream) = mpsc::channel(FRAMES_IN_FLIGHT_MAX);
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
-        let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
-        let mut call = Call::over(&self.host, channel).raft(ReceiverStream::new(stream));
+        let _ = frames.try_send(self.pack_frames(std::iter::empty(), Duration::ZERO));
+        let mut call = Call::over_channel(&self.host, channel).raft(ReceiverStream::new(stream));
         let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
-        let mut carried = frame::Carried::default();
+        let mut carried = frame::RecentLargeAppends::default();
         let mut heartbeats = Heartbeats::new(self.host.settings.raft.host_heartbeat());
         loop {
             let count = tokio::select! {
                 biased;
-                end = &mut call => return self.ended(end),
+                end = &mut call => return self.record_stream_end(end),
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
                 pause = heartbeats.next(|| self.idle_heartbeat(first.initialized())), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
-                    let _ = frames.try_send(self.in_frames(std::iter::empty(), pause));
+                    let _ = frames.try_send(self.pack_frames(std::iter::empty(), pause));
                     continue;
                 }
             };
@@ -160,19 +160,19 @@ impl Sender {
             }
             heartbeats.note_messages();
             if frame::can_wait(&messages) {
-                let _ = tokio::time::timeout(frame::HOLD, more_urgent(outbox, &mut messages)).await;
+                let _ = tokio::time::timeout(frame::EMPTY_APPEND_DELAY, fill_frame(outbox, &mut messages)).await;
             }
-            frame::drop_repeated(&mut messages);
+            frame::drop_superseded_empty_appends(&mut messages);
             carried.drop_copies(&mut messages);
             let group_of_snapshot =
-                |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
+                |(group, message): &OutgoingMessage| (message.kind == MessageKind::Snapshot).then_some(*group);
             if let Some(unsent) = &mut unsent {
                 unsent.extend(messages.iter().filter_map(group_of_snapshot));
             }
             tokio::select! {
                 biased;
-                end = &mut call => return self.ended(end),
-                sent = frames.send(self.in_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
+                end = &mut call => return self.record_stream_end(end),
+                sent = frames.send(self.pack_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
             }
             if let Some(unsent) = &mut unsent {
                 unsent.clear();
@@ -192,12 +192,12 @@ impl Sender {
             // All hosts must follow a stretch together.
             IDLE_HEARTBEAT
         } else {
-            heartbeats::for_strangers(peers.all().len())
+            heartbeats::interval_for_strangers(peers.all().len())
         }
     }
 
     /// Packs messages into a frame, grouped by their Raft groups, with this host's condition and the digests that wait.
-    fn in_frames(&self, messages: impl Iterator<Item = Outgoing>, pause: Duration) -> RaftFrames {
+    fn pack_frames(&self, messages: impl Iterator<Item = OutgoingMessage>, pause: Duration) -> RaftFrames {
         let mut frames: Vec<RaftFrame> = Vec::new();
         for (group, message) in messages {
             let message = wire::to_wire(message);
@@ -208,30 +208,30 @@ impl Sender {
         }
         RaftFrames {
             frames,
-            condition: Some(condition::of(&self.host, pause)),
-            traced: entries::to_tell(self.id()),
+            condition: Some(condition::own_condition(&self.host, pause)),
+            traced: entries::take_unsent(self.id()),
             digests: self.peer.digests.take(),
         }
     }
 
     /// Records why a stream has ended, if the peer has refused this host: as no member, as of another cluster, or in
     /// the TLS handshake.
-    fn ended<T>(&self, end: Result<T, Failure>) {
+    fn record_stream_end<T>(&self, end: Result<T, Failure>) {
         if let Err(Failure::Status(status)) = end {
-            let refusal = refusals::said_by_host(&status);
+            let refusal = refusals::from_status_if_sent_by_host(&status);
             if let Some(refusal) =
                 refusal.filter(|refusal| matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster))
             {
-                self.peer.refuses(&refusal.message);
+                self.peer.record_refusal(&refusal.message);
                 if let Some(original) = refusal.metadata.get(ORIGINAL_KEY) {
-                    self.host.outsiders.was_refused_for(original);
+                    self.host.outsiders.record_refusal_as_duplicate(original);
                 }
                 if refusal.metadata.contains_key(REMOVED_KEY) {
-                    self.host.outsiders.was_refused_as_removed(&self.peer.address.client);
+                    self.host.outsiders.record_refusal_as_removed(&self.peer.address.client);
                 }
             }
-            if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {
-                self.peer.refuses(&error.to_string());
+            if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::find_in) {
+                self.peer.record_refusal(&error.to_string());
             }
             tracing::debug!(peer = self.id(), %status, "the stream to a peer ended");
         }
@@ -243,14 +243,14 @@ impl Sender {
         for group in groups {
             if let Some(node) = self.groups.get(*group) {
                 // A node that has stopped does not need the report.
-                let _ = node.peer(Input::SnapshotSent { to: self.id(), arrived: false }).await;
+                let _ = node.send_input(Input::SnapshotSent { to: self.id(), arrived: false }).await;
             }
         }
     }
 }
 
 /// Adds messages to a frame until one cannot wait, or the frame is full.
-async fn more_urgent(outbox: &mut mpsc::Receiver<Outgoing>, messages: &mut Vec<Outgoing>) {
+async fn fill_frame(outbox: &mut mpsc::Receiver<OutgoingMessage>, messages: &mut Vec<OutgoingMessage>) {
     while frame::can_wait(messages) {
         let room = FRAME_MESSAGES_MAX - messages.len();
         if outbox.recv_many(messages, room).await == 0 {
@@ -267,16 +267,16 @@ async fn more_urgent(outbox: &mut mpsc::Receiver<Outgoing>, messages: &mut Vec<O
 pub async fn run_inbound(
     host: &HostState,
     groups: &Groups,
-    fetches: &Fetches,
+    fetches: &SnapshotFetcher,
     from: NodeId,
     stream: tonic::Streaming<RaftFrames>,
 ) -> Result<(), Refusal> {
     let Some(peer) = host.peer(from) else { return Err(Refusal::new(Cause::NoMember, "an unknown host")) };
-    if peer.opened() {
+    if peer.record_stream_opened() {
         tracing::info!(peer = from, "a peer's stream is open");
     }
     let open = OpenStream { peer, from };
-    take_in(host, groups, fetches, &open, stream).await
+    receive_frames(host, groups, fetches, &open, stream).await
 }
 
 /// Counts a peer's open stream. The count is corrected however the stream ends.
@@ -287,17 +287,17 @@ struct OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        if self.peer.closed() {
+        if self.peer.record_stream_closed() {
             tracing::warn!(peer = self.from, "a peer's stream ended");
         }
     }
 }
 
 /// Passes the messages of a peer's stream to their groups, and records the rest of each frame, until the stream ends.
-async fn take_in(
+async fn receive_frames(
     host: &HostState,
     groups: &Groups,
-    fetches: &Fetches,
+    fetches: &SnapshotFetcher,
     open: &OpenStream,
     mut stream: tonic::Streaming<RaftFrames>,
 ) -> Result<(), Refusal> {
@@ -305,23 +305,23 @@ async fn take_in(
     let mut removals = host.directory.watch_removals();
     loop {
         let message = tokio::select! {
-            message = stream.message() => message.map_err(|status| refusals::of_status(&status))?,
+            message = stream.message() => message.map_err(|status| refusals::from_status(&status))?,
             // A host that was removed may send nothing more, and must still be informed.
             Ok(()) = removals.changed() => {
                 let known = host.directory.current().hosts.get(&from).map(|host| host.state());
                 if known == Some(Standing::Removed) {
-                    return Err(removed(from));
+                    return Err(removed_host_refusal(from));
                 }
                 continue;
             }
         };
         let Some(frames) = message else { return Ok(()) };
         match &frames.condition {
-            Some(condition) => condition::heard(host, &open.peer, condition),
-            None => open.peer.heard_bare_frame(),
+            Some(condition) => condition::record_peer_condition(host, &open.peer, condition),
+            None => open.peer.record_frame_without_condition(),
         }
-        entries::heard(&frames.traced);
-        exchange::heard(host, groups, from, &frames.digests);
+        entries::record_received(&frames.traced);
+        exchange::receive_digests(host, groups, from, &frames.digests);
         for frame in frames.frames {
             let node = groups.get(frame.group);
             for message in frame.messages {
@@ -338,14 +338,14 @@ async fn take_in(
                     continue;
                 };
                 let own_term = || node.as_ref().map_or(0, |node| node.group().leadership().term);
-                if !plausible::admits(host, frame.group, &message, own_term) {
+                if !plausible::is_plausible(host, frame.group, &message, own_term) {
                     continue;
                 }
                 match &node {
                     Some(_) if message.kind == MessageKind::Snapshot => fetches.begin(frame.group, message),
                     // If one group has stopped, the stream continues for the others.
-                    Some(node) => drop(node.peer(Input::Peer(message)).await),
-                    None => groups.want(frame.group, Some(message)),
+                    Some(node) => drop(node.send_input(Input::Peer(message)).await),
+                    None => groups.request_start(frame.group, Some(message)),
                 }
             }
         }

@@ -28,7 +28,7 @@ const RECORD_BYTES_MAX: usize = 128;
 
 static RECORDS: OnceLock<File> = OnceLock::new();
 /// The earlier actions for the [`FATAL`] signals.
-static EARLIER: OnceLock<Vec<(Signal, SigAction)>> = OnceLock::new();
+static PREVIOUS_ACTIONS: OnceLock<Vec<(Signal, SigAction)>> = OnceLock::new();
 
 thread_local! {
     /// What would be recorded if this thread ended the process now, except for the time and the entry.
@@ -46,7 +46,7 @@ pub fn record_crashes_in(file: File) -> nix::Result<()> {
     // SAFETY: the handler neither allocates nor locks.
     let install = |signal| Ok((signal, unsafe { sigaction(signal, &action) }?));
     let earlier = FATAL.into_iter().map(install).collect::<nix::Result<Vec<_>>>()?;
-    EARLIER.get_or_init(|| earlier);
+    PREVIOUS_ACTIONS.get_or_init(|| earlier);
     Ok(())
 }
 
@@ -61,7 +61,7 @@ extern "C" fn on_signal(number: libc::c_int, info: *mut libc::siginfo_t, _: *mut
     }
     let Ok(signal) = Signal::try_from(number) else { return };
     let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-    let earlier = EARLIER.get().and_then(|all| all.iter().find(|(of, _)| *of == signal));
+    let earlier = PREVIOUS_ACTIONS.get().and_then(|all| all.iter().find(|(of, _)| *of == signal));
     // SAFETY: this is the default action, or the one that was installed before.
     let _ = unsafe { sigaction(signal, earlier.map_or(&default, |(_, action)| action)) };
     // An instruction causes its signal again by itself.
@@ -105,7 +105,7 @@ impl Blame {
     }
 
     /// Records a fault that stops the host, if a bug has caused it and not the disk or the system.
-    pub fn fault(&self, fault: &MachineFault) {
+    pub fn record_if_defect(&self, fault: &MachineFault) {
         if fault.is_defect() {
             record();
         }

@@ -12,7 +12,7 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use telegraft_machine::Stop;
+use telegraft_machine::CrashHalt;
 use telegraft_raft::Index;
 
 /// The file's name in the data folder.
@@ -91,13 +91,13 @@ impl Crash {
     }
 
     /// Where the machine with this name halts because of a repeated crash, and what to do.
-    pub fn stop(&self, name: &str) -> Stop {
+    pub fn stop(&self, name: &str) -> CrashHalt {
         let Self { entry, work, .. } = *self;
         if work == Work::Oversized {
-            return Stop::oversized(entry, name);
+            return CrashHalt::oversized(entry, name);
         } else if work == Work::Large {
-            let Stop { before, why } = Stop::oversized(entry, name);
-            return Stop {
+            let CrashHalt { before, why } = CrashHalt::oversized(entry, name);
+            return CrashHalt {
                 before,
                 why: format!("this host was killed {KILLS_MAX} times in one entry, so it seems that {why}"),
             };
@@ -122,7 +122,7 @@ impl Crash {
                  docs/operating/repair/crashing-hosts.md"
             )
         };
-        Stop { before: (entry > 0).then_some(entry), why }
+        CrashHalt { before: (entry > 0).then_some(entry), why }
     }
 }
 
@@ -161,7 +161,7 @@ impl Crashes {
     /// - [`KILLS_MAX`] kills in the same large entry;
     /// - a crash at an entry, if the crash before it was at the same entry or in a commit;
     /// - any other two crashes within [`REPEATED_WITHIN_S`]. No entry is to blame then, so the result names none.
-    pub fn repeated(&self, group: u64, resumed: u64) -> Option<Crash> {
+    pub fn halting_crash(&self, group: u64, resumed: u64) -> Option<Crash> {
         let all = self.0.read();
         let newest_first = || all.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
         let newest = *newest_first().next()?;
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn only_a_repeated_crash_since_the_last_resumption_halts_its_machine() {
-        let halts = |text: &str, resumed| Crashes::parse(text).repeated(2, resumed).map(|it| (it.work, it.entry));
+        let halts = |text: &str, resumed| Crashes::parse(text).halting_crash(2, resumed).map(|it| (it.work, it.entry));
         assert_eq!(halts("10 2 0 apply 7\n", 0), None);
         assert_eq!(halts("10 2 0 apply 7\n11 3 0 apply 7\n", 0), None);
         assert_eq!(halts("10 2 0 apply 7\n11 2 0 app\n\n99999 2 0 apply 7\n", 0), Some((Work::Apply, 7)));
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn only_the_third_kill_in_one_large_entry_halts_its_machine() {
-        let halts_at = |text: &str| Crashes::parse(text).repeated(2, 0).map(|crash| crash.entry);
+        let halts_at = |text: &str| Crashes::parse(text).halting_crash(2, 0).map(|crash| crash.entry);
         assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 7"), None);
         assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 8\n3 2 0 large 9\n4 3 0 large 9\n5 2 0 large 9"), None);
         assert_eq!(halts_at("1 2 0 large 7\n2 2 0 apply 7"), None);

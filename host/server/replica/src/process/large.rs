@@ -13,7 +13,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::memory::{Growth, HOST};
+use telegraft_ports::memory::{HOST, LargeEntryEvent};
 
 use super::{
     blame,
@@ -23,14 +23,14 @@ use super::{
 /// The file's name in the data folder.
 pub const FILE: &str = "large-entries";
 
-struct Watch {
+struct LargeEntryWatch {
     file: File,
     crashes: Arc<Crashes>,
     /// By their groups.
     running: Mutex<BTreeMap<u64, Crash>>,
 }
 
-static WATCH: OnceLock<Watch> = OnceLock::new();
+static WATCH: OnceLock<LargeEntryWatch> = OnceLock::new();
 
 /// Records the entries in which the previous process was killed, and lists large entries from now on.
 pub fn watch(data_dir: &Path, crashes: Arc<Crashes>) -> io::Result<()> {
@@ -46,8 +46,8 @@ pub fn watch(data_dir: &Path, crashes: Arc<Crashes>) -> io::Result<()> {
         blame::append(crash);
         crashes.add(crash);
     }
-    WATCH.get_or_init(|| Watch { file, crashes, running: Mutex::default() });
-    HOST.watch_entries(note);
+    WATCH.get_or_init(|| LargeEntryWatch { file, crashes, running: Mutex::default() });
+    HOST.watch_entries(record_growth);
     Ok(())
 }
 
@@ -58,18 +58,18 @@ pub fn forget() {
 
 /// Called on the thread that applies an entry, when the entry has become large, has ended, or was refused more memory.
 /// Rewrites the file with the large entries that run now.
-fn note(growth: Growth) {
+fn record_growth(growth: LargeEntryEvent) {
     let Some((watch, suspect)) = WATCH.get().zip(blame::suspect()) else { return };
     if suspect.work != Work::Apply || suspect.entry == 0 {
         return;
     }
     let mut running = watch.running.lock();
     match growth {
-        Growth::Large => drop(running.insert(suspect.group, Crash { work: Work::Large, ..suspect })),
-        Growth::Ended => drop(running.remove(&suspect.group)),
-        Growth::Refused => {
+        LargeEntryEvent::Large => drop(running.insert(suspect.group, Crash { work: Work::Large, ..suspect })),
+        LargeEntryEvent::Ended => drop(running.remove(&suspect.group)),
+        LargeEntryEvent::Refused => {
             let crash = Crash { work: Work::Oversized, ..suspect };
-            if watch.crashes.repeated(crash.group, crash.resumed).is_none_or(|known| known.entry != crash.entry) {
+            if watch.crashes.halting_crash(crash.group, crash.resumed).is_none_or(|known| known.entry != crash.entry) {
                 blame::append(crash);
                 watch.crashes.add(crash);
             }

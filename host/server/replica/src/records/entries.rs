@@ -16,37 +16,37 @@ use parking_lot::{Mutex, MutexGuard};
 use telegraft_proto::internal::TracedEntry;
 use telegraft_raft::{Entry, NodeId};
 use telegraft_server_base::telemetry::{
-    context::{Parent, Trace},
+    context::{ParentSpan, Trace},
     traces::{self, Span},
 };
 
 /// Maximum number of traced entries that wait to be applied, and of those that wait to be told to one peer.
 const ENTRIES_MAX: usize = 4_096;
 /// Time after which a traced entry is forgotten. It may never be committed.
-const LIFE: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_secs(60);
 
 /// The beginning of a command's encoding: its time, and more than 64 bits of its entropy.
 type Key = [u8; 24];
 
-static TRACED: LazyLock<Mutex<Traced>> = LazyLock::new(Mutex::default);
+static TRACED: LazyLock<Mutex<TracedEntries>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
-struct Traced {
-    parents: HashMap<Key, Parent>,
-    /// Those from before `since`. Each [`LIFE`] they are replaced by `parents`.
-    older: HashMap<Key, Parent>,
+struct TracedEntries {
+    parents: HashMap<Key, ParentSpan>,
+    /// Those from before `since`. Each [`RETENTION`] they are replaced by `parents`.
+    older: HashMap<Key, ParentSpan>,
     since: Option<Instant>,
-    untold: BTreeMap<NodeId, Vec<TracedEntry>>,
+    unsent: BTreeMap<NodeId, Vec<TracedEntry>>,
 }
 
 /// `None` while traces are off.
-fn traced() -> Option<MutexGuard<'static, Traced>> {
-    traces::are_on().then(|| TRACED.lock())
+fn lock_traced_entries() -> Option<MutexGuard<'static, TracedEntries>> {
+    traces::is_enabled().then(|| TRACED.lock())
 }
 
-impl Traced {
-    fn add(&mut self, key: Key, parent: Parent) {
-        if self.since.is_none_or(|since| since.elapsed() >= LIFE) {
+impl TracedEntries {
+    fn add(&mut self, key: Key, parent: ParentSpan) {
+        if self.since.is_none_or(|since| since.elapsed() >= RETENTION) {
             self.older = std::mem::take(&mut self.parents);
             self.since = Some(Instant::now());
         }
@@ -57,14 +57,14 @@ impl Traced {
 }
 
 /// Records that an entry with this data is proposed within `span`. `peers` returns the other members of its group.
-pub fn proposed(data: &[u8], span: &Span, peers: impl FnOnce() -> Vec<NodeId>) {
+pub fn record_proposal(data: &[u8], span: &Span, peers: impl FnOnce() -> Vec<NodeId>) {
     let (Some(parent), Some(key)) = (span.as_parent(), data.first_chunk()) else { return };
     let peers = peers();
     let announcement = TracedEntry { beginning: Bytes::copy_from_slice(key), parent: parent.to_bytes() };
-    let Some(mut traced) = traced() else { return };
+    let Some(mut traced) = lock_traced_entries() else { return };
     traced.add(*key, parent);
     for peer in peers {
-        let unsent = traced.untold.entry(peer).or_default();
+        let unsent = traced.unsent.entry(peer).or_default();
         if unsent.len() < ENTRIES_MAX {
             unsent.push(announcement.clone());
         }
@@ -72,30 +72,30 @@ pub fn proposed(data: &[u8], span: &Span, peers: impl FnOnce() -> Vec<NodeId>) {
 }
 
 /// Takes what a peer has not been told yet.
-pub fn to_tell(peer: NodeId) -> Vec<TracedEntry> {
-    traced().and_then(|mut traced| traced.untold.remove(&peer)).unwrap_or_default()
+pub fn take_unsent(peer: NodeId) -> Vec<TracedEntry> {
+    lock_traced_entries().and_then(|mut traced| traced.unsent.remove(&peer)).unwrap_or_default()
 }
 
 /// Records the traced entries that a leader has announced.
-pub fn heard(announced: &[TracedEntry]) {
+pub fn record_received(announced: &[TracedEntry]) {
     if announced.is_empty() {
         return;
     }
-    let Some(mut traced) = traced() else { return };
+    let Some(mut traced) = lock_traced_entries() else { return };
     for TracedEntry { beginning, parent } in announced.iter().take(ENTRIES_MAX) {
-        if let (Ok(key), Some(parent)) = (Key::try_from(&beginning[..]), Parent::of_bytes(parent)) {
+        if let (Ok(key), Some(parent)) = (Key::try_from(&beginning[..]), ParentSpan::from_bytes(parent)) {
             traced.add(key, parent);
         }
     }
 }
 
 /// Adds a span to each traced entry of a write of the log that has just ended.
-pub fn written<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, time: Duration) {
+pub fn record_written<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, time: Duration) {
     add_spans("log write", entries, time, |parents, key| parents.get(key).copied());
 }
 
 /// Adds a span to each traced entry of a batch that a machine has just applied, and forgets these entries.
-pub fn applied<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, time: Duration) {
+pub fn record_applied<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, time: Duration) {
     add_spans("apply", entries, time, |parents, key| parents.remove(key));
 }
 
@@ -103,15 +103,17 @@ fn add_spans<'a>(
     name: &'static str,
     entries: impl Iterator<Item = &'a Entry> + Clone,
     time: Duration,
-    find: fn(&mut HashMap<Key, Parent>, &Key) -> Option<Parent>,
+    find: fn(&mut HashMap<Key, ParentSpan>, &Key) -> Option<ParentSpan>,
 ) {
-    let Some(mut traced) = traced().filter(|traced| traced.parents.len() + traced.older.len() > 0) else { return };
+    let Some(mut traced) = lock_traced_entries().filter(|traced| traced.parents.len() + traced.older.len() > 0) else {
+        return;
+    };
     let batch = entries.clone().count() as u64;
     for entry in entries {
         let Some(key) = entry.data.first_chunk() else { continue };
         let Some(parent) = find(&mut traced.parents, key).or_else(|| find(&mut traced.older, key)) else { continue };
         let mut span = Span::begin(Trace::Below(parent), SpanKind::Internal, || name.into());
-        span.began_ago(time);
+        span.backdate(time);
         span.set_number("telegraft.index", entry.index);
         span.set_number("telegraft.batch_entries", batch);
     }

@@ -13,15 +13,15 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_directory::State;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::v1::{LogCursor, LogLine, LogLines, log_line::Source};
 use telegraft_server_base::telemetry::{
     histogram::{micros, millis},
     meters::METERS,
     ring::Page,
-    slow::{self, Rate},
+    slow::{self, LogRateLimit},
 };
-use telegraft_wasm::{Line, Seen, SlowCall};
+use telegraft_wasm::{GuestActivity, Line, SlowCall};
 use tokio::sync::watch;
 
 /// Maximum number of lines that a host keeps.
@@ -31,10 +31,11 @@ const BYTES_MAX: usize = 3 << 20;
 /// Maximum size of a line about a call, in bytes.
 const CALL_LINE_BYTES_MAX: usize = 2 << 10;
 
-static KEPT: LazyLock<Mutex<Kept>> = LazyLock::new(|| Mutex::new(Kept { process: rand::random(), ..Kept::default() }));
+static LINE_BUFFER: LazyLock<Mutex<LineBuffer>> =
+    LazyLock::new(|| Mutex::new(LineBuffer { process: rand::random(), ..LineBuffer::default() }));
 static DIRECTORY: OnceLock<watch::Receiver<Arc<State>>> = OnceLock::new();
-static SLOW_LINES: Rate = Rate::unused();
-static CALL_LINES: Rate = Rate::unused();
+static SLOW_LINES: LogRateLimit = LogRateLimit::unused();
+static CALL_LINES: LogRateLimit = LogRateLimit::unused();
 
 /// A machine, as the source of lines.
 pub struct Logger {
@@ -45,7 +46,7 @@ pub struct Logger {
 
 impl Logger {
     /// The machine of a group, which has logged nothing yet.
-    pub fn of(group: u64) -> Self {
+    pub fn new(group: u64) -> Self {
         Self { group, lines: AtomicU64::new(0) }
     }
 }
@@ -61,7 +62,7 @@ struct BufferedLine {
 
 /// The newest lines of all machines.
 #[derive(Default)]
-struct Kept {
+struct LineBuffer {
     /// A random number that identifies this process in cursors.
     process: u64,
     lines: VecDeque<BufferedLine>,
@@ -72,21 +73,21 @@ struct Kept {
 }
 
 /// Says where the names of machines are found.
-pub fn name_by(directory: watch::Receiver<Arc<State>>) {
+pub fn set_directory(directory: watch::Receiver<Arc<State>>) {
     let _ = DIRECTORY.set(directory);
 }
 
 /// Runs work of a machine, and records what its guests log and which of their calls are slow.
-pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> T {
-    let (result, Seen { lines, dropped, slow }) = telegraft_wasm::watch(slow::threshold(), work);
+pub fn capture<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> T {
+    let (result, GuestActivity { lines, dropped, slow }) = telegraft_wasm::watch(slow::threshold(), work);
     if lines.is_empty() && slow.is_empty() {
         return result;
     }
     let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    let of_guests = lines.into_iter().map(|line| shown(line, source, time_us));
-    let of_host = slow.iter().filter_map(|call| report(logger.group, source, call));
+    let of_guests = lines.into_iter().map(|line| to_log_line(line, source, time_us));
+    let of_host = slow.iter().filter_map(|call| report_slow_call(logger.group, source, call));
     let all: Vec<LogLine> = of_guests.chain(of_host.map(|line| LogLine { time_us, ..line })).collect();
-    let mut kept = KEPT.lock();
+    let mut kept = LINE_BUFFER.lock();
     logger.lines.fetch_add(dropped, Relaxed);
     all.into_iter().for_each(|line| kept.add(logger, line));
     result
@@ -94,26 +95,31 @@ pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> 
 
 /// Records a line about a call that the entry at `index` has made, unless there are too many.
 pub fn call_failed(logger: &Logger, index: u64, text: impl FnOnce() -> String) {
-    if CALL_LINES.allows() {
+    if CALL_LINES.try_acquire() {
         let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
         let level = "warn".to_owned();
-        let text = cut(&text(), CALL_LINE_BYTES_MAX).replace(char::is_control, " ");
-        KEPT.lock()
+        let text = truncate_text(&text(), CALL_LINE_BYTES_MAX).replace(char::is_control, " ");
+        LINE_BUFFER
+            .lock()
             .add(logger, LogLine { time_us, level, text, index, source: Source::Call.into(), ..LogLine::default() });
     }
 }
 
 /// A guest's line as the API has it.
-pub fn shown(Line { index, position, level, module, text }: Line, source: Source, time_us: u64) -> LogLine {
+pub fn to_log_line(Line { index, position, level, module, text }: Line, source: Source, time_us: u64) -> LogLine {
     let level = level.to_owned();
     let module = module.to_string();
     LogLine { time_us, level, module, text, index, source: source.into(), position }
 }
 
 /// Counts and logs a slow call. Returns the line for `telegraft logs`, unless there are too many.
-fn report(group: u64, source: Source, SlowCall { index, module, method, time, fuel }: &SlowCall) -> Option<LogLine> {
+fn report_slow_call(
+    group: u64,
+    source: Source,
+    SlowCall { index, module, method, time, fuel }: &SlowCall,
+) -> Option<LogLine> {
     METERS.slow_commands.add(1);
-    if !SLOW_LINES.allows() {
+    if !SLOW_LINES.try_acquire() {
         return None;
     }
     let name = |directory: &watch::Receiver<Arc<State>>| Some(directory.borrow().machines.get(&group)?.name.clone());
@@ -133,12 +139,12 @@ fn report(group: u64, source: Source, SlowCall { index, module, method, time, fu
 
 /// At most `limit` lines of a machine: the first ones after `cursor`, or the newest ones. The reply has no host id.
 pub fn lines(logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
-    KEPT.lock().read(logger, cursor, limit)
+    LINE_BUFFER.lock().read(logger, cursor, limit)
 }
 
 /// The lines that are kept of these entries of a machine, by index and position. An entry that ran again has them once.
-pub fn of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u32), LogLine> {
-    let kept = KEPT.lock();
+pub fn lines_of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u32), LogLine> {
+    let kept = LINE_BUFFER.lock();
     let own = kept.lines.iter().filter(|buffered| buffered.group == group && indexes.contains(&buffered.line.index));
     let of_commands = own.map(|buffered| &buffered.line).filter(|line| line.source() == Source::Command);
     of_commands.map(|line| ((line.index, line.position), line.clone())).collect()
@@ -146,16 +152,16 @@ pub fn of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u
 
 /// At most `limit` lines of all machines after `position`, each with its machine's group.
 pub fn all_after(position: u64, limit: usize) -> Page<(u64, LogLine)> {
-    let kept = KEPT.lock();
-    Page::of(&kept.lines, kept.removed, position, limit, |buffered| (buffered.group, buffered.line.clone()))
+    let kept = LINE_BUFFER.lock();
+    Page::from_items(&kept.lines, kept.removed, position, limit, |buffered| (buffered.group, buffered.line.clone()))
 }
 
 /// The number that tells this process from earlier ones in a cursor.
-pub fn process() -> u64 {
-    KEPT.lock().process
+pub fn process_id() -> u64 {
+    LINE_BUFFER.lock().process
 }
 
-impl Kept {
+impl LineBuffer {
     fn add(&mut self, logger: &Logger, line: LogLine) {
         self.bytes += line.text.len();
         let sequence = logger.lines.fetch_add(1, Relaxed);
@@ -200,10 +206,10 @@ mod tests {
 
     #[test]
     fn a_reader_gets_each_line_of_its_machine_once_or_hears_that_it_is_lost() {
-        let mut kept = Kept { process: 7, ..Kept::default() };
-        let ours = &Logger::of(1);
-        let other = &Logger::of(2);
-        let add = |kept: &mut Kept, indexes: std::ops::Range<u64>| {
+        let mut kept = LineBuffer { process: 7, ..LineBuffer::default() };
+        let ours = &Logger::new(1);
+        let other = &Logger::new(2);
+        let add = |kept: &mut LineBuffer, indexes: std::ops::Range<u64>| {
             for index in indexes {
                 kept.add(ours, LogLine { index, ..LogLine::default() });
                 kept.add(other, LogLine::default());

@@ -12,8 +12,8 @@ const LINES_MAX: usize = 500;
 const FAILURES_MAX: usize = 200;
 
 /// What has come after `cursor`. `directory` has the names of the machines. The page has no host id.
-pub fn after(cursor: Option<JournalCursor>, directory: &State) -> JournalPage {
-    let process = guests::process();
+pub fn page_after(cursor: Option<JournalCursor>, directory: &State) -> JournalPage {
+    let process = guests::process_id();
     // Everything is new to a client that knew an earlier process.
     let start = cursor.filter(|cursor| cursor.process == process).unwrap_or_default();
     // A call's lines are recorded before its failure, so in this order no failure comes in a page before them.

@@ -9,7 +9,7 @@ use std::{
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use telegraft_ports::{Cause, Outcome, Rejection, cause::Migration, cut};
+use telegraft_ports::{Cause, Outcome, Rejection, cause::Migration, truncate_text};
 use telegraft_proto::{
     ON_ALARM, ON_RESULT,
     internal::{Command, command::Body},
@@ -20,7 +20,7 @@ use telegraft_server_base::telemetry::{
     histogram::micros,
     ring::{Page, Ring},
 };
-use telegraft_wasm::Spent;
+use telegraft_wasm::GuestCallCost;
 
 /// Maximum number of entries whose outcomes are kept: 640 KiB.
 const ENTRIES_MAX: usize = 16_384;
@@ -34,7 +34,7 @@ const METHOD_BYTES_MAX: usize = 256;
 /// Failed calls, each with its machine's group.
 type Failures = Ring<(u64, FailedCall), FAILURES_MAX>;
 
-static ENTRIES: Mutex<Ring<Ended, ENTRIES_MAX>> = Mutex::new(Ring::new());
+static ENTRIES: Mutex<Ring<OutcomeRecord, ENTRIES_MAX>> = Mutex::new(Ring::new());
 /// The method is empty if the entry has not called a module.
 static FAILED_ENTRIES: Mutex<Failures> = Mutex::new(Ring::new());
 /// Apart from the entries, because many reads fail in the normal course, for example for a key that is not there.
@@ -42,7 +42,7 @@ static FAILED_READS: Mutex<Failures> = Mutex::new(Ring::new());
 
 /// An applied entry.
 #[derive(Clone, Copy)]
-struct Ended {
+struct OutcomeRecord {
     group: u64,
     index: Index,
     fuel: u64,
@@ -52,7 +52,11 @@ struct Ended {
 
 /// Records a batch of entries that a machine has applied. `spent` has the calls of its guests, in the order of their
 /// indexes.
-pub fn applied<'a>(group: u64, entries: impl Iterator<Item = (&'a Entry, &'a Outcome)> + Clone, spent: &[Spent]) {
+pub fn record_applied<'a>(
+    group: u64,
+    entries: impl Iterator<Item = (&'a Entry, &'a Outcome)> + Clone,
+    spent: &[GuestCallCost],
+) {
     let cost = |index| {
         let call = spent.binary_search_by_key(&index, |call| call.index).ok().and_then(|at| spent.get(at));
         call.map_or((0, 0), |call| (call.fuel, nanoseconds(call.time)))
@@ -60,8 +64,8 @@ pub fn applied<'a>(group: u64, entries: impl Iterator<Item = (&'a Entry, &'a Out
     for (entry, outcome) in entries.clone() {
         if let Err(rejection) = outcome {
             let (fuel, time_ns) = cost(entry.index);
-            let outcome = CallOutcome { fuel, time_ns, ..rejected(rejection) };
-            let call = failed(entry.index, &method_of(entry, rejection), outcome);
+            let outcome = CallOutcome { fuel, time_ns, ..rejection_outcome(rejection) };
+            let call = failed_call(entry.index, &method_of(entry, rejection), outcome);
             FAILED_ENTRIES.lock().push((group, call));
         }
     }
@@ -69,19 +73,19 @@ pub fn applied<'a>(group: u64, entries: impl Iterator<Item = (&'a Entry, &'a Out
     for (&Entry { index, .. }, outcome) in entries {
         let (fuel, time_ns) = cost(index);
         let code = outcome.as_ref().map_or_else(|rejection| rejection.code() as i32, |_| 0);
-        kept.push(Ended { group, index, fuel, time_ns, code });
+        kept.push(OutcomeRecord { group, index, fuel, time_ns, code });
     }
 }
 
 /// Records a read that the machine has rejected in the state at `index`.
 pub fn read_failed(group: u64, index: Index, method: &str, rejection: &Rejection) {
-    let call = FailedCall { is_read: true, ..failed(index, method, rejected(rejection)) };
+    let call = FailedCall { is_read: true, ..failed_call(index, method, rejection_outcome(rejection)) };
     FAILED_READS.lock().push((group, call));
 }
 
 /// A rejection as the API has it, without a cost.
-pub fn rejected(rejection: &Rejection) -> CallOutcome {
-    let message = cut(&rejection.message(), MESSAGE_BYTES_MAX).to_owned();
+pub fn rejection_outcome(rejection: &Rejection) -> CallOutcome {
+    let message = truncate_text(&rejection.message(), MESSAGE_BYTES_MAX).to_owned();
     CallOutcome {
         code: rejection.code() as i32,
         message,
@@ -92,10 +96,11 @@ pub fn rejected(rejection: &Rejection) -> CallOutcome {
 }
 
 /// The outcomes that are remembered of these entries of a machine.
-pub fn of_entries(group: u64, indexes: &RangeInclusive<Index>) -> BTreeMap<Index, CallOutcome> {
+pub fn outcomes_of_entries(group: u64, indexes: &RangeInclusive<Index>) -> BTreeMap<Index, CallOutcome> {
     let is_wanted = |of: u64, index: Index| of == group && indexes.contains(&index);
     let mut outcomes = BTreeMap::new();
-    for &Ended { index, fuel, time_ns, code, .. } in ENTRIES.lock().iter().filter(|one| is_wanted(one.group, one.index))
+    for &OutcomeRecord { index, fuel, time_ns, code, .. } in
+        ENTRIES.lock().iter().filter(|one| is_wanted(one.group, one.index))
     {
         outcomes.insert(index, CallOutcome { code, fuel, time_ns, ..CallOutcome::default() });
     }
@@ -111,9 +116,9 @@ pub fn failures_after(entries: u64, reads: u64, limit: usize) -> [Page<(u64, Fai
     [entries, FAILED_READS.lock().after(reads, limit)]
 }
 
-fn failed(index: Index, method: &str, outcome: CallOutcome) -> FailedCall {
+fn failed_call(index: Index, method: &str, outcome: CallOutcome) -> FailedCall {
     let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    let method = cut(method, METHOD_BYTES_MAX).to_owned();
+    let method = truncate_text(method, METHOD_BYTES_MAX).to_owned();
     FailedCall { time_us, index, is_read: false, method, outcome: Some(outcome) }
 }
 

@@ -8,7 +8,7 @@ use telegraft_server_member::host::{hints::HALT_REMINDER_INTERVAL, state::HostSt
 use crate::group::state::GroupState;
 
 /// Keeps the host's hint fresh while the replica is halted. Runs as long as the group.
-pub(crate) async fn announce(host: Arc<HostState>, group: Arc<GroupState>) {
+pub(crate) async fn announce_halts(host: Arc<HostState>, group: Arc<GroupState>) {
     loop {
         group.status.until_halted().await;
         host.hints.note_own_halt();

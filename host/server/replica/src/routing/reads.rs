@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use telegraft_config::settings::{Settings, format_duration};
 use telegraft_machine::{MachineReader, Read};
 use telegraft_node::ReadOutcome;
-use telegraft_ports::{Cancellation, FaultKind, MachineFault, Outcome, Queries as _, ReadsNeed, chain};
+use telegraft_ports::{Cancellation, FaultKind, MachineFault, Outcome, PendingReads, Queries as _, chain};
 use telegraft_proto::{
     internal::{Caller, ReadRequest},
     v1::Consistency,
@@ -41,8 +41,8 @@ use tokio::{
 use super::remote_reads;
 use crate::{
     group::{
-        inbox::{Answer, NodeHandle, Refused},
-        state::{GroupState, Leadership, REFRESH_PATIENCE},
+        inbox::{EnqueueError, NodeAnswer, NodeHandle},
+        state::{GroupState, Leadership, REFRESH_TIMEOUT},
     },
     process::threads::spawn,
     records::outcomes,
@@ -54,27 +54,27 @@ const QUEUE_MAX: usize = 4_096;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a linearizable read waits for replicas that differ to be settled.
-const SETTLE_PATIENCE: Duration = Duration::from_secs(1);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a thread does for a read: returns the index of the state that it has read, and the answer, or `None` if the
 /// read was canceled. A fault is a failure of this host.
 pub type Query<T> = Box<dyn FnOnce(&Cancellation) -> Result<Option<(Index, T)>, MachineFault> + Send>;
 
 /// A read, as the threads see it.
-type Run = Box<dyn FnOnce() + Send>;
+type ReadClosure = Box<dyn FnOnce() + Send>;
 
 /// What a read's caller shares with the threads.
-struct Ticket<T> {
+struct PendingRead<T> {
     /// The read and its slot in the queue. `None` once a thread has taken it, or its caller is gone. So an abandoned
     /// read frees its request and its slot at once, although its closure stays in the queue.
-    waiting: Mutex<Option<(Job<T>, OwnedSemaphorePermit)>>,
+    waiting: Mutex<Option<(ReadJob<T>, OwnedSemaphorePermit)>>,
     cancellation: Cancellation,
     /// When a thread began with the read.
-    begun: OnceLock<Instant>,
+    started_at: OnceLock<Instant>,
 }
 
 /// Cancels a read when its caller is dropped.
-struct CancelOnDrop<T>(Arc<Ticket<T>>);
+struct CancelOnDrop<T>(Arc<PendingRead<T>>);
 
 impl<T> Drop for CancelOnDrop<T> {
     fn drop(&mut self) {
@@ -83,7 +83,7 @@ impl<T> Drop for CancelOnDrop<T> {
     }
 }
 
-struct Job<T> {
+struct ReadJob<T> {
     /// The read's name in this host's log.
     name: String,
     query: Query<T>,
@@ -91,7 +91,7 @@ struct Job<T> {
     answer: oneshot::Sender<Result<(Index, T), MachineFault>>,
 }
 
-impl<T> Job<T> {
+impl<T> ReadJob<T> {
     /// Runs the read, and sends the answer unless the read was canceled. If this host lacks resources such as memory or
     /// files, only this read fails. Returns the fault only if the machine's data is damaged.
     fn run(self, group: &GroupState, cancellation: &Cancellation) -> Option<MachineFault> {
@@ -110,43 +110,43 @@ impl<T> Job<T> {
 /// The threads that answer the reads of all machines. They live as long as the process.
 #[derive(Clone)]
 pub struct ReadThreads {
-    jobs: Arc<Queue<Run>>,
+    jobs: Arc<Queue<ReadClosure>>,
     /// The free places for reads that wait for a thread.
-    places: Arc<Semaphore>,
+    queue_slots: Arc<Semaphore>,
 }
 
 impl ReadThreads {
     /// Starts the threads.
     pub fn start(host: &HostState, faults: &Faults) -> std::io::Result<Self> {
-        let jobs = Arc::<Queue<Run>>::default();
+        let jobs = Arc::<Queue<ReadClosure>>::default();
         for number in 0..host.settings.machine.query_threads.max(1) {
             let jobs = jobs.clone();
             spawn(format!("read-{number}"), faults.clone(), move || {
-                priority::become_patient();
+                priority::use_batch_scheduling();
                 loop {
                     jobs.pop()();
                 }
             })?;
         }
-        Ok(Self { jobs, places: Arc::new(Semaphore::new(QUEUE_MAX)) })
+        Ok(Self { jobs, queue_slots: Arc::new(Semaphore::new(QUEUE_MAX)) })
     }
 }
 
 /// The state that a read must see.
 #[derive(Clone, Copy)]
-struct Needed {
+struct ReadTarget {
     index: Index,
     /// How long the read waits for it.
-    until: Instant,
+    wait_until: Instant,
     /// Whether the read continues with an older state after that.
     may_be_stale: bool,
 }
 
-impl Needed {
+impl ReadTarget {
     /// Waits until the target's index is committed in the machine's database, so that the read threads see it. If the
     /// time runs out, a read that may be stale continues, and any other is refused.
     async fn until_visible(self, group: &GroupState) -> Result<(), Refusal> {
-        if group.until_visible(self.index, self.until).await || self.may_be_stale {
+        if group.until_visible(self.index, self.wait_until).await || self.may_be_stale {
             return Ok(());
         }
         let applied = group.applied_index();
@@ -176,7 +176,7 @@ pub struct ModuleRead {
 
 /// Answers the reads of one machine. Cheap to clone.
 #[derive(Clone)]
-pub struct Reads {
+pub struct ReadRouter {
     host: Arc<HostState>,
     group: Arc<GroupState>,
     node: NodeHandle,
@@ -184,7 +184,7 @@ pub struct Reads {
     threads: ReadThreads,
 }
 
-impl Reads {
+impl ReadRouter {
     /// Creates the router for the reads of `machine`.
     pub fn new(
         host: Arc<HostState>,
@@ -201,7 +201,7 @@ impl Reads {
     /// for a change of the engine, or this host's disk has stalled, another host answers.
     pub async fn read(&self, request: ModuleRead, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         let ModuleRead { method, payload, caller, epoch, consistency, min_index } = request;
-        if self.group.status.waits_for().is_some() || remote_reads::is_left_behind(&self.host, &self.group) {
+        if self.group.status.waits_for().is_some() || remote_reads::has_stalled_behind_leader(&self.host, &self.group) {
             let consistency = consistency.into();
             let remote_request = ReadRequest {
                 group: self.group.id,
@@ -218,12 +218,13 @@ impl Reads {
         let machine = self.machine.clone();
         let read = Arc::new(Read { method, payload, caller });
         let answer = async {
-            let target = self.needed(consistency, min_index, deadline).await?;
+            let target = self.find_target(consistency, min_index, deadline).await?;
             let may_be_short = machine.may_be_short(&read);
             let needs_uncommitted_entries = || target.index > self.group.applied_index();
             if may_be_short
                 && needs_uncommitted_entries()
-                && let Ok(Some(answer)) = timeout_at(target.until.into(), self.offer(&read, target.index)).await
+                && let Ok(Some(answer)) =
+                    timeout_at(target.wait_until.into(), self.try_short_read(&read, target.index)).await
             {
                 return Ok(answer);
             }
@@ -236,7 +237,7 @@ impl Reads {
             let read = read.clone();
             let query =
                 move |canceled: &_| machine.query_until(&read.method, &read.payload, read.caller.as_ref(), canceled);
-            self.run_here(name, Box::new(query), deadline).await
+            self.run_on_read_thread(name, Box::new(query), deadline).await
         };
         let (index, outcome) = self.while_serving(pin!(answer)).await?;
         let record_failure = |rejection: &_| outcomes::read_failed(self.group.id, index, &read.method, rejection);
@@ -253,8 +254,8 @@ impl Reads {
         deadline: Instant,
     ) -> Result<(Index, T), Refusal> {
         let answer = async {
-            self.needed(consistency, min_index, deadline).await?.until_visible(&self.group).await?;
-            self.run_here(name, query, deadline).await
+            self.find_target(consistency, min_index, deadline).await?.until_visible(&self.group).await?;
+            self.run_on_read_thread(name, query, deadline).await
         };
         self.while_serving(pin!(answer)).await
     }
@@ -273,29 +274,34 @@ impl Reads {
 
     /// Refuses reads on a host that most others refuse.
     pub fn check_member(&self) -> Result<(), Refusal> {
-        let Some(why) = self.host.peers.shut_out() else { return Ok(()) };
+        let Some(why) = self.host.peers.shut_out_message() else { return Ok(()) };
         let message = format!("this host does not take part in its cluster; ask another host. {why}");
         Err(Refusal::new(Cause::ShutOut, message))
     }
 
     /// Finds the state that a read with this consistency must see.
-    async fn needed(&self, consistency: Consistency, min_index: Index, deadline: Instant) -> Result<Needed, Refusal> {
+    async fn find_target(
+        &self,
+        consistency: Consistency,
+        min_index: Index,
+        deadline: Instant,
+    ) -> Result<ReadTarget, Refusal> {
         match consistency {
             Consistency::Unspecified | Consistency::Local => {
                 // A local read should see the writes that this host has answered. It waits a little for their commit,
                 // and then uses the older state, so that a long write does not hold it up.
                 self.group.until_first_state(deadline).await?;
                 let now = Instant::now();
-                let until = now + REFRESH_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
-                Ok(Needed { index: self.group.ahead.index(), until, may_be_stale: true })
+                let until = now + REFRESH_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+                Ok(ReadTarget { index: self.group.uncommitted.index(), wait_until: until, may_be_stale: true })
             }
             Consistency::AtLeast if min_index == 0 => {
                 Err(Refusal::bad_call("AT_LEAST needs `min_index`, the index of a reply that the client has received"))
             }
-            Consistency::AtLeast => Ok(Needed { index: min_index, until: deadline, may_be_stale: false }),
+            Consistency::AtLeast => Ok(ReadTarget { index: min_index, wait_until: deadline, may_be_stale: false }),
             Consistency::Linearizable => {
-                let target = confirm(&self.host, &self.group, &self.node, deadline).await?;
-                self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
+                let target = confirm_read_index(&self.host, &self.group, &self.node, deadline).await?;
+                self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_TIMEOUT)).await?;
                 Ok(target)
             }
         }
@@ -303,11 +309,11 @@ impl Reads {
 
     /// Waits until the machine has applied `index`, and asks its task to run the read in the open transaction. Returns
     /// `None` if the task declines, as when the read turns out not to be short.
-    async fn offer(&self, read: &Arc<Read>, index: Index) -> Option<(Index, Outcome)> {
-        self.group.ahead.until_applied(index).await;
+    async fn try_short_read(&self, read: &Arc<Read>, index: Index) -> Option<(Index, Outcome)> {
+        self.group.uncommitted.until_applied(index).await;
         let (answer, answered) = oneshot::channel();
-        self.machine.offer(read, Box::new(|index, outcome| drop(answer.send((index, outcome)))));
-        self.group.ahead.ask(ReadsNeed::Turn);
+        self.machine.offer_short_read(read, Box::new(|index, outcome| drop(answer.send((index, outcome)))));
+        self.group.uncommitted.wake_machine(PendingReads::Turn);
         let answer = answered.await.ok()?;
         self.group.count_short_read();
         Some(answer)
@@ -315,16 +321,18 @@ impl Reads {
 
     /// Queues a read for the read threads, and waits for its answer. Returning, or dropping the future, cancels the
     /// read.
-    async fn run_here<T: Send + 'static>(
+    async fn run_on_read_thread<T: Send + 'static>(
         &self,
         name: String,
         query: Query<T>,
         deadline: Instant,
     ) -> Result<(Index, T), Refusal> {
-        let queue_slot = self.threads.places.clone().try_acquire_owned().map_err(|_| overloaded(&self.host))?;
+        let queue_slot =
+            self.threads.queue_slots.clone().try_acquire_owned().map_err(|_| overloaded_refusal(&self.host))?;
         let (answer, mut receiver) = oneshot::channel();
-        let waiting = Mutex::new(Some((Job { name, query, answer }, queue_slot)));
-        let pending = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
+        let waiting = Mutex::new(Some((ReadJob { name, query, answer }, queue_slot)));
+        let pending =
+            Arc::new(PendingRead { waiting, cancellation: Cancellation::default(), started_at: OnceLock::new() });
         let group = self.group.clone();
         let cancel_guard = CancelOnDrop(pending.clone());
         self.threads.jobs.push(Box::new(move || {
@@ -334,7 +342,7 @@ impl Reads {
             if now >= deadline {
                 return;
             }
-            let _ = pending.begun.set(now);
+            let _ = pending.started_at.set(now);
             if let Some(fault) = job.run(&group, &pending.cancellation) {
                 group.report_damage(&fault);
             }
@@ -344,8 +352,8 @@ impl Reads {
         // waits as if the read started now, and computes the limit again whenever the wait ends.
         loop {
             let now = Instant::now();
-            let started_at = cancel_guard.0.begun.get().copied();
-            let end = end_of(started_at.unwrap_or(now), deadline, settings);
+            let started_at = cancel_guard.0.started_at.get().copied();
+            let end = read_deadline(started_at.unwrap_or(now), deadline, settings);
             if end <= now {
                 let limit = if started_at.is_none() {
                     TimeLimit::DeadlineInQueue
@@ -357,8 +365,8 @@ impl Reads {
                 return Err(timeout_refusal(limit, settings));
             }
             match timeout_at(end.into(), &mut receiver).await {
-                Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
-                Ok(Err(_)) if Instant::now() < deadline => return Err(stopping()),
+                Ok(Ok(answer)) => return answer.map_err(Refusal::read_failed),
+                Ok(Err(_)) if Instant::now() < deadline => return Err(stopping_refusal()),
                 // The wait has ended, or a thread has skipped the read because its deadline had passed. The next round
                 // refuses the read, unless it started later than assumed and has time left.
                 _ => {}
@@ -378,51 +386,53 @@ pub async fn until_linearizable(
     node: &NodeHandle,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    confirm(host, group, node, deadline).await?.until_visible(group).await
+    confirm_read_index(host, group, node, deadline).await?.until_visible(group).await
 }
 
 /// Gets a read index from the node: an applied index that includes every write that was acknowledged before this call.
 /// Asks again while no leader is known.
-async fn confirm(
+async fn confirm_read_index(
     host: &HostState,
     group: &GroupState,
     node: &NodeHandle,
     deadline: Instant,
-) -> Result<Needed, Refusal> {
+) -> Result<ReadTarget, Refusal> {
     let mut leadership = group.watch_leadership();
     loop {
         let current = *leadership.borrow_and_update();
         if deadline <= Instant::now() {
-            return Err(not_confirmed(host, group, current));
+            return Err(not_confirmed_refusal(host, group, current));
         }
         let answer = match node.read(deadline) {
             Ok(receiver) => timeout_at(deadline.into(), receiver).await,
-            Err(Refused::Full) => return Err(overloaded(host)),
-            Err(Refused::Stopped) => return Err(stopping()),
+            Err(EnqueueError::Full) => return Err(overloaded_refusal(host)),
+            Err(EnqueueError::Stopped) => return Err(stopping_refusal()),
         };
         match answer {
-            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => {
-                return Ok(Needed { index, until: deadline, may_be_stale: false });
+            Ok(Ok(NodeAnswer::Outcome(ReadOutcome::At { index }))) => {
+                return Ok(ReadTarget { index, wait_until: deadline, may_be_stale: false });
             }
-            Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
-            Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
+            Ok(Ok(NodeAnswer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded_refusal(host)),
+            Ok(Ok(NodeAnswer::Outcome(ReadOutcome::NoLeader))) => {
                 let pause = deadline.min(Instant::now() + RETRY_PAUSE);
                 let _ = timeout_at(pause.into(), leadership.changed()).await;
             }
-            Ok(Err(_)) => return Err(stopping()),
-            Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, group, *leadership.borrow())),
+            Ok(Err(_)) => return Err(stopping_refusal()),
+            Ok(Ok(NodeAnswer::Expired)) | Err(_) => {
+                return Err(not_confirmed_refusal(host, group, *leadership.borrow()));
+            }
         }
     }
 }
 
 /// The refusal of a linearizable read that the node has not confirmed in time. The node also waits until this replica
 /// has applied the confirmed index, so a replica that is behind must not blame the majority.
-fn not_confirmed(host: &HostState, group: &GroupState, leadership: Leadership) -> Refusal {
+fn not_confirmed_refusal(host: &HostState, group: &GroupState, leadership: Leadership) -> Refusal {
     let refusal = if leadership.leader == 0 {
         let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
         Refusal::new(Cause::NoLeader, message)
     } else if group.apply_lag() > 0 {
-        let applied = group.applied_ahead();
+        let applied = group.newest_applied_index();
         let commit = group.positions.commit.get();
         let message = format!(
             "this host has applied {applied} of {commit} committed entries, and did not catch up before the deadline: ask \
@@ -438,7 +448,7 @@ fn not_confirmed(host: &HostState, group: &GroupState, leadership: Leadership) -
 }
 
 /// The time at which a read must end: at its deadline, or `machine.query_time_max` after a thread started it.
-fn end_of(started_at: Instant, deadline: Instant, settings: &Settings) -> Instant {
+fn read_deadline(started_at: Instant, deadline: Instant, settings: &Settings) -> Instant {
     let time_max = settings.machine.query_time_max;
     let host_limit = if time_max.is_zero() { None } else { started_at.checked_add(time_max) };
     host_limit.map_or(deadline, |host_limit| host_limit.min(deadline))
@@ -479,19 +489,19 @@ fn timeout_refusal(limit: TimeLimit, settings: &Settings) -> Refusal {
     Refusal::new(Cause::Deadline, message)
 }
 
-fn overloaded(host: &HostState) -> Refusal {
+fn overloaded_refusal(host: &HostState) -> Refusal {
     let message = "too many reads are waiting on this host: try again later".to_owned();
     host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message)
 }
 
-fn stopping() -> Refusal {
-    Refusal::new(Cause::Stopping, "this host is stopping: ask another host")
+fn stopping_refusal() -> Refusal {
+    Refusal::new(Cause::StartingOrStopping, "this host is stopping: ask another host")
 }
 
 /// Reads a machine's database on the calling I/O thread. Another thread takes over this one's tasks meanwhile, which
 /// include Raft's. An API method that does nothing else must first be admitted by `Bounds::begin_inspection`.
 pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
-    tokio::task::block_in_place(read).map_err(Refusal::unread)
+    tokio::task::block_in_place(read).map_err(Refusal::read_failed)
 }
 
 #[cfg(test)]
@@ -508,24 +518,24 @@ mod tests {
             (FaultKind::Damaged, Code::Unavailable, true),
         ] {
             let group = GroupState::new(1, 0);
-            let query: Query<()> = Box::new(move |_| Err(MachineFault::new("no").of_kind(kind)));
+            let query: Query<()> = Box::new(move |_| Err(MachineFault::new("no").with_kind(kind)));
             let (answer, mut receiver) = oneshot::channel();
-            let fault = Job { name: "m".to_owned(), query, answer }.run(&group, &Cancellation::default());
+            let fault = ReadJob { name: "m".to_owned(), query, answer }.run(&group, &Cancellation::default());
             assert_eq!(fault.is_some(), rebuilds, "{kind:?}");
             let told = receiver.try_recv().unwrap().unwrap_err();
-            assert_eq!(Refusal::unread(told).cause.code(), code);
+            assert_eq!(Refusal::read_failed(told).cause.code(), code);
             assert_eq!(group.positions.reads_failed.get(), 1);
         }
     }
 
     #[test]
     fn a_replica_that_is_behind_does_not_blame_the_majority_for_a_late_read() {
-        let host = HostState::alone(Settings::default());
+        let host = HostState::standalone_for_tests(Settings::default());
         let group = GroupState::new(1, 15);
         let leadership = Leadership { leader: 2, ..group.leadership() };
         for (commit, expected) in [(15, "no majority confirmed"), (149, "has applied 15 of 149 committed entries")] {
             group.positions.commit.set(commit);
-            let message = chain(&not_confirmed(&host, &group, leadership));
+            let message = chain(&not_confirmed_refusal(&host, &group, leadership));
             assert!(message.contains(expected), "{message}");
         }
     }

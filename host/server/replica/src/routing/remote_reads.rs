@@ -19,11 +19,11 @@ use tonic::Code;
 use crate::group::state::GroupState;
 
 /// Pause before the other hosts are asked again while none of them serves the machine.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Whether this host's disk has stalled, and the leader's has not.
-pub fn is_left_behind(host: &HostState, group: &GroupState) -> bool {
-    host.delays.is_stalled() && !host.is_missed(group.leader())
+pub fn has_stalled_behind_leader(host: &HostState, group: &GroupState) -> bool {
+    host.delays.is_stalled() && !host.is_down_or_stalled(group.leader())
 }
 
 /// Gets a read answered by another host: by the leader, if it serves the machine.
@@ -43,24 +43,24 @@ pub async fn read(
         // `false` sorts first, so the leader is asked first.
         others.sort_by_key(|id| *id != group.leader());
         for id in others {
-            if let Some(answer) = ask(host, id, request.clone(), deadline).await {
+            if let Some(answer) = read_from_host(host, id, request.clone(), deadline).await {
                 return answer;
             }
         }
-        if let Some(stall) = host.delays.stall() {
+        if let Some(stall) = host.delays.stall_message() {
             return Err(Refusal::new(Cause::NotCaughtUp, format!("ask another host, because on this one {stall}")));
         }
         let why = group.status.halted();
-        if why.is_none() || Instant::now() + PAUSE >= deadline {
+        if why.is_none() || Instant::now() + RETRY_PAUSE >= deadline {
             let why = why.unwrap_or_else(|| "It has just begun to serve the machine: try again".into());
             return Err(Refusal::halted(&why).with_leader(&host.client_address(group.leader())));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 /// Asks one host. Returns `None` if it does not serve the machine, or does not answer.
-async fn ask(
+async fn read_from_host(
     host: &HostState,
     id: NodeId,
     mut request: ReadRequest,
@@ -68,11 +68,12 @@ async fn ask(
 ) -> Option<Result<(Index, Bytes), Refusal>> {
     let timeout = deadline.saturating_duration_since(Instant::now());
     request.timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-    match Call::to(host, id).within(timeout).read(request).await {
+    match Call::to(host, id).with_timeout(timeout).read(request).await {
         Ok(ReadReply { index, payload }) => Some(Ok((index, payload))),
         Err(Failure::Unknown | Failure::TimedOut) => None,
         Err(Failure::Status(status)) => {
-            let refusal = refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status))?;
+            let refusal = refusals::from_status_if_shut_out(&status)
+                .or_else(|| refusals::from_status_if_sent_by_host(&status))?;
             let another_host_may_answer = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
             if another_host_may_answer { None } else { Some(Err(refusal)) }
         }

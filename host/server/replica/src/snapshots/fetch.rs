@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use parking_lot::Mutex;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_machine::{SnapshotFolder, check_space, files_of, has_arrived_intact, in_files};
+use telegraft_machine::{SnapshotFolder, check_space, decode_snapshot_info, encode_snapshot_info, has_arrived_intact};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, chain, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    group::{folder::Folder, groups::Groups, inbox::NodeHandle, state::GroupState},
+    group::{folder::FolderUsers, groups::Groups, inbox::NodeHandle, state::GroupState},
     start::MACHINES_FOLDER,
 };
 
@@ -50,42 +50,42 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 const PASS_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Moves the files of a snapshot to the machine of a group, and checks them.
-pub type Accept = dyn Fn(u64, &SnapshotInfo, &[PathBuf]) -> Result<(), MachineFault> + Send + Sync;
+pub type AcceptSnapshot = dyn Fn(u64, &SnapshotInfo, &[PathBuf]) -> Result<(), MachineFault> + Send + Sync;
 
 /// Fetches snapshots for all groups. Cheap to clone.
 #[derive(Clone)]
-pub struct Fetches {
+pub struct SnapshotFetcher {
     pub(super) host: Arc<HostState>,
     groups: Groups,
-    accept: Arc<Accept>,
+    accept: Arc<AcceptSnapshot>,
     /// Groups whose snapshots are being fetched, and whether their replicas are new.
     running: Arc<Mutex<BTreeMap<u64, bool>>>,
 }
 
 /// A group whose snapshot is being fetched, until this is dropped.
-pub(super) struct Running(Arc<Mutex<BTreeMap<u64, bool>>>, u64);
+pub(super) struct FetchGuard(Arc<Mutex<BTreeMap<u64, bool>>>, u64);
 
-impl Drop for Running {
+impl Drop for FetchGuard {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
 }
 
-impl Fetches {
+impl SnapshotFetcher {
     /// Creates the fetcher. `accept` gets the files of each snapshot that has arrived completely.
-    pub fn new(host: Arc<HostState>, groups: Groups, accept: Arc<Accept>) -> Self {
+    pub fn new(host: Arc<HostState>, groups: Groups, accept: Arc<AcceptSnapshot>) -> Self {
         Self { host, groups, accept, running: Arc::default() }
     }
 
     /// Begins to fetch the snapshot of a message, unless one is being fetched for this group, or too many are.
     pub fn begin(&self, group: u64, message: Message) {
         let Some(node) = self.groups.get(group) else { return };
-        node.group().snapshots.announced();
+        node.group().snapshots.record_announcement();
         // The machine could not restore it, and its files would take the space that the machine waits for.
         if node.group().status.lacks_space() {
             return;
         }
-        let Some(running) = self.enter(group) else { return };
+        let Some(running) = self.try_begin_fetch(group) else { return };
         let this = self.clone();
         tokio::spawn(async move {
             let from = message.from;
@@ -105,7 +105,7 @@ impl Fetches {
     ///
     /// If the files do not arrive, or are refused.
     pub async fn continue_from(&self, group: u64, from: NodeId, info: SnapshotInfo) -> anyhow::Result<()> {
-        let Some(fetch_guard) = self.enter(group) else { return Ok(()) };
+        let Some(fetch_guard) = self.try_begin_fetch(group) else { return Ok(()) };
         let state = self.groups.get(group).context("the group has stopped")?.group().clone();
         let folder_guard = state.folder.enter()?;
         let folder = self.folder(group);
@@ -115,10 +115,10 @@ impl Fetches {
         tracing::info!(group, index = info.index, from, "a state of this host's engine has arrived");
         let conf_state = conf_state::from_proto(info.conf_state.clone().unwrap_or_default());
         let meta = SnapshotMeta { conf_state, index: info.index, term: info.term };
-        state.replacement.give(Snapshot { meta, data: in_files(&info) });
+        state.replacement.put(Snapshot { meta, data: encode_snapshot_info(&info) });
         // Keep the guard until the machine has restored the state, so that no other snapshot replaces its files.
         let runs = || self.groups.get(group).is_some_and(|node| Arc::ptr_eq(node.group(), &state));
-        while state.applied_index() < info.index && !state.status.has_ended() && runs() {
+        while state.applied_index() < info.index && !state.status.is_halted_by_host() && runs() {
             tokio::time::sleep(PASS_INTERVAL).await;
         }
         drop(fetch_guard);
@@ -142,12 +142,12 @@ impl Fetches {
     /// The snapshots of a group's machine.
     fn folder(&self, group: u64) -> SnapshotFolder {
         let machines = telegraft_ports::anchor::resolve(&self.host.settings.data_dir.join(MACHINES_FOLDER));
-        SnapshotFolder::of(&machines.join(group.to_string()))
+        SnapshotFolder::new(&machines.join(group.to_string()))
     }
 
     /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many
     /// are.
-    pub(super) fn enter(&self, group: u64) -> Option<Running> {
+    pub(super) fn try_begin_fetch(&self, group: u64) -> Option<FetchGuard> {
         let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.get() == 0);
         let mut running = self.running.lock();
         let same_kind_count =
@@ -157,17 +157,17 @@ impl Fetches {
             return None;
         }
         running.insert(group, is_new);
-        Some(Running(self.running.clone(), group))
+        Some(FetchGuard(self.running.clone(), group))
     }
 
     /// Fetches the files of the snapshot that a leader's message announces, and then passes the message to the node.
     async fn fetch(&self, node: &NodeHandle, mut message: Message) -> anyhow::Result<()> {
         let state = node.group();
         let group = node.group().id;
-        let Some(info) = message.snapshot.as_ref().and_then(|snapshot| files_of(&snapshot.data)) else {
+        let Some(info) = message.snapshot.as_ref().and_then(|snapshot| decode_snapshot_info(&snapshot.data)) else {
             // The directory's snapshot is in the message itself. Only its modules are files.
             self.fetch_modules_of(&message).await;
-            return pass(node, message).await;
+            return pass_to_node(node, message).await;
         };
         // If this replica has the snapshot's entries already, no files are needed: the node only acknowledges the
         // message.
@@ -180,7 +180,7 @@ impl Fetches {
                 // Another leader's log has brought the machine up to date meanwhile.
                 block_in_place(|| folder.clear_incoming(&[]))?;
                 drop(folder_guard);
-                return pass(node, message).await;
+                return pass_to_node(node, message).await;
             }
             self.accept(state, &info, files).await?;
             tracing::info!(group, index = info.index, from = message.from, "a snapshot has arrived");
@@ -192,7 +192,7 @@ impl Fetches {
             message.from = leadership.leader;
             message.term = leadership.term;
         }
-        pass(node, message).await?;
+        pass_to_node(node, message).await?;
         // Keep the fetch registered until the node has taken the snapshot. Otherwise the leader's next announcement
         // would start the same transfer again.
         let started_at = Instant::now();
@@ -228,7 +228,7 @@ impl Fetches {
         block_in_place(|| {
             folder.check_space(
                 missing.fold(info.database_bytes, u64::saturating_add),
-                Space::left_by_snapshots_of_others(&self.host.settings.disk),
+                Space::reserve_bytes_for_received_snapshots(&self.host.settings.disk),
             )
         })?;
         for (file, partial) in info.files.iter().zip(&partials) {
@@ -248,7 +248,7 @@ impl Fetches {
     /// Fetches the first `bytes` bytes of a file. Continues after interruptions, and where an earlier attempt ended.
     async fn fetch_file(
         &self,
-        folder: &Folder,
+        folder: &FolderUsers,
         from: NodeId,
         request: &SnapshotRequest,
         bytes: u64,
@@ -268,7 +268,7 @@ impl Fetches {
     /// Appends what is missing of a file.
     pub(super) async fn fetch_rest(
         &self,
-        folder: &Folder,
+        folder: &FolderUsers,
         from: NodeId,
         request: SnapshotRequest,
         bytes: u64,
@@ -290,7 +290,7 @@ impl Fetches {
                 let missing = usize::try_from(bytes - offset).unwrap_or(usize::MAX);
                 let data = part.data.get(..missing).unwrap_or(&part.data);
                 // Other files may have grown since the space for the whole snapshot was checked.
-                let reserve_bytes = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+                let reserve_bytes = Space::reserve_bytes_for_received_snapshots(&self.host.settings.disk);
                 block_in_place(|| check_space(path, data.len() as u64, reserve_bytes))?;
                 file.write_all(data).await?;
                 // Otherwise the write could outlive this attempt, and land in the middle of the next one.
@@ -307,6 +307,6 @@ impl Fetches {
     }
 }
 
-async fn pass(node: &NodeHandle, message: Message) -> anyhow::Result<()> {
-    node.peer(Input::Peer(message)).await.map_err(|_| anyhow::anyhow!("the group has stopped"))
+async fn pass_to_node(node: &NodeHandle, message: Message) -> anyhow::Result<()> {
+    node.send_input(Input::Peer(message)).await.map_err(|_| anyhow::anyhow!("the group has stopped"))
 }

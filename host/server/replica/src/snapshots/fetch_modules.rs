@@ -13,13 +13,13 @@ use telegraft_raft::{Index, Message, NodeId};
 use telegraft_server_base::disk::space::Space;
 use tokio::task::spawn_blocking;
 
-use super::fetch::Fetches;
-use crate::{group::folder::Folder, start::module_files};
+use super::fetch::SnapshotFetcher;
+use crate::{group::folder::FolderUsers, start::module_files};
 
 /// Interval at which to look for missing files.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-impl Fetches {
+impl SnapshotFetcher {
     /// Fetches the modules of a state of the directory, which is the snapshot of a message. Those that no host sends
     /// now are fetched later: the state does not depend on them.
     pub(super) async fn fetch_modules_of(&self, message: &Message) {
@@ -35,7 +35,7 @@ impl Fetches {
         loop {
             let state = self.host.directory.current();
             // A snapshot's modules may be on their way.
-            if let Some(_running) = self.enter(DIRECTORY_GROUP) {
+            if let Some(_running) = self.try_begin_fetch(DIRECTORY_GROUP) {
                 let failure = self.fetch_modules(&state, None).await;
                 // Each reason is logged once, not at every attempt.
                 if let Some(why) = &failure
@@ -82,12 +82,12 @@ impl Fetches {
         let partial = files.path(&digest).with_extension("part");
         if let Some(folder) = partial.parent() {
             tokio::fs::create_dir_all(folder).await?;
-            let reserve_bytes = Space::left_by_snapshots_of_others(&self.host.settings.disk);
+            let reserve_bytes = Space::reserve_bytes_for_received_snapshots(&self.host.settings.disk);
             tokio::task::block_in_place(|| check_space(folder, module.stored, reserve_bytes))?;
         }
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), ..Default::default() };
         // The modules stay as long as the host runs.
-        self.fetch_rest(&Folder::default(), from, request, module.stored, &partial).await?;
+        self.fetch_rest(&FolderUsers::default(), from, request, module.stored, &partial).await?;
         let is_complete = module.is_complete();
         let files = files.clone();
         spawn_blocking(move || {

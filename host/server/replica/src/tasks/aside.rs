@@ -17,7 +17,7 @@ const THREADS_MAX: usize = 8;
 static THREADS: Semaphore = Semaphore::const_new(THREADS_MAX);
 
 /// Runs `work` on a thread of its own, with a low priority. If no thread can be started, runs it on this one.
-pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
+pub async fn run_on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Fault> {
     let _permit = THREADS.acquire().await;
     // The work goes through a channel, and not into the thread's closure, so that it is not lost if the spawn fails.
     let (work_sender, work_receiver) = bounded(1);
@@ -28,7 +28,7 @@ pub async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
     let started =
         thread::Builder::new().name("tg-migration".to_owned()).stack_size(THREAD_STACK_BYTES).spawn(move || {
             let _entered = runtime.as_ref().map(Handle::enter);
-            priority::become_modest();
+            priority::use_background_priority();
             if let Ok(work) = thread_receiver.try_recv() {
                 let _ = result_sender.send((work(), entry_being_applied()));
             }

@@ -14,7 +14,7 @@ use std::{
 use anyhow::Context as _;
 use telegraft_ports::{
     LogWrite, LogWriter,
-    overdue::{self, Work},
+    overdue::{self, WaitKind},
 };
 use telegraft_raft::{HardState, Index, Storage};
 use telegraft_server_base::{
@@ -27,7 +27,7 @@ use telegraft_server_base::{
 
 use crate::{
     group::{
-        inbox::{Bell, Done, DoneSender, done_channel},
+        inbox::{Bell, Completion, CompletionSender, completion_channel},
         state::GroupState,
     },
     process::threads::spawn,
@@ -42,8 +42,8 @@ const APPENDS_PER_WRITE_MAX: usize = 1_024;
 const BYTES_PER_US: u64 = 10;
 
 #[expect(clippy::large_enum_variant, reason = "nearly all of them are writes")]
-enum Job {
-    Write(LogWrite, Arc<Origin>),
+enum LogJob {
+    Write(LogWrite, Arc<WriteOrigin>),
     /// Removes the entries of a group up to an index.
     Compact(Compaction),
     /// Removes the whole log of a group.
@@ -61,8 +61,8 @@ struct Compaction {
 }
 
 /// The group that a write comes from, and where its completion is reported.
-struct Origin {
-    done: DoneSender,
+struct WriteOrigin {
+    done: CompletionSender,
     group: Arc<GroupState>,
 }
 
@@ -70,7 +70,7 @@ struct Origin {
 #[derive(Clone)]
 pub struct LogThread {
     // The Raft cores bound this queue: they hand out no more than their limits of uncommitted bytes.
-    jobs: Sender<Job>,
+    jobs: Sender<LogJob>,
 }
 
 impl LogThread {
@@ -97,9 +97,9 @@ impl LogThread {
     /// # Errors
     ///
     /// Fails if the log thread has stopped, which has reported the reason.
-    pub fn write_now(&self, group: &Arc<GroupState>, write: LogWrite) -> anyhow::Result<()> {
-        let (done, completions) = done_channel(Bell::default());
-        self.of_group(group.clone(), done).write(write);
+    pub fn write_and_wait(&self, group: &Arc<GroupState>, write: LogWrite) -> anyhow::Result<()> {
+        let (done, completions) = completion_channel(Bell::default());
+        self.for_group(group.clone(), done).write(write);
         completions.recv().map(drop).context("the log accepts no more writes")
     }
 
@@ -108,53 +108,53 @@ impl LogThread {
     /// committed.
     pub fn compact(&self, group: u64, through: Index, log: Option<Arc<dyn Storage + Send + Sync>>) {
         // Fails only if the log thread has stopped. Then the log is compacted after the next start.
-        let _ = self.jobs.send(Job::Compact(Compaction { group, through, log }));
+        let _ = self.jobs.send(LogJob::Compact(Compaction { group, through, log }));
     }
 
     /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the
     /// log thread has stopped. Then the host stops too, and removes the log at its next start.
     pub fn remove(&self, group: u64) -> bool {
-        self.jobs.send(Job::Remove(group)).is_ok() && self.flush()
+        self.jobs.send(LogJob::Remove(group)).is_ok() && self.flush()
     }
 
     /// Waits until readers of the log see all that was queued before. Returns `false` if the log thread has stopped.
     pub fn flush(&self) -> bool {
         let (done, flushed) = channel();
-        self.jobs.send(Job::Flush(done)).is_ok() && flushed.recv().is_ok()
+        self.jobs.send(LogJob::Flush(done)).is_ok() && flushed.recv().is_ok()
     }
 
     /// Ends the thread after all queued writes.
     pub fn stop(&self) {
-        let _ = self.jobs.send(Job::Stop);
+        let _ = self.jobs.send(LogJob::Stop);
     }
 
     /// The log of one group. Completed writes are reported to `done`.
-    pub fn of_group(&self, group: Arc<GroupState>, done: DoneSender) -> GroupLog {
-        GroupLog { jobs: self.jobs.clone(), from: Arc::new(Origin { done, group }) }
+    pub fn for_group(&self, group: Arc<GroupState>, done: CompletionSender) -> GroupLog {
+        GroupLog { jobs: self.jobs.clone(), origin: Arc::new(WriteOrigin { done, group }) }
     }
 }
 
 /// Queues the appends of one group.
 pub struct GroupLog {
-    jobs: Sender<Job>,
-    from: Arc<Origin>,
+    jobs: Sender<LogJob>,
+    origin: Arc<WriteOrigin>,
 }
 
 impl GroupLog {
-    /// Queues a write after all earlier ones. [`Done::Persisted`] reports that it is durable.
+    /// Queues a write after all earlier ones. [`Completion::Persisted`] reports that it is durable.
     pub fn write(&self, write: LogWrite) {
-        let write = LogWrite { group: self.from.group.id, ..write };
+        let write = LogWrite { group: self.origin.group.id, ..write };
         // Fails only if the log thread has stopped, which has been reported.
-        let _ = self.jobs.send(Job::Write(write, self.from.clone()));
+        let _ = self.jobs.send(LogJob::Write(write, self.origin.clone()));
     }
 }
 
 /// The log thread's loop. It takes all jobs that wait, and runs them by kind: first all writes, with one sync, then
 /// compactions, removals and flushes.
-fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, on_sync: &dyn Fn(Duration)) -> Result<(), Fault> {
+fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<LogJob>, on_sync: &dyn Fn(Duration)) -> Result<(), Fault> {
     let mut writes: Vec<LogWrite> = Vec::new();
     // Each group of the batch, with the number of its writes.
-    let mut origins: Vec<(Arc<Origin>, usize)> = Vec::new();
+    let mut origins: Vec<(Arc<WriteOrigin>, usize)> = Vec::new();
     let mut compactions = Vec::new();
     let mut removals = Vec::new();
     let mut flushes = Vec::new();
@@ -162,17 +162,17 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, on_sync: &dyn Fn(D
     while !is_stopping && let Ok(first) = inbox.recv() {
         for job in std::iter::once(first).chain(inbox.try_iter().take(APPENDS_PER_WRITE_MAX - 1)) {
             match job {
-                Job::Write(write, origin) => {
+                LogJob::Write(write, origin) => {
                     writes.push(write);
                     match origins.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &origin)) {
                         Some((_, count)) => *count += 1,
                         None => origins.push((origin, 1)),
                     }
                 }
-                Job::Compact(compaction) => compactions.push(compaction),
-                Job::Remove(group) => removals.push(group),
-                Job::Flush(done) => flushes.push(done),
-                Job::Stop => is_stopping = true,
+                LogJob::Compact(compaction) => compactions.push(compaction),
+                LogJob::Remove(group) => removals.push(group),
+                LogJob::Flush(done) => flushes.push(done),
+                LogJob::Stop => is_stopping = true,
             }
         }
         if !writes.is_empty() {
@@ -180,13 +180,13 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>, on_sync: &dyn Fn(D
         }
         for (origin, count) in origins.drain(..) {
             origin.group.positions.log_writes.add(1);
-            origin.done.send(Done::Persisted(count));
+            origin.done.send(Completion::Persisted(count));
         }
         for compaction in compactions.drain(..) {
             run_compaction(writer.as_mut(), compaction)?;
         }
         for group in removals.drain(..) {
-            let _wait = overdue::begin(Work::Log);
+            let _wait = overdue::begin(WaitKind::Log);
             writer.remove(group)?;
         }
         for done in flushes.drain(..) {
@@ -204,23 +204,23 @@ fn write_batch(
     on_sync: &dyn Fn(Duration),
 ) -> Result<(), Fault> {
     let started_at = Instant::now();
-    let _wait = overdue::begin(Work::Log);
+    let _wait = overdue::begin(WaitKind::Log);
     writer.write(writes)?;
     let time = started_at.elapsed();
-    telegraft_machine::Background::competes_with(time);
+    telegraft_machine::BackgroundWork::record_foreground_work(time);
     if writes.iter().any(|write| write.must_sync) {
         METERS.log_sync.record(time);
         let bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len()).sum();
         on_sync(time.saturating_sub(Duration::from_micros(bytes as u64 / BYTES_PER_US)));
     }
-    entries::written(writes.iter().flat_map(|write| &write.entries), time);
+    entries::record_written(writes.iter().flat_map(|write| &write.entries), time);
     writes.clear();
     Ok(())
 }
 
 fn run_compaction(writer: &mut dyn LogWriter, compaction: Compaction) -> Result<(), Fault> {
     let Compaction { group, through, log } = compaction;
-    let _wait = overdue::begin(Work::Log);
+    let _wait = overdue::begin(WaitKind::Log);
     // A log keeps all entries beyond its stored commit index. That index is stored only with the next write, which
     // never comes in an idle group. So store it here first.
     if let Some(log) = log
@@ -267,7 +267,7 @@ mod tests {
         let (faults, _) = mpsc::unbounded_channel();
         let (log, thread) = LogThread::start(Box::new(RecordingWriter(batches.clone())), faults, |_| ()).unwrap();
         for written in 1..=100 {
-            log.of_group(GroupState::new(3, 0), done_channel(Bell::default()).0).write(LogWrite::default());
+            log.for_group(GroupState::new(3, 0), completion_channel(Bell::default()).0).write(LogWrite::default());
             assert!(log.flush());
             assert_eq!(batches.lock().unwrap().len(), written);
         }
@@ -284,8 +284,8 @@ mod tests {
         let told: Vec<_> = [3, 5]
             .into_iter()
             .map(|id| {
-                let (done, told) = done_channel(Bell::default());
-                let group = log.of_group(GroupState::new(id, 0), done);
+                let (done, told) = completion_channel(Bell::default());
+                let group = log.for_group(GroupState::new(id, 0), done);
                 (0..id).for_each(|_| group.write(LogWrite::default()));
                 told
             })
@@ -293,7 +293,8 @@ mod tests {
         log.stop();
         run(Box::new(RecordingWriter(batches.clone())), &inbox, &|_| ()).unwrap();
         assert_eq!(*batches.lock().unwrap(), [[3, 3, 3, 5, 5, 5, 5, 5]]);
-        let counts = told.iter().map(|told| told.iter().map(|done| matches!(done, Done::Persisted(3 | 5))).collect());
+        let counts =
+            told.iter().map(|told| told.iter().map(|done| matches!(done, Completion::Persisted(3 | 5))).collect());
         assert_eq!(counts.collect::<Vec<Vec<bool>>>(), [[true], [true]]);
         let (faults, _) = mpsc::unbounded_channel();
         let (log, thread) = LogThread::start(Box::new(RecordingWriter(batches)), faults, |_| ()).unwrap();

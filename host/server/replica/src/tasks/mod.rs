@@ -47,18 +47,18 @@ use self::{
     apply::{ApplyParts, apply_loop},
     log::LogThread,
     observers::Observers,
-    open::{OpenMachines, Place},
+    open::{OpenMachines, OpenSlot},
     pool::{Pool, Task},
-    turn::{HostPorts, Turn},
+    turn::{HostPorts, TurnLoop},
 };
 use crate::{
     group::{
-        inbox::{Bell, NodeHandle, Waiter, done_channel},
-        moves::{Moves, Share},
+        inbox::{Bell, NodeHandle, Waiter, completion_channel},
+        moves::{MoveBudget, MoveLimiter},
         state::GroupState,
     },
     process::crashes::Work,
-    ticks::Clock,
+    ticks::TickClock,
 };
 
 /// Maximum number of threads for quick machines, and for slow ones. More threads would only compete for the cores.
@@ -74,9 +74,9 @@ pub struct Pools {
     machines: Pool,
     /// The threads of the directory, which machines that compute for long must not delay.
     directory: Pool,
-    clock: Clock,
+    clock: TickClock,
     /// The machines whose files are open.
-    pub open: OpenMachines,
+    pub open_machines: OpenMachines,
 }
 
 impl Pools {
@@ -92,14 +92,14 @@ impl Pools {
             faults: faults.clone(),
             machines: Pool::start("apply", threads, faults)?,
             directory: Pool::start("directory", 1, faults)?,
-            clock: Clock::start(host.clone(), faults),
-            open: OpenMachines::new(host.ports.open_machines_max),
+            clock: TickClock::start(host.clone(), faults),
+            open_machines: OpenMachines::new(host.ports.open_machines_max),
         })
     }
 }
 
 /// The parts of a group that its tasks use.
-pub struct Parts<S: LogReader> {
+pub struct TaskParts<S: LogReader> {
     /// The node.
     pub node: Node<S, Waiter>,
     /// Writes the group's log.
@@ -107,25 +107,28 @@ pub struct Parts<S: LogReader> {
     /// The machine.
     pub machine: Box<dyn Machine>,
     /// The machine's place among the open ones; `None` if it is closed.
-    pub place: Option<Place>,
+    pub place: Option<OpenSlot>,
     /// Receives the machine's own proposals.
     pub proposals: mpsc::Sender<Bytes>,
     /// The callbacks that run after each change of the machine.
     pub observers: Observers,
     /// The moves of all groups that this host leads.
-    pub moves: Arc<Moves>,
+    pub moves: Arc<MoveLimiter>,
 }
 
 /// Runs a machine's task, and records each crash in it against the machine. If the machine's data is damaged, only this
 /// machine halts. The directory has no other copy on this host, so its damage stops the host.
-async fn until_damaged(task: impl Future<Output = Result<(), Fault>>, group: Arc<GroupState>) -> Result<(), Fault> {
+async fn supervise_machine_task(
+    task: impl Future<Output = Result<(), Fault>>,
+    group: Arc<GroupState>,
+) -> Result<(), Fault> {
     let mut task = std::pin::pin!(task);
     // The blame belongs to a thread, and the task may get another thread after each await. So it is set for each poll.
     let blamed = std::future::poll_fn(|context| {
         let blame = (group.id != DIRECTORY_GROUP).then(|| group.blame(Work::Apply));
         let polled = task.as_mut().poll(context);
         if let (Some(blame), Poll::Ready(Err(Fault::Machine(fault)))) = (blame, &polled) {
-            blame.fault(fault);
+            blame.record_if_defect(fault);
         }
         polled
     });
@@ -149,17 +152,17 @@ pub struct Tasks {
 impl Tasks {
     /// Starts the tasks. A fault in any of them stops the host. Must be called within the runtime.
     pub fn start<S: LogReader>(
-        parts: Parts<S>,
+        parts: TaskParts<S>,
         pools: &Pools,
         host: Arc<HostState>,
         group: Arc<GroupState>,
     ) -> (Self, NodeHandle) {
-        let Parts { node, log, machine, place, proposals, observers, moves } = parts;
+        let TaskParts { node, log, machine, place, proposals, observers, moves } = parts;
         let stop = Arc::new(AtomicBool::new(false));
         let (handle, inboxes) = NodeHandle::new(group.clone());
         let bell = inboxes.bell.clone();
-        let (done, done_inbox) = done_channel(bell.clone());
-        let log = log.of_group(group.clone(), done.clone());
+        let (done, done_inbox) = completion_channel(bell.clone());
+        let log = log.for_group(group.clone(), done.clone());
         // The Raft core bounds this queue: it hands out no more than its limit of unapplied bytes.
         let (to_machine, machine_inbox) = mpsc::unbounded_channel();
         let applying = apply_loop(ApplyParts {
@@ -169,28 +172,28 @@ impl Tasks {
             group: group.clone(),
             proposals,
             observers,
-            open_machines: pools.open.clone(),
+            open_machines: pools.open_machines.clone(),
             slot: place,
         });
         let pool = if group.id == DIRECTORY_GROUP { &pools.directory } else { &pools.machines };
-        let apply = pool.run(until_damaged(Box::pin(applying), group.clone()));
+        let apply = pool.run(supervise_machine_task(Box::pin(applying), group.clone()));
         let ports = HostPorts::new(host.clone(), group.id, log, to_machine);
-        let turn = Turn {
+        let turn = TurnLoop {
             node,
             host,
             group,
             inboxes,
-            done: done_inbox,
+            completions: done_inbox,
             ports,
             clock: pools.clock.clone(),
             stop: stop.clone(),
-            inbox: Vec::new(),
-            members_since: None,
+            inputs: Vec::new(),
+            published_conf_index: None,
             moves,
-            share: Share::default(),
+            move_budget: MoveBudget::default(),
         };
         pools.clock.wake(&turn.group, &bell);
-        let (turn, turns) = Task::watch("turn", pools.faults.clone(), Box::pin(turn.run()));
+        let (turn, turns) = Task::supervise("turn", pools.faults.clone(), Box::pin(turn.run()));
         tokio::spawn(turns);
         (Self { stop, bell, turn, apply }, handle)
     }

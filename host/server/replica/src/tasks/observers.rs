@@ -20,7 +20,7 @@ impl Observers {
     }
 
     /// Runs all observers.
-    pub(crate) fn tell(&self) {
+    pub(crate) fn notify(&self) {
         self.0.lock().iter().for_each(|observe| observe());
     }
 }

@@ -13,7 +13,7 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_ports::memory::{HOST, Pressure};
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use tokio::sync::oneshot;
 
 use crate::group::state::GroupState;
@@ -31,7 +31,7 @@ const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
 /// them.
 const NEW_ENTRIES_MAX: u64 = 3;
 /// Interval between two searches for idle machines.
-const INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of closed machines whose memory is worth returning to the operating system.
 const CLOSED_MIN: usize = 32;
@@ -59,16 +59,16 @@ struct State {
 }
 
 /// A machine's slot among the open ones. Dropping it lets another machine be opened.
-pub struct Place {
+pub struct OpenSlot {
     /// `None` for a machine that does not count.
     machines: Option<OpenMachines>,
     group: Arc<GroupState>,
 }
 
 /// Counts a machine's open transaction until it is dropped.
-pub struct Uncommitted(OpenMachines);
+pub struct TransactionGuard(OpenMachines);
 
-impl Drop for Uncommitted {
+impl Drop for TransactionGuard {
     fn drop(&mut self) {
         self.0.0.transactions.fetch_sub(1, Relaxed);
     }
@@ -86,9 +86,9 @@ impl OpenMachines {
     }
 
     /// Counts a transaction that a machine leaves open.
-    pub fn begin_transaction(&self) -> Uncommitted {
+    pub fn begin_transaction(&self) -> TransactionGuard {
         self.0.transactions.fetch_add(1, Relaxed);
-        Uncommitted(self.clone())
+        TransactionGuard(self.clone())
     }
 
     /// Number of machines with an open transaction.
@@ -97,41 +97,41 @@ impl OpenMachines {
     }
 
     /// Returns a slot if there is room for another machine, and no other machine waits for one.
-    pub fn try_enter(&self, group: &Arc<GroupState>) -> Option<Place> {
+    pub fn try_acquire(&self, group: &Arc<GroupState>) -> Option<OpenSlot> {
         let mut state = self.0.state.lock();
         if state.open.len() >= self.0.max || !state.waiting.is_empty() {
             return None;
         }
         state.admit(group.clone());
-        Some(self.place(group))
+        Some(self.slot_for(group))
     }
 
     /// Returns a slot that does not count against the limit, for a machine that is never closed.
-    pub fn outside(group: &Arc<GroupState>) -> Place {
-        group.files.opened();
-        Place { machines: None, group: group.clone() }
+    pub fn unlimited_slot(group: &Arc<GroupState>) -> OpenSlot {
+        group.files.mark_open();
+        OpenSlot { machines: None, group: group.clone() }
     }
 
     /// Waits for a slot. If there is none, the least recently used machine is asked to close.
-    pub async fn enter(&self, group: &Arc<GroupState>) -> Place {
-        if let Some(slot) = self.try_enter(group) {
+    pub async fn acquire(&self, group: &Arc<GroupState>) -> OpenSlot {
+        if let Some(slot) = self.try_acquire(group) {
             return slot;
         }
         let (admit_sender, admitted) = oneshot::channel();
         {
             let mut state = self.0.state.lock();
             state.waiting.push_back((group.clone(), admit_sender));
-            state.fill(self.0.max);
+            state.admit_waiting(self.0.max);
         }
         // The sender is dropped only after it was used.
         let _ = admitted.await;
-        self.place(group)
+        self.slot_for(group)
     }
 
     /// Closes idle machines and returns freed memory, as long as the host lives.
     pub async fn close_idle(self) {
         for round in (0..RETURN_ROUNDS).cycle() {
-            beat::wait(INTERVAL).await;
+            periodic::wait(IDLE_CHECK_INTERVAL).await;
             if (round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN) || HOST.pressure() >= Pressure::Shrink {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
@@ -144,26 +144,26 @@ impl OpenMachines {
         }
     }
 
-    fn place(&self, group: &Arc<GroupState>) -> Place {
-        Place { machines: Some(self.clone()), group: group.clone() }
+    fn slot_for(&self, group: &Arc<GroupState>) -> OpenSlot {
+        OpenSlot { machines: Some(self.clone()), group: group.clone() }
     }
 }
 
 /// The time without a write or read after which a machine may be closed.
 fn idle_after(group: &GroupState, wants_room: bool) -> Duration {
-    if wants_room || group.applied_ahead() <= NEW_ENTRIES_MAX { NEW_IDLE_AFTER } else { IDLE_AFTER }
+    if wants_room || group.newest_applied_index() <= NEW_ENTRIES_MAX { NEW_IDLE_AFTER } else { IDLE_AFTER }
 }
 
 impl State {
     /// Gives a machine its slot. Its flags change under the lock, because another thread may ask it to close at once.
     fn admit(&mut self, group: Arc<GroupState>) {
-        group.files.opened();
+        group.files.mark_open();
         self.open.insert(group.id, group);
     }
 
     /// Gives free slots to the machines that wait. For each one that must still wait, makes sure that an open machine
     /// is closing, and chooses the one that has been idle longest.
-    fn fill(&mut self, max: usize) {
+    fn admit_waiting(&mut self, max: usize) {
         while self.open.len() < max
             && let Some((group, admit_sender)) = self.waiting.pop_front()
         {
@@ -182,14 +182,14 @@ impl State {
     }
 }
 
-impl Drop for Place {
+impl Drop for OpenSlot {
     fn drop(&mut self) {
         let Some(machines) = &self.machines else { return };
         machines.0.closed.fetch_add(1, Relaxed);
         let mut state = machines.0.state.lock();
-        self.group.files.closed();
+        self.group.files.mark_closed();
         state.open.remove(&self.group.id);
-        state.fill(machines.0.max);
+        state.admit_waiting(machines.0.max);
     }
 }
 
@@ -198,7 +198,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::group::files::Asked;
+    use crate::group::files::FileRequest;
 
     #[test]
     fn one_write_keeps_a_new_machine_open_unless_memory_is_short() {
@@ -212,20 +212,20 @@ mod tests {
     async fn the_least_recently_used_machine_makes_room() {
         let machines = OpenMachines::new(2);
         let groups = [1, 2, 3, 4].map(|id| GroupState::new(id, 0));
-        let first = machines.enter(&groups[0]).await;
-        let second = machines.enter(&groups[1]).await;
-        assert!(machines.try_enter(&groups[2]).is_none());
+        let first = machines.acquire(&groups[0]).await;
+        let second = machines.acquire(&groups[1]).await;
+        assert!(machines.try_acquire(&groups[2]).is_none());
         thread::sleep(Duration::from_millis(5));
-        groups[0].files.used();
+        groups[0].files.record_use();
 
         let third = tokio::spawn({
             let machines = machines.clone();
             let group = groups[2].clone();
-            async move { machines.enter(&group).await }
+            async move { machines.acquire(&group).await }
         });
-        groups[1].files.asked().await;
+        groups[1].files.next_request().await;
         assert!(groups[1].files.are_closing() && !groups[0].files.are_closing());
-        assert!(machines.try_enter(&groups[3]).is_none(), "the third waits before it");
+        assert!(machines.try_acquire(&groups[3]).is_none(), "the third waits before it");
         drop(second);
         let third = third.await.unwrap();
         assert!(groups[2].files.are_open() && !groups[1].files.are_open());
@@ -243,8 +243,8 @@ mod tests {
             let machines = machines.clone();
             let group = GroupState::new(id, 0);
             tasks.spawn(async move {
-                let place = machines.enter(&group).await;
-                while group.files.asked().await != Asked::Close {}
+                let place = machines.acquire(&group).await;
+                while group.files.next_request().await != FileRequest::Close {}
                 drop(place);
             });
         }

@@ -35,16 +35,16 @@ use crate::process::threads::{cpu_time, spawn};
 /// A task is slow while it has recently spent its CPU time in runs that are longer than this, on average.
 const SLOW_RUN: Duration = Duration::from_millis(10);
 /// About how much of a task's CPU time is recent.
-const RECENT: Duration = Duration::from_millis(40);
+const RECENT_CPU_TIME: Duration = Duration::from_millis(40);
 
 /// How long the threads of the quick tasks may take none of them before a spare one does.
-const STUCK: Duration = Duration::from_millis(50);
+const STUCK_AFTER: Duration = Duration::from_millis(50);
 /// Number of spare threads. A pool of one thread has none.
 const SPARES: usize = 4;
 
 /// The threads that stand in for those of the quick tasks. At most one spare thread watches the quick queue at a time.
 #[derive(Default)]
-struct Spares {
+struct SpareThreads {
     /// Wakes a spare thread, with the backlog of the quick queue that it is to watch.
     alarms: Queue<u64>,
     is_watching: AtomicBool,
@@ -52,7 +52,7 @@ struct Spares {
     stuck: AtomicU64,
 }
 
-impl Spares {
+impl SpareThreads {
     /// Wakes a spare thread if quick tasks wait for a thread, unless one is watching already.
     fn alert(&self, quick: &Queue<Runnable>) {
         if !self.is_watching.load(SeqCst)
@@ -68,7 +68,7 @@ impl Spares {
     fn stand_in(&self, quick: &Queue<Runnable>) {
         let backlog = self.alarms.pop();
         if self.stuck.load(Relaxed) != backlog + 1 {
-            std::thread::sleep(STUCK);
+            std::thread::sleep(STUCK_AFTER);
         }
         self.is_watching.store(false, SeqCst);
         while let Some(task) = quick.pop_if_stuck(backlog) {
@@ -87,7 +87,7 @@ pub struct Pool {
     name: &'static str,
     /// The queues of the quick tasks and of the slow ones. Each task is in one of them at most once.
     ready: Arc<[Queue<Runnable>; 2]>,
-    spares: Arc<Spares>,
+    spares: Arc<SpareThreads>,
     faults: Faults,
 }
 
@@ -101,7 +101,7 @@ impl Pool {
     pub fn start(name: &'static str, threads: usize, faults: &Faults) -> io::Result<Self> {
         let ready = Arc::<[Queue<Runnable>; 2]>::default();
         let runtime = Handle::try_current().ok();
-        let spares = Arc::<Spares>::default();
+        let spares = Arc::<SpareThreads>::default();
         // The threads are numbered: first those of the quick queue, then those of the slow one, then the spares.
         let spare_threads = if threads > 1 { SPARES } else { 0 };
         for number in 0..threads * ready.len() + spare_threads {
@@ -124,11 +124,11 @@ impl Pool {
 
     /// Runs a task to its end. If the task fails or panics, the host stops.
     pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
-        let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
+        let (task, body) = Task::supervise(self.name, self.faults.clone(), Box::pin(body));
         let ready = self.ready.clone();
         let is_slow = Arc::<AtomicBool>::default();
         let was_slow = AtomicBool::default();
-        let body = timed(body, is_slow.clone());
+        let body = track_slowness(body, is_slow.clone());
         let spares = self.spares.clone();
         let schedule = move |runnable, info: ScheduleInfo| {
             let is_slow = is_slow.load(Relaxed);
@@ -137,7 +137,7 @@ impl Pool {
             // A task that was woken during its run is queued by the thread that ran it, which takes the next task
             // anyway.
             if keeps_its_queue && info.woken_while_running {
-                queue.push_own(runnable);
+                queue.push_without_waking(runnable);
             } else {
                 queue.push(runnable);
                 spares.alert(&ready[0]);
@@ -151,16 +151,16 @@ impl Pool {
 }
 
 /// Runs `body`, and publishes after each run whether it is slow.
-async fn timed(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
+async fn track_slowness(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
     let mut body = std::pin::pin!(body);
     let mut mean = Duration::ZERO;
     poll_fn(|context| {
         let cpu_time_before = cpu_time();
         let polled = body.as_mut().poll(context);
-        let run = cpu_time().saturating_sub(cpu_time_before).min(RECENT);
+        let run = cpu_time().saturating_sub(cpu_time_before).min(RECENT_CPU_TIME);
         // A moving average in which each run is weighted by its length. Otherwise the many short runs between two long
         // ones would hide the long ones.
-        let weight = run.div_duration_f64(RECENT);
+        let weight = run.div_duration_f64(RECENT_CPU_TIME);
         mean = mean.mul_f64(1.0 - weight) + run.mul_f64(weight);
         is_slow.store(mean > SLOW_RUN, Relaxed);
         polled
@@ -175,7 +175,7 @@ pub struct Task {
 
 impl Task {
     /// Wraps the body of a task, so that the host stops if it fails or panics. The caller runs the returned future.
-    pub fn watch(
+    pub fn supervise(
         name: &'static str,
         faults: Faults,
         body: impl Future<Output = Result<(), Fault>>,
@@ -242,7 +242,7 @@ mod tests {
         let (release, released) = bounded(1);
         let (told, ran) = bounded(1);
         pool.run(async move {
-            let end = cpu_time() + RECENT;
+            let end = cpu_time() + RECENT_CPU_TIME;
             while cpu_time() < end {}
             for _ in 0..20 {
                 tokio::task::yield_now().await;

@@ -49,7 +49,7 @@ impl<S: LogReader> Storage for GroupReader<S> {
     }
 
     fn snapshot(&self) -> Result<Snapshot, StorageError> {
-        self.group.snapshots.before(self.first_index()).ok_or(StorageError::SnapshotTemporarilyUnavailable)
+        self.group.snapshots.newest_for_log(self.first_index()).ok_or(StorageError::SnapshotTemporarilyUnavailable)
     }
 }
 

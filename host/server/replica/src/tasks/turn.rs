@@ -25,7 +25,9 @@ use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_node::{Input, Node, NodeFault, Write};
 use telegraft_ports::{LogReader, LogWrite, Ports};
 use telegraft_proto::internal::{Command, command::Body};
-use telegraft_raft::{CatchUp, Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError};
+use telegraft_raft::{
+    CatchUpLimit, Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError,
+};
 use telegraft_server_base::{disk::space::Level, process::faults::Fault, telemetry::meters::METERS};
 use telegraft_server_member::{clock::since_boot, host::state::HostState};
 use tokio::sync::mpsc;
@@ -33,13 +35,13 @@ use tokio::sync::mpsc;
 use super::log::GroupLog;
 use crate::{
     group::{
-        inbox::{Done, HandOver, Inboxes, MachineWork, PEER_INBOX_MAX, Waiter},
-        moves::{Moves, Paced, Share},
+        inbox::{Completion, Inboxes, MachineWork, PEER_INBOX_MAX, TransferOrder, Waiter},
+        moves::{MoveBudget, MoveLimiter, PacedMove},
         state::{GroupState, Leadership},
         successor,
     },
     integrity::damaged_log,
-    ticks::Clock,
+    ticks::TickClock,
 };
 
 /// Maximum number of clients' writes in one turn.
@@ -63,9 +65,9 @@ pub struct HostPorts {
     log: GroupLog,
     to_machine: mpsc::UnboundedSender<MachineWork>,
     /// Whether the node's messages are dropped, because this host's log has forked.
-    silent: bool,
+    drops_all_messages: bool,
     /// Whether the messages are dropped with which the node would stay the leader, or become it ([`crate::blocked`]).
-    gives_way: bool,
+    is_stepping_down: bool,
     /// Reports for the next turn about peers whose queue was full.
     reports: Vec<Input<Waiter>>,
 }
@@ -78,12 +80,12 @@ impl HostPorts {
         log: GroupLog,
         to_machine: mpsc::UnboundedSender<MachineWork>,
     ) -> Self {
-        Self { host, group, log, to_machine, silent: false, gives_way: false, reports: Vec::new() }
+        Self { host, group, log, to_machine, drops_all_messages: false, is_stepping_down: false, reports: Vec::new() }
     }
 
     /// Reports a message that was dropped because the peer's queue was full. The Raft core sends it again if it
     /// matters.
-    fn was_full(&mut self, to: NodeId, lost_a_snapshot: bool) {
+    fn report_dropped_message(&mut self, to: NodeId, lost_a_snapshot: bool) {
         if lost_a_snapshot {
             self.reports.push(Input::SnapshotSent { to, arrived: false });
         }
@@ -97,13 +99,13 @@ impl Ports for HostPorts {
     fn send(&mut self, message: Message) {
         use MessageKind::{Append, Heartbeat, PreVote, Vote};
         let claims_leadership = matches!(message.kind, Append | Heartbeat | PreVote | Vote);
-        if self.silent || (self.gives_way && claims_leadership) {
+        if self.drops_all_messages || (self.is_stepping_down && claims_leadership) {
             return;
         }
         let to = message.to;
         let is_snapshot = message.kind == MessageKind::Snapshot;
         if !self.host.peers.send(self.group, message) {
-            self.was_full(to, is_snapshot);
+            self.report_dropped_message(to, is_snapshot);
         }
     }
 
@@ -123,7 +125,7 @@ impl Ports for HostPorts {
 /// Whether a message appends entries that add data, such as clients' writes and alarms. A host without disk space drops
 /// such a message as if the network had lost it, and the leader sends it again. The other hosts continue, and this one
 /// still follows and votes.
-fn adds_calls(message: &Message) -> bool {
+fn appends_data_entries(message: &Message) -> bool {
     let is_data_entry = |entry: &Entry| {
         let command = Command::decode(entry.data.clone());
         entry.kind == EntryKind::Normal
@@ -133,7 +135,7 @@ fn adds_calls(message: &Message) -> bool {
 }
 
 /// A group's node with everything that its turns use.
-pub struct Turn<S: LogReader> {
+pub struct TurnLoop<S: LogReader> {
     /// The node.
     pub node: Node<S, Waiter>,
     /// The host it runs on.
@@ -143,26 +145,26 @@ pub struct Turn<S: LogReader> {
     /// The queues of inputs from the rest of the host.
     pub inboxes: Inboxes,
     /// Completed work of the log and the machine.
-    pub done: Receiver<Done>,
+    pub completions: Receiver<Completion>,
     /// Carries out what the node requests.
     pub ports: HostPorts,
     /// Starts turns when ticks are due.
-    pub clock: Clock,
+    pub clock: TickClock,
     /// Set when the turns are to end.
     pub(super) stop: Arc<AtomicBool>,
     /// Inputs for the next turn.
-    pub inbox: Vec<Input<Waiter>>,
+    pub inputs: Vec<Input<Waiter>>,
     /// Index of the entry that set the published members. `None` if none are published yet.
-    pub members_since: Option<Index>,
+    pub published_conf_index: Option<Index>,
     /// The group's use of the rate for moves.
-    pub share: Share,
+    pub move_budget: MoveBudget,
     /// The moves of all groups that this host leads.
-    pub moves: Arc<Moves>,
+    pub moves: Arc<MoveLimiter>,
 }
 
-impl<S: LogReader> Turn<S> {
+impl<S: LogReader> TurnLoop<S> {
     /// Whether clients' writes may be added to this host's log of the group.
-    fn has_room_for_calls(&self) -> bool {
+    fn has_room_for_data_entries(&self) -> bool {
         match self.host.space.level() {
             Level::Enough => true,
             // The log of a halted machine cannot be compacted. It must not use up the space that the other machines
@@ -183,15 +185,15 @@ impl<S: LogReader> Turn<S> {
         let mut next_progress = Instant::now();
         let mut turns_in_a_row = 0;
         while !self.stop.load(Relaxed) {
-            self.collect();
+            self.collect_completions_and_messages();
             let now = Instant::now();
             self.collect_ticks(now, &mut next_tick);
-            self.collect_of_clients(now);
+            self.collect_client_requests(now);
             self.drop_unacceptable_messages();
-            if self.inbox.is_empty() {
+            if self.inputs.is_empty() {
                 if self.node.is_quiescent() {
                     // Thousands of groups may be idle, so an idle one keeps no buffers.
-                    self.inbox = Vec::new();
+                    self.inputs = Vec::new();
                     self.inboxes.shrink();
                 }
                 self.inboxes.bell.rung().await;
@@ -206,11 +208,11 @@ impl<S: LogReader> Turn<S> {
             // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
             // a time before the pause.
             let lease_now = since_boot().map_err(Fault::Clock)?;
-            self.ports.gives_way = self.group.gives_way.load(Relaxed);
-            if let Err(fault) = self.turn(lease_now, now) {
-                return Box::pin(self.after(fault)).await;
+            self.ports.is_stepping_down = self.group.is_stepping_down.load(Relaxed);
+            if let Err(fault) = self.run_node(lease_now, now) {
+                return Box::pin(self.handle_fault(fault)).await;
             }
-            self.inbox.append(&mut self.ports.reports);
+            self.inputs.append(&mut self.ports.reports);
             self.record_contradictions();
             self.publish();
             if now >= next_progress || self.node.is_quiescent() {
@@ -230,10 +232,10 @@ impl<S: LogReader> Turn<S> {
     fn drop_unacceptable_messages(&mut self) {
         if self.group.status.has_forked() {
             self.leave_consensus();
-            self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
+            self.inputs.retain(|input| !matches!(input, Input::Peer(_)));
         }
-        if !self.has_room_for_calls() {
-            self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
+        if !self.has_room_for_data_entries() {
+            self.inputs.retain(|input| !matches!(input, Input::Peer(message) if appends_data_entries(message)));
         }
     }
 
@@ -243,8 +245,8 @@ impl<S: LogReader> Turn<S> {
         for contradiction in self.node.take_contradictions() {
             self.group.doubts.raise(contradiction);
         }
-        if !self.ports.silent
-            && let Some(why) = self.group.doubts.loss()
+        if !self.ports.drops_all_messages
+            && let Some(why) = self.group.doubts.lost_entries()
         {
             self.group.status.halt_forked(why);
             self.leave_consensus();
@@ -253,26 +255,26 @@ impl<S: LogReader> Turn<S> {
 
     /// Runs the node once on the collected inputs. During a move that is not urgent, limits the bytes that the node may
     /// send to the new replica in this turn, and charges those that it has sent.
-    fn turn(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
-        let Some(Paced { by_snapshot, is_paused }) = self.group.change.paced() else {
-            self.share = Share::default();
-            return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+    fn run_node(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
+        let Some(PacedMove { by_snapshot, is_paused }) = self.group.change.paced() else {
+            self.move_budget = MoveBudget::default();
+            return self.node.turn(lease_now, self.inputs.drain(..), &mut self.ports);
         };
         let pace = self.moves.pace();
         let applied_bytes = self.group.positions.applied_bytes.get();
-        let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied_bytes, now));
-        self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
-        let result = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        let bytes_max = pace.map_or(u64::MAX, |pace| self.move_budget.available(pace, applied_bytes, now));
+        self.node.limit_catch_up(Some(CatchUpLimit { bytes_max, by_snapshot, is_paused }));
+        let result = self.node.turn(lease_now, self.inputs.drain(..), &mut self.ports);
         let sent_bytes = self.node.limit_catch_up(None);
         if let Some(pace) = pace {
-            self.share.spend(pace, applied_bytes, sent_bytes, now);
+            self.move_budget.spend(pace, applied_bytes, sent_bytes, now);
         }
         result
     }
 
     /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other
     /// faults stop the host.
-    async fn after(&mut self, fault: NodeFault) -> Result<(), Fault> {
+    async fn handle_fault(&mut self, fault: NodeFault) -> Result<(), Fault> {
         let error = match fault {
             NodeFault::Core(error @ StorageError::Other(_)) if self.group.id != DIRECTORY_GROUP => error,
             other => return Err(Fault::Node(other.into())),
@@ -282,8 +284,8 @@ impl<S: LogReader> Turn<S> {
         self.group.leadership.send_modify(|now| (now.role, now.leader) = (Role::Follower, 0));
         // Dropping a request closes its answer's channel, so its caller does not wait until the deadline.
         while !self.stop.load(Relaxed) {
-            self.collect();
-            self.inbox.clear();
+            self.collect_completions_and_messages();
+            self.inputs.clear();
             while self.inboxes.transfers.take().is_some() {}
             while self.inboxes.reads.take().is_some() {}
             while self.inboxes.writes.take().is_some() {}
@@ -296,13 +298,13 @@ impl<S: LogReader> Turn<S> {
     /// nothing: while they are quiescent and this host is up, they would never elect another one.
     fn leave_consensus(&mut self) {
         let raft = self.node.raft();
-        if !self.ports.silent && raft.role() == Role::Leader {
+        if !self.ports.drops_all_messages && raft.role() == Role::Leader {
             for peer in raft.status().progress.keys().filter(|id| **id != raft.id()) {
                 let heartbeat = Message::new(MessageKind::Heartbeat, raft.id(), *peer);
                 self.ports.send(Message { term: raft.term(), ..heartbeat });
             }
         }
-        self.ports.silent = true;
+        self.ports.drops_all_messages = true;
     }
 
     /// Adds the ticks that are due to the inputs, and advances `next_tick`. A quiescent node gets none.
@@ -315,7 +317,7 @@ impl<S: LogReader> Turn<S> {
         if *next_tick > now {
             return;
         }
-        let tick = tick * self.stretch();
+        let tick = tick * self.tick_stretch();
         for number in 1..=TICKS_CAUGHT_UP_MAX {
             if *next_tick > now {
                 break;
@@ -324,7 +326,7 @@ impl<S: LogReader> Turn<S> {
             // Peers that are away or stalled must not keep the group from becoming quiescent.
             self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
             self.node.excuse_stalled(|id| self.host.peer(id).is_some_and(|peer| peer.is_excused()));
-            self.inbox.push(Input::Tick);
+            self.inputs.push(Input::Tick);
             *next_tick += tick;
             if number == TICKS_CAUGHT_UP_MAX {
                 // Drop the ticks that are still overdue.
@@ -335,7 +337,7 @@ impl<S: LogReader> Turn<S> {
 
     /// The factor by which this node's ticks are longer ([`crate::ticks`]). A group that must replace a leader whose
     /// host is gone runs at the normal speed, because writes wait for that election. Also publishes whether it must.
-    fn stretch(&self) -> u32 {
+    fn tick_stretch(&self) -> u32 {
         let stretch = self.host.peers.stretch();
         let leader = self.node.raft().leader();
         let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
@@ -347,28 +349,28 @@ impl<S: LogReader> Turn<S> {
     }
 
     /// Adds to the inputs what the log and the machine have completed, and then the peers' messages.
-    fn collect(&mut self) {
-        self.inbox.extend(self.done.try_iter().map(Input::from));
+    fn collect_completions_and_messages(&mut self) {
+        self.inputs.extend(self.completions.try_iter().map(Input::from));
         let peers = std::iter::from_fn(|| self.inboxes.peers.take());
-        self.inbox.extend(peers.take(PEER_INBOX_MAX));
+        self.inputs.extend(peers.take(PEER_INBOX_MAX));
     }
 
     /// Adds clients' requests to the inputs. One whose deadline has passed is answered as expired instead.
     ///
     /// A busy host leaves reads and writes in their queues while an earlier batch is in flight, so that batches grow.
     /// A tick ends that wait. [`Self::collect_ticks`] runs just before this, so a tick is the last input if one is due.
-    fn collect_of_clients(&mut self, now: Instant) {
-        let skips_batching = !self.clock.is_busy() || matches!(self.inbox.last(), Some(Input::Tick));
+    fn collect_client_requests(&mut self, now: Instant) {
+        let skips_batching = !self.clock.is_busy() || matches!(self.inputs.last(), Some(Input::Tick));
         while let Some(request) = self.inboxes.transfers.take() {
-            self.hand_over(request);
+            self.begin_transfer(request);
         }
         if skips_batching || !self.node.is_confirming_reads() {
             for _ in 0..READS_PER_TURN_MAX {
                 let Some(read) = self.inboxes.reads.take() else { break };
                 if read.deadline <= now {
-                    read.waiter.expired();
+                    read.waiter.answer_expired();
                 } else {
-                    self.inbox.push(Input::Read(read.waiter));
+                    self.inputs.push(Input::Read(read.waiter));
                 }
             }
         }
@@ -376,9 +378,9 @@ impl<S: LogReader> Turn<S> {
             for _ in 0..WRITES_PER_TURN_MAX {
                 let Some(write) = self.inboxes.writes.take() else { break };
                 if write.deadline <= now {
-                    write.waiter.expired();
+                    write.waiter.answer_expired();
                 } else {
-                    self.inbox.push(Input::Write(Write { data: write.data, responder: write.waiter }));
+                    self.inputs.push(Input::Write(Write { data: write.data, responder: write.waiter }));
                 }
             }
         }
@@ -396,13 +398,13 @@ impl<S: LogReader> Turn<S> {
     }
 
     /// Chooses the next leader, tells the node to transfer leadership to it, and answers the request with the choice.
-    fn hand_over(&mut self, request: HandOver) {
+    fn begin_transfer(&mut self, request: TransferOrder) {
         let choice = successor::choose(&self.host, self.node.raft(), request.to);
         if let Ok(to) = choice
             && to != self.host.id()
         {
             tracing::info!(group = self.group.id, to, "transferring leadership");
-            self.inbox.push(Input::TransferLeader(to));
+            self.inputs.push(Input::TransferLeader(to));
         }
         // The caller may be gone. A transfer that has begun continues.
         let _ = request.answer.send(choice);
@@ -410,8 +412,8 @@ impl<S: LogReader> Turn<S> {
 
     /// Copies the node's state to the [`GroupState`], where the rest of the host reads it.
     fn publish(&mut self) {
-        if self.members_since != Some(self.node.conf_index()) {
-            self.members_since = Some(self.node.conf_index());
+        if self.published_conf_index != Some(self.node.conf_index()) {
+            self.published_conf_index = Some(self.node.conf_index());
             self.group.positions.members.set(self.node.conf_index());
             self.group.set_members(self.node.raft().conf_state());
         }

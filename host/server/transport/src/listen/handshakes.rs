@@ -21,7 +21,7 @@ use hyper_util::{
     server::conn::auto,
 };
 use rustls::{pki_types::CertificateDer, server::Acceptor};
-use telegraft_config::tls::{credentials::ACME_TLS, pem::Facts, stream::Stream};
+use telegraft_config::tls::{credentials::ACME_TLS, pem::CertificateInfo, stream::Stream};
 use telegraft_ports::chain;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -32,7 +32,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 
 use super::remote::Remote;
 use crate::{
-    connections::{Place, Port},
+    connections::{ConnectionSlot, Port},
     port_tls::PortTls,
     slowness::Slowness,
 };
@@ -56,41 +56,41 @@ const NEEDS_TLS: &str = "this port accepts only TLS: connect with https, or give
                          --ca FILE; a host needs tls.folder or tls.peer (docs/operating/tls.md)";
 
 /// A connection that is ready for HTTP.
-pub struct Accepted {
+pub struct AcceptedConnection {
     pub stream: Stream,
-    pub place: Place,
+    pub slot: ConnectionSlot,
     pub remote: Remote,
     /// The certificate that the other side has presented.
-    pub presented: Option<Box<Presented>>,
+    pub certificate: Option<Box<PeerCertificate>>,
 }
 
-impl Accepted {
+impl AcceptedConnection {
     /// A connection without TLS.
-    pub fn plain(socket: TcpStream, address: SocketAddr, place: Place, port: &Port) -> Self {
+    pub fn plain(socket: TcpStream, address: SocketAddr, place: ConnectionSlot, port: &Port) -> Self {
         let remote = Remote::new(address, port, None);
-        Self { stream: Stream::Plain(socket), place, remote, presented: None }
+        Self { stream: Stream::Plain(socket), slot: place, remote, certificate: None }
     }
 }
 
 /// A certificate that was verified in a handshake.
-pub struct Presented {
+pub struct PeerCertificate {
     tls: Arc<PortTls>,
     chain: Vec<CertificateDer<'static>>,
-    at: SystemTime,
+    verified_at: SystemTime,
     /// The port's number of reloads when the certificate was last verified.
     reloads: u64,
 }
 
-impl Presented {
+impl PeerCertificate {
     /// Verifies the certificate again if the port's files were reloaded: it may be revoked, or its CA gone.
     ///
     /// # Errors
     ///
     /// Fails if the connection must end.
-    pub fn check(&mut self) -> io::Result<()> {
+    pub fn reverify_after_reload(&mut self) -> io::Result<()> {
         let reloads = self.tls.reloads();
         if reloads != self.reloads {
-            self.tls.current().verify(&self.chain, self.at).map_err(io::Error::other)?;
+            self.tls.current().verify(&self.chain, self.verified_at).map_err(io::Error::other)?;
             self.reloads = reloads;
         }
         Ok(())
@@ -101,11 +101,11 @@ impl Presented {
 #[derive(Default)]
 pub struct Handshakes {
     /// Each task returns its number, and the connection if its handshake has succeeded.
-    tasks: JoinSet<(u64, Option<Accepted>)>,
+    tasks: JoinSet<(u64, Option<AcceptedConnection>)>,
     /// The tasks by their numbers, the oldest first.
     under_way: BTreeMap<u64, AbortHandle>,
     /// Number of handshakes that have begun, which is also the number of the newest one.
-    begun: u64,
+    started_count: u64,
 }
 
 impl Handshakes {
@@ -114,16 +114,16 @@ impl Handshakes {
         &mut self,
         socket: TcpStream,
         address: SocketAddr,
-        place: Place,
+        place: ConnectionSlot,
         port: &Arc<Port>,
         tls: &Arc<PortTls>,
     ) {
-        self.begun += 1;
-        let number = self.begun;
+        self.started_count += 1;
+        let number = self.started_count;
         let handshake = Handshake { port: port.clone(), tls: tls.clone(), address };
         let task = self.tasks.spawn_on(async move { (number, handshake.run(socket, place).await) }, &tls.threads);
         self.under_way.insert(number, task);
-        if self.under_way.len() as u64 > most(port)
+        if self.under_way.len() as u64 > handshakes_max(port)
             && let Some((_, oldest)) = self.under_way.pop_first()
         {
             oldest.abort();
@@ -134,7 +134,7 @@ impl Handshakes {
     /// Whether another handshake may begin. An aborted handshake keeps its connection slot until its task has ended, so
     /// no further one may begin before that.
     pub fn have_room(&self, port: &Port) -> bool {
-        self.tasks.len() as u64 <= most(port)
+        self.tasks.len() as u64 <= handshakes_max(port)
     }
 
     /// Whether any is under way.
@@ -143,7 +143,7 @@ impl Handshakes {
     }
 
     /// Waits until a handshake ends. Returns its connection if it has succeeded.
-    pub async fn next(&mut self) -> Option<Accepted> {
+    pub async fn next(&mut self) -> Option<AcceptedConnection> {
         let (number, accepted) = self.tasks.join_next().await?.ok()?;
         self.under_way.remove(&number);
         accepted
@@ -151,7 +151,7 @@ impl Handshakes {
 }
 
 /// Maximum number of a port's handshakes.
-fn most(port: &Port) -> u64 {
+fn handshakes_max(port: &Port) -> u64 {
     (port.max / 2).clamp(1, HANDSHAKES_MAX)
 }
 
@@ -165,7 +165,7 @@ struct Handshake {
 impl Handshake {
     /// Runs the handshake within its time limit. Returns `None` if the connection is not to be served. A failure is
     /// counted and logged only once, although a refused connection may time out afterwards.
-    async fn run(self, socket: TcpStream, place: Place) -> Option<Accepted> {
+    async fn run(self, socket: TcpStream, place: ConnectionSlot) -> Option<AcceptedConnection> {
         let mut is_reported = false;
         let mut report = |why: &str| {
             if !std::mem::replace(&mut is_reported, true) {
@@ -182,13 +182,18 @@ impl Handshake {
 
     /// Tells TLS from plaintext by the first byte, and completes or refuses the connection. Passes the reason for a
     /// failure to `report`. Returns `None` if the connection is not to be served.
-    async fn negotiate(&self, socket: TcpStream, place: Place, report: &mut impl FnMut(&str)) -> Option<Accepted> {
+    async fn negotiate(
+        &self,
+        socket: TcpStream,
+        place: ConnectionSlot,
+        report: &mut impl FnMut(&str),
+    ) -> Option<AcceptedConnection> {
         let mut first = [0];
         // A probe of the port closes the connection without a byte. That is no failure.
         socket.peek(&mut first).await.ok().filter(|length| *length > 0)?;
         if first != [HANDSHAKE_RECORD] {
             if self.tls.accept_plaintext() {
-                return Some(Accepted::plain(socket, self.address, place, &self.port));
+                return Some(AcceptedConnection::plain(socket, self.address, place, &self.port));
             }
             report("the other side does not use TLS");
             refuse_plaintext(socket).await;
@@ -199,18 +204,19 @@ impl Handshake {
             Ok(stream) => stream?,
             Err((error, socket)) => {
                 report(&error.to_string());
-                close_gently(socket?).await;
+                drain_and_close(socket?).await;
                 return None;
             }
         };
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let name = self.name(certificates.first()).inspect_err(|error| report(&chain(&**error))).ok()?;
-        let presented = Presented { tls: self.tls.clone(), chain: certificates, at: SystemTime::now(), reloads };
-        Some(Accepted {
+        let name = self.certificate_name(certificates.first()).inspect_err(|error| report(&chain(&**error))).ok()?;
+        let presented =
+            PeerCertificate { tls: self.tls.clone(), chain: certificates, verified_at: SystemTime::now(), reloads };
+        Some(AcceptedConnection {
             stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
-            place,
+            slot: place,
             remote: Remote::new(self.address, &self.port, name),
-            presented: (!presented.chain.is_empty()).then(|| Box::new(presented)),
+            certificate: (!presented.chain.is_empty()).then(|| Box::new(presented)),
         })
     }
 
@@ -223,8 +229,8 @@ impl Handshake {
         let start = start.map_err(|error| (error, acceptor.take_io()))?;
         let name = start.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
         let is_ca = start.client_hello().alpn().is_some_and(|offered| offered.eq([ACME_TLS]));
-        let challenge = if is_ca { self.tls.names.challenge(&name).await } else { None };
-        let config = challenge.unwrap_or_else(|| self.tls.names.choose(&self.tls.current(), &name));
+        let challenge = if is_ca { self.tls.names.challenge_config(&name).await } else { None };
+        let config = challenge.unwrap_or_else(|| self.tls.names.server_config(&self.tls.current(), &name));
         let stream = start.into_stream(config).into_fallible().await;
         let mut stream = stream.map_err(|(error, socket)| (error, Some(socket)))?;
         if is_ca {
@@ -235,8 +241,8 @@ impl Handshake {
     }
 
     /// The common name in a verified certificate. On the peer port, a certificate without a host's name is an error.
-    fn name(&self, certificate: Option<&CertificateDer<'_>>) -> anyhow::Result<Option<Arc<str>>> {
-        let facts = certificate.and_then(Facts::of);
+    fn certificate_name(&self, certificate: Option<&CertificateDer<'_>>) -> anyhow::Result<Option<Arc<str>>> {
+        let facts = certificate.and_then(CertificateInfo::parse);
         if self.port.is_for_peers() {
             return Ok(Some(facts.context("the certificate cannot be read")?.host_name()?));
         }
@@ -246,7 +252,7 @@ impl Handshake {
 
 /// Waits until the other side closes. Closing a socket with unread bytes resets it, and the alert that says why the
 /// handshake failed could be lost.
-async fn close_gently(mut socket: TcpStream) {
+async fn drain_and_close(mut socket: TcpStream) {
     if socket.shutdown().await.is_ok() {
         let _ = tokio::io::copy(&mut socket.take(DISCARDED_BYTES_MAX), &mut tokio::io::sink()).await;
     }

@@ -22,21 +22,21 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
-    handshakes::{Accepted, Handshakes, Presented},
+    handshakes::{AcceptedConnection, Handshakes, PeerCertificate},
     probes::ProbeTimer,
     remote::Remote,
 };
-use crate::connections::{Place, Port};
+use crate::connections::{ConnectionSlot, Port};
 
 /// Pause after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
 /// would fail too.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
 
 /// How long a connection may be silent before it is closed and its slot is free again.
 #[derive(Clone, Copy, Debug)]
-pub enum Silence {
+pub enum SilenceLimit {
     /// Limits the time until the first `PREFACE_BYTES`. After that, HTTP's own probes and time limits detect a client
     /// that is gone.
     AtFirst(Duration),
@@ -45,18 +45,18 @@ pub enum Silence {
 }
 
 /// Accepts the connections of one port.
-pub struct Incoming {
+pub struct ConnectionAcceptor {
     listener: TcpListener,
     pub(super) port: Arc<Port>,
-    silence: Silence,
+    silence: SilenceLimit,
     handshakes: Handshakes,
     /// The open connections, the oldest first. `None` unless a new connection may replace the oldest one.
     replaceable: Option<VecDeque<Weak<Account>>>,
 }
 
-impl Incoming {
+impl ConnectionAcceptor {
     /// Creates the stream of connections. Nothing is accepted until it is polled.
-    pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
+    pub fn new(listener: TcpListener, port: Arc<Port>, silence: SilenceLimit) -> Self {
         Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }
     }
 
@@ -69,7 +69,7 @@ impl Incoming {
     /// If the port is full and [replaces connections](Self::replacing_oldest), closes its oldest connection, and waits
     /// a moment for the slot to become free.
     async fn make_room(&mut self) {
-        let is_full = || self.port.open() >= self.port.max;
+        let is_full = || self.port.open_connections() >= self.port.max;
         let Some(open) = self.replaceable.as_mut() else { return };
         if !is_full() {
             return;
@@ -78,7 +78,7 @@ impl Incoming {
             return;
         };
         oldest.close(Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use");
-        let end = Instant::now() + PAUSE;
+        let end = Instant::now() + ACCEPT_RETRY_PAUSE;
         while is_full() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -96,7 +96,7 @@ impl Incoming {
     }
 
     /// Accepts sockets and drives their handshakes until one connection is ready for HTTP.
-    async fn admit(&mut self) -> Accepted {
+    async fn admit(&mut self) -> AcceptedConnection {
         loop {
             let socket = tokio::select! {
                 biased;
@@ -118,7 +118,7 @@ impl Incoming {
                         let _ = stream.set_nodelay(true);
                         match self.port.tls() {
                             Some(tls) => self.handshakes.begin(stream, address, place, &self.port, tls),
-                            None => return Accepted::plain(stream, address, place, &self.port),
+                            None => return AcceptedConnection::plain(stream, address, place, &self.port),
                         }
                     }
                 }
@@ -129,7 +129,7 @@ impl Incoming {
                     if self.port.may_log() {
                         tracing::error!(port = self.port.name, %error, "connections cannot be accepted");
                     }
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
                 }
             }
         }
@@ -144,7 +144,7 @@ impl Incoming {
     }
 }
 
-impl axum::serve::Listener for Incoming {
+impl axum::serve::Listener for ConnectionAcceptor {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -161,45 +161,48 @@ impl axum::serve::Listener for Incoming {
 pub struct Connection {
     stream: Socket,
     remote: Remote,
-    presented: Option<Box<Presented>>,
-    silence: Silence,
+    presented: Option<Box<PeerCertificate>>,
+    silence: SilenceLimit,
     /// When the connection is closed if it stays silent.
-    end: Option<Pin<Box<Sleep>>>,
+    silence_timer: Option<Pin<Box<Sleep>>>,
     /// Number of bytes that have arrived, as long as `end` is set.
-    heard: usize,
+    received_bytes: usize,
     /// When the connection is closed if nothing more can be written to it.
-    stalled: Option<Pin<Box<Sleep>>>,
+    stall_timer: Option<Pin<Box<Sleep>>>,
     /// Only a peer's connection has one.
     probe_timer: Option<ProbeTimer>,
-    _place: Place,
+    _place: ConnectionSlot,
 }
 
 impl Connection {
-    fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
-        let (Silence::AtFirst(limit) | Silence::Ever(limit)) = silence;
+    fn new(
+        AcceptedConnection { stream, slot: place, remote, certificate: presented }: AcceptedConnection,
+        silence: SilenceLimit,
+    ) -> Self {
+        let (SilenceLimit::AtFirst(limit) | SilenceLimit::Ever(limit)) = silence;
         let probe_timer = remote.is_on_peer_port().then(ProbeTimer::new);
         Self {
             stream,
             remote,
             presented,
             silence,
-            end: Some(Box::pin(tokio::time::sleep(limit))),
-            heard: 0,
-            stalled: None,
+            silence_timer: Some(Box::pin(tokio::time::sleep(limit))),
+            received_bytes: 0,
+            stall_timer: None,
             probe_timer,
             _place: place,
         }
     }
 
     /// Restarts or ends the limit on silence, after some bytes have arrived.
-    fn is_heard(&mut self, bytes: usize) {
+    fn record_received(&mut self, bytes: usize) {
         if let Some(timer) = &mut self.probe_timer {
             timer.restart();
         }
-        match (self.silence, &mut self.end) {
-            (Silence::Ever(limit), Some(end)) => end.as_mut().reset(Instant::now() + limit),
-            _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
-            _ => self.end = None,
+        match (self.silence, &mut self.silence_timer) {
+            (SilenceLimit::Ever(limit), Some(end)) => end.as_mut().reset(Instant::now() + limit),
+            _ if self.received_bytes + bytes < PREFACE_BYTES => self.received_bytes += bytes,
+            _ => self.silence_timer = None,
         }
     }
 
@@ -210,33 +213,33 @@ impl Connection {
 
     /// Passes on the result of an operation, but fails a pending one if the host has closed the connection for
     /// overload.
-    fn unless_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn fail_if_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if poll.is_pending() && self.remote.account().poll_closed(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         poll
     }
 
-    /// Like [`Self::unless_closed`], for writing. Also closes the connection if its client has read nothing for too
+    /// Like [`Self::fail_if_closed`], for writing. Also closes the connection if its client has read nothing for too
     /// long. Over HTTP/1.1, no probe would notice a client that lets small replies pile up.
-    fn unless_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+    fn fail_if_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if poll.is_pending() && !self.remote.is_on_peer_port() {
             let account = self.remote.account();
             let end = || Box::pin(tokio::time::sleep(account.bounds().transfer_time(0)));
-            if self.stalled.get_or_insert_with(end).as_mut().poll(cx).is_ready() {
+            if self.stall_timer.get_or_insert_with(end).as_mut().poll(cx).is_ready() {
                 let why = "a connection was closed: its client has stopped reading (overload.transfer_time)";
                 account.close(Bound::UnreadReply, why);
             }
         }
-        self.unless_closed(cx, poll)
+        self.fail_if_closed(cx, poll)
     }
 
     /// Handles the result of a write.
-    fn written(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn after_write(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if poll.is_ready() {
-            self.stalled = None;
+            self.stall_timer = None;
         }
-        self.unless_stalled(cx, poll)
+        self.fail_if_stalled(cx, poll)
     }
 }
 
@@ -251,31 +254,31 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(presented) = &mut self.presented {
-            presented.check()?;
+            presented.reverify_after_reload()?;
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
-            self.is_heard(buffer.filled().len() - before);
-        } else if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
-            if matches!(self.silence, Silence::AtFirst(_)) {
+            self.record_received(buffer.filled().len() - before);
+        } else if self.silence_timer.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            if matches!(self.silence, SilenceLimit::AtFirst(_)) {
                 self.remote
                     .account()
                     .bounds()
-                    .count(Bound::Handshake, "a connection was closed: it has not begun HTTP in time");
+                    .count_refusal(Bound::Handshake, "a connection was closed: it has not begun HTTP in time");
             }
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         } else if self.poll_peer_gone(cx) {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        self.unless_closed(cx, read)
+        self.fail_if_closed(cx, read)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.written(cx, written)
+        self.after_write(cx, written)
     }
 
     fn poll_write_vectored(
@@ -284,7 +287,7 @@ impl AsyncWrite for Connection {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.written(cx, written)
+        self.after_write(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -293,7 +296,7 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.unless_stalled(cx, flushed)
+        self.fail_if_stalled(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -315,20 +318,21 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let port = Port::new("client", 2);
-        let mut incoming = Incoming::new(listener, port.clone(), Silence::AtFirst(Duration::from_millis(50)));
+        let mut incoming =
+            ConnectionAcceptor::new(listener, port.clone(), SilenceLimit::AtFirst(Duration::from_millis(50)));
         let _silent = TcpStream::connect(address).await.unwrap();
         let mut speaks = TcpStream::connect(address).await.unwrap();
         let (mut first, _) = incoming.next().await;
         let (mut second, _) = incoming.next().await;
         assert_eq!(first.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(first);
-        assert_eq!(port.open(), 1);
+        assert_eq!(port.open_connections(), 1);
 
         speaks.write_all(&[b'b'; PREFACE_BYTES + 1]).await.unwrap();
         second.read_exact(&mut [0; PREFACE_BYTES - 1]).await.unwrap();
-        assert!(second.end.is_some(), "it has not said enough");
+        assert!(second.silence_timer.is_some(), "it has not said enough");
         assert_eq!(second.read_u8().await.unwrap(), b'b');
-        assert!(second.end.is_none(), "from here on it may be silent");
+        assert!(second.silence_timer.is_none(), "from here on it may be silent");
         assert_eq!(second.read_u8().await.unwrap(), b'b');
     }
 }

@@ -37,7 +37,7 @@ use self::{
     probes::{PEER_KEEP_ALIVE_INTERVAL, PEER_KEEP_ALIVE_TIMEOUT},
 };
 pub use self::{
-    incoming::{Incoming, Silence},
+    incoming::{ConnectionAcceptor, SilenceLimit},
     remote::Remote,
 };
 use crate::{connections::Port, slowness::Slowness};
@@ -45,9 +45,9 @@ use crate::{connections::Port, slowness::Slowness};
 /// Interval at which a silent client's connection is probed, and time limit for the client's answer.
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// How long a client or a peer may be connected before it has begun HTTP.
-pub const FIRST_BYTE: Silence = Silence::AtFirst(Duration::from_secs(10));
+pub const FIRST_BYTE_LIMIT: SilenceLimit = SilenceLimit::AtFirst(Duration::from_secs(10));
 /// How long a monitoring connection may be silent.
-pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
+pub const MONITORING_IDLE_LIMIT: SilenceLimit = SilenceLimit::Ever(Duration::from_secs(60));
 /// Maximum number of calls that the client of one connection may cancel before the host has begun them. Above it, the
 /// connection is closed together with its other calls. The limit is high because a client whose calls share a deadline
 /// cancels them all at once, which a busy host may see late. It is necessary because HTTP/2 does not count these calls
@@ -64,7 +64,7 @@ pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Resolves when the sender is dropped. From then on a server accepts no new calls.
-pub type Stopped = watch::Receiver<()>;
+pub type ShutdownReceiver = watch::Receiver<()>;
 
 /// Binds an address. `key` is the setting that it comes from, for the error message.
 ///
@@ -90,16 +90,16 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
 
 /// Serves clients until the host stops, and then until their calls have ended. Uses hyper directly: tonic's server has
 /// a fixed idle time for HTTP/1.1, which is shorter than that of load balancers.
-pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -> anyhow::Result<()>
+pub async fn serve_clients<S>(incoming: ConnectionAcceptor, routes: S, stopped: ShutdownReceiver) -> anyhow::Result<()>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    let builder = client_transport(&incoming);
+    let builder = client_connection_builder(&incoming);
     let closing = watch::Sender::new(());
     let port = incoming.port.clone();
     // The port is closed at the end of this block.
     {
-        let mut connections = pin!(incoming.into_stream().take_until(until(stopped)));
+        let mut connections = pin!(incoming.into_stream().take_until(until_shutdown(stopped)));
         while let Some(connection) = connections.next().await {
             let connection = connection.context("the client API failed")?;
             tokio::spawn(serve_client(builder.clone(), port.clone(), connection, routes.clone(), closing.subscribe()));
@@ -111,7 +111,7 @@ where
 }
 
 /// The settings of HTTP/1.1 and HTTP/2 for the connections of clients.
-fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
+fn client_connection_builder(incoming: &ConnectionAcceptor) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     let settings = &incoming.port.bounds.settings;
     // This time begins when the previous response has been sent.
@@ -140,7 +140,7 @@ async fn serve_client<S>(
     port: Arc<Port>,
     connection: Connection,
     routes: S,
-    mut closing: Stopped,
+    mut closing: ShutdownReceiver,
 ) where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
@@ -179,7 +179,7 @@ async fn serve_client<S>(
 }
 
 /// Serves the other hosts. Runs until the future is dropped.
-pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<()> {
+pub async fn serve_peers(incoming: ConnectionAcceptor, routes: Routes) -> anyhow::Result<()> {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -205,7 +205,7 @@ fn note_slowness(request: Request<Body>) -> Request<Body> {
 }
 
 /// Serves metrics and health until the host stops.
-pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
+pub async fn serve_http(incoming: ConnectionAcceptor, router: Router, stopped: ShutdownReceiver) -> anyhow::Result<()> {
     // With HTTP/2, each of the port's few connections could have hundreds of requests under way. The plain health check
     // is answered at once, and Caddy makes it with HTTP/2 if it passes gRPC to the host.
     let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| {
@@ -216,19 +216,19 @@ pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) ->
         next.run(request).await
     }));
     axum::serve(incoming.replacing_oldest(), router)
-        .with_graceful_shutdown(until(stopped))
+        .with_graceful_shutdown(until_shutdown(stopped))
         .await
         .context("the HTTP server failed")
 }
 
 /// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is
 /// checked later and has a message that explains it.
-fn header_bytes_max(incoming: &Incoming) -> u32 {
+fn header_bytes_max(incoming: &ConnectionAcceptor) -> u32 {
     u32::try_from(incoming.port.bounds.settings.metadata_bytes_max * 2).unwrap_or(u32::MAX)
 }
 
 /// Waits until the host stops.
-async fn until(mut stopped: Stopped) {
+async fn until_shutdown(mut stopped: ShutdownReceiver) {
     // `changed` fails when the sender is dropped.
     while stopped.changed().await.is_ok() {}
 }

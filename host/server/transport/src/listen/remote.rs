@@ -26,11 +26,17 @@ pub struct Remote {
 
 impl Remote {
     pub(super) fn new(address: SocketAddr, port: &Port, name: Option<Arc<str>>) -> Self {
-        Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account(), slowness: Arc::default() }
+        Self {
+            address,
+            is_on_peer_port: port.is_for_peers(),
+            name,
+            account: port.new_account(),
+            slowness: Arc::default(),
+        }
     }
 
     /// Stands for the connection of the calls that a host makes to itself, which count for `account`.
-    pub fn of_this_host(account: Arc<Account>) -> Self {
+    pub fn for_internal_calls(account: Arc<Account>) -> Self {
         let address = SocketAddr::from(([0, 0, 0, 0], 0));
         Self { address, is_on_peer_port: false, name: None, account, slowness: Arc::default() }
     }
@@ -39,7 +45,7 @@ impl Remote {
     pub(super) fn note_slowness(&self, headers: &HeaderMap) {
         self.slowness.get_or_init(|| {
             let user_agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
-            Slowness::of_user_agent(&String::from_utf8_lossy(user_agent))
+            Slowness::from_user_agent(&String::from_utf8_lossy(user_agent))
         });
     }
 

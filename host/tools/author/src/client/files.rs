@@ -7,12 +7,12 @@ use crate::BuildError;
 /// Generated files: their paths within the output folder, and their texts.
 pub(super) type Files = Vec<(String, String)>;
 
-pub(super) fn unusable(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> BuildError {
+pub(super) fn stubs_error(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> BuildError {
     BuildError::Stubs(why.into())
 }
 
 /// The files that need generated code. Each language's protobuf library has the others.
-pub(super) fn own(files: &[FileDescriptorProto]) -> impl Iterator<Item = &FileDescriptorProto> {
+pub(super) fn files_to_generate(files: &[FileDescriptorProto]) -> impl Iterator<Item = &FileDescriptorProto> {
     files.iter().filter(|file| !file.name().starts_with("google/protobuf/"))
 }
 

@@ -5,9 +5,9 @@
 //! paths.
 
 mod files;
-mod kept;
 mod python;
 mod rust;
+mod sync;
 mod typescript;
 
 use std::{
@@ -18,12 +18,12 @@ use std::{
 use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
-pub use self::kept::keep;
-use self::{files::unusable, kept::loses_service};
+pub use self::sync::sync_generated_files;
+use self::{files::stubs_error, sync::loses_service};
 use crate::{
     BuildError,
     files::{CLIENT, write},
-    javascript::installed,
+    javascript::find_installed,
 };
 
 /// The language of a client.
@@ -63,9 +63,9 @@ pub fn generate(
 ///
 /// As for [`generate`].
 pub fn stubs(descriptors: &[u8], language: Language, project: &Path) -> Result<Vec<(String, String)>, BuildError> {
-    let files = FileDescriptorSet::decode(descriptors).map_err(unusable)?.file;
+    let files = FileDescriptorSet::decode(descriptors).map_err(stubs_error)?.file;
     if files.iter().all(|file| file.service.is_empty()) {
-        return Err(unusable("it declares no service"));
+        return Err(stubs_error("it declares no service"));
     }
     files.iter().try_for_each(check_file)?;
     match language {
@@ -77,7 +77,7 @@ pub fn stubs(descriptors: &[u8], language: Language, project: &Path) -> Result<V
 
 /// The paths and texts of the client library for TypeScript. Its hooks are left out unless the `project` has React.
 pub fn library(project: &Path) -> impl Iterator<Item = (&'static str, String)> {
-    let has_react = installed(project, "react").is_some();
+    let has_react = find_installed(project, "react").is_some();
     let files = CLIENT.iter().filter(move |file| has_react || !file.place.ends_with("react.ts"));
     files.map(|file| (file.place, String::from_utf8_lossy(file.bytes).into_owned()))
 }
@@ -89,26 +89,26 @@ fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
         !part.is_empty() && !part.starts_with(['.', '-']) && part.chars().all(allowed)
     };
     if !file.name().split('/').all(is_plain) {
-        return Err(unusable(format!("{:?} is not a plain relative path", file.name())));
+        return Err(stubs_error(format!("{:?} is not a plain relative path", file.name())));
     }
     let mut names: Vec<&str> = if file.package().is_empty() { Vec::new() } else { file.package().split('.').collect() };
     for service in &file.service {
         names.push(service.name());
         names.extend(service.method.iter().map(|method| method.name()));
     }
-    add_names(&file.message_type, &file.enum_type, &file.extension, &mut names);
+    collect_names(&file.message_type, &file.enum_type, &file.extension, &mut names);
     let is_name = |name: &&str| {
         name.starts_with(|first: char| !first.is_ascii_digit())
             && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
     };
     match names.into_iter().find(|name| !is_name(name)) {
-        Some(name) => Err(unusable(format!("{name:?} in {} is not a name of protobuf", file.name()))),
+        Some(name) => Err(stubs_error(format!("{name:?} in {} is not a name of protobuf", file.name()))),
         None => Ok(()),
     }
 }
 
 /// Appends the names of these messages, enums and fields to `names`, with all names that are nested in them.
-fn add_names<'a>(
+fn collect_names<'a>(
     messages: &'a [DescriptorProto],
     enums: &'a [EnumDescriptorProto],
     fields: &'a [FieldDescriptorProto],
@@ -123,7 +123,7 @@ fn add_names<'a>(
         names.push(message.name());
         names.extend(message.field.iter().map(|field| field.name()));
         names.extend(message.oneof_decl.iter().map(|oneof| oneof.name()));
-        add_names(&message.nested_type, &message.enum_type, &message.extension, names);
+        collect_names(&message.nested_type, &message.enum_type, &message.extension, names);
     }
 }
 

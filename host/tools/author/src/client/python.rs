@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, process::Command};
 
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
-use super::files::{Files, full_name, is_read, own, unusable};
+use super::files::{Files, files_to_generate, full_name, is_read, stubs_error};
 use crate::{BuildError, python::interpreter, tool};
 
 const GET_PROTOC: &str = "run `pip install grpcio-tools` in the active environment, or set the variable TELEGRAFT_PYTHON to a \
@@ -15,9 +15,9 @@ const KEYWORDS: &str = "and as assert async await break class continue def del e
                         import in is lambda nonlocal not or pass raise return try while with yield";
 
 pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, BuildError> {
-    let mut generated = messages(descriptors, files)?;
+    let mut generated = generate_messages(descriptors, files)?;
     for file in files.iter().filter(|file| !file.service.is_empty()) {
-        generated.push((format!("{}_client.py", stem(file)), services(file, files)?));
+        generated.push((format!("{}_client.py", stem(file)), generate_services(file, files)?));
     }
     Ok(generated)
 }
@@ -28,10 +28,14 @@ fn stem(file: &FileDescriptorProto) -> String {
 }
 
 /// Runs protoc, and returns the `_pb2.py` and `_pb2.pyi` files that it generates.
-fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, BuildError> {
-    let has_protoc = tool::says_yes(Command::new(interpreter()).args(["-c", "import grpc_tools"]));
+fn generate_messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, BuildError> {
+    let has_protoc = tool::exits_successfully(Command::new(interpreter()).args(["-c", "import grpc_tools"]));
     if !has_protoc.unwrap_or(false) {
-        return Err(BuildError::not_run("Python with grpcio-tools", std::io::ErrorKind::NotFound.into(), GET_PROTOC));
+        return Err(BuildError::tool_not_started(
+            "Python with grpcio-tools",
+            std::io::ErrorKind::NotFound.into(),
+            GET_PROTOC,
+        ));
     }
     let folder = tempfile::tempdir().map_err(BuildError::at(std::env::temp_dir()))?;
     let set = folder.path().join("descriptors");
@@ -45,20 +49,24 @@ fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, 
         format!("--python_out={out}"),
         format!("--pyi_out={out}"),
     ]);
-    tool::run(protoc.args(own(files).map(FileDescriptorProto::name)), "protoc", GET_PROTOC, &mut |_| {})?;
+    tool::run(protoc.args(files_to_generate(files).map(FileDescriptorProto::name)), "protoc", GET_PROTOC, &mut |_| {})?;
     let read = |name: String| {
         let file = folder.path().join(&name);
         Ok((name, fs::read_to_string(&file).map_err(BuildError::at(&file))?))
     };
-    own(files).flat_map(|file| ["py", "pyi"].map(|ending| format!("{}_pb2.{ending}", stem(file)))).map(read).collect()
+    files_to_generate(files)
+        .flat_map(|file| ["py", "pyi"].map(|ending| format!("{}_pb2.{ending}", stem(file))))
+        .map(read)
+        .collect()
 }
 
 /// The Python source for the services of `file`: a client class for each, and a class for its live reads if it has
 /// reads.
-fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result<String, BuildError> {
+fn generate_services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result<String, BuildError> {
     let mut imports = BTreeMap::new();
     let mut class_of = |name: &str| {
-        let (file, class) = find(files, name).ok_or_else(|| unusable(format!("it has no message {name:?}")))?;
+        let (file, class) =
+            find_message(files, name).ok_or_else(|| stubs_error(format!("it has no message {name:?}")))?;
         let module = format!("{}_pb2", stem(file).replace('/', "."));
         let alias = format!("_{}", module.replace('.', "_"));
         imports.insert(module, alias.clone());
@@ -105,7 +113,7 @@ fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result
 }
 
 /// The file of the message with this full name, and its name within the file.
-fn find<'a>(files: &'a [FileDescriptorProto], name: &'a str) -> Option<(&'a FileDescriptorProto, &'a str)> {
+fn find_message<'a>(files: &'a [FileDescriptorProto], name: &'a str) -> Option<(&'a FileDescriptorProto, &'a str)> {
     files.iter().find_map(|file| {
         let within = name.trim_start_matches('.').strip_prefix(&full_name(file.package(), ""))?;
         let step = |messages: &'a [DescriptorProto], part: &str| {

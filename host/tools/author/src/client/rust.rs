@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use prost_build::{Config, Module, Service, ServiceGenerator};
 use prost_types::FileDescriptorProto;
 
-use super::files::{Files, full_name, is_read, unusable};
+use super::files::{Files, full_name, is_read, stubs_error};
 use crate::BuildError;
 
 const HEAD: &str = "\
@@ -17,12 +17,12 @@ const HEAD: &str = "\
 ";
 
 /// A text that only the file of a service has.
-pub(super) const SERVICE: &str = "Client(pub ::telegraft_client::Client)";
+pub(super) const SERVICE_MARKER: &str = "Client(pub ::telegraft_client::Client)";
 
 pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
     telegraft_guest_build::make_fields_distinct(&mut files);
     let module = |file: &FileDescriptorProto| Module::from_protobuf_package_name(file.package());
-    let main = files.iter().find(|file| !file.service.is_empty()).ok_or_else(|| unusable("it has no service"))?;
+    let main = files.iter().find(|file| !file.service.is_empty()).ok_or_else(|| stubs_error("it has no service"))?;
     let stem = main.name().rsplit('/').next().unwrap_or_default().trim_end_matches(".proto").replace(['-', '.'], "_");
     let main = module(main);
     let requests: Vec<_> = files.into_iter().map(|file| (module(&file), file)).collect();
@@ -30,9 +30,9 @@ pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, Bui
     let packages = std::panic::catch_unwind(|| {
         let mut config = Config::new();
         config.prost_path("::telegraft_client::prost").prost_types_path("::telegraft_client::prost_types");
-        config.service_generator(Box::new(Stubs)).generate(requests)
+        config.service_generator(Box::new(StubGenerator)).generate(requests)
     });
-    let packages = packages.map_err(|_| unusable("prost cannot read its descriptors"))?.map_err(unusable)?;
+    let packages = packages.map_err(|_| stubs_error("prost cannot read its descriptors"))?.map_err(stubs_error)?;
     let packages: BTreeMap<Vec<&str>, &str> =
         packages.iter().map(|(module, code)| (module.parts().collect(), code.as_str())).collect();
     let mut text = HEAD.to_owned();
@@ -62,9 +62,9 @@ fn write_tree(packages: &BTreeMap<Vec<&str>, &str>, text: &mut String) {
     text.push_str(&"}\n".repeat(open.len()));
 }
 
-struct Stubs;
+struct StubGenerator;
 
-impl ServiceGenerator for Stubs {
+impl ServiceGenerator for StubGenerator {
     fn generate(&mut self, service: Service, text: &mut String) {
         let name = &service.name;
         let path = full_name(&service.package, &service.proto_name);

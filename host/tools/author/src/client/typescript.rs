@@ -10,11 +10,11 @@ use std::{
 use prost::Message;
 use prost_types::{FileDescriptorProto, compiler::CodeGeneratorResponse};
 
-use super::files::{Files, own, unusable};
-use crate::{BuildError, javascript::installed};
+use super::files::{Files, files_to_generate, stubs_error};
+use crate::{BuildError, javascript::find_installed};
 
 /// A text that only the file of a service has.
-pub(super) const SERVICE: &str = ": GenService<";
+pub(super) const SERVICE_MARKER: &str = ": GenService<";
 const PLUGIN: &str = "protoc-gen-es";
 const GET_PLUGIN: &str = "run `npm install --save-dev @bufbuild/protoc-gen-es` in this folder";
 
@@ -38,20 +38,22 @@ struct Request {
 
 pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto], project: &Path) -> Result<Files, BuildError> {
     let request = Request {
-        file_to_generate: own(files).map(|file| file.name().to_owned()).collect(),
+        file_to_generate: files_to_generate(files).map(|file| file.name().to_owned()).collect(),
         parameter: "target=ts,import_extension=js".to_owned(),
-        proto_file: EncodedSet::decode(descriptors).map_err(unusable)?.file,
+        proto_file: EncodedSet::decode(descriptors).map_err(stubs_error)?.file,
     };
     let input = file_with(&request.encode_to_vec()).map_err(BuildError::at(std::env::temp_dir()))?;
-    let program = installed(project, &format!(".bin/{PLUGIN}")).unwrap_or_else(|| PLUGIN.into());
-    let ran =
-        Command::new(program).stdin(input).output().map_err(|error| BuildError::not_run(PLUGIN, error, GET_PLUGIN))?;
+    let program = find_installed(project, &format!(".bin/{PLUGIN}")).unwrap_or_else(|| PLUGIN.into());
+    let ran = Command::new(program)
+        .stdin(input)
+        .output()
+        .map_err(|error| BuildError::tool_not_started(PLUGIN, error, GET_PLUGIN))?;
     let tool_failed =
         |output| BuildError::ToolFailed { tool: PLUGIN.to_owned(), status: ran.status.to_string(), output };
     if !ran.status.success() {
         return Err(tool_failed(String::from_utf8_lossy(&ran.stderr).into_owned()));
     }
-    let response = CodeGeneratorResponse::decode(ran.stdout.as_slice()).map_err(unusable)?;
+    let response = CodeGeneratorResponse::decode(ran.stdout.as_slice()).map_err(stubs_error)?;
     if let Some(error) = response.error {
         return Err(tool_failed(error));
     }

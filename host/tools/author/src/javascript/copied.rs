@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command, thread};
 
-use super::running::Running;
+use super::process::BuildProcess;
 use crate::{
     BuildError, Language,
     library::{self, FOLDER},
@@ -17,14 +17,17 @@ const CHECK_MS_MAX: u32 = 30_000;
 pub(super) fn check_during(
     project: &Path,
     main: &Path,
-    kept: &mut Option<Running>,
+    kept: &mut Option<BuildProcess>,
     installation: &str,
     build: impl FnOnce() -> Result<(), BuildError>,
 ) -> Result<Vec<String>, BuildError> {
-    let arguments = serde_json::json!([main.to_string_lossy(), library::program(), CHECK_MS_MAX]);
+    let arguments = serde_json::json!([main.to_string_lossy(), library::program_path_json(), CHECK_MS_MAX]);
     let check = || {
         let mut lines: Vec<String> = Vec::new();
-        Running::ask(kept, command, project, installation, &arguments, &mut |line| lines.push(line.to_owned())).ok()?;
+        BuildProcess::run_request(kept, checker_command, project, installation, &arguments, &mut |line| {
+            lines.push(line.to_owned())
+        })
+        .ok()?;
         Some(lines)
     };
     // The checker's own output is not shown after a failure, because its stack trace would look like a failure of the
@@ -36,7 +39,7 @@ pub(super) fn check_during(
     })
 }
 
-fn command(project: &Path) -> Result<Command, BuildError> {
+fn checker_command(project: &Path) -> Result<Command, BuildError> {
     library::supply(project, Language::Typescript)?;
     let mut command = Command::new("node");
     command.current_dir(project).arg("--import").arg(format!("./{FOLDER}/src/loader.js"));

@@ -10,7 +10,11 @@ use crate::{BuildError, Manifest, service::with_callees};
 
 /// The path of each write of an imported service, with the full names of its request and its reply. `service` has the
 /// module's own descriptors.
-pub(super) fn writes(project: &Path, manifest: &Manifest, service: &[u8]) -> Result<Vec<[String; 3]>, BuildError> {
+pub(super) fn imported_writes(
+    project: &Path,
+    manifest: &Manifest,
+    service: &[u8],
+) -> Result<Vec<[String; 3]>, BuildError> {
     let file = project.join(&manifest.proto);
     let all = with_callees(project, manifest)?;
     let own = writes_in(service).map_err(|error| BuildError::invalid(&file, error))?;

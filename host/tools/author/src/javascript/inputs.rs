@@ -6,23 +6,23 @@ use std::{fs, path::Path, process::Command};
 use telegraft_ports::Digest;
 
 use super::packages::LOADER;
-use crate::{BuildError, generated::Generated};
+use crate::{BuildError, generated::GeneratedFolder};
 
 const FILE: &str = "inputs";
 
 /// The hash for the component with this digest. Empty if the file is about another one.
-pub(crate) fn of(project: &Path, digest: &str) -> Result<String, BuildError> {
-    let noted = fs::read_to_string(Generated::of(project)?.path(FILE)).unwrap_or_default();
+pub(crate) fn recorded_inputs(project: &Path, digest: &str) -> Result<String, BuildError> {
+    let noted = fs::read_to_string(GeneratedFolder::open(project)?.path(FILE)).unwrap_or_default();
     Ok(noted.strip_prefix(digest).unwrap_or_default().trim().to_owned())
 }
 
 /// The command that runs a library's own build, so that it writes the file.
-pub(super) fn noting(project: &Path, build: &str) -> Result<Command, BuildError> {
+pub(super) fn recording_command(project: &Path, build: &str) -> Result<Command, BuildError> {
     let mut command = Command::new("node");
     command.current_dir(project).args(["--import", LOADER]);
     let source = fs::read_to_string(project.join("telegraft/build/component.ts")).unwrap_or_default();
     if !source.contains(".telegraft/inputs") {
-        Generated::of(project)?.write("note-inputs.ts", include_str!("note-inputs.mts"))?;
+        GeneratedFolder::open(project)?.write("note-inputs.ts", include_str!("note-inputs.mts"))?;
         command.args(["--import", "./.telegraft/note-inputs.ts"]);
     }
     command.arg(build);
@@ -31,8 +31,8 @@ pub(super) fn noting(project: &Path, build: &str) -> Result<Command, BuildError>
 
 /// Runs `build`, which makes the component `out` from `sources`. Writes the file unless one is unreadable, or has
 /// changed meanwhile.
-pub(super) fn note(
-    generated: &Generated,
+pub(super) fn build_and_record(
+    generated: &GeneratedFolder,
     sources: &[&Path],
     out: &Path,
     build: impl FnOnce() -> Result<(), BuildError>,
@@ -61,8 +61,8 @@ mod tests {
             let out = folder.path().join("out");
             fs::write(&source, before).unwrap();
             let build = || fs::write(&source, after).and(fs::write(&out, component)).map_err(BuildError::at(&out));
-            note(&Generated::of(folder.path()).unwrap(), &[&source], &out, build).unwrap();
-            of(folder.path(), &Digest::of(component.as_bytes()).to_string()).unwrap()
+            build_and_record(&GeneratedFolder::open(folder.path()).unwrap(), &[&source], &out, build).unwrap();
+            recorded_inputs(folder.path(), &Digest::of(component.as_bytes()).to_string()).unwrap()
         };
         assert_eq!(inputs("a", "a", "1"), inputs("a", "a", "2"));
         assert_ne!(inputs("a", "a", "1"), inputs("b", "b", "1"));

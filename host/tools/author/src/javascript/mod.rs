@@ -9,17 +9,18 @@ mod imported;
 pub(crate) mod inputs;
 mod older;
 pub(crate) mod packages;
-pub(crate) mod running;
+pub(crate) mod process;
 
 use std::path::{Path, PathBuf};
 
-pub use self::packages::{installed, prepare};
+pub use self::packages::{find_installed, prepare};
 use self::{
     packages::GET_NODE,
-    running::{Running, SERVE},
+    process::{BuildProcess, SERVE},
 };
 use crate::{
-    BuildError, MANIFEST_FILE, Manifest, Sql, files, generated::Generated, has_copied_library, library, service, tool,
+    BuildError, MANIFEST_FILE, Manifest, Sql, files, generated::GeneratedFolder, has_copied_library, library, service,
+    tool,
 };
 
 /// The build of the library of release 9eb2c300, which runs once.
@@ -35,15 +36,15 @@ pub(crate) fn build(
     project: &Path,
     manifest: &Manifest,
     out: Option<&Path>,
-    running: &mut Option<Running>,
-    checker: &mut Option<Running>,
+    running: &mut Option<BuildProcess>,
+    checker: &mut Option<BuildProcess>,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
     // Lock the project while deriving the service, so that a concurrent build does not bundle half-finished generated
     // files. When a component is built, the caller holds that lock already.
-    let _lock = out.is_none().then(|| files::hold(project));
-    let generated = Generated::of(project)?;
-    let main = main_of(project, manifest)?;
+    let _lock = out.is_none().then(|| files::lock_exclusively(project));
+    let generated = GeneratedFolder::open(project)?;
+    let main = main_source(project, manifest)?;
     let has_copy = has_copied_library(project);
     if has_copy && (manifest.proto.as_os_str().is_empty() || manifest.sql == Sql::Checked) {
         let why = "the module's copy of the library needs the key proto, and has no types for SQL: run `telegraft module update`";
@@ -53,26 +54,26 @@ pub(crate) fn build(
     let mut imported = Vec::new();
     if out.is_some() {
         service = service::file_descriptor_set(project, manifest)?;
-        imported = imported::writes(project, manifest, &service)?;
+        imported = imported::imported_writes(project, manifest, &service)?;
     }
     if has_copy {
         // A copy lists no sources, so this would be the list of another commit.
         let _ = std::fs::remove_file(generated.path("read.json"));
     }
     // A project with a copied library always has its own packages. Others may share those of a folder above.
-    let root = if has_copy { None } else { packages::root_of(project) };
+    let root = if has_copy { None } else { packages::package_root(project) };
     let installation = prepare(root.as_deref().unwrap_or(project), say)?;
-    generated.write("description.js", &description(manifest, has_copy, &service, &imported))?;
+    generated.write("description.js", &description_source(manifest, has_copy, &service, &imported))?;
 
     let Some(out) = out else {
         let arguments = serde_json::json!([manifest.language.as_str(), main.to_string_lossy(), ""]);
-        return Running::build(running, project, &installation, &arguments, say);
+        return BuildProcess::build(running, project, &installation, &arguments, say);
     };
     let out = std::path::absolute(out).map_err(BuildError::at(out))?;
     if !has_copy {
-        return component(project, manifest, &out, running, &installation, say);
+        return build_component(project, manifest, &out, running, &installation, say);
     }
-    let build = || component(project, manifest, &out, running, &installation, say);
+    let build = || build_component(project, manifest, &out, running, &installation, say);
     let warnings = copied::check_during(project, &main, checker, &installation, build)?;
     for line in &warnings {
         say(line);
@@ -81,16 +82,16 @@ pub(crate) fn build(
 }
 
 /// Runs the build of the project's library, once its packages and its description are there.
-fn component(
+fn build_component(
     project: &Path,
     manifest: &Manifest,
     out: &Path,
-    running: &mut Option<Running>,
+    running: &mut Option<BuildProcess>,
     installation: &str,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
-    let generated = Generated::of(project)?;
-    let main = main_of(project, manifest)?;
+    let generated = GeneratedFolder::open(project)?;
+    let main = main_source(project, manifest)?;
     let has_copy = has_copied_library(project);
     if has_copy && ![BUILD, SERVE].iter().any(|file| project.join(file).is_file()) {
         let main = project.join(main).canonicalize().map_err(BuildError::at(project))?;
@@ -99,15 +100,15 @@ fn component(
     say("Building a component from the engine and the module");
     if !has_copy || project.join(SERVE).is_file() {
         let arguments = serde_json::json!([manifest.language.as_str(), main.to_string_lossy(), out.to_string_lossy()]);
-        return Running::build(running, project, installation, &arguments, say);
+        return BuildProcess::build(running, project, installation, &arguments, say);
     }
-    let mut command = inputs::noting(project, BUILD)?;
+    let mut command = inputs::recording_command(project, BUILD)?;
     command.arg(manifest.language.as_str()).arg(main).arg(out);
     tool::run(&mut command, "the build", GET_NODE, say)
 }
 
 /// The manifest's `main`, by default `module.ts` or `module.js`.
-pub(crate) fn main_of(project: &Path, manifest: &Manifest) -> Result<PathBuf, BuildError> {
+pub(crate) fn main_source(project: &Path, manifest: &Manifest) -> Result<PathBuf, BuildError> {
     let main = manifest.main.clone().unwrap_or_else(|| Path::new("module").with_extension(manifest.language.ending()));
     if !project.join(&main).is_file() {
         let why = "the file does not exist; set `main` in telegraft.toml to the module's source";
@@ -117,11 +118,11 @@ pub(crate) fn main_of(project: &Path, manifest: &Manifest) -> Result<PathBuf, Bu
 }
 
 /// Generates the source file with the module's name, version and service, and the writes of imported services.
-fn description(manifest: &Manifest, has_copy: bool, service: &[u8], imported: &[[String; 3]]) -> String {
+fn description_source(manifest: &Manifest, has_copy: bool, service: &[u8], imported: &[[String; 3]]) -> String {
     let name = manifest.name.as_str();
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     let sql = if manifest.sql == Sql::Checked { "checked" } else { "warn" };
-    let program = library::program();
+    let program = library::program_path_json();
     // A copy bundles this file, which must then be the same on every computer.
     let more = if has_copy {
         String::new()

@@ -7,9 +7,9 @@ use std::{
 };
 
 use super::inputs;
-use crate::{BuildError, component, generated::Generated, library::wit_folder, tool};
+use crate::{BuildError, component, generated::GeneratedFolder, library::wit_folder, tool};
 
-const AGAIN: &str = "remove the module's folders .telegraft and node_modules, and build again";
+const REBUILD_ADVICE: &str = "remove the module's folders .telegraft and node_modules, and build again";
 
 /// The exit status of [`IS_REVERSIBLE`] for a module that has no downgrade.
 const NOT_REVERSIBLE: i32 = 42;
@@ -20,7 +20,7 @@ const IS_REVERSIBLE: &str = "process.exit((await import(process.argv[1])).defaul
 /// Builds the component of the source file `main` into the file `out`. All paths are absolute.
 pub(super) fn build(
     project: &Path,
-    generated: &Generated,
+    generated: &GeneratedFolder,
     main: &Path,
     out: &Path,
     say: &mut dyn FnMut(&str),
@@ -39,8 +39,8 @@ pub(super) fn build(
     let bundle = generated.path("bundle.js");
     let main_bundle = generated.path("main.mjs");
     let entry = project.join("telegraft").join("component.js");
-    tool::run(esbuild(&entry, &bundle).arg("--log-level=warning"), "esbuild", AGAIN, say)?;
-    tool::run(esbuild(main, &main_bundle).arg("--log-level=error"), "esbuild", AGAIN, say)?;
+    tool::run(esbuild(&entry, &bundle).arg("--log-level=warning"), "esbuild", REBUILD_ADVICE, say)?;
+    tool::run(esbuild(main, &main_bundle).arg("--log-level=error"), "esbuild", REBUILD_ADVICE, say)?;
 
     // Only the status `NOT_REVERSIBLE` drops the export of the downgrade. If the script fails because the sources are
     // wrong, componentize-js reports that below.
@@ -56,7 +56,7 @@ pub(super) fn build(
     command.args(["--disable", "stdio", "random", "clocks", "http", "fetch-event", "--out"]).arg(out);
     let wit = wit_folder(project).join("machine.wit");
     let lock = project.join("package-lock.json");
-    inputs::note(generated, &[&bundle, &main_bundle, &wit, &lock], out, || {
-        tool::run(&mut command, "componentize-js", AGAIN, say)
+    inputs::build_and_record(generated, &[&bundle, &main_bundle, &wit, &lock], out, || {
+        tool::run(&mut command, "componentize-js", REBUILD_ADVICE, say)
     })
 }

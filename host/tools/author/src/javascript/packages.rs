@@ -14,8 +14,8 @@ use telegraft_ports::Digest;
 
 use crate::{
     BuildError, Language,
-    files::{EACH_LIBRARY, NODE_LIBRARY, hold, text},
-    generated::Generated,
+    files::{EACH_LIBRARY, NODE_LIBRARY, lock_exclusively, read_text_or_empty},
+    generated::GeneratedFolder,
     library::{self, FOLDER},
     tool,
 };
@@ -34,7 +34,7 @@ pub(super) const LOADER: &str = "./telegraft/loader.js";
 const LIBRARY: &str = "@telegraft/module";
 
 /// The tools that copied libraries had in a project's `package.json`, and that authors have no other use for.
-const DROPPED: [&str; 3] = ["@bytecodealliance/componentize-js", "@bytecodealliance/jco", "componentize-qjs"];
+const OBSOLETE_TOOLS: [&str; 3] = ["@bytecodealliance/componentize-js", "@bytecodealliance/jco", "componentize-qjs"];
 
 /// The digests of the embedded library's files. A change of the library requires a new installation, because its
 /// dependencies may differ, and because pnpm installs a copy of it.
@@ -42,7 +42,7 @@ static LIBRARY_DIGESTS: LazyLock<String> =
     LazyLock::new(|| NODE_LIBRARY.iter().chain(EACH_LIBRARY).map(|file| Digest::of(file.bytes).to_string()).collect());
 
 /// A folder, which need not exist, and those above it, without links.
-fn upward(folder: &Path) -> Vec<PathBuf> {
+fn canonical_ancestors(folder: &Path) -> Vec<PathBuf> {
     let folder = std::path::absolute(Path::new(".").join(folder)).unwrap_or_default();
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?));
     let real: PathBuf = folder.ancestors().find_map(real).unwrap_or_default().components().collect();
@@ -50,31 +50,37 @@ fn upward(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// A package, or another path in `node_modules`, where Node.js finds it from a folder.
-pub fn installed(folder: &Path, name: &str) -> Option<PathBuf> {
-    upward(folder).into_iter().map(|above| above.join("node_modules").join(name)).find(|path| path.exists())
+pub fn find_installed(folder: &Path, name: &str) -> Option<PathBuf> {
+    canonical_ancestors(folder)
+        .into_iter()
+        .map(|above| above.join("node_modules").join(name))
+        .find(|path| path.exists())
 }
 
 /// The folder of the installed library.
 pub(super) fn library_of(project: &Path) -> Result<PathBuf, BuildError> {
     let why = "@telegraft/module is not installed for this folder; in a workspace, add the folder to its packages";
-    installed(project, LIBRARY).ok_or_else(|| BuildError::invalid(project, why))
+    find_installed(project, LIBRARY).ok_or_else(|| BuildError::invalid(project, why))
 }
 
-fn has_library(folder: &Path) -> bool {
+fn depends_on_library(folder: &Path) -> bool {
     // The file is searched and not parsed. Otherwise a syntax error in it would make the modules below it get packages
     // of their own, instead of being reported by npm.
-    text(&folder.join("package.json")).contains("\"@telegraft/module\":")
+    read_text_or_empty(&folder.join("package.json")).contains("\"@telegraft/module\":")
 }
 
 /// The folder of a module's nearest `package.json`, if that depends on the library.
-pub(crate) fn root_of(module: &Path) -> Option<PathBuf> {
-    upward(module).into_iter().find(|above| above.join("package.json").exists()).filter(|root| has_library(root))
+pub(crate) fn package_root(module: &Path) -> Option<PathBuf> {
+    canonical_ancestors(module)
+        .into_iter()
+        .find(|above| above.join("package.json").exists())
+        .filter(|root| depends_on_library(root))
 }
 
 /// Whether pnpm has installed a folder's packages, or will do so because the folder is in its workspace and has no lock
 /// file of npm.
 pub(crate) fn uses_pnpm(folder: &Path) -> bool {
-    let folders = upward(folder);
+    let folders = canonical_ancestors(folder);
     let has_npm_lock = folder.join("package-lock.json").exists();
     folders.iter().any(|above| {
         let member = folders[0].strip_prefix(above).unwrap_or(folder).display().to_string();
@@ -86,10 +92,10 @@ pub(crate) fn uses_pnpm(folder: &Path) -> bool {
 
 /// The file that defines the nearest workspace around a folder.
 fn workspace_of(folder: &Path) -> Option<PathBuf> {
-    upward(folder).into_iter().find_map(|above| {
+    canonical_ancestors(folder).into_iter().find_map(|above| {
         let pnpm = above.join("pnpm-workspace.yaml");
         let npm = above.join("package.json");
-        if pnpm.exists() { Some(pnpm) } else { text(&npm).contains("\"workspaces\":").then_some(npm) }
+        if pnpm.exists() { Some(pnpm) } else { read_text_or_empty(&npm).contains("\"workspaces\":").then_some(npm) }
     })
 }
 
@@ -102,8 +108,8 @@ fn locks_in(folder: &Path) -> String {
 
 /// Supplies the library in `root`, and in the other projects of its workspace: npm links all of them to the library of
 /// one, and pnpm installs nothing while one is missing.
-pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
-    let folders = upward(root);
+pub(crate) fn supply_to_workspace(root: &Path) -> Result<(), BuildError> {
+    let folders = canonical_ancestors(root);
     let mut projects: BTreeSet<PathBuf> = folders.first().into_iter().cloned().collect();
     for above in &folders {
         let locks = locks_in(above);
@@ -112,7 +118,7 @@ pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
         let is_inside = |member: &&Path| member.components().all(|part| matches!(part, Component::Normal(_)));
         projects.extend(members.map(Path::new).filter(is_inside).map(|member| above.join(member)));
     }
-    projects.iter().filter(|it| has_library(it)).try_for_each(|it| library::supply(it, Language::Typescript))
+    projects.iter().filter(|it| depends_on_library(it)).try_for_each(|it| library::supply(it, Language::Typescript))
 }
 
 /// Installs a folder's packages if its package files or the library have changed. Returns a digest of these.
@@ -121,36 +127,36 @@ pub(crate) fn supply(root: &Path) -> Result<(), BuildError> {
 ///
 /// Fails if Node.js is missing, or if npm or pnpm fails.
 pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
-    let generated = Generated::of(root)?;
+    let generated = GeneratedFolder::open(root)?;
     let file = root.join("package.json");
     let package = fs::read_to_string(&file).map_err(BuildError::at(&file))?;
     let parsed: Value = serde_json::from_str(&package).unwrap_or_default();
-    let digests = if has_library(root) { LIBRARY_DIGESTS.as_str() } else { "" };
+    let digests = if depends_on_library(root) { LIBRARY_DIGESTS.as_str() } else { "" };
     let fingerprint = || {
-        let locks: String = upward(root).iter().map(|above| locks_in(above)).collect();
+        let locks: String = canonical_ancestors(root).iter().map(|above| locks_in(above)).collect();
         // `npm ci --omit=dev` removes packages, and changes none of these files.
         let tools = parsed["devDependencies"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
-        let places: Vec<_> = tools.chain([".bin", LIBRARY]).map(|name| installed(root, name)).collect();
+        let places: Vec<_> = tools.chain([".bin", LIBRARY]).map(|name| find_installed(root, name)).collect();
         Digest::of(format!("{package}{locks}{digests}{places:?}").as_bytes()).to_string()
     };
     // Two installations at once would damage a shared `node_modules`.
-    let _lock = hold(&workspace_of(root).unwrap_or(file));
-    supply(root)?;
+    let _lock = lock_exclusively(&workspace_of(root).unwrap_or(file));
+    supply_to_workspace(root)?;
     let before = fingerprint();
     if generated.is_made_from("node", &[&before]) {
         return Ok(before);
     }
     require_node()?;
-    say(if installed(root, ".bin").is_some() {
+    say(if find_installed(root, ".bin").is_some() {
         "Bringing node_modules up to date"
     } else {
         "Downloading packages into node_modules (once; about 140 MB)"
     });
     install(root, false, say)?;
     // The lock file of a workspace may be new.
-    supply(root)?;
+    supply_to_workspace(root)?;
     let after = fingerprint();
-    generated.made_from("node", &[&after]).map(|()| after)
+    generated.record_inputs("node", &[&after]).map(|()| after)
 }
 
 /// Installs what is missing, also with `NODE_ENV=production`, and adds to the lock file what that lacks.
@@ -165,7 +171,8 @@ fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<()
     let mut npm = Command::new("npm");
     npm.current_dir(root).args(["install", "--include=dev", "--no-audit", "--no-fund", "--loglevel=error"]);
     // npm would never refresh a copy of the library.
-    npm.args(has_library(root).then_some("--install-links=false")).args(only_lock.then_some("--package-lock-only"));
+    npm.args(depends_on_library(root).then_some("--install-links=false"))
+        .args(only_lock.then_some("--package-lock-only"));
     tool::run(&mut npm, GET_PACKAGES, GET_NODE, say)
 }
 
@@ -173,7 +180,7 @@ fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<()
 fn require_node() -> Result<(), BuildError> {
     const TOOL: &str = "Node.js";
     let printed = Command::new("node").arg("--version").stdin(Stdio::null()).output();
-    let printed = printed.map_err(|error| BuildError::not_run(TOOL, error, GET_NODE))?;
+    let printed = printed.map_err(|error| BuildError::tool_not_started(TOOL, error, GET_NODE))?;
     let text = String::from_utf8_lossy(&printed.stdout);
     let version = text.trim();
     let major = version.trim_start_matches('v').split('.').next().and_then(|major| major.parse::<u32>().ok());
@@ -192,13 +199,14 @@ fn require_node() -> Result<(), BuildError> {
 pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     let file = project.join("package.json");
     let before = fs::read(&file).map_err(BuildError::at(&file))?;
-    let (set, deleted) = changes(&serde_json::from_slice(&before).map_err(|error| BuildError::invalid(&file, error))?);
+    let (set, deleted) =
+        package_json_edits(&serde_json::from_slice(&before).map_err(|error| BuildError::invalid(&file, error))?);
     say("Adding @telegraft/module to package.json and its lock file");
     let mut edits = [("delete", deleted), ("set", set)].into_iter().filter(|(_, keys)| !keys.is_empty());
     let edited = edits.try_for_each(|(verb, keys)| {
         tool::run(Command::new("npm").current_dir(project).args(["pkg", verb]).args(keys), "npm", GET_NODE, say)
     });
-    let added = edited.and_then(|()| supply(project)).and_then(|()| install(project, true, say));
+    let added = edited.and_then(|()| supply_to_workspace(project)).and_then(|()| install(project, true, say));
     if added.is_err() {
         // Otherwise the file would not fit its lock file, and the next update would find nothing to do.
         fs::write(&file, before).map_err(BuildError::at(&file))?;
@@ -208,11 +216,11 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
 
 /// The edits that make a `package.json` use the supplied library: the arguments of `npm pkg set`, and of
 /// `npm pkg delete`.
-fn changes(package: &Value) -> (Vec<String>, Vec<String>) {
+fn package_json_edits(package: &Value) -> (Vec<String>, Vec<String>) {
     let mut set = vec![format!("dependencies[{LIBRARY}]=file:{FOLDER}")];
     let mut deleted = Vec::new();
     for section in ["devDependencies", "overrides"] {
-        let dropped = DROPPED.into_iter().filter(|name| package[section].get(name).is_some());
+        let dropped = OBSOLETE_TOOLS.into_iter().filter(|name| package[section].get(name).is_some());
         deleted.extend(dropped.map(|name| format!("{section}[{name}]")));
     }
     for (name, script) in package["scripts"].as_object().into_iter().flatten() {
@@ -233,7 +241,7 @@ mod tests {
 
     #[test]
     fn the_packages_and_scripts_of_the_author_stay() {
-        let (set, deleted) = changes(&json!({
+        let (set, deleted) = package_json_edits(&json!({
             "scripts": { "test": "tidy && node --test", "own": "node own.js" },
             "dependencies": { "zod": "4", "typescript": "5" },
             "devDependencies": { "acorn": "8", "@bytecodealliance/jco": "1" },
@@ -257,9 +265,9 @@ mod tests {
             for project in &projects {
                 write(&project.join("package.json"), br#"{"dependencies": {"@telegraft/module": ""}}"#).unwrap();
             }
-            supply(&root_of(&at("apps/a/modules/one")).unwrap()).unwrap();
+            supply_to_workspace(&package_root(&at("apps/a/modules/one")).unwrap()).unwrap();
             assert_eq!(projects.map(|project| project.join(FOLDER).exists()), [true, true, false]);
-            assert_eq!(installed(&at("apps/a"), ".bin/tsc"), Some(at("node_modules/.bin/tsc")));
+            assert_eq!(find_installed(&at("apps/a"), ".bin/tsc"), Some(at("node_modules/.bin/tsc")));
             assert_eq!(uses_pnpm(&at("apps/a")), name == "pnpm-lock.yaml");
             assert!(!uses_pnpm(&at("no-member")));
             let workspace = at(if name == "pnpm-lock.yaml" { "pnpm-workspace.yaml" } else { "package.json" });

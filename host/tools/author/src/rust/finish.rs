@@ -16,8 +16,8 @@ use wasmparser::{Export, ExternalKind, FunctionBody, Operator, Parser, TypeRef};
 
 use super::{
     data,
-    linked::{Code, Linked, callees},
-    places::Places,
+    linked::{Code, LinkedModule, callees},
+    source_map::SourceMap,
     stand_ins::{self, NO_JAVASCRIPT, javascript_name},
 };
 
@@ -33,10 +33,10 @@ const LOOP_HEAD_MAX: usize = 64;
 ///
 /// If the module calls a function that no host has. The message names the caller.
 pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
-    let linked = Linked::read(bytes)?;
-    let places = Places::of(&linked)?;
+    let linked = LinkedModule::read(bytes)?;
+    let places = SourceMap::from_module(&linked)?;
     let stand_ins = stand_ins::find(&linked);
-    let used = used(&linked, &stand_ins, &places)?;
+    let used = reachable_functions(&linked, &stand_ins, &places)?;
     // An import of JavaScript becomes a defined function. The remaining imports must have the lowest indexes, so all
     // functions are numbered again.
     let stays_import = |index: &u32| {
@@ -48,7 +48,8 @@ pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
     for (replaced, stand_in) in stand_ins {
         indexes.extend(indexes.get(&stand_in).map(|index| (replaced, *index)));
     }
-    let mut writer = Writer { linked: &linked, indexes, imported, defined: Vec::new(), code: CodeSection::new() };
+    let mut writer =
+        ModuleRewriter { linked: &linked, indexes, imported, defined: Vec::new(), code: CodeSection::new() };
     let mut names = NameMap::new();
     for index in defined {
         let name = writer.define(index, &places)?;
@@ -57,7 +58,7 @@ pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
         }
     }
     let mut module = Module::new();
-    writer.parse_core_module(&mut module, Parser::new(0), &data::completed(bytes, &linked)?)?;
+    writer.parse_core_module(&mut module, Parser::new(0), &data::with_completed_texts(bytes, &linked)?)?;
     let mut section = NameSection::new();
     section.functions(&names);
     module.section(&section);
@@ -72,7 +73,11 @@ fn is_needed(export: &Export<'_>) -> bool {
 
 /// The indexes of the functions that are reachable from the exports and the tables, with stand-ins in place of the
 /// functions that they replace. Fails if one is an import that hosts do not provide.
-fn used(linked: &Linked<'_>, stand_ins: &BTreeMap<u32, u32>, places: &Places<'_>) -> Result<BTreeSet<u32>, Failure> {
+fn reachable_functions(
+    linked: &LinkedModule<'_>,
+    stand_ins: &BTreeMap<u32, u32>,
+    places: &SourceMap<'_>,
+) -> Result<BTreeSet<u32>, Failure> {
     let exported = linked.exports.iter().filter(|it| it.kind == ExternalKind::Func && is_needed(it)).map(|it| it.index);
     let mut pending: Vec<_> = exported.chain(linked.called_indirectly.iter().copied()).map(|it| (it, None)).collect();
     let mut reachable = BTreeSet::new();
@@ -90,14 +95,16 @@ fn used(linked: &Linked<'_>, stand_ins: &BTreeMap<u32, u32>, places: &Places<'_>
             Code::Import { module, .. } if module.contains(':') => (),
             Code::Import { module, name } => {
                 let caller = call_offset.map(|at| places.owner(at)).transpose()?;
-                return Err(not_provided(&caller.unwrap_or_else(|| "a dependency".to_owned()), module, name).into());
+                return Err(
+                    missing_import_message(&caller.unwrap_or_else(|| "a dependency".to_owned()), module, name).into()
+                );
             }
         }
     }
     Ok(reachable)
 }
 
-fn not_provided(caller: &str, module: &str, name: &str) -> String {
+fn missing_import_message(caller: &str, module: &str, name: &str) -> String {
     if name.starts_with("__getrandom") {
         return "it uses the crate getrandom, for which the module's copy of the library is too old. Run `telegraft module update`"
             .to_owned();
@@ -109,8 +116,8 @@ fn not_provided(caller: &str, module: &str, name: &str) -> String {
 }
 
 /// Writes the module with new indexes of its functions.
-struct Writer<'a> {
-    linked: &'a Linked<'a>,
+struct ModuleRewriter<'a> {
+    linked: &'a LinkedModule<'a>,
     /// The new index for each old one that is used.
     indexes: BTreeMap<u32, u32>,
     /// The old indexes of the imports that stay.
@@ -120,12 +127,12 @@ struct Writer<'a> {
     code: CodeSection,
 }
 
-impl Writer<'_> {
+impl ModuleRewriter<'_> {
     /// Adds a function to the code, and returns its name.
-    fn define(&mut self, index: u32, places: &Places<'_>) -> Result<String, Failure> {
+    fn define(&mut self, index: u32, places: &SourceMap<'_>) -> Result<String, Failure> {
         let old = self.linked.function(index).ok_or("a function is missing")?;
         let (function, name) = match &old.code {
-            Code::Body(body) => self.copy(body, places)?,
+            Code::Body(body) => self.copy_function(body, places)?,
             Code::Import { module, name } => {
                 let mut function = Function::new([]);
                 if let Some(stand_in) = self.linked.exported(NO_JAVASCRIPT) {
@@ -141,9 +148,13 @@ impl Writer<'_> {
     }
 
     /// Copies a function, and returns it with its name and line table.
-    fn copy(&mut self, body: &FunctionBody<'_>, places: &Places<'_>) -> Result<(Function, String), Failure> {
+    fn copy_function(
+        &mut self,
+        body: &FunctionBody<'_>,
+        places: &SourceMap<'_>,
+    ) -> Result<(Function, String), Failure> {
         let mut function = self.new_function_with_parsed_locals(body)?;
-        let mut table = places.table(body.range().start)?;
+        let mut table = places.start_line_table(body.range().start)?;
         // A loop gets the source location of the first instruction in it that has one. `loops` has the offsets of the
         // loops that still wait for theirs, and `head` counts the instructions since the newest of them.
         let mut loops = Vec::new();
@@ -159,11 +170,11 @@ impl Writer<'_> {
                 Operator::Call { .. }
                 | Operator::CallIndirect { .. }
                 | Operator::MemoryGrow { .. }
-                | Operator::Unreachable => table.add(offset, &places.of_author(at, false)?),
+                | Operator::Unreachable => table.add(offset, &places.author_frames(at, false)?),
                 _ => (),
             }
             if !loops.is_empty() && head > 0 {
-                let frames = places.of_author(at, true)?;
+                let frames = places.author_frames(at, true)?;
                 if !frames.is_empty() || head == LOOP_HEAD_MAX {
                     loops.drain(..).for_each(|offset| table.add(offset, &frames));
                 }
@@ -175,7 +186,7 @@ impl Writer<'_> {
     }
 }
 
-impl Reencode for Writer<'_> {
+impl Reencode for ModuleRewriter<'_> {
     type Error = Infallible;
 
     fn function_index(&mut self, index: u32) -> Result<u32, reencode::Error> {

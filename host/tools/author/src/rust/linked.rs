@@ -21,7 +21,7 @@ pub(super) struct Function<'a> {
 
 /// A core module.
 #[derive(Default)]
-pub(super) struct Linked<'a> {
+pub(super) struct LinkedModule<'a> {
     pub types: Vec<FuncType>,
     /// By their indexes.
     pub functions: Vec<Function<'a>>,
@@ -38,7 +38,7 @@ pub(super) struct Linked<'a> {
     pub code_start: usize,
 }
 
-impl<'a> Linked<'a> {
+impl<'a> LinkedModule<'a> {
     /// Reads a valid module.
     pub(super) fn read(bytes: &'a [u8]) -> Result<Self> {
         let mut linked = Self::default();

@@ -6,7 +6,7 @@ mod data;
 mod finish;
 mod linked;
 mod outside;
-mod places;
+mod source_map;
 mod stand_ins;
 mod unavailable;
 
@@ -21,7 +21,7 @@ use serde::Deserialize;
 
 use crate::{
     BuildError, Manifest, component,
-    library::{COPY, FOLDER},
+    library::{COPY_FOLDER, FOLDER},
     tool,
 };
 
@@ -46,7 +46,7 @@ const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
 pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     require_target(project)?;
     let project = project.canonicalize().map_err(BuildError::at(project))?;
-    let core = compile(&project, say)?;
+    let core = compile_core_module(&project, say)?;
     let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
     unavailable::warn(&project, &core.with_extension("d"), say);
     let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
@@ -54,12 +54,12 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
 }
 
 /// Runs cargo in a canonical folder. Returns the file of the core module.
-fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildError> {
+fn compile_core_module(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildError> {
     let Library { name, has_crates, is_plain, workspace } = library_of(project)?;
     let target_folder = project.join("target");
     let mut command = cargo(project);
     command.args(["build", "--release", "--lib", "--target", TARGET, "--target-dir"]).arg(&target_folder);
-    let crates = if is_plain { BTreeSet::new() } else { outside::crates(cargo(project), project, TARGET) };
+    let crates = if is_plain { BTreeSet::new() } else { outside::local_crates(cargo(project), project, TARGET) };
     let mut all_flags = Vec::new();
     if !crates.is_empty() {
         let user_wrapper =
@@ -69,12 +69,12 @@ fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildEr
         all_flags.push(remap(&workspace, "/workspace"));
         all_flags.extend(crates.iter().map(|(folder, name)| remap(folder, &format!("/crates/{name}"))));
     }
-    all_flags.extend(flags(project, &target_folder, has_crates));
+    all_flags.extend(compiler_flags(project, &target_folder, has_crates));
     // The flags are encoded because a path may contain a space. They apply only to the Wasm target.
     command.env("CARGO_ENCODED_RUSTFLAGS", all_flags.join("\x1f"));
     tool::run(&mut command, "cargo", GET_RUST, say).map_err(|mut error| {
         if let BuildError::ToolFailed { output, .. } = &mut error
-            && let Some(advice) = advice(output)
+            && let Some(advice) = advice_for_failure(output)
         {
             say(&advice);
             *output = format!("{output}\n{advice}");
@@ -85,7 +85,7 @@ fn compile(project: &Path, say: &mut dyn FnMut(&str)) -> Result<PathBuf, BuildEr
 }
 
 /// What to do about a dependency that cargo's output blames. Cargo has no other form of this than its text.
-fn advice(output: &str) -> Option<String> {
+fn advice_for_failure(output: &str) -> Option<String> {
     let name = failed_dependency(output)?;
     let remedy = match name {
         "getrandom" => "`telegraft module update` brings a library that gives it random numbers".to_owned(),
@@ -133,7 +133,7 @@ fn cargo(project: &Path) -> Command {
 fn require_target(project: &Path) -> Result<(), BuildError> {
     let mut rustc = Command::new("rustc");
     rustc.current_dir(project).args(["--print", "target-libdir", "--target", TARGET]).stdin(Stdio::null());
-    let printed = rustc.output().map_err(|error| BuildError::not_run("rustc", error, GET_RUST))?;
+    let printed = rustc.output().map_err(|error| BuildError::tool_not_started("rustc", error, GET_RUST))?;
     let folder = PathBuf::from(String::from_utf8_lossy(&printed.stdout).trim());
     if !printed.status.success() || !folder.is_dir() {
         let advice = format!(
@@ -197,7 +197,7 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     let invalid = |why: String| BuildError::invalid(&file, why);
     let mut command = cargo(project);
     command.args(["metadata", "--no-deps", "--format-version", "1"]).stdin(Stdio::null());
-    let printed = command.output().map_err(|error| BuildError::not_run("cargo", error, GET_RUST))?;
+    let printed = command.output().map_err(|error| BuildError::tool_not_started("cargo", error, GET_RUST))?;
     if !printed.status.success() {
         return Err(invalid(String::from_utf8_lossy(&printed.stderr).trim().to_owned()));
     }
@@ -207,7 +207,7 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     let Package { targets, dependencies, .. } = package.ok_or_else(|| invalid("it defines no package".to_owned()))?;
     let has_crates = dependencies.iter().any(|it| it.kind.is_none() && it.name != "telegraft-guest");
     let library = targets.into_iter().find(|target| target.crate_types.iter().any(|kind| kind == "cdylib"));
-    let is_ours = |path: &PathBuf| [COPY, FOLDER].iter().any(|folder| path.starts_with(project.join(folder)));
+    let is_ours = |path: &PathBuf| [COPY_FOLDER, FOLDER].iter().any(|folder| path.starts_with(project.join(folder)));
     let workspace = metadata.workspace_root;
     // The metadata leave out patches, which may replace a dependency of the library.
     let settings =
@@ -229,7 +229,7 @@ fn remap(from: &Path, to: &str) -> String {
 
 /// The compiler flags of the module. They remap paths, because paths in panic messages would give
 /// the same sources a different digest on each computer.
-fn flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
+fn compiler_flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
     let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
     let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
     // These override the profile. The line tables are made from the debug information, which does not stay in the
@@ -268,7 +268,7 @@ mod tests {
             fs::write(root.join(place).join("Cargo.toml"), manifest).unwrap();
             fs::write(root.join(place).join("src/lib.rs"), source).unwrap();
         }
-        finish::finish(&fs::read(compile(&root.join("module"), &mut |_| {}).unwrap()).unwrap()).unwrap()
+        finish::finish(&fs::read(compile_core_module(&root.join("module"), &mut |_| {}).unwrap()).unwrap()).unwrap()
     }
 
     #[test]

@@ -16,7 +16,7 @@ const WRAPPER: &str = include_str!("rustc.sh");
 
 /// The folders of the local crates outside `project`, with their packages' names. A folder comes before those in it.
 /// Empty if cargo fails, which the build then explains.
-pub(super) fn crates(mut cargo: Command, project: &Path, target: &str) -> BTreeSet<(PathBuf, String)> {
+pub(super) fn local_crates(mut cargo: Command, project: &Path, target: &str) -> BTreeSet<(PathBuf, String)> {
     // Unlike `cargo metadata`, this downloads nothing that only tests need.
     cargo.args(["tree", "--edges=normal,build", "--prefix=none", "--color=never", "--target", target]);
     let printed = cargo.stdin(Stdio::null()).output().map(|output| output.stdout).unwrap_or_default();

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::linked::{Code, Linked};
+use super::linked::{Code, LinkedModule};
 
 /// Functions of the standard library, without angle brackets, and their stand-ins.
-const OF_STD: [(&str, &str); 4] = [
+const STD_STAND_INS: [(&str, &str); 4] = [
     ("std::time::SystemTime::now", "__telegraft_now"),
     ("std::time::SystemTime::elapsed", "__telegraft_elapsed"),
     ("std::io::stdio::_print", "__telegraft_print"),
@@ -17,7 +17,7 @@ const OF_STD: [(&str, &str); 4] = [
 
 /// Imports of JavaScript, as [`javascript_name`] gives them, and their stand-ins: `new Date()`, its `getTime()`,
 /// `Date.now()`, and what releases an object. No other import returns, so every object is such a date.
-const OF_JAVASCRIPT: [(&str, &str); 6] = [
+const JAVASCRIPT_STAND_INS: [(&str, &str); 6] = [
     ("new_0", "__telegraft_any_handle"),
     ("new0", "__telegraft_any_handle"),
     ("__wbindgen_externref_statics_end", "__telegraft_any_handle"),
@@ -36,15 +36,15 @@ pub(super) fn javascript_name<'a>(module: &str, name: &'a str) -> Option<&'a str
 }
 
 /// The index of each function that has a stand-in, and that of the stand-in.
-pub(super) fn find(linked: &Linked<'_>) -> BTreeMap<u32, u32> {
+pub(super) fn find(linked: &LinkedModule<'_>) -> BTreeMap<u32, u32> {
     let look_up =
         |pairs: &[(&str, &'static str)], name: &str| pairs.iter().find(|pair| pair.0 == name).map(|pair| pair.1);
     let stand_in = |index: u32| {
         let name = match linked.function(index)?.code {
-            Code::Import { module, name } => look_up(&OF_JAVASCRIPT, javascript_name(module, name)?),
+            Code::Import { module, name } => look_up(&JAVASCRIPT_STAND_INS, javascript_name(module, name)?),
             Code::Body(_) => {
                 let name = format!("{:#}", rustc_demangle::demangle(linked.names.get(&index)?));
-                look_up(&OF_STD, &name.replace(['<', '>'], ""))
+                look_up(&STD_STAND_INS, &name.replace(['<', '>'], ""))
             }
         };
         linked.exported(name?).filter(|stand_in| linked.type_of(*stand_in) == linked.type_of(index))

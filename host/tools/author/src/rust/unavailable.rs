@@ -30,7 +30,7 @@ pub(super) fn warn(project: &Path, dependencies: &Path, say: &mut dyn FnMut(&str
         if is_other || own.extension().is_none_or(|extension| extension != "rs") {
             continue;
         }
-        for (line, function, instead) in uses(&fs::read_to_string(&file).unwrap_or_default()) {
+        for (line, function, instead) in unavailable_uses(&fs::read_to_string(&file).unwrap_or_default()) {
             say(&format!("warning: `{function}` ({}:{line}) is not available in a module: {instead}", own.display()));
         }
     }
@@ -38,7 +38,7 @@ pub(super) fn warn(project: &Path, dependencies: &Path, say: &mut dyn FnMut(&str
 
 /// The line, the function and the advice for each use in a file, except in items that are only for tests or for other
 /// targets.
-fn uses(source: &str) -> Vec<(usize, String, &'static str)> {
+fn unavailable_uses(source: &str) -> Vec<(usize, String, &'static str)> {
     let (lines, tokens): (Vec<usize>, Vec<&str>) = tokens(source).into_iter().unzip();
     let mut found = Vec::new();
     let mut at = 0;
@@ -79,7 +79,7 @@ fn tokens(source: &str) -> Vec<(usize, &str)> {
     let mut line = 1;
     while let Some(first) = rest.chars().next() {
         let word = rest.find(|it: char| !it.is_alphanumeric() && it != '_').unwrap_or(rest.len());
-        let skipped = skipped(rest, word);
+        let skipped = comment_or_literal_length(rest, word);
         let (token, after) = rest.split_at(skipped.unwrap_or(word.max(first.len_utf8())));
         if skipped.is_none() && !first.is_whitespace() {
             tokens.push((line, token));
@@ -92,7 +92,7 @@ fn tokens(source: &str) -> Vec<(usize, &str)> {
 
 /// The length of the comment or the literal with which `text` begins; `None` if it begins with neither. `word` is the
 /// length of its leading word, which may be the prefix of a raw string.
-fn skipped(text: &str, word: usize) -> Option<usize> {
+fn comment_or_literal_length(text: &str, word: usize) -> Option<usize> {
     let through = |from: usize, end: &str| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
     let (start, rest) = text.split_at(word);
     let hashes = &rest[..rest.len() - rest.trim_start_matches('#').len()];
@@ -131,7 +131,8 @@ mod tests {
             mod tests { fn b() { fs::write("a", "}"); } }
             #[cfg(test)] use x::y;
             fn c() { env::var("A"); Command::new(store); process::abort(); }"##;
-        let found: Vec<String> = uses(source).iter().map(|(line, function, _)| format!("{line} {function}")).collect();
+        let found: Vec<String> =
+            unavailable_uses(source).iter().map(|(line, function, _)| format!("{line} {function}")).collect();
         assert_eq!(found, ["3 File::open", "7 env::var"]);
     }
 }

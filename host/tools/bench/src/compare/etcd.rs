@@ -8,7 +8,9 @@ use clap::{Args, ValueEnum, value_parser};
 use serde_json::json;
 use telegraft_cli_base::{connect::Timeout, failure::Failure, modules::read, output::Output};
 
-use super::turns::{BUSIEST, CPU, Compared, Figure, HOSTS, P50, P99, RATE, Results, Turns, in_rounds, or_all};
+use super::turns::{
+    BUSIEST, CPU, ComparisonRow, Figure, HOSTS, P50, P99, RATE, Results, Turns, given_or_all, in_rounds,
+};
 use crate::{
     cluster::Cluster,
     etcd,
@@ -26,7 +28,7 @@ const VALUE_BYTES: usize = 256;
 /// Size of a value that is read from either system, in bytes.
 const SMALL_VALUE_BYTES: usize = 64;
 /// Time limit for a cluster to take writes again after its leader was killed.
-const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time without load after which a host's memory is measured again.
 const REST: Duration = Duration::from_secs(4);
 
@@ -68,7 +70,7 @@ enum Row {
     Restart,
 }
 
-impl Compared for Row {
+impl ComparisonRow for Row {
     fn figures(self) -> &'static [Figure] {
         match self {
             Self::Leader | Self::Follower | Self::Clients16 => &[P50, P99, CPU, BUSIEST],
@@ -112,7 +114,7 @@ impl Row {
                 clients: 2 * HOSTS,
                 sessions: system != System::Etcd,
                 loss: Some(Loss::KilledAtOnce),
-                measured: FAILOVER_LIMIT,
+                measured: FAILOVER_TIMEOUT,
                 timeout: PROBE_TIMEOUT,
                 ..usual
             },
@@ -182,7 +184,7 @@ impl EtcdArgs {
 pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
     let version = args.systems.contains(&System::Etcd).then(|| etcd::version(&args.etcd)).transpose()?;
     let mut turns = Vec::new();
-    for &row in or_all(&args.rows) {
+    for &row in given_or_all(&args.rows) {
         let mut round = Vec::new();
         for (system, api) in args.systems.iter().filter_map(|&system| Some((system, row.api(system)?))) {
             round.push(Turn { row, system, api, module: read(&args.module_for(api))? });
@@ -201,8 +203,8 @@ pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<()
             System::Etcd => Cluster::etcd(&args.turns.site, HOSTS, &args.etcd).await?,
             _ => Cluster::telegraft(&args.turns.site, HOSTS).await?,
         };
-        let measured = turn(args, &mut cluster, next, timeout, &mut results).await;
-        cluster.check().and(measured)?;
+        let measured = run_turn(args, &mut cluster, next, timeout, &mut results).await;
+        cluster.check_alive().and(measured)?;
     }
     results.print(
         &args.turns,
@@ -223,7 +225,7 @@ struct Turn {
 }
 
 /// Measures one row on a new cluster.
-async fn turn(
+async fn run_turn(
     args: &EtcdArgs,
     cluster: &mut Cluster,
     Turn { row, system, api, module }: Turn,

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use telegraft_cli_base::{connect::Timeout, failure::Failure, modules::read, output::Output};
 
-use super::turns::{BUSIEST, CPU, Compared, Figure, HOSTS, P50, P99, RATE, Results, Turns, in_rounds};
+use super::turns::{BUSIEST, CPU, ComparisonRow, Figure, HOSTS, P50, P99, RATE, Results, Turns, in_rounds};
 use crate::{
     cluster::Cluster,
     install::serve,
@@ -26,7 +26,7 @@ enum Row {
     Clients64,
 }
 
-impl Compared for Row {
+impl ComparisonRow for Row {
     fn figures(self) -> &'static [Figure] {
         &[RATE, P50, P99, CPU, BUSIEST]
     }
@@ -44,7 +44,7 @@ pub struct PollsArgs {
 
 /// Runs the comparison, and prints its table and its JSON line.
 pub async fn run(args: &PollsArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
-    let names = names(&args.modules);
+    let names = system_names(&args.modules);
     let modules = args.modules.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>()?;
     let systems: Vec<(String, Bytes)> = names.iter().cloned().zip(modules).collect();
     let turns: Vec<_> = in_rounds(&systems, args.turns.rounds).collect();
@@ -52,21 +52,21 @@ pub async fn run(args: &PollsArgs, timeout: Timeout, output: Output) -> Result<(
     for (name, module) in turns {
         results.begin(Row::Clients64, &name);
         let mut cluster = Cluster::telegraft(&args.turns.site, HOSTS).await?;
-        let run = turn(&mut cluster, module, args.turns.plan(), timeout).await;
-        results.add(Row::Clients64, &name, cluster.check().and(run)?);
+        let run = run_turn(&mut cluster, module, args.turns.plan(), timeout).await;
+        results.add(Row::Clients64, &name, cluster.check_alive().and(run)?);
     }
     results.print(&args.turns, json!({}), output);
     Ok(())
 }
 
-async fn turn(cluster: &mut Cluster, module: Bytes, plan: Plan, timeout: Timeout) -> Result<Value, Failure> {
+async fn run_turn(cluster: &mut Cluster, module: Bytes, plan: Plan, timeout: Timeout) -> Result<Value, Failure> {
     serve(&cluster.addresses, Some(module), false, timeout).await?;
     let workload = Workload::set_up(Api::Poll, Data::new(plan.clients, 0, QUESTION_BYTES), &cluster.addresses).await?;
     Ok(measure::load(cluster, &workload, plan).await?.figures)
 }
 
 /// The files' names without the ending, or their paths if those names do not differ.
-fn names(files: &[PathBuf]) -> Vec<String> {
+fn system_names(files: &[PathBuf]) -> Vec<String> {
     let stems: Vec<String> =
         files.iter().map(|file| file.file_stem().unwrap_or_default().display().to_string()).collect();
     if stems.iter().collect::<BTreeSet<_>>().len() == files.len() {

@@ -14,7 +14,9 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 
-use super::turns::{BUSIEST, CLIENTS, CPU, Compared, Figure, HOSTS, P50, P99, RATE, Results, Turns, in_rounds, or_all};
+use super::turns::{
+    BUSIEST, CLIENTS, CPU, ComparisonRow, Figure, HOSTS, P50, P99, RATE, Results, Turns, given_or_all, in_rounds,
+};
 use crate::{
     bank::{self, Bank},
     cluster::Cluster,
@@ -24,7 +26,7 @@ use crate::{
     pgbench::StoredBank,
     plan::{Plan, To, name_of},
     postgres,
-    report::shown,
+    report::format_figure,
     workload::{Api, Data, Workload},
 };
 
@@ -43,7 +45,7 @@ enum Row {
     Mixed,
 }
 
-impl Compared for Row {
+impl ComparisonRow for Row {
     fn figures(self) -> &'static [Figure] {
         match self {
             Self::One => &[RATE, P50, P99, CPU, BUSIEST],
@@ -92,7 +94,7 @@ pub async fn run(args: &PostgresArgs, timeout: Timeout, output: Output) -> Resul
     let programs = postgres::Programs::in_folder(args.postgres.as_deref())?;
     let version = args.systems.contains(&System::Postgres).then(|| programs.version()).transpose()?;
     let of_row = |&row: &Row| in_rounds(&args.systems, args.turns.rounds).map(move |system| (row, system));
-    let turns: Vec<(Row, System)> = or_all(&args.rows).iter().flat_map(of_row).collect();
+    let turns: Vec<(Row, System)> = given_or_all(&args.rows).iter().flat_map(of_row).collect();
     let mut results = Results::new(name_of(&System::Postgres), args.systems.iter().map(name_of).collect(), turns.len());
     let clients_max = args.clients.iter().copied().max().unwrap_or(1);
     let mut candidates = BTreeMap::new();
@@ -111,15 +113,15 @@ pub async fn run(args: &PostgresArgs, timeout: Timeout, output: Output) -> Resul
         let run = match system {
             System::Postgres => {
                 let mut stored = StoredBank::open(site, &programs, HOSTS, bank).await?;
-                let run = at_best(clients, plan, async |plan| stored.load(plan).await).await?;
+                let run = measure_with_best_clients(clients, plan, async |plan| stored.load(plan).await).await?;
                 stored.audit().await?;
                 run
             }
             System::Telegraft => {
                 let mut cluster = Cluster::telegraft(site, HOSTS).await?;
                 let setup = TelegraftSetup { module: module.clone(), bank, plan };
-                let run = on_telegraft(&mut cluster, setup, clients, timeout).await;
-                cluster.check().and(run)?
+                let run = measure_telegraft(&mut cluster, setup, clients, timeout).await;
+                cluster.check_alive().and(run)?
             }
         };
         results.add(row, &name_of(&system), run);
@@ -136,7 +138,7 @@ struct TelegraftSetup {
 }
 
 /// Opens the bank on a new cluster, measures it with the best of the numbers of `clients`, and checks its books.
-async fn on_telegraft(
+async fn measure_telegraft(
     cluster: &mut Cluster,
     setup: TelegraftSetup,
     clients: &mut Vec<u32>,
@@ -145,14 +147,17 @@ async fn on_telegraft(
     let TelegraftSetup { module, bank, plan } = setup;
     serve(&cluster.addresses, Some(module), false, timeout).await?;
     let workload = Workload::set_up(Api::Bank(bank), Data::new(1, 0, 0), &cluster.addresses).await?;
-    let run = at_best(clients, plan, async |plan| Ok(measure::load(cluster, &workload, plan).await?.figures)).await?;
+    let run = measure_with_best_clients(clients, plan, async |plan| {
+        Ok(measure::load(cluster, &workload, plan).await?.figures)
+    })
+    .await?;
     workload.receipts.audit(&cluster.addresses[0]).await?;
     Ok(run)
 }
 
 /// Measures with the best of these numbers of clients, and leaves only that one for later rounds. The trials that find
 /// it are not among the results, because the highest of several noisy rates is too high.
-async fn at_best(
+async fn measure_with_best_clients(
     clients: &mut Vec<u32>,
     plan: Plan,
     mut load: impl AsyncFnMut(Plan) -> Result<Value, Failure>,
@@ -163,7 +168,11 @@ async fn at_best(
         for &count in clients.iter() {
             let trial = load(Plan { clients: count as usize, measured: plan.measured.min(TRIAL_MAX), ..plan }).await?;
             let rate = trial[RATE.0].as_f64().unwrap_or(0.0);
-            stderr_line(format_args!("  trying {}: {} calls/s", counted(count.into(), "client"), shown(Some(rate))));
+            stderr_line(format_args!(
+                "  trying {}: {} calls/s",
+                counted(count.into(), "client"),
+                format_figure(Some(rate))
+            ));
             if rate > best_rate {
                 best_count = count;
                 best_rate = rate;

@@ -10,7 +10,7 @@ use crate::{
     cluster::Site,
     plan::{Plan, name_of},
     processes,
-    report::{self, median, merge, rounded, shown},
+    report::{self, format_figure, median, merge, rounded},
 };
 
 /// Number of hosts of each cluster.
@@ -27,7 +27,7 @@ pub const BUSIEST: Figure = ("busiest_host_cpu_us_per_operation", "CPU us/call o
 pub const CLIENTS: Figure = ("clients", "clients");
 
 /// A load of a comparison. The help of its value is its title in the table.
-pub trait Compared: ValueEnum + Copy + Ord {
+pub trait ComparisonRow: ValueEnum + Copy + Ord {
     /// What is compared under this load.
     fn figures(self) -> &'static [Figure];
 }
@@ -61,7 +61,7 @@ pub fn in_rounds<T: Clone>(systems: &[T], rounds: u16) -> impl Iterator<Item = T
 }
 
 /// The given rows, or all.
-pub fn or_all<R: Compared>(given: &[R]) -> &[R] {
+pub fn given_or_all<R: ComparisonRow>(given: &[R]) -> &[R] {
     if given.is_empty() { R::value_variants() } else { given }
 }
 
@@ -76,7 +76,7 @@ pub struct Results<R> {
     runs: BTreeMap<R, BTreeMap<String, Vec<Value>>>,
 }
 
-impl<R: Compared> Results<R> {
+impl<R: ComparisonRow> Results<R> {
     /// Prepares for so many turns.
     pub fn new(base: String, systems: Vec<String>, turns: usize) -> Self {
         Self { base, systems, turns_begun: 0, turns_total: turns, runs: BTreeMap::new() }
@@ -91,7 +91,8 @@ impl<R: Compared> Results<R> {
     /// Keeps the figures of a run, and shows them.
     pub fn add(&mut self, row: R, system: &str, run: Value) {
         let figures = row.figures().iter().chain(&[("errors", "errors")]);
-        let figures: Vec<String> = figures.map(|(key, name)| format!("{} {name}", shown(run[key].as_f64()))).collect();
+        let figures: Vec<String> =
+            figures.map(|(key, name)| format!("{} {name}", format_figure(run[key].as_f64()))).collect();
         stderr_line(format_args!("  {}", figures.join(", ")));
         self.runs.entry(row).or_default().entry(system.to_owned()).or_default().push(run);
     }
@@ -149,7 +150,7 @@ impl<R: Compared> Results<R> {
                 row.to_possible_value().and_then(|value| Some(value.get_help()?.to_string())).unwrap_or_default();
             let has_errors = of_row["errors"].as_object().is_some_and(|errors| errors.values().any(|count| count != 0));
             for (key, name) in row.figures().iter().chain(has_errors.then_some(&("errors", "failed attempts"))) {
-                let figures = columns.iter().map(|column| shown(of_row[key][column].as_f64()));
+                let figures = columns.iter().map(|column| format_figure(of_row[key][column].as_f64()));
                 lines.push((format!("{title}: {name}"), figures.collect()));
             }
         }
@@ -168,7 +169,7 @@ mod tests {
         Many,
     }
 
-    impl Compared for Row {
+    impl ComparisonRow for Row {
         fn figures(self) -> &'static [Figure] {
             &[RATE, P50]
         }

@@ -15,18 +15,18 @@ pub fn is_linearizable<M: Model>(operations: &[Operation<M::Op, M::Ret>], model:
         let mut chosen = answered.clone();
         chosen.extend((0..unknown.len()).filter(|bit| subset & (1 << bit) != 0).map(|bit| unknown[bit]));
         let length = chosen.len();
-        some_order(&mut chosen, length, &mut |order| is_valid(operations, model, order))
+        any_permutation(&mut chosen, length, &mut |order| is_valid(operations, model, order))
     })
 }
 
 /// Whether an order respects time and the model, and leaves out no completed operation.
 pub fn is_witness<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, order: &[usize]) -> bool {
     let is_complete = (0..operations.len()).all(|place| order.contains(&place) || operations[place].ret().is_none());
-    is_complete && is_beginning(operations, model, order)
+    is_complete && is_valid_prefix(operations, model, order)
 }
 
 /// Whether an order respects time and the model, and leaves out no operation that returned before another was called.
-pub fn is_beginning<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, order: &[usize]) -> bool {
+pub fn is_valid_prefix<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, order: &[usize]) -> bool {
     let mut is_placed = vec![false; operations.len()];
     for &place in order {
         if std::mem::replace(&mut is_placed[place], true) || matches!(operations[place].outcome, Outcome::NoEffect) {
@@ -59,12 +59,12 @@ fn is_valid<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, order:
 }
 
 /// Heap's algorithm over all permutations, until one satisfies the predicate.
-fn some_order(items: &mut [usize], length: usize, satisfies: &mut impl FnMut(&[usize]) -> bool) -> bool {
+fn any_permutation(items: &mut [usize], length: usize, satisfies: &mut impl FnMut(&[usize]) -> bool) -> bool {
     if length <= 1 {
         return satisfies(items);
     }
     for turn in 0..length {
-        if some_order(items, length - 1, satisfies) {
+        if any_permutation(items, length - 1, satisfies) {
             return true;
         }
         items.swap(if length.is_multiple_of(2) { turn } else { 0 }, length - 1);
@@ -76,7 +76,7 @@ fn some_order(items: &mut [usize], length: usize, satisfies: &mut impl FnMut(&[u
 fn every_order_is_tried_once() {
     let mut orders = std::collections::BTreeSet::new();
     let mut tried = 0;
-    let found = some_order(&mut [0, 1, 2, 3, 4], 5, &mut |order| {
+    let found = any_permutation(&mut [0, 1, 2, 3, 4], 5, &mut |order| {
         orders.insert(order.to_vec());
         tried += 1;
         false

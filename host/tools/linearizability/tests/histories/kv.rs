@@ -5,7 +5,7 @@ use telegraft_linearizability::kv::{self, Kv, KvOp, KvRet};
 use telegraft_linearizability::{History, Verdict, check_by_key_within};
 
 use crate::models::Store;
-use crate::random::{self, Shape, informative_op};
+use crate::random::{self, HistoryShape, informative_op};
 
 type KvHistory = History<(&'static str, KvOp), KvRet>;
 
@@ -14,15 +14,15 @@ fn cas(expected: Option<&str>, value: &str) -> KvOp {
 }
 
 /// Whether these operations on one key are linearizable if they run one after the other.
-fn in_turn(rows: &[(KvOp, KvRet)]) -> bool {
+fn is_linearizable_sequence(rows: &[(KvOp, KvRet)]) -> bool {
     let mut history = KvHistory::new();
     for (time, (op, ret)) in (0..).step_by(10).zip(rows) {
         history.push(1, ("k", op.clone()), time, Some((ret.clone(), time + 5)));
     }
-    verdict(&history)
+    is_linearizable(&history)
 }
 
-fn verdict(history: &KvHistory) -> bool {
+fn is_linearizable(history: &KvHistory) -> bool {
     match kv::check(history) {
         Verdict::Linearizable => true,
         Verdict::NotLinearizable { .. } => false,
@@ -32,23 +32,25 @@ fn verdict(history: &KvHistory) -> bool {
 
 #[test]
 fn versions_count_the_writes_of_a_key() {
-    let rows = |second| in_turn(&[(KvOp::put("a"), KvRet::Version(1)), (KvOp::put("b"), KvRet::Version(second))]);
+    let rows = |second| {
+        is_linearizable_sequence(&[(KvOp::put("a"), KvRet::Version(1)), (KvOp::put("b"), KvRet::Version(second))])
+    };
     assert!(rows(2));
     assert!(!rows(1) && !rows(3));
 }
 
 #[test]
 fn a_get_returns_value_and_version() {
-    let rows = |ret| in_turn(&[(KvOp::put("a"), KvRet::Version(1)), (KvOp::Get, ret)]);
+    let rows = |ret| is_linearizable_sequence(&[(KvOp::put("a"), KvRet::Version(1)), (KvOp::Get, ret)]);
     assert!(rows(KvRet::value("a", 1)));
     assert!(!rows(KvRet::value("a", 2)) && !rows(KvRet::value("b", 1)) && !rows(KvRet::Value(None)));
-    assert!(in_turn(&[(KvOp::Get, KvRet::Value(None))]));
+    assert!(is_linearizable_sequence(&[(KvOp::Get, KvRet::Value(None))]));
 }
 
 #[test]
 fn a_deleted_key_starts_over() {
     let rows = |existed, version| {
-        in_turn(&[
+        is_linearizable_sequence(&[
             (KvOp::put("a"), KvRet::Version(1)),
             (KvOp::put("b"), KvRet::Version(2)),
             (KvOp::Delete, KvRet::Existed(existed)),
@@ -58,37 +60,42 @@ fn a_deleted_key_starts_over() {
     };
     assert!(rows(true, 1));
     assert!(!rows(false, 1) && !rows(true, 3));
-    assert!(in_turn(&[(KvOp::Delete, KvRet::Existed(false))]));
-    assert!(!in_turn(&[(KvOp::Delete, KvRet::Existed(true))]));
+    assert!(is_linearizable_sequence(&[(KvOp::Delete, KvRet::Existed(false))]));
+    assert!(!is_linearizable_sequence(&[(KvOp::Delete, KvRet::Existed(true))]));
 }
 
 #[test]
 fn a_compare_and_set_writes_only_if_its_condition_holds() {
     let put = (KvOp::put("a"), KvRet::Version(1));
     for (expected, holds) in [(Some("a"), true), (Some("b"), false), (None, false)] {
-        let rows = |ret| in_turn(&[put.clone(), (cas(expected, "c"), ret)]);
+        let rows = |ret| is_linearizable_sequence(&[put.clone(), (cas(expected, "c"), ret)]);
         assert_eq!((rows(KvRet::Version(2)), rows(KvRet::Refused)), (holds, !holds), "{expected:?}");
     }
     for (expected, holds) in [(Some("a"), false), (None, true)] {
-        let rows = |ret| in_turn(&[(cas(expected, "c"), ret)]);
+        let rows = |ret| is_linearizable_sequence(&[(cas(expected, "c"), ret)]);
         assert_eq!((rows(KvRet::Version(1)), rows(KvRet::Refused)), (holds, !holds), "{expected:?}");
     }
 }
 
 #[test]
 fn a_refused_compare_and_set_changes_nothing() {
-    let rows =
-        |ret| in_turn(&[(KvOp::put("a"), KvRet::Version(1)), (cas(Some("b"), "c"), KvRet::Refused), (KvOp::Get, ret)]);
+    let rows = |ret| {
+        is_linearizable_sequence(&[
+            (KvOp::put("a"), KvRet::Version(1)),
+            (cas(Some("b"), "c"), KvRet::Refused),
+            (KvOp::Get, ret),
+        ])
+    };
     assert!(rows(KvRet::value("a", 1)));
     assert!(!rows(KvRet::value("c", 2)));
 }
 
 #[test]
 fn a_response_of_another_method_never_fits() {
-    assert!(!in_turn(&[(KvOp::put("a"), KvRet::Refused)]));
-    assert!(!in_turn(&[(KvOp::Get, KvRet::Existed(false))]));
-    assert!(!in_turn(&[(KvOp::Delete, KvRet::Value(None))]));
-    assert!(!in_turn(&[(cas(None, "a"), KvRet::Existed(true))]));
+    assert!(!is_linearizable_sequence(&[(KvOp::put("a"), KvRet::Refused)]));
+    assert!(!is_linearizable_sequence(&[(KvOp::Get, KvRet::Existed(false))]));
+    assert!(!is_linearizable_sequence(&[(KvOp::Delete, KvRet::Value(None))]));
+    assert!(!is_linearizable_sequence(&[(cas(None, "a"), KvRet::Existed(true))]));
 }
 
 #[test]
@@ -97,7 +104,7 @@ fn keys_are_checked_separately() {
     history.push(1, ("a", KvOp::put("x")), 0, Some((KvRet::Version(1), 5)));
     history.push(1, ("b", KvOp::put("y")), 10, Some((KvRet::Version(1), 15)));
     history.push(2, ("a", KvOp::Get), 20, Some((KvRet::value("x", 1), 25)));
-    assert!(verdict(&history));
+    assert!(is_linearizable(&history));
     // A value of another key.
     history.push(2, ("b", KvOp::Get), 30, Some((KvRet::value("x", 1), 35)));
     let Verdict::NotLinearizable { key, .. } = kv::check(&history) else {
@@ -112,9 +119,9 @@ fn an_unknown_put_that_was_seen_cannot_vanish() {
     history.push(1, ("k", KvOp::put("a")), 0, Some((KvRet::Version(1), 5)));
     history.push(2, ("k", KvOp::put("b")), 0, None);
     history.push(3, ("k", KvOp::Get), 10, Some((KvRet::value("b", 2), 15)));
-    assert!(verdict(&history));
+    assert!(is_linearizable(&history));
     history.push(3, ("k", KvOp::Get), 20, Some((KvRet::value("a", 1), 25)));
-    assert!(!verdict(&history));
+    assert!(!is_linearizable(&history));
 }
 
 #[test]
@@ -126,7 +133,7 @@ fn a_gap_in_the_versions_needs_an_unknown_write() {
             history.push(2, ("k", op.clone()), 6, None);
         }
         history.push(1, ("k", KvOp::put("c")), 10, Some((KvRet::Version(version), 15)));
-        verdict(&history)
+        is_linearizable(&history)
     };
     assert!(rows(&[KvOp::put("x")], 2) && rows(&[KvOp::put("x")], 3) && !rows(&[KvOp::put("x")], 4));
     assert!(rows(&[KvOp::put("x"), KvOp::put("y")], 4));
@@ -142,7 +149,7 @@ fn what_was_seen_depends_on_a_chain_of_unknown_writes() {
         history.push(2, ("k", cas(Some("a"), "b")), 0, None);
         history.push(3, ("k", cas(Some("b"), "c")), 0, None);
         history.push(4, ("k", KvOp::Get), 10, Some((KvRet::value("c", version), 15)));
-        verdict(&history)
+        is_linearizable(&history)
     };
     assert!(rows(3, 0));
     assert!(!rows(2, 0) && !rows(4, 0), "three writes make version 3");
@@ -157,7 +164,7 @@ fn long_histories_take_few_steps() {
     let mut history = History::new();
     let mut rng = Rng::with_seed(1);
     for key in 0..10_u64 {
-        let shape = Shape { clients: 3, operations: OPERATIONS, unknown_percent: 5 };
+        let shape = HistoryShape { clients: 3, operations: OPERATIONS, unknown_percent: 5 };
         let mut written = 0_u64;
         let rows = random::run::<Store>(&mut rng, &shape, |rng, latest| informative_op(rng, latest, &mut written));
         for operation in random::history(&rows).operations() {

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use telegraft_linearizability::{Call, Found, History, Outcome, Verdict, check, find_order};
+use telegraft_linearizability::{Call, History, Outcome, SearchResult, Verdict, check, find_order};
 use todc_utils::WGLChecker;
 use todc_utils::specifications::etcd::{EtcdSpecification, history_from_log};
 
@@ -48,7 +48,7 @@ fn orders_found_for_recordings_are_orders() {
     let folder = recordings();
     for number in LINEARIZABLE {
         let history = read(&folder.join(format!("etcd_{number:03}.log")));
-        let Found::Order(order) = find_order(history.operations(), &Register, 1_000_000) else {
+        let SearchResult::Order(order) = find_order(history.operations(), &Register, 1_000_000) else {
             panic!("recording {number} has an order");
         };
         assert!(brute_force::is_witness(history.operations(), &Register, &order), "recording {number}: {order:?}");
@@ -85,8 +85,8 @@ fn explanations_name_the_first_wrong_response() {
             }
             find_order(&operations, &Register, 1_000_000)
         };
-        assert!(matches!(until(explanation.at), Found::Stuck { .. }), "recording {number}: {explanation}");
-        assert!(matches!(until(explanation.at - 1), Found::Order(_)), "recording {number}: {explanation}");
+        assert!(matches!(until(explanation.at), SearchResult::Stuck { .. }), "recording {number}: {explanation}");
+        assert!(matches!(until(explanation.at - 1), SearchResult::Order(_)), "recording {number}: {explanation}");
     }
 }
 

@@ -4,7 +4,7 @@
 use fastrand::Rng;
 use telegraft_linearizability::kv::{Kv, KvOp, KvRet, Value};
 use telegraft_linearizability::{
-    Found, History, Model, Operation, Verdict, check, check_by_key, check_by_key_within, find_order,
+    History, Model, Operation, SearchResult, Verdict, check, check_by_key, check_by_key_within, find_order,
 };
 
 use crate::brute_force;
@@ -24,7 +24,7 @@ pub struct Row<Op, Ret> {
 }
 
 /// The parameters of a history.
-pub struct Shape {
+pub struct HistoryShape {
     pub clients: u64,
     pub operations: usize,
     /// Percentage of operations with an unknown outcome.
@@ -44,7 +44,7 @@ enum Event {
 /// may depend on the latest response that any client has received.
 pub fn run<O: Object>(
     rng: &mut Rng,
-    shape: &Shape,
+    shape: &HistoryShape,
     mut next_op: impl FnMut(&mut Rng, Option<&O::Ret>) -> O::Op,
 ) -> Vec<Row<O::Op, O::Ret>> {
     let mut free_at: Vec<(u64, u64)> = (0..shape.clients).map(|client| (client, rng.u64(0..20))).collect();
@@ -191,7 +191,8 @@ where
     for seed in seeds {
         let mut rng = Rng::with_seed(seed);
         let operations = rng.usize(2..=7);
-        let shape = Shape { clients: rng.u64(1..=4), operations, unknown_percent: rng.u32(0..=unknown_percent_max) };
+        let shape =
+            HistoryShape { clients: rng.u64(1..=4), operations, unknown_percent: rng.u32(0..=unknown_percent_max) };
         let mut rows = run::<O>(&mut rng, &shape, &next_op);
         for _ in 0..rng.u32(0..5) {
             if rows.len() > 1 {
@@ -203,7 +204,7 @@ where
         assert_eq!(check(&history, model).is_linearizable(), expected, "seed {seed}:\n{history:?}");
         // Also check without the model's simplification, and check the order that was found.
         match find_order(history.operations(), model, 1_000_000) {
-            Found::Order(order) => {
+            SearchResult::Order(order) => {
                 assert!(expected, "seed {seed}: {order:?}\n{history:?}");
                 assert!(
                     brute_force::is_witness(history.operations(), model, &order),
@@ -211,11 +212,11 @@ where
                 );
                 linearizable += 1;
             }
-            Found::Stuck { longest } => {
+            SearchResult::Stuck { longest } => {
                 assert!(!expected, "seed {seed}: {longest:?}\n{history:?}");
                 not_linearizable += 1;
             }
-            Found::OutOfSteps { after, .. } => panic!("seed {seed}: undecided after {after} steps"),
+            SearchResult::OutOfSteps { after, .. } => panic!("seed {seed}: undecided after {after} steps"),
         }
     }
     (linearizable, not_linearizable)
@@ -264,7 +265,7 @@ fn mostly_unknown_histories_get_the_verdict_of_brute_force() {
 fn histories_that_happened_are_linearizable() {
     for seed in 0..100 {
         let mut rng = Rng::with_seed(seed);
-        let shape = Shape { clients: rng.u64(1..12), operations: 500, unknown_percent: rng.u32(0..15) };
+        let shape = HistoryShape { clients: rng.u64(1..12), operations: 500, unknown_percent: rng.u32(0..15) };
         let rows = run::<Option<u64>>(&mut rng, &shape, register_op);
         let verdict = check(&history(&rows), &Register);
         assert!(verdict.is_linearizable(), "seed {seed}: {verdict}");
@@ -275,7 +276,7 @@ fn histories_that_happened_are_linearizable() {
 fn histories_of_a_key_that_happened_are_linearizable() {
     for seed in 0..150 {
         let mut rng = Rng::with_seed(seed);
-        let shape = Shape { clients: rng.u64(1..8), operations: 500, unknown_percent: rng.u32(0..15) };
+        let shape = HistoryShape { clients: rng.u64(1..8), operations: 500, unknown_percent: rng.u32(0..15) };
         let mut written = 0;
         let rows = run::<Store>(&mut rng, &shape, |rng, latest| match seed % 3 {
             0 => kv_op(rng, 3),
@@ -285,7 +286,7 @@ fn histories_of_a_key_that_happened_are_linearizable() {
         let history = history(&rows);
         let simpler: Vec<Operation<KvOp, KvRet>> = Kv.simplify(history.operations().to_vec());
         match find_order(&simpler, &Kv, STEPS_PER_OPERATION * 500) {
-            Found::Order(order) => {
+            SearchResult::Order(order) => {
                 assert!(brute_force::is_witness(history.operations(), &Kv, &order), "seed {seed}");
             }
             _ => panic!("seed {seed}: {}", check(&history, &Kv)),
@@ -298,18 +299,18 @@ fn histories_of_a_key_that_happened_are_linearizable() {
 fn a_search_that_stops_early_has_placed_a_beginning() {
     for seed in 0..300 {
         let mut rng = Rng::with_seed(seed);
-        let shape = Shape { clients: 4, operations: 30, unknown_percent: 20 };
+        let shape = HistoryShape { clients: 4, operations: 30, unknown_percent: 20 };
         let mut rows = run::<Store>(&mut rng, &shape, |rng, _| kv_op(rng, 3));
         (0..3).for_each(|_| alter(&mut rng, &mut rows, other_kv_ret));
         let history = history(&rows);
         for steps_max in 0.. {
             let (longest, is_over) = match find_order(history.operations(), &Kv, steps_max) {
-                Found::OutOfSteps { longest, .. } => (longest, steps_max > 300),
-                Found::Stuck { longest } => (longest, true),
-                Found::Order(order) => (order, true),
+                SearchResult::OutOfSteps { longest, .. } => (longest, steps_max > 300),
+                SearchResult::Stuck { longest } => (longest, true),
+                SearchResult::Order(order) => (order, true),
             };
             assert!(
-                brute_force::is_beginning(history.operations(), &Kv, &longest),
+                brute_force::is_valid_prefix(history.operations(), &Kv, &longest),
                 "seed {seed}, {steps_max} steps: {longest:?}\n{history:?}"
             );
             if is_over {
@@ -323,7 +324,7 @@ fn a_search_that_stops_early_has_placed_a_beginning() {
 fn the_same_history_has_the_same_verdict_and_text() {
     let judge = |seed| {
         let mut rng = Rng::with_seed(seed);
-        let shape = Shape { clients: 6, operations: 200, unknown_percent: 10 };
+        let shape = HistoryShape { clients: 6, operations: 200, unknown_percent: 10 };
         let mut rows = run::<Store>(&mut rng, &shape, |rng, _| kv_op(rng, 5));
         (0..3).for_each(|_| alter(&mut rng, &mut rows, other_kv_ret));
         check(&history(&rows), &Kv).to_string()
@@ -341,7 +342,7 @@ fn one_wrong_response_is_found_among_many() {
         let mut all = History::new();
         let mut wrong = None;
         for key in 0..10_u32 {
-            let shape = Shape { clients: 8, operations: 1_000, unknown_percent: 5 };
+            let shape = HistoryShape { clients: 8, operations: 1_000, unknown_percent: 5 };
             let mut written = 0_u64;
             let mut rows = run::<Store>(&mut rng, &shape, |rng, latest| informative_op(rng, latest, &mut written));
             if key == 7 {
@@ -359,11 +360,11 @@ fn one_wrong_response_is_found_among_many() {
             panic!("seed {seed}: {verdict}");
         };
         assert!(explanation.is_first && Some(explanation.at) == wrong, "seed {seed}, wrong at {wrong:?}: {verdict}");
-        assert!(check_by_key(&without(&all, 7), |(key, op)| (key, op), &Kv).is_linearizable(), "seed {seed}");
+        assert!(check_by_key(&without_key(&all, 7), |(key, op)| (key, op), &Kv).is_linearizable(), "seed {seed}");
     }
 }
 
-fn without(all: &History<(u32, KvOp), KvRet>, key: u32) -> History<(u32, KvOp), KvRet> {
+fn without_key(all: &History<(u32, KvOp), KvRet>, key: u32) -> History<(u32, KvOp), KvRet> {
     let mut rest = History::new();
     for operation in all.operations().iter().filter(|operation| operation.op.0 != key) {
         let answer = operation.ret().cloned().zip(operation.returned_at().map(|at| at.time()));

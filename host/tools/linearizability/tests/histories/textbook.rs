@@ -28,19 +28,19 @@ fn register(rows: &[(u64, RegisterOp, RegisterRet, u64, u64)]) -> Verdict<()> {
 }
 
 #[track_caller]
-fn fails(verdict: Verdict<()>) {
+fn assert_not_linearizable(verdict: Verdict<()>) {
     assert!(matches!(verdict, Verdict::NotLinearizable { .. }), "{verdict}");
 }
 
 #[track_caller]
-fn holds(verdict: Verdict<()>) {
+fn assert_linearizable(verdict: Verdict<()>) {
     assert!(verdict.is_linearizable(), "{verdict}");
 }
 
 #[test]
 fn concurrent_enqueues_may_take_effect_in_either_order() {
     for (first, second) in [('x', 'y'), ('y', 'x')] {
-        holds(queue(&[
+        assert_linearizable(queue(&[
             (1, Enqueue('x'), Enqueued, 0, 10),
             (2, Enqueue('y'), Enqueued, 5, 15),
             (2, Dequeue, Dequeued(Some(first)), 20, 30),
@@ -59,19 +59,19 @@ fn enqueues_one_after_the_other_keep_their_order() {
             (2, Dequeue, Dequeued(Some(taken)), 40, 50),
         ])
     };
-    holds(rows('x'));
-    fails(rows('y'));
+    assert_linearizable(rows('x'));
+    assert_not_linearizable(rows('y'));
 }
 
 #[test]
 fn an_item_may_be_taken_before_its_enqueue_returns() {
-    holds(queue(&[(1, Enqueue('x'), Enqueued, 0, 30), (2, Dequeue, Dequeued(Some('x')), 10, 20)]));
-    fails(queue(&[(1, Enqueue('x'), Enqueued, 15, 30), (2, Dequeue, Dequeued(Some('x')), 0, 10)]));
+    assert_linearizable(queue(&[(1, Enqueue('x'), Enqueued, 0, 30), (2, Dequeue, Dequeued(Some('x')), 10, 20)]));
+    assert_not_linearizable(queue(&[(1, Enqueue('x'), Enqueued, 15, 30), (2, Dequeue, Dequeued(Some('x')), 0, 10)]));
 }
 
 #[test]
 fn an_item_is_taken_once() {
-    fails(queue(&[
+    assert_not_linearizable(queue(&[
         (1, Enqueue('x'), Enqueued, 0, 10),
         (2, Enqueue('y'), Enqueued, 5, 15),
         (1, Dequeue, Dequeued(Some('y')), 20, 30),
@@ -81,14 +81,18 @@ fn an_item_is_taken_once() {
 
 #[test]
 fn a_queue_that_holds_an_item_is_not_empty() {
-    fails(queue(&[(1, Enqueue('x'), Enqueued, 0, 10), (2, Dequeue, Dequeued(None), 11, 20)]));
-    holds(queue(&[(1, Enqueue('x'), Enqueued, 0, 10), (2, Dequeue, Dequeued(None), 9, 20)]));
+    assert_not_linearizable(queue(&[(1, Enqueue('x'), Enqueued, 0, 10), (2, Dequeue, Dequeued(None), 11, 20)]));
+    assert_linearizable(queue(&[(1, Enqueue('x'), Enqueued, 0, 10), (2, Dequeue, Dequeued(None), 9, 20)]));
 }
 
 #[test]
 fn one_client_alone_must_follow_the_object() {
-    holds(register(&[(1, Read, Saw(None), 0, 1), (1, Write(4), Done, 2, 3), (1, Read, Saw(Some(4)), 4, 5)]));
-    fails(register(&[(1, Write(4), Done, 2, 3), (1, Read, Saw(None), 4, 5)]));
+    assert_linearizable(register(&[
+        (1, Read, Saw(None), 0, 1),
+        (1, Write(4), Done, 2, 3),
+        (1, Read, Saw(Some(4)), 4, 5),
+    ]));
+    assert_not_linearizable(register(&[(1, Write(4), Done, 2, 3), (1, Read, Saw(None), 4, 5)]));
 }
 
 #[test]
@@ -107,13 +111,17 @@ fn a_write_may_take_effect_anywhere_in_its_interval() {
 #[test]
 fn a_read_after_a_write_sees_it() {
     // The stale read: it was answered by a replica that lags behind.
-    fails(register(&[(1, Write(0), Done, 0, 10), (2, Write(1), Done, 11, 20), (3, Read, Saw(Some(0)), 21, 30)]));
+    assert_not_linearizable(register(&[
+        (1, Write(0), Done, 0, 10),
+        (2, Write(1), Done, 11, 20),
+        (3, Read, Saw(Some(0)), 21, 30),
+    ]));
 }
 
 #[test]
 fn times_that_touch_are_concurrent() {
-    holds(register(&[(1, Write(1), Done, 0, 10), (2, Read, Saw(None), 10, 20)]));
-    fails(register(&[(1, Write(1), Done, 0, 9), (2, Read, Saw(None), 10, 20)]));
+    assert_linearizable(register(&[(1, Write(1), Done, 0, 10), (2, Read, Saw(None), 10, 20)]));
+    assert_not_linearizable(register(&[(1, Write(1), Done, 0, 9), (2, Read, Saw(None), 10, 20)]));
 }
 
 #[test]
@@ -123,17 +131,17 @@ fn a_response_recorded_before_a_call_of_the_same_time_precedes_it() {
     history.returned(write, Done, 10);
     let read = history.call(2, Read, 10);
     history.returned(read, Saw(None), 20);
-    fails(check(&history, &Register));
+    assert_not_linearizable(check(&history, &Register));
 }
 
 #[test]
 fn a_value_that_was_never_written_is_not_read() {
-    fails(register(&[(1, Write(1), Done, 0, 10), (2, Read, Saw(Some(2)), 5, 15)]));
+    assert_not_linearizable(register(&[(1, Write(1), Done, 0, 10), (2, Read, Saw(Some(2)), 5, 15)]));
 }
 
 #[test]
 fn a_value_is_not_read_before_it_is_written() {
-    fails(register(&[(1, Read, Saw(Some(1)), 0, 10), (2, Write(1), Done, 11, 20)]));
+    assert_not_linearizable(register(&[(1, Read, Saw(Some(1)), 0, 10), (2, Write(1), Done, 11, 20)]));
 }
 
 #[test]
@@ -146,14 +154,14 @@ fn of_two_updates_of_one_value_one_is_refused() {
             (2, CompareAndSet(0, 1), second, 20, 30),
         ])
     };
-    fails(rows(Done));
-    holds(rows(Refused));
+    assert_not_linearizable(rows(Done));
+    assert_linearizable(rows(Refused));
 }
 
 #[test]
 fn a_refusal_needs_a_reason() {
-    fails(register(&[(1, Write(0), Done, 0, 10), (2, CompareAndSet(0, 1), Refused, 20, 30)]));
-    holds(register(&[
+    assert_not_linearizable(register(&[(1, Write(0), Done, 0, 10), (2, CompareAndSet(0, 1), Refused, 20, 30)]));
+    assert_linearizable(register(&[
         (1, Write(0), Done, 0, 10),
         (2, CompareAndSet(0, 1), Refused, 20, 30),
         (3, Write(2), Done, 25, 35),
@@ -171,14 +179,14 @@ fn two_readers_agree_on_the_order_of_two_writes() {
             (3, Read, Saw(Some(last)), 50, 60),
         ])
     };
-    holds(rows(2));
-    fails(rows(1));
+    assert_linearizable(rows(2));
+    assert_not_linearizable(rows(1));
 }
 
 #[test]
 fn two_readers_that_overlap_may_not_cross() {
     // Each reader alone sees a possible order, both together do not.
-    fails(register(&[
+    assert_not_linearizable(register(&[
         (1, Write(1), Done, 0, 100),
         (2, Write(2), Done, 0, 100),
         (3, Read, Saw(Some(1)), 10, 20),
@@ -191,10 +199,14 @@ fn two_readers_that_overlap_may_not_cross() {
 #[test]
 fn what_holds_for_each_client_need_not_hold_for_all() {
     // Sequentially consistent, because the clients could be interleaved differently; not linearizable.
-    fails(register(&[(1, Write(1), Done, 0, 10), (2, Read, Saw(None), 20, 30), (2, Read, Saw(Some(1)), 40, 50)]));
+    assert_not_linearizable(register(&[
+        (1, Write(1), Done, 0, 10),
+        (2, Read, Saw(None), 20, 30),
+        (2, Read, Saw(Some(1)), 40, 50),
+    ]));
 }
 
 #[test]
 fn an_empty_history_is_linearizable() {
-    holds(register(&[]));
+    assert_linearizable(register(&[]));
 }

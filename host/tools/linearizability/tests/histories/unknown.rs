@@ -1,7 +1,7 @@
 //! Operations whose outcome the client never learned: they may take effect once, at any moment after their call, or
 //! never.
 
-use telegraft_linearizability::{Found, History, Verdict, check, find_order};
+use telegraft_linearizability::{History, SearchResult, Verdict, check, find_order};
 
 use crate::models::RegisterOp::{CompareAndSet, Read, Write};
 use crate::models::RegisterRet::{Done, Read as Saw, Refused};
@@ -174,10 +174,10 @@ fn many_unknown_writes_cost_little() {
         (0..60).rev().map(|value| (100, Read, 1_000 - 10 * value, saw(value, 1_005 - 10 * value))).collect();
     rows.extend(reads);
     let found = find_order(history(&rows).operations(), &Register, 1_000_000);
-    assert!(matches!(found, Found::Order(_)), "{found:?}");
+    assert!(matches!(found, SearchResult::Order(_)), "{found:?}");
 
     // A value seen, overwritten and seen again: each write happens once.
     rows.push((100, Read, 2_000, saw(59, 2_005)));
     let found = find_order(history(&rows).operations(), &Register, 1_000_000);
-    assert!(matches!(found, Found::Stuck { .. }), "{found:?}");
+    assert!(matches!(found, SearchResult::Stuck { .. }), "{found:?}");
 }

@@ -11,11 +11,11 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
     error_details::Reason,
-    failure::{Failure, Kind, code_name},
+    failure::{Failure, FailureKind, code_name},
     files,
     operation::Operation,
     output::Output,
-    shown::Shown,
+    safe_text::SafeText,
     streams::{stderr_line, stdout_line},
     token,
 };
@@ -23,7 +23,7 @@ use telegraft_client::{Client, Error, Options, WriteId};
 use telegraft_proto::v1::{CallReply, Consistency, ListProjects};
 use tonic::{Code, Status, TimeoutExpired};
 
-use crate::cli::many::some_of;
+use crate::cli::many::abbreviate_names;
 
 /// Longest session name that the API accepts.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -65,7 +65,7 @@ pub struct Freshness {
     /// local (immediate, may be stale), at-least:INDEX (waits for that log index) or linearizable
     /// (reflects every write that was acknowledged before, by any host)
     #[arg(long, value_name = "LEVEL")]
-    consistency: Option<Level>,
+    consistency: Option<ConsistencyLevel>,
 }
 
 /// `telegraft request`
@@ -123,30 +123,30 @@ impl Session {
                  --request-id from its first attempt on can be repeated for a while"
             }
         };
-        Operation::advised(method, advice)
+        Operation::with_own_advice(method, advice)
     }
 }
 
 impl Freshness {
     /// The consistency and the minimum index of a request. Without the flag, the read is local.
     pub fn fields(&self) -> (Consistency, u64) {
-        self.consistency.unwrap_or(Level::Local).fields()
+        self.consistency.unwrap_or(ConsistencyLevel::Local).fields()
     }
 
     /// Like [`Self::fields`], but `None` without the flag, for a command that has another default.
-    pub fn given(&self) -> Option<(Consistency, u64)> {
-        self.consistency.map(Level::fields)
+    pub fn fields_if_given(&self) -> Option<(Consistency, u64)> {
+        self.consistency.map(ConsistencyLevel::fields)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Level {
+enum ConsistencyLevel {
     Local,
     Linearizable,
     AtLeast(u64),
 }
 
-impl FromStr for Level {
+impl FromStr for ConsistencyLevel {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -161,7 +161,7 @@ impl FromStr for Level {
     }
 }
 
-impl Level {
+impl ConsistencyLevel {
     fn fields(self) -> (Consistency, u64) {
         match self {
             Self::Local => (Consistency::Local, 0),
@@ -203,7 +203,7 @@ fn client_id(text: &str) -> Result<String, String> {
 pub fn json_text(argument: &str) -> Result<String, Failure> {
     match argument.strip_prefix('@') {
         None => Ok(argument.to_owned()),
-        Some(file) => files::text(Path::new(file)),
+        Some(file) => files::read_text(Path::new(file)),
     }
 }
 
@@ -228,7 +228,7 @@ impl Body {
                 method: None,
             });
         }
-        let (connection, method) = ask_for(target, &self.method).await?;
+        let (connection, method) = connect_and_find_method(target, &self.method).await?;
         check_unary(&method)?;
         let payload = method.encode(&json_text(&self.message)?)?;
         Ok(PreparedCall { connection, name: method.name.clone(), payload, method: Some(method) })
@@ -236,15 +236,15 @@ impl Body {
 }
 
 /// Looks the method up at the first host that answers. If that connection breaks, the next host is tried.
-async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Failure> {
+async fn connect_and_find_method(target: &Target, name: &str) -> Result<(Connection, Method), Failure> {
     let mut untried = target.clone();
     loop {
         let connection = untried.connect().await?;
         untried.hosts.retain(|address| *address != connection.address);
-        match typed(&connection, name).await {
-            Err(failure) if failure.kind == Kind::Unreachable && !untried.hosts.is_empty() => {}
+        match find_method(&connection, name).await {
+            Err(failure) if failure.kind == FailureKind::Unreachable && !untried.hosts.is_empty() => {}
             Err(failure) if failure.has_reason(Reason::NoModule) => {
-                return Err(with_projects(&connection, failure).await);
+                return Err(with_project_machines(&connection, failure).await);
             }
             method => return Ok((connection, method?)),
         }
@@ -253,12 +253,12 @@ async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Fa
 
 /// Adds the machines that the user may have meant to a failure, if the caller may list projects. They are only named
 /// and not tried, because a write must never go to a guessed machine.
-async fn with_projects(connection: &Connection, mut failure: Failure) -> Failure {
+async fn with_project_machines(connection: &Connection, mut failure: Failure) -> Failure {
     let listed = connection.projects().list(connection.request(ListProjects {})).await;
     let projects = listed.map(|reply| reply.into_inner().projects).unwrap_or_default();
     let names: Vec<String> = projects.into_iter().flat_map(|project| project.machines).collect();
     if !names.is_empty() {
-        let names = some_of(names.iter().map(String::as_str));
+        let names = abbreviate_names(names.iter().map(String::as_str));
         failure.message =
             format!("{}\nThe machines of this cluster's projects, for --machine: {names}", failure.message);
     }
@@ -266,7 +266,7 @@ async fn with_projects(connection: &Connection, mut failure: Failure) -> Failure
 }
 
 /// Finds the method in the active module's descriptors.
-pub async fn typed(connection: &Connection, name: &str) -> Result<Method, Failure> {
+pub async fn find_method(connection: &Connection, name: &str) -> Result<Method, Failure> {
     let service = Service::active(connection).await?.ok_or_else(|| {
         Failure::usage(
             "the active module declares no service, so JSON cannot be encoded for it; send bytes with --raw HEX",
@@ -309,7 +309,7 @@ pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<()
     if args.live
         && let Some(method) = &method
     {
-        return live(target, &connection, method, payload, output).await;
+        return follow_live_read(target, &connection, method, payload, output).await;
     }
     let reply = if method.as_ref().is_some_and(|method| method.query) {
         read(&connection, &name, payload, &args.freshness).await?
@@ -327,22 +327,22 @@ async fn write(
     payload: Bytes,
     session: &Session,
 ) -> Result<CallReply, Failure> {
-    let client = client(connection, &others(target, connection))?;
+    let client = client(connection, &fallback_connections(target, connection))?;
     let operation = session.operation(method);
     let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
-    reply.map_err(|error| operation.failure(&status(error)).with_entry(&connection.machine))
+    reply.map_err(|error| operation.failure(&to_status(error)).with_entry(&connection.machine))
 }
 
 /// Connections to the hosts that the user has named, except the connected one. The hosts that were named before that
 /// one have just failed to answer, so they come last.
-fn others(target: &Target, connection: &Connection) -> Vec<Connection> {
+fn fallback_connections(target: &Target, connection: &Connection) -> Vec<Connection> {
     let next = target.hosts.iter().position(|address| *address == connection.address).map_or(0, |at| at + 1);
     let others = target.hosts[next..].iter().chain(&target.hosts[..next.saturating_sub(1)]);
-    others.filter_map(|address| Connection::lasting(address, target).ok()).collect()
+    others.filter_map(|address| Connection::reconnecting(address, target).ok()).collect()
 }
 
 /// Prints the results of a live read, until the output is closed.
-async fn live(
+async fn follow_live_read(
     target: &Target,
     connection: &Connection,
     method: &Method,
@@ -354,8 +354,8 @@ async fn live(
         return Err(Failure::usage(format!("{name} is a write, and only reads can be live")));
     }
     let mut reads = client(
-        &Connection::lasting(&connection.address, target).map_err(Failure::usage)?,
-        &others(target, connection),
+        &Connection::reconnecting(&connection.address, target).map_err(Failure::usage)?,
+        &fallback_connections(target, connection),
     )?
     .live();
     let read = reads.add_bytes(name, payload);
@@ -363,10 +363,10 @@ async fn live(
         let index = match reads.next().await {
             // Once the read has had a result, it outlasts an outage.
             Err(error) if reads.index() > 0 && matches!(error.code, Code::Unavailable | Code::DeadlineExceeded) => {
-                stderr_line(Shown::new(format!("no host serves the read, trying again: {}", error.message)));
+                stderr_line(SafeText::new(format!("no host serves the read, trying again: {}", error.message)));
                 continue;
             }
-            next => next.map_err(|error| Failure::of_read(name, &status(error)))?,
+            next => next.map_err(|error| Failure::from_read_status(name, &to_status(error)))?,
         };
         let text = match (reads.get_bytes(&read), output.json) {
             (Some(Ok(reply)), true) => json!({ "index": index, "reply": method.decode(reply)? }).to_string(),
@@ -379,7 +379,7 @@ async fn live(
             }
             (None, _) => continue,
         };
-        if !stdout_line(&Shown::new(text)) {
+        if !stdout_line(&SafeText::new(text)) {
             return Ok(());
         }
     }
@@ -396,16 +396,16 @@ async fn read(
     let (consistency, min_index) = freshness.fields();
     let client = client(connection, &[])?.without_retries().with_consistency(consistency);
     client.observe(min_index);
-    client.read_bytes(method, payload).await.map_err(|error| Failure::of_read(method, &status(error)))
+    client.read_bytes(method, payload).await.map_err(|error| Failure::from_read_status(method, &to_status(error)))
 }
 
 /// A client that calls `first`, and the others after a failure.
 fn client(first: &Connection, others: &[Connection]) -> Result<Client, Failure> {
     // A session does not keep a long reply, so a retry could lose it. A slow attempt is therefore given up late, and
     // only if there is another host to try.
-    let timeout = first.timeout.usual();
+    let timeout = first.timeout.for_ordinary_call();
     let attempt_timeout = if others.is_empty() { timeout } else { timeout / 2 };
-    let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
+    let options = Options { token: token::current(), timeout, attempt_timeout, ..Options::default() };
     // The channels get names that are not addresses, so that the client cannot follow a hint to the leader. It stays
     // with a host that has answered, which forwards the call.
     let channels = iter::once(first).chain(others).map(|host| (format!("host {}", host.address), host.channel.clone()));
@@ -414,7 +414,7 @@ fn client(first: &Connection, others: &[Connection]) -> Result<Client, Failure> 
 
 /// Converts an error of the client. Its own deadline becomes a timeout of the transport, so that it is reported as in
 /// any other command.
-fn status(error: Error) -> Status {
+fn to_status(error: Error) -> Status {
     let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
     if is_late { Status::from_error(Box::new(TimeoutExpired(()))) } else { error.into() }
 }
@@ -444,13 +444,16 @@ mod tests {
 
     #[test]
     fn a_level_is_parsed() {
-        let levels =
-            [("local", Level::Local), ("linearizable", Level::Linearizable), ("at-least:42", Level::AtLeast(42))];
+        let levels = [
+            ("local", ConsistencyLevel::Local),
+            ("linearizable", ConsistencyLevel::Linearizable),
+            ("at-least:42", ConsistencyLevel::AtLeast(42)),
+        ];
         for (text, level) in levels {
             assert_eq!(text.parse(), Ok(level));
         }
         for text in ["", "strong", "at-least", "at-least:", "at-least:x", "local:3"] {
-            assert!(text.parse::<Level>().is_err(), "{text}");
+            assert!(text.parse::<ConsistencyLevel>().is_err(), "{text}");
         }
     }
 

@@ -21,32 +21,36 @@ use telegraft_proto::{Selector, v1::DescribeModule};
 use tonic::Code;
 
 use super::many::{
+    abbreviate_names,
     commands::{command_of, takes_prefix},
-    some_of,
 };
 
 /// What a command does with its machine.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum MachineUse {
     /// It shows the machine, or calls its module.
-    Visits,
+    ShowsOrCalls,
     /// It changes the machine without asking its module.
     Changes,
 }
 
 /// Returns the target with the project's machine, if that is the default for this command. In a project's folder this
 /// calls a host, and may print a note.
-pub fn chosen(mut target: Target, matches: &ArgMatches) -> Target {
+pub fn apply_default(mut target: Target, matches: &ArgMatches) -> Target {
     let (words, arguments) = command_of(matches);
-    let Some(machine_use) = use_of(&words, arguments) else { return target };
+    let Some(machine_use) = machine_use_of(&words, arguments) else { return target };
     // An empty `--machine` is a choice too.
-    if !target.machine.is_empty() || has(arguments, &["machine"]) {
+    if !target.machine.is_empty() || is_any_given(arguments, &["machine"]) {
         return target;
     }
     let Some(project_machines) = machines_of_project() else { return target };
-    let implied = if machine_use == Use::Visits { the_only(&project_machines, takes_prefix(&words)) } else { None };
+    let implied = if machine_use == MachineUse::ShowsOrCalls {
+        sole_machine(&project_machines, takes_prefix(&words))
+    } else {
+        None
+    };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return target };
-    let is_main_unused = runtime.block_on(replaces_main(&target, implied));
+    let is_main_unused = runtime.block_on(should_leave_main(&target, implied));
     runtime.shutdown_background();
     let note = match implied {
         _ if !is_main_unused => return target,
@@ -55,7 +59,7 @@ pub fn chosen(mut target: Target, matches: &ArgMatches) -> Target {
             format!("this project's folder implies{}", machine_flag(machine))
         }
         None => {
-            let names = some_of(project_machines.iter().map(String::as_str));
+            let names = abbreviate_names(project_machines.iter().map(String::as_str));
             format!("without --machine, the machine is main. This project has {names}")
         }
     };
@@ -66,7 +70,7 @@ pub fn chosen(mut target: Target, matches: &ArgMatches) -> Target {
 }
 
 /// Names the command's machine in the advice of its failure.
-pub fn advised(failure: Failure, target: &Target, matches: &ArgMatches) -> Failure {
+pub fn name_machine_in_advice(failure: Failure, target: &Target, matches: &ArgMatches) -> Failure {
     let (words, arguments) = command_of(matches);
     let argument = match words[..] {
         ["machine", _] => arguments.try_get_one::<String>("name").ok().flatten(),
@@ -77,29 +81,31 @@ pub fn advised(failure: Failure, target: &Target, matches: &ArgMatches) -> Failu
 }
 
 /// What the command with these `words` does with the default machine. `None` if it is not about that machine.
-fn use_of(words: &[&str], arguments: &ArgMatches) -> Option<Use> {
-    let changes = has(arguments, &["write", "set", "bytes", "age", "add_table", "remove_table"]);
+fn machine_use_of(words: &[&str], arguments: &ArgMatches) -> Option<MachineUse> {
+    let changes = is_any_given(arguments, &["write", "set", "bytes", "age", "add_table", "remove_table"]);
     match words {
-        ["machine", "limits"] | ["module", "client"] | ["logs"] if has(arguments, &["defaults", "file", "hosts"]) => {
+        ["machine", "limits"] | ["module", "client"] | ["logs"]
+            if is_any_given(arguments, &["defaults", "file", "hosts"]) =>
+        {
             None
         }
-        ["sql"] | ["machine", "limits" | "events"] if changes => Some(Use::Changes),
+        ["sql"] | ["machine", "limits" | "events"] if changes => Some(MachineUse::Changes),
         ["call" | "request" | "query" | "watch" | "logs" | "sql" | "export"]
         | ["machine", "limits" | "events" | "history" | "explain" | "alarms" | "backfills" | "calls"]
         | ["machine", "calls", "show"]
         | ["module", "list" | "rehearse" | "client"]
-        | ["setting", "list"] => Some(Use::Visits),
+        | ["setting", "list"] => Some(MachineUse::ShowsOrCalls),
         ["machine", "alarms" | "calls", _]
         | ["module", "upload" | "activate" | "rollback" | "remove" | "prune"]
         | ["setting", _]
         | ["secret" | "destination", "set" | "allow" | "remove"]
-        | ["webhook", "create"] => Some(Use::Changes),
+        | ["webhook", "create"] => Some(MachineUse::Changes),
         _ => None,
     }
 }
 
 /// Whether the command line gives one of these arguments, which the command need not have.
-fn has(arguments: &ArgMatches, names: &[&str]) -> bool {
+fn is_any_given(arguments: &ArgMatches, names: &[&str]) -> bool {
     let mut known = arguments.ids().map(clap::Id::as_str).filter(|id| names.contains(id));
     known.any(|id| arguments.value_source(id) == Some(ValueSource::CommandLine))
 }
@@ -107,7 +113,7 @@ fn has(arguments: &ArgMatches, names: &[&str]) -> bool {
 /// The names and prefixes in the project file of the current folder. `None` if there is no usable file, or if one of
 /// them covers `main`. Mistakes in the file are left for `deploy` to report.
 fn machines_of_project() -> Option<Vec<String>> {
-    let file: toml::Table = files::text(Path::new(MANIFEST_FILE)).ok()?.parse().ok()?;
+    let file: toml::Table = files::read_text(Path::new(MANIFEST_FILE)).ok()?.parse().ok()?;
     let all: Vec<String> = file.get("machines")?.as_table()?.keys().cloned().collect();
     let is_other = |machines: &String| check_machines(machines).is_ok() && !Selector(machines).covers(MAIN_NAME);
     (!all.is_empty() && all.iter().all(is_other)).then_some(all)
@@ -115,7 +121,7 @@ fn machines_of_project() -> Option<Vec<String>> {
 
 /// The project's only machine, not counting those that one of its prefixes covers. If it has only a prefix and the
 /// command takes one, that prefix. Otherwise `None`.
-fn the_only(all: &[String], may_be_prefix: bool) -> Option<&str> {
+fn sole_machine(all: &[String], may_be_prefix: bool) -> Option<&str> {
     let is_outermost = |one: &&str| !all.iter().any(|other| other.as_str() != *one && Selector(other).covers(one));
     let (prefixes, names): (Vec<&str>, Vec<&str>) =
         all.iter().map(String::as_str).filter(is_outermost).partition(|one| Selector(one).is_prefix());
@@ -128,12 +134,12 @@ fn the_only(all: &[String], may_be_prefix: bool) -> Option<&str> {
 
 /// Whether `main` has no module or is closed to the caller, and `machine` exists. If a host cannot be reached, the
 /// answer is false, and the command itself reports that.
-async fn replaces_main(target: &Target, machine: Option<&str>) -> bool {
+async fn should_leave_main(target: &Target, machine: Option<&str>) -> bool {
     let Ok(connection) = target.connect().await else { return false };
     let describe = async |machine: &str| {
         let request = connection.request(DescribeModule { machine: machine.to_owned() });
         let reply = connection.modules().describe(request).await;
-        reply.map_err(|status| Failure::of_read("describing the module", &status))
+        reply.map_err(|status| Failure::from_read_status("describing the module", &status))
     };
     let is_unusable = |failure: Failure| failure.has_reason(Reason::NoModule) || failure.has_reason(Reason::Denied);
     if !describe(MAIN_NAME).await.is_err_and(is_unusable) {

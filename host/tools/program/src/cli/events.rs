@@ -10,7 +10,7 @@ use telegraft_cli_base::{
     descriptors::{Method, Service},
     failure::{Failure, in_one_line, wrong_port},
     output::Output,
-    shown::Shown,
+    safe_text::SafeText,
     streams::{stderr_line, stdout_line},
     token,
 };
@@ -20,8 +20,8 @@ use telegraft_proto::v1::{Event, RowChange, SqlValue, WatchEvents};
 use tonic::{Code, Status};
 
 use super::{
-    call::{json_text, to_hex, typed},
-    monitor::{each_host::list, logs::time_text},
+    call::{find_method, json_text, to_hex},
+    monitor::{each_host::list_hosts, logs::time_text},
     sql::{json_value, printable},
 };
 
@@ -73,15 +73,15 @@ struct Printer {
 /// Prints events until there were enough, the output is closed, or the subscription cannot be resumed.
 pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let request = args.asked(&connection).await?;
-    let hosts = hosts(target, &connection).await?;
+    let request = args.to_request(&connection).await?;
+    let hosts = candidate_hosts(target, &connection).await?;
     // Hosts that do not answer leave time for others.
-    let attempt_timeout = target.timeout.usual();
+    let attempt_timeout = target.timeout.for_ordinary_call();
     let timeout = attempt_timeout.saturating_mul(hosts.len().min(3) as u32);
-    let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
+    let options = Options { token: token::current(), timeout, attempt_timeout, ..Options::default() };
     let channels = hosts.iter().map(|(address, host)| (address.clone(), host.channel.clone()));
     let client = Client::with_channels(channels, options).map_err(anyhow::Error::from)?;
-    let mut events = client.machine(&target.machine).events(request).await.map_err(failure)?;
+    let mut events = client.machine(&target.machine).events(request).await.map_err(watch_failure)?;
     let mut printer = Printer { origin: String::new(), methods: Vec::new(), output };
     // The start of the subscription is handled like a resumption.
     let mut step = Ok::<_, Error>(Step::Resumed);
@@ -100,7 +100,7 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
             Ok(Step::Event(event)) => {
                 events_left -= 1;
                 // A closed pipe ends the command too.
-                if !stdout_line(&Shown::new(printer.line(&event))) || events_left == 0 {
+                if !stdout_line(&SafeText::new(printer.line(&event))) || events_left == 0 {
                     return Ok(());
                 }
             }
@@ -114,7 +114,7 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
             }
             // A subscription that has begun outlasts any outage.
             Err(error) if error.is_transient() => {}
-            Err(error) => return Err(failure(error)),
+            Err(error) => return Err(watch_failure(error)),
         }
         step = events.step().await;
     }
@@ -122,29 +122,29 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
 
 /// The hosts at which the subscription may be resumed, each with its address: those of the command line, and the
 /// cluster's other hosts if the caller may list them.
-async fn hosts(target: &Target, connection: &Connection) -> Result<Vec<(String, Connection)>, Failure> {
-    let listed = match list(connection).await {
-        Err(status) if wrong_port(&status).is_some() => return Err(Failure::of_read("watching", &status)),
+async fn candidate_hosts(target: &Target, connection: &Connection) -> Result<Vec<(String, Connection)>, Failure> {
+    let listed = match list_hosts(connection).await {
+        Err(status) if wrong_port(&status).is_some() => return Err(Failure::from_read_status("watching", &status)),
         listed => listed.unwrap_or_default().hosts.into_iter().map(|host| host.client_address),
     };
     let all = target.hosts.iter().cloned().chain(listed.filter(|address| !target.hosts.contains(address)));
-    Ok(all.filter_map(|address| Connection::lasting(&address, target).ok().map(|host| (address, host))).collect())
+    Ok(all.filter_map(|address| Connection::reconnecting(&address, target).ok().map(|host| (address, host))).collect())
 }
 
 /// Converts an error of the client. A host that does not begin the stream in time counts as unreachable.
-fn failure(error: Error) -> Failure {
+fn watch_failure(error: Error) -> Failure {
     let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
-    Failure::of_read("watching", &if is_late { Status::unavailable(error.message) } else { error.into() })
+    Failure::from_read_status("watching", &if is_late { Status::unavailable(error.message) } else { error.into() })
 }
 
 impl WatchArgs {
-    async fn asked(&self, connection: &Connection) -> Result<WatchEvents, Failure> {
+    async fn to_request(&self, connection: &Connection) -> Result<WatchEvents, Failure> {
         let topics = self.topics.clone();
         let prefixes = self.prefix.clone();
         let after = self.after.clone().unwrap_or_default();
         let mut request = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
         if let Some(name) = &self.method {
-            let method = typed(connection, name).await?;
+            let method = find_method(connection, name).await?;
             request.request = method.encode(&json_text(self.request.as_deref().unwrap_or("{}"))?)?;
             request.method = method.name;
         }
@@ -156,7 +156,7 @@ impl Printer {
     fn line(&self, event: &Event) -> String {
         let Event { position, topic, .. } = event;
         let time = time_text(event.time_us);
-        let payload = decoded(&self.methods, topic, &event.payload);
+        let payload = decode_event(&self.methods, topic, &event.payload);
         if self.output.json {
             let (key, value) = payload.into_json_entry();
             return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, key: value })
@@ -210,7 +210,7 @@ impl DecodedPayload {
 
 /// Decodes an event's payload. If its topic is `METHOD/…` for one of the module's `methods`, the payload is that
 /// method's reply.
-pub fn decoded(methods: &[Method], topic: &str, payload: &Bytes) -> DecodedPayload {
+pub fn decode_event(methods: &[Method], topic: &str, payload: &Bytes) -> DecodedPayload {
     let owns_topic = |method: &&Method| topic.strip_prefix(&method.name).is_some_and(|rest| rest.starts_with('/'));
     if let Some(Ok(mut message)) = methods.iter().find(owns_topic).map(|method| method.decode(payload.clone())) {
         // This field has a value only in the method's own stream, and would be shown as empty here.

@@ -14,8 +14,8 @@ use serde_json::json;
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
-    files::{self, Content, Destination},
-    output::{Output, counted, grouped, quoted},
+    files::{self, Destination, FileKind},
+    output::{Output, counted, format_count, quoted},
     signals::StopSignals,
     streams::stderr_line,
 };
@@ -106,7 +106,7 @@ impl ExportArgs {
 
     fn request(&self, machine: &str, format: Format) -> Result<ExportMachine, Failure> {
         let sql = match self.query.as_deref() {
-            Some("-") => files::text(Path::new("-"))?,
+            Some("-") => files::read_text(Path::new("-"))?,
             query => query.unwrap_or_default().to_owned(),
         };
         let format = match format {
@@ -114,7 +114,7 @@ impl ExportArgs {
             Format::Csv => export_machine::Format::Csv,
             Format::Jsonl => export_machine::Format::JsonLines,
         };
-        let (consistency, min_index) = self.freshness.given().unwrap_or((Consistency::Linearizable, 0));
+        let (consistency, min_index) = self.freshness.fields_if_given().unwrap_or((Consistency::Linearizable, 0));
         Ok(ExportMachine {
             machine: machine.to_owned(),
             format: format.into(),
@@ -136,8 +136,8 @@ impl ExportArgs {
 pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(), Failure> {
     let format = args.format()?;
     let request = args.request(&target.machine, format)?;
-    let not_written = |error: io::Error| files::not_written(&args.file, &error);
-    let destination = Destination::of(&args.file).map_err(|error| Failure::usage(not_written(error).message))?;
+    let not_written = |error: io::Error| files::write_failure(&args.file, &error);
+    let destination = Destination::open(&args.file).map_err(|error| Failure::usage(not_written(error).message))?;
     if let Destination::File(path) = &destination
         && !args.replace
     {
@@ -146,17 +146,17 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
     let bar = if output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     let received = match &destination {
         Destination::Stream(stream) => receive(target, request, stream, &bar).await,
-        Destination::File(path) => to_file(target, request, path, &bar).await,
+        Destination::File(path) => receive_into_file(target, request, path, &bar).await,
     };
     bar.finish_and_clear();
     let ExportedFile { index, bytes, rows, guarded } = match received {
         Ok(exported) => exported,
         // The reader of the pipe has seen enough, as with `| head`.
-        Err(Ended::NotWritten(error)) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
-        Err(Ended::NotWritten(error)) => return Err(not_written(error)),
-        Err(Ended::Failed(failure)) => return Err(failure.with_default_machine(&target.machine)),
+        Err(ExportError::NotWritten(error)) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
+        Err(ExportError::NotWritten(error)) => return Err(not_written(error)),
+        Err(ExportError::Failed(failure)) => return Err(failure.with_default_machine_note(&target.machine)),
     };
-    let what = format!("{} at index {} ({})", counted(rows, "row"), grouped(index), HumanBytes(bytes));
+    let what = format!("{} at index {} ({})", counted(rows, "row"), format_count(index), HumanBytes(bytes));
     let format = format.to_possible_value().map(|value| value.get_name().to_owned());
     let file = args.file.to_string_lossy();
     let result =
@@ -179,9 +179,9 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
 
 /// Refuses a file that may be the only copy of a database, as when someone means `import`.
 fn check_replaceable(file: &Path) -> Result<(), Failure> {
-    let what = match Content::of(file) {
-        Ok(Content::Sqlite) => "a SQLite database",
-        Ok(Content::Archive) => "a backup or another archive",
+    let what = match FileKind::detect(file) {
+        Ok(FileKind::Sqlite) => "a SQLite database",
+        Ok(FileKind::Archive) => "a backup or another archive",
         _ => return Ok(()),
     };
     Err(Failure::usage(format!(
@@ -191,18 +191,18 @@ fn check_replaceable(file: &Path) -> Result<(), Failure> {
 }
 
 /// Why an export is incomplete.
-enum Ended {
+enum ExportError {
     NotWritten(io::Error),
     Failed(Failure),
 }
 
-impl From<io::Error> for Ended {
+impl From<io::Error> for ExportError {
     fn from(error: io::Error) -> Self {
         Self::NotWritten(error)
     }
 }
 
-impl From<Failure> for Ended {
+impl From<Failure> for ExportError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
@@ -210,12 +210,12 @@ impl From<Failure> for Ended {
 
 /// Receives an export into a temporary file next to `path`, and then renames that to `path`. Only its owner may read
 /// the file.
-async fn to_file(
+async fn receive_into_file(
     target: &Target,
     request: ExportMachine,
     path: &Path,
     bar: &ProgressBar,
-) -> Result<ExportedFile, Ended> {
+) -> Result<ExportedFile, ExportError> {
     for suffix in ["-wal", "-journal"] {
         let mut journal = path.as_os_str().to_owned();
         journal.push(suffix);
@@ -246,9 +246,9 @@ async fn receive(
     request: ExportMachine,
     mut to: &File,
     bar: &ProgressBar,
-) -> Result<ExportedFile, Ended> {
+) -> Result<ExportedFile, ExportError> {
     let show = |template| bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| bar.style()));
-    let failed = |status| Failure::of_read("the export", &status);
+    let failed = |status| Failure::from_read_status("the export", &status);
     let connection = target.connect().await?;
     let request = connection.request_within(request, TIMEOUT);
     let mut parts = ExportsClient::new(connection.channel.clone()).export(request).await.map_err(failed)?.into_inner();

@@ -43,7 +43,7 @@ impl AlarmHold {
         }
     }
 
-    /// Prints the notice for people, after that of [`Held`].
+    /// Prints the notice for people, after that of [`HeldMachines`].
     pub fn print(self, output: Output) {
         if self.hold_alarms {
             output.line("note: no alarm fires until that release: `telegraft machine alarms --machine NAME` lists and cancels them.");
@@ -51,7 +51,7 @@ impl AlarmHold {
     }
 
     /// Adds the notice to a command's JSON object.
-    pub fn added_to(self, mut result: Value) -> Value {
+    pub fn add_to_json(self, mut result: Value) -> Value {
         result["alarms_held"] = json!(self.hold_alarms);
         result
     }
@@ -59,21 +59,21 @@ impl AlarmHold {
 
 /// The machines that a command has left held.
 #[derive(Clone, Copy)]
-pub enum Held<'a> {
+pub enum HeldMachines<'a> {
     /// The machine with this name.
     One(&'a str),
     /// The machines that match this pattern and have these groups. The cluster has other machines too, which may be
     /// copies that must stay held.
-    Some(&'a str, &'a Groups),
+    InGroups(&'a str, &'a GroupRanges),
     /// All machines of a cluster that the command has restored or recovered.
     All,
 }
 
-impl Held<'_> {
-    fn command(self) -> String {
+impl HeldMachines<'_> {
+    fn release_command(self) -> String {
         let machines = match self {
             Self::One(name) => name.to_owned(),
-            Self::Some(pattern, groups) => format!("'{pattern}' --groups {groups}"),
+            Self::InGroups(pattern, groups) => format!("'{pattern}' --groups {groups}"),
             Self::All => "'*'".to_owned(),
         };
         format!("telegraft machine calls release --machine {machines}")
@@ -83,25 +83,25 @@ impl Held<'_> {
     pub fn print(self, output: Output) {
         let held = match self {
             Self::One(name) => format!("{name} is held: it sends"),
-            Self::Some(..) => "the restored machines are held: they send".to_owned(),
+            Self::InGroups(..) => "the restored machines are held: they send".to_owned(),
             Self::All => "all machines are held, also new ones: they send".to_owned(),
         };
         output.line(&format!(
             "note: {held} no calls to servers or other machines, and no webhooks, until you run\n  {}\n  First {BEFORE_RELEASE}.",
-            self.command()
+            self.release_command()
         ));
     }
 
     /// Adds the notice to a command's JSON object.
-    pub fn added_to(self, mut result: Value) -> Value {
+    pub fn add_to_json(self, mut result: Value) -> Value {
         result["held"] = json!(true);
-        result["release"] = json!(self.command());
+        result["release"] = json!(self.release_command());
         result
     }
 }
 
 /// Prints the notice of a cluster that has got records of another one, for people.
-pub fn print_new_machines(output: Output) {
+pub fn print_new_machines_notice(output: Output) {
     output.line(
         "note: the cluster has records of another one, so each new machine is held, and restored webhooks wait. If the original no \
          longer runs, end that with\n  telegraft machine calls release --machine main",
@@ -111,16 +111,16 @@ pub fn print_new_machines(output: Output) {
 /// The numbers of some machines' Raft groups. Unlike a name, a group never stands for another machine. As text:
 /// `4-9,12`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Groups(Vec<RangeInclusive<u64>>);
+pub struct GroupRanges(Vec<RangeInclusive<u64>>);
 
-impl Groups {
+impl GroupRanges {
     /// Whether a group is among them.
     pub fn contains(&self, group: u64) -> bool {
         self.0.iter().any(|range| range.contains(&group))
     }
 }
 
-impl From<BTreeSet<u64>> for Groups {
+impl From<BTreeSet<u64>> for GroupRanges {
     fn from(groups: BTreeSet<u64>) -> Self {
         let groups: Vec<u64> = groups.into_iter().collect();
         let runs = groups.chunk_by(|one, next| one + 1 == *next);
@@ -128,7 +128,7 @@ impl From<BTreeSet<u64>> for Groups {
     }
 }
 
-impl FromStr for Groups {
+impl FromStr for GroupRanges {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -140,7 +140,7 @@ impl FromStr for Groups {
     }
 }
 
-impl fmt::Display for Groups {
+impl fmt::Display for GroupRanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = |range: &RangeInclusive<u64>| {
             if range.start() == range.end() {

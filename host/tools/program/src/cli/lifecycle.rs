@@ -16,8 +16,8 @@ use telegraft_cli_base::{
     failure::{Failure, may_have_been_done},
     modules::{UPLOAD_TIMEOUT, read, upload},
     operation::Operation,
-    output::{Output, grouped},
-    shown::Shown,
+    output::{Output, format_count},
+    safe_text::SafeText,
     streams::stderr_line,
     switch::activate,
 };
@@ -30,20 +30,20 @@ use telegraft_proto::v1::{
 use telegraft_wasm::{check_complexity, check_preamble};
 use tonic::Code;
 
-use crate::cli::many::{self, Done, Selection};
+use crate::cli::many::{self, MachineReport, Selection};
 
 /// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a
 /// second.
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
-const COPY_INTERVAL: Duration = Duration::from_millis(200);
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the host may fail to answer meanwhile.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of snapshots that are requested at once. It is small, because the snapshots of one host wait for each other.
 const SNAPSHOTS_AT_ONCE: usize = 4;
-/// The headings of the [`cells`].
+/// The headings of the [`machine_cells`].
 pub const HEADINGS: [&str; 3] = ["machine", "replicas", "voters"];
 
 /// `telegraft machine create`
@@ -125,7 +125,7 @@ pub fn replicas(text: &str) -> Result<u32, String> {
 ///
 /// Returns the cluster's refusal, or fails if the module's file is not a valid component.
 pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Result<(), Failure> {
-    let module = args.module.as_deref().map(checked).transpose()?;
+    let module = args.module.as_deref().map(read_checked_module).transpose()?;
     let connection = target.connect().await?;
     let message = CreateMachine {
         name: args.name.clone(),
@@ -136,8 +136,8 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     let request = connection.request_within(message, if args.from.is_empty() { TIMEOUT } else { UPLOAD_TIMEOUT });
     let mut operation = Operation::new("creating the machine", &format!("machine list {}", args.name));
     if module.is_some() || !args.from.is_empty() {
-        operation =
-            operation.and(&format!("It may lack its module: see `telegraft module list --machine {}`", args.name));
+        operation = operation
+            .and_advise(&format!("It may lack its module: see `telegraft module list --machine {}`", args.name));
     }
     let created = operation.run(connection.machines().create(request)).await?;
     if let Some(bytes) = module {
@@ -148,18 +148,18 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
         .await;
         let name = &created.name;
         installed.map_err(|failure| {
-            failure.after(&format!(
+            failure.with_note(&format!(
                 "the machine {name} was created. Give it a module with `telegraft module activate FILE --machine {name}`, or \
                  remove it with `telegraft machine drop {name}`"
             ))
         })?;
     }
-    print(&[created], output)
+    print_machines(&[created], output)
 }
 
 /// Reads a module, and makes the checks that need no compiler. This comes before a machine is created, so that a wrong
 /// file does not leave a machine without a module.
-pub fn checked(file: &Path) -> Result<Bytes, Failure> {
+pub fn read_checked_module(file: &Path) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let refused = |bad| Failure::usage(format!("no machine was created: {}: {}", file.display(), chain(&bad)));
     check_preamble(&bytes).and_then(|()| check_complexity(&bytes)).map_err(refused)?;
@@ -177,7 +177,7 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
     }
     let connection = target.connect().await?;
     if args.replace {
-        return print(&[replace(&connection, &args.name, &args.to, args.force).await?], output);
+        return print_machines(&[replace(&connection, &args.name, &args.to, args.force).await?], output);
     }
     let request = connection.request(RenameMachine {
         name: args.name.clone(),
@@ -187,13 +187,13 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
     });
     let operation = Operation::new("renaming the machine", "machine list");
     let renamed = operation.wait(connection.machines().rename(request)).await;
-    print(&[after_warning(renamed.map_err(|status| operation.failure(&status))?)], output)
+    print_machines(&[print_warning_of(renamed.map_err(|status| operation.failure(&status))?)], output)
 }
 
 /// Has the user confirm that a machine is replaced by another one.
 pub async fn confirm_replacement(name: &str) -> Result<(), Failure> {
     let question = format!("This permanently removes the data that the machine {name} has now.\nType its name");
-    if confirmed_in_background(question, name.to_owned()).await {
+    if ask_to_confirm_async(question, name.to_owned()).await {
         Ok(())
     } else {
         Err(Failure::refused(format!("{name} was not replaced: type its name, or give --yes")))
@@ -206,7 +206,7 @@ pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool)
     // The webhooks are listed first, because the replacement removes them. Not every caller may list them.
     let webhooks = connection.webhooks().list(connection.request(ListWebhooks::default())).await;
     let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
-    let replaced = take_place(connection, name, to, force).await?;
+    let replaced = rename_over(connection, name, to, force).await?;
     for Webhook { name, url, .. } in webhooks.iter().filter(|webhook| webhook.machine == to) {
         stderr_line(format_args!("the webhook {name} to {url} was removed with the old {to}: create it again"));
     }
@@ -215,7 +215,7 @@ pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool)
 
 /// Renames the machine `name` to `to`, which drops the machine that had that name. Retries while the cluster answers
 /// UNAVAILABLE, as it does until a majority of the new machine's voters have its data.
-async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
+async fn rename_over(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
     let started_at = Instant::now();
     let group = find(connection, name).await?.map(|machine| machine.group);
     let mut reported_at = started_at;
@@ -224,7 +224,7 @@ async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) 
         let request =
             connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true, force });
         let status = match connection.machines().rename(request).await {
-            Ok(renamed) => return Ok(after_warning(renamed)),
+            Ok(renamed) => return Ok(print_warning_of(renamed)),
             Err(status) => status,
         };
         if status.code() == Code::NotFound
@@ -246,12 +246,12 @@ async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) 
             reported_at = Instant::now();
             stderr_line(format_args!("waiting: {}", status.message()));
         }
-        tokio::time::sleep(COPY_INTERVAL).await;
+        tokio::time::sleep(COPY_POLL_INTERVAL).await;
     }
 }
 
 /// Waits until a restored machine has been copied to its voters, so that it takes writes. Returns it as it is then.
-pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> Result<MachineInfo, Failure> {
+pub async fn wait_until_copied(connection: &Connection, mut machine: MachineInfo) -> Result<MachineInfo, Failure> {
     let started_at = Instant::now();
     let name = machine.name.clone();
     let mut reported_at = started_at;
@@ -268,7 +268,7 @@ pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> 
             reported_at = Instant::now();
             stderr_line(format_args!("waiting: {progress}, and is being copied to the others"));
         }
-        tokio::time::sleep(COPY_INTERVAL).await;
+        tokio::time::sleep(COPY_POLL_INTERVAL).await;
         match find(connection, &name).await {
             Ok(Some(current)) if current.group == machine.group => {
                 machine = current;
@@ -279,14 +279,14 @@ pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> 
                 return Err(Failure::refused(message));
             }
             Err(_) if answered_at.elapsed() < SILENCE_MAX => {}
-            Err(failure) => return Err(failure.after(&format!("the machine was restored, and {progress}"))),
+            Err(failure) => return Err(failure.with_note(&format!("the machine was restored, and {progress}"))),
         }
     }
     Ok(machine)
 }
 
 /// Prints the warning of a reply, if it has one, and returns its message.
-fn after_warning<T>(reply: tonic::Response<T>) -> T {
+fn print_warning_of<T>(reply: tonic::Response<T>) -> T {
     if let Some(Ok(warning)) = reply.metadata().get_bin(telegraft_proto::WARNING_METADATA).map(|text| text.to_bytes()) {
         stderr_line(format_args!("warning: {}", String::from_utf8_lossy(&warning).replace(char::is_control, " ")));
     }
@@ -297,7 +297,7 @@ fn after_warning<T>(reply: tonic::Response<T>) -> T {
 pub async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
     let request = ListMachines { prefix: name.to_owned(), limit: 1, page_token: String::new() };
     let page = connection.machines().list(connection.request(request)).await;
-    let page = page.map_err(|status| Failure::of_read("looking for the machine", &status))?.into_inner();
+    let page = page.map_err(|status| Failure::from_read_status("looking for the machine", &status))?.into_inner();
     Ok(page.machines.into_iter().find(|machine| machine.name == name))
 }
 
@@ -307,10 +307,10 @@ pub async fn find(connection: &Connection, name: &str) -> Result<Option<MachineI
 ///
 /// Returns the host's refusal.
 pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Result<(), Failure> {
-    let machine = name_of(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref())?;
     let connection = target.connect().await?;
     let request = connection.request_within(RebuildMachine { name: machine.to_owned() }, COPY_TIMEOUT);
-    let operation = Operation::within(machine, "rebuilding the data", "status");
+    let operation = Operation::in_machine(machine, "rebuilding the data", "status");
     let rebuilt = operation.run(connection.machines().rebuild(request)).await?;
     let RebuiltMachine { host_id, applied_index } = rebuilt;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
@@ -319,13 +319,13 @@ pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Res
     }
     output.line(&format!(
         "host {host_id} has rebuilt its data of {machine} up to index {}, and applies the rest of its log",
-        grouped(applied_index)
+        format_count(applied_index)
     ));
     Ok(())
 }
 
 /// The machine that a command is about, which is named as an argument or with `--machine`.
-pub fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
+pub fn machine_argument<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
     match argument {
         Some(_) if !target.machine.is_empty() => Err(Failure::usage("name the machine once")),
         Some(name) => Ok(name),
@@ -341,7 +341,7 @@ pub fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&
 pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<(), Failure> {
     let name = &args.name;
     if !args.yes
-        && !confirmed(
+        && !ask_to_confirm(
             &format!("This permanently removes the machine {name} with all of its data.\nType its name"),
             name,
         )
@@ -352,7 +352,7 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
     let request = connection.request(DropMachine { name: name.clone(), force: args.force });
     let operation = Operation::new("dropping the machine", "machine list");
     let dropped = operation.wait(connection.machines().drop(request)).await;
-    after_warning(dropped.map_err(|status| operation.failure(&status))?);
+    print_warning_of(dropped.map_err(|status| operation.failure(&status))?);
     if output.json {
         return output.json(&json!({ "dropped": name }));
     }
@@ -366,13 +366,13 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
 ///
 /// Returns the host's refusal.
 pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> Result<(), Failure> {
-    let machine = name_of(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref())?;
     let take = async |connection: Connection| {
         let request = connection.request_within(TakeSnapshot { machine: connection.machine.clone() }, COPY_TIMEOUT);
         let taken = Operation::repeatable("taking a snapshot").run(connection.machines().snapshot(request)).await?;
         let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
         let name = if connection.machine.is_empty() { MAIN_NAME } else { &connection.machine };
-        let at = grouped(index);
+        let at = format_count(index);
         let size = HumanBytes(bytes);
         let text = match (many::is_prefix(machine), existed) {
             (true, true) => format!("host {host_id} has a snapshot already, and no entry since"),
@@ -387,48 +387,48 @@ pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> R
         let json = json!({
             "machine": name, "host_id": host_id, "index": index, "bytes": bytes, "duration_ms": duration_ms, "existed": existed,
         });
-        Ok(Done::new(text, json))
+        Ok(MachineReport::new(text, json))
     };
     if !many::is_prefix(machine) {
         return take(target.connect().await?.to_machine(machine)).await?.print(output);
     }
-    let selection = Selection::of(target, machine).await?.at_once(SNAPSHOTS_AT_ONCE);
-    selection.each("taking snapshots", take).await.report(output)
+    let selection = Selection::resolve(target, machine).await?.at_once(SNAPSHOTS_AT_ONCE);
+    selection.run_each("taking snapshots", take).await.report(output)
 }
 
 /// Asks on a terminal for a confirmation, which is the text `expected`. Without a terminal, nothing is confirmed.
-pub fn confirmed(question: &str, expected: &str) -> bool {
+pub fn ask_to_confirm(question: &str, expected: &str) -> bool {
     let input = std::io::stdin();
     if !input.is_terminal() {
         return false;
     }
     let mut prompt = std::io::stderr();
-    let _ = write!(prompt, "{} to confirm: ", Shown::new(question));
+    let _ = write!(prompt, "{} to confirm: ", SafeText::new(question));
     let _ = prompt.flush();
     let mut answer = String::new();
     let _ = input.read_line(&mut answer);
     answer.trim() == expected
 }
 
-/// Like [`confirmed`], for a command that handles signals meanwhile.
-pub async fn confirmed_in_background(question: String, expected: String) -> bool {
-    tokio::task::spawn_blocking(move || confirmed(&question, &expected)).await.unwrap_or(false)
+/// Like [`ask_to_confirm`], for a command that handles signals meanwhile.
+pub async fn ask_to_confirm_async(question: String, expected: String) -> bool {
+    tokio::task::spawn_blocking(move || ask_to_confirm(&question, &expected)).await.unwrap_or(false)
 }
 
 /// Prints machines as a table, or as JSON.
-pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
+pub fn print_machines(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
     if output.json {
-        let machines: Vec<Value> = machines.iter().map(json_of).collect();
+        let machines: Vec<Value> = machines.iter().map(machine_json).collect();
         return output.json(&json!({ "machines": machines }));
     }
     let mut table = output.table(&HEADINGS);
-    table.add_rows(machines.iter().map(cells));
+    table.add_rows(machines.iter().map(machine_cells));
     output.print_table(&table);
     Ok(())
 }
 
 /// A machine for people: its name and where its replicas are.
-pub fn cells(machine: &MachineInfo) -> [Cell; 3] {
+pub fn machine_cells(machine: &MachineInfo) -> [Cell; 3] {
     let voters: Vec<String> = machine.voters.iter().map(u64::to_string).collect();
     let replicas = match machine.replicas as usize {
         _ if machine.name == MAIN_NAME => "all hosts".to_owned(),
@@ -439,6 +439,6 @@ pub fn cells(machine: &MachineInfo) -> [Cell; 3] {
 }
 
 /// A machine for programs. `replicas` is the number that was asked for; `main` has none, since it is on all hosts.
-pub fn json_of(MachineInfo { name, group, replicas, voters, .. }: &MachineInfo) -> Value {
+pub fn machine_json(MachineInfo { name, group, replicas, voters, .. }: &MachineInfo) -> Value {
     json!({ "name": name, "group": group, "replicas": (name != MAIN_NAME).then_some(replicas), "voters": voters })
 }

@@ -63,7 +63,7 @@ pub fn completions(program: &Command, args: &CompletionsArgs) -> Result<(), Fail
     let mut offered = Command::new(PROGRAM)
         .version(env!("CARGO_PKG_VERSION"))
         .args(program.get_arguments().cloned())
-        .subcommands(visible(program).cloned());
+        .subcommands(visible_subcommands(program).cloned());
     // The generator panics if it cannot write.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut offered, PROGRAM, &mut script);
@@ -86,7 +86,7 @@ pub fn man_pages(program: Command, args: &ManPagesArgs, output: Output) -> Resul
     Ok(())
 }
 
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
@@ -94,12 +94,12 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
 fn write_pages(command: &Command, parent: Option<&str>, folder: &Path, files: &mut Vec<String>) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(PROGRAM);
     let file = format!("{name}.1");
-    fs::write(folder.join(&file), page(command, name, parent)?)?;
+    fs::write(folder.join(&file), render_page(command, name, parent)?)?;
     files.push(file);
-    visible(command).try_for_each(|inner| write_pages(inner, Some(name), folder, files))
+    visible_subcommands(command).try_for_each(|inner| write_pages(inner, Some(name), folder, files))
 }
 
-fn page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u8>> {
+fn render_page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u8>> {
     let man = Man::new(command.clone());
     // The library's title omits an empty date, which moves the fields after it.
     let version = env!("CARGO_PKG_VERSION");
@@ -110,12 +110,12 @@ fn page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u
     man.render_synopsis_section(&mut page)?;
     man.render_description_section(&mut page)?;
     man.render_options_section(&mut page)?;
-    if visible(command).next().is_some() {
+    if visible_subcommands(command).next().is_some() {
         man.render_subcommands_section(&mut page)?;
     }
     let mut rest = Roff::new();
     if let Some(text) = command.get_after_long_help().or_else(|| command.get_after_help()) {
-        notes(&text.to_string(), &mut rest);
+        render_after_help(&text.to_string(), &mut rest);
     }
     if let Some(parent) = parent {
         rest.control("SH", ["SEE ALSO"]).text([bold(parent), roman("(1)")]);
@@ -126,7 +126,7 @@ fn page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u
 
 /// Converts the text after a command's options. A line such as `Examples:` begins a section, and indented lines keep
 /// their layout; the library would join them into one paragraph.
-fn notes(text: &str, roff: &mut Roff) {
+fn render_after_help(text: &str, roff: &mut Roff) {
     let mut in_notes = false;
     for line in text.lines() {
         if line.starts_with(' ') {

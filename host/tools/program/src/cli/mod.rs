@@ -5,15 +5,15 @@ mod backup;
 mod call;
 mod cluster;
 mod default_machine;
-mod details;
 mod dev;
 mod events;
 mod export;
-mod groups;
 mod held;
+mod help_groups;
 mod import;
 mod lifecycle;
 mod machine;
+mod machine_details;
 mod manual;
 mod many;
 mod module;
@@ -32,7 +32,7 @@ use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time:
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use telegraft_cli_base::{
     connect::{self, Target, Timeout},
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
     output::Output,
     secure,
     streams::{check_stdout, keep_stderr_for_json, stdout_error},
@@ -293,16 +293,16 @@ impl Command {
 
 /// Parses the command line and runs the command. `--version` prints `version`.
 pub fn run(version: &'static str) -> ExitCode {
-    let program = groups::in_help(Cli::command().version(version));
+    let program = help_groups::with_grouped_help(Cli::command().version(version));
     let parsed = program.try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (Cli { global, command }, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),
+        Err(error) => return exit_without_command(&error, asks_for_json(std::env::args_os())),
     };
     let output = Output::new(global.json);
     if output.json {
         keep_stderr_for_json();
-        telegraft_backup::wait_quietly();
+        telegraft_backup::silence_retry_reports();
     }
     if command.has_target()
         && let Err(failure) = global.prepare(&matches)
@@ -313,7 +313,7 @@ pub fn run(version: &'static str) -> ExitCode {
     let variable = std::env::var_os(connect::HOST_VARIABLE).unwrap_or_default();
     let hosts = connect::hosts_to_try(hosts_to_try, &variable.to_string_lossy());
     let timeout = Timeout(timeout);
-    let target = &default_machine::chosen(Target { hosts, timeout, machine }, &matches);
+    let target = &default_machine::apply_default(Target { hosts, timeout, machine }, &matches);
     let result = match &command {
         Command::Serve(args) => serve::serve(args),
         Command::Config(args) => serve::config(args, output),
@@ -358,7 +358,9 @@ pub fn run(version: &'static str) -> ExitCode {
         Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),
     };
-    let failed = result.err().map(|failure| default_machine::advised(failure, target, &matches).report(output.json));
+    let failed = result
+        .err()
+        .map(|failure| default_machine::name_machine_in_advice(failure, target, &matches).report(output.json));
     let incomplete = incomplete_output().map(|failure| failure.report(output.json));
     failed.or(incomplete).unwrap_or(ExitCode::SUCCESS)
 }
@@ -369,18 +371,18 @@ fn incomplete_output() -> Option<Failure> {
 }
 
 /// Ends a process that has no command to run: prints the help, the version, or what is wrong with the command line.
-fn without_command(error: &clap::Error, as_json: bool) -> ExitCode {
+fn exit_without_command(error: &clap::Error, as_json: bool) -> ExitCode {
     if !error.use_stderr() {
         // Help and version are not errors, and are printed as text even with `--json`.
         check_stdout(error.print());
         return incomplete_output().map_or(ExitCode::SUCCESS, |failure| failure.report(as_json));
     }
     if as_json {
-        return usage(error).report(true);
+        return usage_failure(error).report(true);
     }
     // If stderr is closed, only the exit code can report the error.
     let _ = error.print();
-    ExitCode::from(Kind::Usage.exit_code())
+    ExitCode::from(FailureKind::Usage.exit_code())
 }
 
 /// Whether a command line has `--json`, even if it is invalid.
@@ -390,7 +392,7 @@ fn asks_for_json(mut arguments: impl Iterator<Item = OsString>) -> bool {
 
 /// Converts clap's error to a failure. clap offers its message only as rendered text, whose label is removed here,
 /// because the messages of failures have none.
-fn usage(error: &clap::Error) -> Failure {
+fn usage_failure(error: &clap::Error) -> Failure {
     let text = error.render().to_string();
     Failure::usage(text.strip_prefix("error: ").unwrap_or(&text).trim_end())
 }
@@ -421,7 +423,7 @@ mod tests {
 
     #[test]
     fn the_help_lists_each_command_that_people_type_once() {
-        let help = groups::in_help(Cli::command()).render_help().to_string();
+        let help = help_groups::with_grouped_help(Cli::command()).render_help().to_string();
         let times = |name: &str| help.lines().filter(|line| line.starts_with(&format!("  {name} "))).count();
         let all = Cli::command();
         let others: Vec<_> =
@@ -443,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_wrong_command_line_is_reported_like_other_failures() {
-        let failure = usage(&parse("telegraft module rehearse m.wasm --last 0 --json").unwrap_err());
+        let failure = usage_failure(&parse("telegraft module rehearse m.wasm --last 0 --json").unwrap_err());
         assert_eq!(failure.kind.exit_code(), 2);
         let message = &failure.details.message;
         assert!(

@@ -17,7 +17,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// `step` is told whether an earlier step was answered. It returns a description of what is left, or `None` at the end.
 /// Temporary errors are retried until `connection.timeout` has passed without a reply. A failure begins with `doing`,
 /// and advises the command `telegraft {shown_by}`, which shows how far the change is.
-pub async fn until_done(
+pub async fn repeat_until_done(
     connection: &Connection,
     doing: &str,
     shown_by: &str,
@@ -40,12 +40,12 @@ pub async fn until_done(
                 }
             }
             Err(status) => {
-                let is_temporary = may_pass(&status);
-                if !is_temporary || answered_at.elapsed() >= connection.timeout.usual() {
+                let is_temporary = is_transient_error(&status);
+                if !is_temporary || answered_at.elapsed() >= connection.timeout.for_ordinary_call() {
                     let failure = Operation::new(doing, shown_by).failure(&status);
                     // A host records the change before it asks the groups, which can fail temporarily. So only a
                     // definite refusal of the first step shows that the change has not begun.
-                    return Err(if is_first && !is_temporary { failure } else { failure.of_begun_change() });
+                    return Err(if is_first && !is_temporary { failure } else { failure.with_partial_change_note() });
                 }
             }
         }
@@ -55,6 +55,6 @@ pub async fn until_done(
 }
 
 /// Whether an error may be temporary.
-pub fn may_pass(status: &Status) -> bool {
+pub fn is_transient_error(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
 }

@@ -6,7 +6,7 @@ use std::{io::IsTerminal, os::unix::process::CommandExt as _, path::PathBuf, syn
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
-use telegraft_config::settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load};
+use telegraft_config::settings::{KEYS, Key, LoadedSettings, LogFormat, Settings, Sources, TelemetrySettings, load};
 use telegraft_ports::chain;
 use telegraft_server::{RecentLines, Restart, stderr_for_log, with_present_targets};
 use tracing_appender::non_blocking::WorkerGuard;
@@ -84,8 +84,8 @@ pub struct SettingArgs {
 
 impl SettingArgs {
     /// Loads the settings, and prints warnings about them.
-    pub fn load(&self) -> Result<Loaded, Failure> {
-        let mut sources = Sources::of_process(self.config.clone());
+    pub fn load(&self) -> Result<LoadedSettings, Failure> {
+        let mut sources = Sources::from_process(self.config.clone());
         sources.flags = self.flags.given.clone();
         let loaded = load(&sources)?;
         for warning in &loaded.warnings {
@@ -113,7 +113,7 @@ pub struct ServeArgs {
 pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     if let Some(parent) = args.end_with {
         // So that no host of `dev` keeps running unnoticed.
-        telegraft_ports::parent::end_with(parent).map_err(|error| Failure::refused(error.to_string()))?;
+        telegraft_ports::parent::exit_with_parent(parent).map_err(|error| Failure::refused(error.to_string()))?;
     }
     if let Some(suffix) = &args.test_engine {
         telegraft_machine::rename_engine(suffix);
@@ -176,12 +176,12 @@ pub fn config(args: &SettingArgs, output: Output) -> Result<(), Failure> {
         }
         output.line("");
     }
-    output.line(described(&text).trim_end());
+    output.line(with_key_comments(&text).trim_end());
     Ok(())
 }
 
 /// Adds each key's description to a settings file, as a comment above the key.
-fn described(text: &str) -> String {
+fn with_key_comments(text: &str) -> String {
     let mut table = String::new();
     let mut described = String::new();
     for line in text.lines() {

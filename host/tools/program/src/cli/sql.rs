@@ -15,17 +15,17 @@ use telegraft_cli_base::{
     failure::Failure,
     files,
     operation::Operation,
-    output::{Output, counted, grouped, number},
+    output::{Output, counted, format_count, number_cell},
     streams::{stderr_line, stdout_data},
 };
 use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
-use telegraft_rows::{distinct, is_formula};
+use telegraft_rows::{distinct_names, is_formula};
 
 use super::{
     call::{Freshness, to_hex},
     many::{
         self,
-        rows::{incomplete, select_all},
+        rows::{incomplete_result_failure, select_all},
     },
 };
 
@@ -36,7 +36,7 @@ pub const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a value in a table.
 const CELL_CHARS_MAX: usize = 100;
 /// The note of a result from many machines.
-const MOMENTS: &str = "the machines were read at different moments";
+const MOMENTS_NOTE: &str = "the machines were read at different moments";
 
 /// `telegraft sql`
 #[derive(Args, Debug)]
@@ -87,18 +87,18 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     let connection = target.connect().await?;
     let doing = match at_index {
         0 => "running the statement".to_owned(),
-        _ => format!("rebuilding the state at index {}", grouped(at_index)),
+        _ => format!("rebuilding the state at index {}", format_count(at_index)),
     };
     let selected = Operation::repeatable(&doing).wait(select(&connection, &statement)).await;
-    let selected = selected.map_err(|failure| failure.with_default_machine(&target.machine))?;
+    let selected = selected.map_err(|failure| failure.with_default_machine_note(&target.machine))?;
     if output.json {
         output.json(&as_json(&selected))?;
     } else if args.csv {
         print_csv(&selected, args.exact);
     } else {
-        print(&selected, &format!("at index {}", grouped(selected.index)), output);
+        print(&selected, &format!("at index {}", format_count(selected.index)), output);
     }
-    if selected.truncated { Err(incomplete(rows(&selected).count() as u64)) } else { Ok(()) }
+    if selected.truncated { Err(incomplete_result_failure(rows(&selected).count() as u64)) } else { Ok(()) }
 }
 
 async fn select(connection: &Connection, statement: &SelectRows) -> Result<SelectedRows, Failure> {
@@ -106,7 +106,7 @@ async fn select(connection: &Connection, statement: &SelectRows) -> Result<Selec
     let request =
         connection.request_within(SelectRows { machine: connection.machine.clone(), ..statement.clone() }, timeout);
     let selected = connection.machines().select(request).await;
-    Ok(selected.map_err(|status| Failure::of_read("the statement", &status))?.into_inner())
+    Ok(selected.map_err(|status| Failure::from_read_status("the statement", &status))?.into_inner())
 }
 
 /// Runs a statement on each machine of a prefix, and prints all rows as one result.
@@ -123,11 +123,11 @@ async fn run_for_prefix(
         select_all(target, async |connection: &Connection| select(connection, statement).await).await?;
     if output.json {
         let mut report = parts.to_json(|part| json!({ "index": part.index, "rows": part.rows }));
-        let names = distinct(&selected.columns);
+        let names = distinct_names(&selected.columns);
         report["rows"] = json_rows(&selected, &names).into();
         report["columns"] = names.into();
         report["truncated"] = selected.truncated.into();
-        report["note"] = MOMENTS.into();
+        report["note"] = MOMENTS_NOTE.into();
         output.json(&report)?;
     } else if !parts.done.is_empty() || !selected.values.is_empty() {
         if args.csv {
@@ -137,10 +137,10 @@ async fn run_for_prefix(
         }
         let indexes: Vec<String> =
             parts.done.iter().map(|(name, part)| format!("{name} at index {}", part.index)).collect();
-        let indexes = many::some_of(indexes.iter().map(String::as_str));
-        stderr_line(format_args!("note: {MOMENTS}{}{indexes}", if indexes.is_empty() { "" } else { ": " }));
+        let indexes = many::abbreviate_names(indexes.iter().map(String::as_str));
+        stderr_line(format_args!("note: {MOMENTS_NOTE}{}{indexes}", if indexes.is_empty() { "" } else { ": " }));
     }
-    parts.conclude()
+    parts.into_result()
 }
 
 impl SqlArgs {
@@ -149,7 +149,7 @@ impl SqlArgs {
         let text = match self.statement.as_deref() {
             Some(statement) if statement != "-" => statement.to_owned(),
             None if io::stdin().is_terminal() => String::new(),
-            _ => files::text(Path::new("-"))?,
+            _ => files::read_text(Path::new("-"))?,
         };
         if text.trim().is_empty() {
             let message = "there is no statement\n  what to do: give one, for example `telegraft sql \"SELECT 1\"`; \
@@ -176,19 +176,19 @@ fn print(selected: &SelectedRows, source: &str, output: Output) {
         false
     } else {
         output.print_table(&table);
-        selected.values.iter().any(|value| shown(value).chars().nth(CELL_CHARS_MAX).is_some())
+        selected.values.iter().any(|value| value_text(value).chars().nth(CELL_CHARS_MAX).is_some())
     };
     let cut = if is_cut { "; long values are cut (…): --json and --csv print them whole" } else { "" };
     stderr_line(format_args!("{} {source}{cut}", counted(rows(selected).count() as u64, "row")));
 }
 
 fn table(selected: &SelectedRows, names: &[String], output: Output) -> Table {
-    let names: Vec<String> = names.iter().map(|name| cut(name.clone())).collect();
+    let names: Vec<String> = names.iter().map(|name| truncate_cell(name.clone())).collect();
     let mut table = output.table(&names.iter().map(String::as_str).collect::<Vec<_>>());
     for row in rows(selected) {
         table.add_row(row.iter().map(|value| match value.value {
-            Some(Sql::Integer(_) | Sql::Real(_)) => number(shown(value)),
-            _ => Cell::new(cut(shown(value))),
+            Some(Sql::Integer(_) | Sql::Real(_)) => number_cell(value_text(value)),
+            _ => Cell::new(truncate_cell(value_text(value))),
         }));
     }
     table
@@ -198,14 +198,14 @@ fn as_lists(selected: &SelectedRows, names: &[String]) -> String {
     let width = names.iter().map(|name| name.chars().count()).max().unwrap_or_default();
     let mut lines = Vec::new();
     for (place, row) in (1..).zip(rows(selected)) {
-        lines.push(format!("row {}", grouped(place)));
-        lines.extend(names.iter().zip(row).map(|(name, value)| format!("  {name:width$}  {}", shown(value))));
+        lines.push(format!("row {}", format_count(place)));
+        lines.extend(names.iter().zip(row).map(|(name, value)| format!("  {name:width$}  {}", value_text(value))));
     }
     lines.join("\n")
 }
 
 /// Shortens a text to [`CELL_CHARS_MAX`].
-fn cut(text: String) -> String {
+fn truncate_cell(text: String) -> String {
     match text.char_indices().nth(CELL_CHARS_MAX) {
         Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
         None => text,
@@ -213,15 +213,15 @@ fn cut(text: String) -> String {
 }
 
 /// A value for people, in one line.
-pub fn shown(value: &SqlValue) -> String {
+pub fn value_text(value: &SqlValue) -> String {
     match &value.value {
-        Some(Sql::Text(value)) => text(value),
+        Some(Sql::Text(value)) => unambiguous_text(value),
         _ => literal(value),
     }
 }
 
 /// A text for people: as it is, or in quotes if it could be taken for another value.
-fn text(text: &str) -> String {
+fn unambiguous_text(text: &str) -> String {
     let is_like_another = text.parse::<f64>().is_ok()
         || text.eq_ignore_ascii_case("null")
         || text.starts_with("x'")
@@ -285,7 +285,7 @@ fn as_csv(selected: &SelectedRows, is_exact: bool) -> String {
 }
 
 fn as_json(selected: &SelectedRows) -> Value {
-    let names = distinct(&selected.columns);
+    let names = distinct_names(&selected.columns);
     let rows = json_rows(selected, &names);
     json!({ "index": selected.index, "columns": names, "rows": rows, "truncated": selected.truncated })
 }
@@ -346,7 +346,7 @@ mod tests {
         let values = alike();
         let rows = selected(&["v"], values.clone());
         let forms = [
-            rows.values.iter().map(shown).collect::<Vec<_>>(),
+            rows.values.iter().map(value_text).collect::<Vec<_>>(),
             as_csv(&rows, false).lines().skip(1).map(str::to_owned).collect(),
             rows.values.iter().map(|value| json_value(value).to_string()).collect(),
         ];
@@ -367,7 +367,7 @@ mod tests {
             ("\u{9b}2J", r#""\u{9b}2J""#),
             ("\u{202e}txt", r#""\u{202e}txt""#),
         ] {
-            assert_eq!(text(given), expected);
+            assert_eq!(unambiguous_text(given), expected);
         }
     }
 

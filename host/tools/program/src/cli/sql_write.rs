@@ -12,11 +12,11 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{CallAdvice, Failure, may_have_been_done, was_rejected},
     operation::Operation,
-    output::{Output, counted, elapsed, grouped},
+    output::{Output, counted, format_count, format_elapsed},
     signals::StopSignals,
     streams::stderr_line,
 };
-use telegraft_machine::REMEMBERED;
+use telegraft_machine::SESSION_ENTRIES;
 use telegraft_proto::v1::{
     ChangeRows, ChangedRows, LocateMachine, SqlValue, TriedRow, TriedRows, TriedTable,
     telegraft_client::TelegraftClient,
@@ -24,18 +24,18 @@ use telegraft_proto::v1::{
 use tonic::Code;
 
 use super::{
-    many::{self, Done, Selection},
-    sql::{self, REBUILD_TIMEOUT, SqlArgs, json_value, printable, shown},
+    many::{self, MachineReport, Selection},
+    sql::{self, REBUILD_TIMEOUT, SqlArgs, json_value, printable, value_text},
 };
 
 /// Deadline of one attempt, unless `--timeout` sets another. Hosts allow no longer one by default.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep asking for the outcome of a statement that may have been applied.
-const PATIENCE_IN_DOUBT: Duration = Duration::from_secs(180);
+const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long to keep trying while no host takes the statement.
-const PATIENCE: Duration = Duration::from_secs(10);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two attempts.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of characters of a value in a dry run.
 const VALUE_CHARS_MAX: usize = 100;
 /// What to do about a statement that reaches a limit of the machine. The usual advice is meant for a module's call.
@@ -67,15 +67,21 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
     let sql = command.read.text()?;
     let is_one = !many::is_prefix(&target.machine);
     if command.dry_run {
-        let work = async |connection: Connection| dry_run(&connection, &sql).await.map(|tried| report(&tried, is_one));
+        let work = async |connection: Connection| {
+            dry_run(&connection, &sql).await.map(|tried| describe_dry_run(&tried, is_one))
+        };
         let tried = many::run_or_one(target, "trying the statement", output, work).await;
-        return tried.map_err(|failure| failure.with_default_machine(&target.machine));
+        return tried.map_err(|failure| failure.with_default_machine_note(&target.machine));
     }
     let work = async |connection: Connection| {
-        let ChangedRows { changed, index } =
-            change(target, connection, &sql).await.map_err(|failure| failure.with_default_machine(&target.machine))?;
-        let at = if is_one { format!(" at index {}", grouped(index)) } else { String::new() };
-        Ok(Done::new(format!("changed {}{at}", counted(changed, "row")), json!({ "changed": changed, "index": index })))
+        let ChangedRows { changed, index } = change(target, connection, &sql)
+            .await
+            .map_err(|failure| failure.with_default_machine_note(&target.machine))?;
+        let at = if is_one { format!(" at index {}", format_count(index)) } else { String::new() };
+        Ok(MachineReport::new(
+            format!("changed {}{at}", counted(changed, "row")),
+            json!({ "changed": changed, "index": index }),
+        ))
     };
     if is_one { work(target.connect().await?).await?.print(output) } else { change_all(target, output, work).await }
 }
@@ -85,9 +91,9 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
 async fn change_all(
     target: &Target,
     output: Output,
-    work: impl AsyncFn(Connection) -> Result<Done, Failure>,
+    work: impl AsyncFn(Connection) -> Result<MachineReport, Failure>,
 ) -> Result<(), Failure> {
-    let selection = Selection::of(target, &target.machine).await?;
+    let selection = Selection::resolve(target, &target.machine).await?;
     let mut signals = StopSignals::without_hangup()?;
     let is_interrupted = Cell::new(false);
     let unless_interrupted = async |connection: Connection| {
@@ -104,7 +110,7 @@ async fn change_all(
         signals.wait().await;
     };
     let outcomes = tokio::select! {
-        outcomes = selection.each("running the statement", unless_interrupted) => outcomes,
+        outcomes = selection.run_each("running the statement", unless_interrupted) => outcomes,
         () = gave_up => {
             return Err(Failure::refused("interrupted: `telegraft audit` shows which machines have run the statement"));
         }
@@ -129,7 +135,7 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
     let machine = connection.machine.clone();
     let request = connection.request(LocateMachine { machine: machine.clone() });
     let located = TelegraftClient::new(connection.channel.clone()).locate(request).await;
-    let located = located.map_err(|status| Failure::of_read("finding the machine", &status))?.into_inner();
+    let located = located.map_err(|status| Failure::from_read_status("finding the machine", &status))?.into_inner();
     let request = ChangeRows {
         machine: machine.clone(),
         sql: sql.to_owned(),
@@ -137,7 +143,7 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
         request_id: 1,
         // The request expires while the machine still remembers its session, so that a late copy cannot be applied
         // again.
-        expires_index: located.index + REMEMBERED / 2,
+        expires_index: located.index + SESSION_ENTRIES / 2,
         origin: located.origin,
     };
     let attempts = async {
@@ -153,9 +159,9 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
             let is_uncertain = may_have_been_done(&status);
             let is_transient = status.code() == Code::Unavailable;
             let time_limit = connection.timeout.or(if is_uncertain || uncertain_attempt.is_some() {
-                PATIENCE_IN_DOUBT
+                UNKNOWN_OUTCOME_TIMEOUT
             } else {
-                PATIENCE
+                UNAVAILABLE_TIMEOUT
             });
             if !(is_uncertain || is_transient) || started_at.elapsed() >= time_limit {
                 // If an earlier attempt may have been applied, that is reported, because the last refusal does not rule
@@ -163,14 +169,14 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
                 return Err(uncertain_attempt.unwrap_or(status));
             }
             uncertain_attempt = uncertain_attempt.or(is_uncertain.then_some(status));
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
             if let Ok(other) = Connection::to_any(&target.hosts, target.timeout).await {
                 connection = other.to_machine(&machine);
             }
         }
     };
     let operation =
-        Operation::within(&machine, "running the statement", "machine history").with_limit_advice(LIMIT_ADVICE);
+        Operation::in_machine(&machine, "running the statement", "machine history").with_limit_advice(LIMIT_ADVICE);
     operation.wait(attempts).await.map_err(|status| with_upgrade_advice(operation.failure(&status)))
 }
 
@@ -183,7 +189,7 @@ async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failur
     let advice = CallAdvice { if_outcome_unknown: None, if_limit_reached: Some(LIMIT_ADVICE) };
     tried
         .map(tonic::Response::into_inner)
-        .map_err(|status| with_upgrade_advice(Failure::of_call(doing, &status, advice)))
+        .map_err(|status| with_upgrade_advice(Failure::from_call(doing, &status, advice)))
 }
 
 /// Advises an upgrade if the host's release does not know statements that write.
@@ -196,39 +202,46 @@ fn with_upgrade_advice(mut failure: Failure) -> Failure {
 
 /// The result of a dry run. The text has the rows and the times only if the command `is_one` machine's, because these
 /// differ between any two machines, which could then not be reported together.
-fn report(tried: &TriedRows, is_one: bool) -> Done {
+fn describe_dry_run(tried: &TriedRows, is_one: bool) -> MachineReport {
     let mut lines = Vec::new();
     for table @ TriedTable { name, inserted, updated, deleted, columns, rows } in &tried.tables {
         let counts = [(inserted, "inserted"), (updated, "updated"), (deleted, "deleted")];
         let counts = counts.into_iter().filter(|(count, _)| **count > 0);
-        let counts: Vec<String> = counts.map(|(count, done)| format!("{} {done}", grouped(*count))).collect();
+        let counts: Vec<String> = counts.map(|(count, done)| format!("{} {done}", format_count(*count))).collect();
         lines.push(format!("{}: {}", printable(name), counts.join(", ")));
         if is_one {
             lines.extend(rows.iter().map(|row| format!("  {}", row_line(columns, row))));
-            lines.extend((not_shown(table) > 0).then(|| format!("  {} not shown", counted(not_shown(table), "row"))));
+            lines.extend(
+                (hidden_row_count(table) > 0)
+                    .then(|| format!("  {} not shown", counted(hidden_row_count(table), "row"))),
+            );
         }
     }
     let all: u64 = tried.tables.iter().map(|table| table.inserted + table.updated + table.deleted).sum();
     if all > tried.changed {
         lines.push(format!("{} in all, with those that triggers, foreign keys or REPLACE change", counted(all, "row")));
     }
-    let cost = format!(" of the state at index {}; writes would wait {}", grouped(tried.index), elapsed(tried.time_ns));
+    let cost = format!(
+        " of the state at index {}; writes would wait {}",
+        format_count(tried.index),
+        format_elapsed(tried.time_ns)
+    );
     let changed = counted(tried.changed, "row");
     let cost = if is_one { &*cost } else { "" };
     lines.push(format!("dry run: the statement would change {changed}{cost}. Nothing was changed"));
     let tables: Vec<Value> = tried.tables.iter().map(table_json).collect();
     let json = json!({ "dry_run": true, "changed": tried.changed, "index": tried.index, "time_ns": tried.time_ns, "tables": tables });
-    Done::new(lines.join("\n"), json)
+    MachineReport::new(lines.join("\n"), json)
 }
 
-fn not_shown(table: &TriedTable) -> u64 {
+fn hidden_row_count(table: &TriedTable) -> u64 {
     (table.inserted + table.updated + table.deleted).saturating_sub(table.rows.len() as u64)
 }
 
 /// A changed row in one line, with an arrow in each value that changes.
 fn row_line(columns: &[String], TriedRow { before, after }: &TriedRow) -> String {
     let short = |value: &SqlValue| {
-        let text = shown(value);
+        let text = value_text(value);
         let cut: String = text.chars().take(VALUE_CHARS_MAX).collect();
         if cut.len() < text.len() { format!("{cut}…") } else { text }
     };
@@ -256,6 +269,6 @@ fn table_json(table: &TriedTable) -> Value {
     let rows: Vec<Value> =
         rows.iter().map(|row| json!({ "before": side(&row.before), "after": side(&row.after) })).collect();
     json!({
-        "table": name, "inserted": inserted, "updated": updated, "deleted": deleted, "rows": rows, "truncated": not_shown(table) > 0,
+        "table": name, "inserted": inserted, "updated": updated, "deleted": deleted, "rows": rows, "truncated": hidden_row_count(table) > 0,
     })
 }

@@ -13,7 +13,7 @@ use telegraft_cli_base::{
     failure::Failure,
     files,
     operation::Operation,
-    output::{Output, counted, number},
+    output::{Output, counted, number_cell},
 };
 use telegraft_config::settings::{format_size, parse_duration, parse_size};
 use telegraft_proto::{
@@ -108,11 +108,11 @@ struct Options {
     request_size: Option<u32>,
     /// What to do if the endpoint refuses a single event for its size [at first: retry]
     #[arg(long, value_name = "ACTION")]
-    oversized: Option<Oversized>,
+    oversized: Option<OversizedAction>,
 }
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-enum Oversized {
+enum OversizedAction {
     /// Send it again until the endpoint accepts it; later events wait
     Retry,
     /// Send it without its payload
@@ -196,7 +196,7 @@ async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, Stri
     let connection = connect(target).await?;
     let operation = Operation::new("updating the webhook", "webhook list");
     let webhook = operation.run(connection.webhooks().update(connection.request(update))).await?;
-    let overlap = overlap(&webhook).map(|overlap| format!("; {overlap}")).unwrap_or_default();
+    let overlap = describe_overlap(&webhook).map(|overlap| format!("; {overlap}")).unwrap_or_default();
     let place = match &*webhook.position {
         "" => "at its position in each machine".to_owned(),
         position => format!("after position {position}"),
@@ -206,13 +206,13 @@ async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, Stri
 }
 
 /// Describes the overlap of two secrets, while it lasts.
-fn overlap(webhook: &Webhook) -> Option<String> {
+fn describe_overlap(webhook: &Webhook) -> Option<String> {
     let until = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(webhook.old_secret_until_us));
     (webhook.old_secret_until_us > 0).then(|| format!("its former secret signs too until {until}"))
 }
 
 /// Describes the options for the size of requests. A host of an earlier release reports none.
-fn size(webhook: &Webhook) -> String {
+fn describe_size_options(webhook: &Webhook) -> String {
     match (webhook.request_bytes, webhook.omit_oversized) {
         (0, _) => String::new(),
         (bytes, false) => format_size(bytes.into()),
@@ -224,7 +224,7 @@ impl Options {
     /// The secret; empty if none is given.
     fn secret(&self) -> Result<Vec<u8>, Failure> {
         let Some(file) = &self.secret_file else { return Ok(Vec::new()) };
-        let mut secret = files::bytes(file)?;
+        let mut secret = files::read_bytes(file)?;
         // A secret may be binary. It is a text only if an editor has marked it as one.
         if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| secret.starts_with(mark)) {
             let text = telegraft_ports::input::decode(&secret).ok().filter(|text| text.is_ascii());
@@ -249,7 +249,7 @@ impl CreateArgs {
             after: self.after.clone().unwrap_or_default(),
             secret: self.options.secret()?.into(),
             request_bytes: self.options.request_size.unwrap_or(0),
-            omit_oversized: self.options.oversized == Some(Oversized::Omit),
+            omit_oversized: self.options.oversized == Some(OversizedAction::Omit),
         })
     }
 }
@@ -261,14 +261,14 @@ impl UpdateArgs {
             secret: self.options.secret()?.into(),
             overlap_seconds: self.overlap.unwrap_or(OVERLAP_SECONDS_DEFAULT),
             request_bytes: self.options.request_size.unwrap_or(0),
-            omit_oversized: self.options.oversized.map(|action| action == Oversized::Omit),
+            omit_oversized: self.options.oversized.map(|action| action == OversizedAction::Omit),
             skip_missed: false,
         })
     }
 }
 
 /// The webhooks of a machine, or those that get events of any machine of a prefix; all if `selector` is empty.
-pub async fn selected(connection: &Connection, selector: &str) -> Result<Vec<Webhook>, Status> {
+pub async fn list_for_selector(connection: &Connection, selector: &str) -> Result<Vec<Webhook>, Status> {
     let of_machine = if is_prefix(selector) { String::new() } else { selector.to_owned() };
     let mut webhooks =
         connection.webhooks().list(connection.request(ListWebhooks { of_machine })).await?.into_inner().webhooks;
@@ -277,8 +277,8 @@ pub async fn selected(connection: &Connection, selector: &str) -> Result<Vec<Web
 }
 
 async fn list(target: &Target, output: Output) -> Result<(), Failure> {
-    let listed = selected(&connect(target).await?, &target.machine).await;
-    let webhooks = listed.map_err(|status| Failure::of_read("the list was refused", &status))?;
+    let listed = list_for_selector(&connect(target).await?, &target.machine).await;
+    let webhooks = listed.map_err(|status| Failure::from_read_status("the list was refused", &status))?;
     if output.json {
         return output.json(&json!({ "webhooks": webhooks.iter().map(to_json).collect::<Vec<_>>() }));
     }
@@ -301,9 +301,9 @@ pub fn print(webhooks: &[Webhook], output: Output) {
             Cell::new(&webhook.machine),
             Cell::new(&webhook.url),
             Cell::new(if topics.is_empty() { "*".to_owned() } else { topics.join(", ") }),
-            number(size(webhook)),
-            number(&webhook.position),
-            number(humantime::format_duration(Duration::from_secs(webhook.lag_us / 1_000_000))),
+            number_cell(describe_size_options(webhook)),
+            number_cell(&webhook.position),
+            number_cell(humantime::format_duration(Duration::from_secs(webhook.lag_us / 1_000_000))),
             match (webhook.stopped, webhook.failure.is_empty()) {
                 (true, _) => output.bad("stopped"),
                 (false, true) if webhook.held > 0 => output.bad("held"),
@@ -314,7 +314,7 @@ pub fn print(webhooks: &[Webhook], output: Output) {
     }
     output.print_table(&table);
     for webhook in webhooks {
-        if let Some(overlap) = overlap(webhook) {
+        if let Some(overlap) = describe_overlap(webhook) {
             output.line(&format!("\n{}: {overlap}", webhook.name));
         }
     }
@@ -323,12 +323,15 @@ pub fn print(webhooks: &[Webhook], output: Output) {
         output.line(&format!("\n{name}: it sends nothing of {count} until a release: `telegraft status` says which"));
     }
     for Webhook { name, failure, machines, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
-        output.line(&format!("\n{name}: {}{failure}", machines.as_ref().map(troubles).unwrap_or_default()));
+        output.line(&format!(
+            "\n{name}: {}{failure}",
+            machines.as_ref().map(describe_troubled_machines).unwrap_or_default()
+        ));
     }
 }
 
 /// Says for which machines a prefix's webhook does not work, and introduces the failure of the first.
-fn troubles(WebhookMachines { count, failing, stopped, troubled }: &WebhookMachines) -> String {
+fn describe_troubled_machines(WebhookMachines { count, failing, stopped, troubled }: &WebhookMachines) -> String {
     let all = counted((*count).into(), "machine");
     let first = troubled.first().map_or("", String::as_str);
     let more = if troubled.len() as u64 == u64::from(*failing) + u64::from(*stopped) { "" } else { " and others" };

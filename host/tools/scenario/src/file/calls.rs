@@ -8,17 +8,18 @@ use telegraft_proto::{Selector, v1::CallError};
 use toml::Spanned;
 
 use super::{
-    Reader, Why, duration,
+    ScenarioReader, StepError,
     machines::check_name,
-    raw::{RawCallError, RawFile, RawServer, RawStep, json, plain},
+    parse_duration,
+    raw::{RawCallError, RawFile, RawServer, RawStep, json, toml_to_json},
 };
 use crate::{
-    failure::code_of_a_call,
-    outgoing::{Mishaps, Outside},
-    scenario::{ByHand, Expect, Given, Looking, Mistake, What},
-    servers::{Filter, Served, Server, response},
+    failure::call_error_code,
+    outgoing::{CallFaultRates, Environment},
+    scenario::{ActionKind, CallSelection, Expectation, ManualAnswer, ManualResult, Mistake},
+    servers::{Filter, Server, ServerBehavior, parse_response},
     service::Module,
-    template::uses,
+    template::variables_in,
 };
 
 /// The fields that steps see of an HTTP call, and of a call of a machine.
@@ -26,7 +27,7 @@ const REQUEST_FIELDS: &[&str] = &["from", "method", "url", "key", "headers", "bo
 const WRITE_FIELDS: &[&str] = &["from", "to", "method", "request"];
 
 fn has_variables(text: &str) -> bool {
-    !uses(&Value::from(text)).is_empty()
+    !variables_in(&Value::from(text)).is_empty()
 }
 
 fn check_url(url: &str) -> Result<(), String> {
@@ -51,12 +52,12 @@ fn check_fields(key: &str, value: &Value, fields: &[&str]) -> Result<(), String>
 }
 
 /// Reads one of a server's answers.
-fn served(raw: &toml::Value) -> Result<Served, Why> {
-    let mut value = plain(raw);
+fn parse_server_answer(raw: &toml::Value) -> Result<ServerBehavior, StepError> {
+    let mut value = toml_to_json(raw);
     match value.as_str() {
-        Some("no-answer") => return Ok(Served::NoAnswer),
-        Some("broken") => return Ok(Served::Broken),
-        Some("down") => return Ok(Served::Down),
+        Some("no-answer") => return Ok(ServerBehavior::NoAnswer),
+        Some("broken") => return Ok(ServerBehavior::Broken),
+        Some("down") => return Ok(ServerBehavior::Down),
         _ => {}
     }
     let Some(fields) = value.as_object_mut() else {
@@ -65,49 +66,51 @@ fn served(raw: &toml::Value) -> Result<Served, Why> {
     };
     let after = match fields.remove("after") {
         None => Duration::ZERO,
-        Some(Value::String(text)) => duration(&text)?,
+        Some(Value::String(text)) => parse_duration(&text)?,
         Some(other) => return Err(format!("{other} is not a time: write after = \"2s\"").into()),
     };
-    Ok(Served::Response(response(&value)?, after))
+    Ok(ServerBehavior::Response(parse_response(&value)?, after))
 }
 
-impl Reader<'_> {
+impl ScenarioReader<'_> {
     /// Reads the servers and the mishaps, after the modules and the machines.
-    pub(super) fn outside(&self, raw: &RawFile) -> Result<Outside, Mistake> {
-        let mut mishaps = Mishaps::default();
+    pub(super) fn outside(&self, raw: &RawFile) -> Result<Environment, Mistake> {
+        let mut mishaps = CallFaultRates::default();
         if let Some(raw) = &raw.calls {
             let given = raw.get_ref();
             let span = raw.span();
-            mishaps = Mishaps {
+            mishaps = CallFaultRates {
                 lose: self.rate(&span, "calls.lose", given.lose, mishaps.lose)?,
                 repeat: self.rate(&span, "calls.repeat", given.repeat, mishaps.repeat)?,
                 delay: self.rate(&span, "calls.delay", given.delay, mishaps.delay)?,
             };
         }
         let declared = raw.server.iter().map(|server| self.server(server));
-        let servers = declared.chain([Ok(Server::of_logins())]).collect::<Result<_, _>>()?;
+        let servers = declared.chain([Ok(Server::for_logins())]).collect::<Result<_, _>>()?;
         let modules = self.active.iter().chain(self.modules.values()).cloned().collect();
-        Ok(Outside { servers, mishaps, modules })
+        Ok(Environment { servers, mishaps, modules })
     }
 
     fn server(&self, raw: &Spanned<RawServer>) -> Result<Server, Mistake> {
         let RawServer { url, method, when, answers } = raw.get_ref();
         let span = raw.span();
-        let when = json(when.as_ref()).or_else(|why| self.wrong(&span, why))?;
+        let when = json(when.as_ref()).or_else(|why| self.mistake_at(&span, why))?;
         let checked = when.iter().try_for_each(|when| check_fields("when", when, REQUEST_FIELDS));
-        check_url(url).and(checked).or_else(|why| self.wrong(&span, why))?;
+        check_url(url).and(checked).or_else(|why| self.mistake_at(&span, why))?;
         if answers.is_empty() {
-            return self.wrong(&span, "answers is empty: write answers = [{ status = 200 }]");
+            return self.mistake_at(&span, "answers is empty: write answers = [{ status = 200 }]");
         }
-        let answer = |raw: &Spanned<toml::Value>| served(raw.get_ref()).or_else(|why| self.wrong(&raw.span(), why));
+        let answer = |raw: &Spanned<toml::Value>| {
+            parse_server_answer(raw.get_ref()).or_else(|why| self.mistake_at(&raw.span(), why))
+        };
         let filter = Filter { to: url.clone(), method: method.clone(), from: None, when };
         Ok(Server { filter, answers: answers.iter().map(answer).collect::<Result<_, _>>()? })
     }
 
     /// Reads a step `requests`, which checks what has arrived at the servers for `url`.
-    pub(super) fn requests(&mut self, step: &RawStep, url: &str, more: &[&str]) -> Result<What, Why> {
-        step.only("requests", &[&["requests", "method", "when", "expect", "save"], more].concat())?;
-        let selection = self.looking(step, url, REQUEST_FIELDS)?;
+    pub(super) fn requests(&mut self, step: &RawStep, url: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("requests", &[&["requests", "method", "when", "expect", "save"], more].concat())?;
+        let selection = self.call_selection(step, url, REQUEST_FIELDS)?;
         let overlaps = |server: &Server| server.filter.covers(url) || selection.filter.covers(&server.filter.to);
         if !has_variables(url) {
             check_url(url)?;
@@ -120,12 +123,12 @@ impl Reader<'_> {
             Some(_) => return Err("requests expects a list: write expect = [{ ... }], or [] for none".into()),
             None => {}
         }
-        Ok(What::Requests(Box::new(selection)))
+        Ok(ActionKind::Requests(Box::new(selection)))
     }
 
     /// Reads a step `answer`, which gives a pending call its result. The form of `to` decides which keys the step and
     /// the call may have: it is a URL, the name of a machine that the scenario does not run, or a pattern for both.
-    pub(super) fn answer(&mut self, step: &RawStep, to: &str, more: &[&str]) -> Result<What, Why> {
+    pub(super) fn answer(&mut self, step: &RawStep, to: &str, more: &[&str]) -> Result<ActionKind, StepError> {
         let (what, result_keys, fields) = match to {
             _ if to == "*" || has_variables(to) => {
                 ("answer", &["response", "reply", "types"][..], [REQUEST_FIELDS, &["to", "request"]].concat())
@@ -142,53 +145,56 @@ impl Reader<'_> {
                 ("the answer of a machine", &["reply", "types"][..], WRITE_FIELDS.to_vec())
             }
         };
-        step.only(
+        step.check_keys(
             what,
             &[&["answer", "method", "when", "expect", "save", "error", "expect_error"], result_keys, more].concat(),
         )?;
-        let selection = self.looking(step, to, &fields)?;
+        let selection = self.call_selection(step, to, &fields)?;
         selection.expect.iter().try_for_each(|expect| check_fields("expect", expect, &fields))?;
         let types = step.types.as_ref().map(|types| {
-            let find = |module: &Module| module.write_with(&types.request, &types.reply);
+            let find = |module: &Module| module.write_method(&types.request, &types.reply);
             let other = |why| self.outside.modules.iter().find_map(|module| find(module).ok()).ok_or(why);
             find(&self.active[self.machine]).or_else(other)
         });
         let types = types.transpose()?;
         let result = match (json(step.response.as_ref())?, json(step.reply.as_ref())?, &step.error) {
             (Some(value), None, None) => {
-                self.check_known(uses(&value))?;
-                response(&value).map(|_| Given::Response(value))?
+                self.check_known(variables_in(&value))?;
+                parse_response(&value).map(|_| ManualResult::Response(value))?
             }
             (None, Some(value), None) => {
-                self.check_known(uses(&value))?;
+                self.check_known(variables_in(&value))?;
                 // A reply with variables can be encoded only during the run.
                 if let Some(method) = &types
-                    && uses(&value).is_empty()
+                    && variables_in(&value).is_empty()
                 {
                     method.encode_reply(&value)?;
                 }
-                Given::Reply(value)
+                ManualResult::Reply(value)
             }
             (None, None, Some(RawCallError { code, message, may_have_arrived })) => {
-                let code = code_of_a_call(code)?;
+                let code = call_error_code(code)?;
                 let message = message.clone();
-                Given::Error(CallError { code, message, may_have_arrived: *may_have_arrived })
+                ManualResult::Error(CallError { code, message, may_have_arrived: *may_have_arrived })
             }
             _ => {
                 let forms = "response = { status = 200 }, reply = { ... } and error = { code = \"UNAVAILABLE\" }";
                 return Err(format!("an answer has exactly one of {forms}").into());
             }
         };
-        Ok(What::Answer(Box::new(selection), Box::new(ByHand { result, types, handler: self.expect(step, None)? })))
+        Ok(ActionKind::Answer(
+            Box::new(selection),
+            Box::new(ManualAnswer { result, types, handler: self.expect(step, None)? }),
+        ))
     }
 
     /// Reads which calls of `to` a step selects, and what it expects and saves. Such calls have these fields.
-    fn looking(&mut self, step: &RawStep, to: &str, fields: &[&str]) -> Result<Looking, Why> {
+    fn call_selection(&mut self, step: &RawStep, to: &str, fields: &[&str]) -> Result<CallSelection, StepError> {
         let when = json(step.when.as_ref())?;
         let expect = json(step.expect.as_ref())?;
         when.iter().try_for_each(|when| check_fields("when", when, fields))?;
-        self.check_known(when.iter().chain(&expect).chain([&Value::from(to)]).flat_map(uses))?;
+        self.check_known(when.iter().chain(&expect).chain([&Value::from(to)]).flat_map(variables_in))?;
         let filter = Filter { to: to.to_owned(), method: step.method.clone(), from: step.machine.clone(), when };
-        Ok(Looking { filter, expect, save: self.save(step, &Expect::Reply(None))? })
+        Ok(CallSelection { filter, expect, save: self.save(step, &Expectation::Reply(None))? })
     }
 }

@@ -9,11 +9,11 @@ use telegraft_proto::internal::{ChangeFiles, CommitFile, ReserveFile, change_fil
 use toml::{Spanned, Value};
 
 use super::{
-    Reader,
+    ScenarioReader,
     raw::{RawFile, RawSettings, RawUploads},
 };
 use crate::{
-    machine::{Declared, FIRST, MAIN},
+    machine::{FIRST, MAIN, MachineSpec},
     scenario::Mistake,
     service::Module,
 };
@@ -36,20 +36,21 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-impl Reader<'_> {
+impl ScenarioReader<'_> {
     /// Reads all machines. The first one has the module under test.
     pub(super) fn machines(
         &self,
         raw: &RawFile,
         module: Module,
         bytes_of: &dyn Fn(&str) -> anyhow::Result<Bytes>,
-    ) -> Result<Vec<Declared>, Mistake> {
-        let named = |name: &Spanned<String>| check_name(name.get_ref()).or_else(|why| self.wrong(&name.span(), why));
+    ) -> Result<Vec<MachineSpec>, Mistake> {
+        let named =
+            |name: &Spanned<String>| check_name(name.get_ref()).or_else(|why| self.mistake_at(&name.span(), why));
         raw.machine.as_ref().map(named).transpose()?;
-        let first = Declared::new(raw.machine.as_ref().map_or(MAIN, |name| name.get_ref()), module);
+        let first = MachineSpec::new(raw.machine.as_ref().map_or(MAIN, |name| name.get_ref()), module);
         let settings = self.settings(&raw.settings)?;
         let uploads = self.uploads(&raw.files)?;
-        let mut all = vec![Declared { settings, uploads, roles: raw.roles.clone(), ..first }];
+        let mut all = vec![MachineSpec { settings, uploads, roles: raw.roles.clone(), ..first }];
         for (name, machine) in &raw.machines {
             named(name)?;
             let span = name.span();
@@ -57,21 +58,28 @@ impl Reader<'_> {
             if *name == all[FIRST].name {
                 let why =
                     format!("{name} has the module under test: put its settings and roles at the top of the file");
-                return self.wrong(&span, why);
+                return self.mistake_at(&span, why);
             }
             if all.len() == MACHINES_MAX {
-                return self.wrong(&span, format!("a scenario has at most {MACHINES_MAX} machines"));
+                return self.mistake_at(&span, format!("a scenario has at most {MACHINES_MAX} machines"));
             }
             let module = match &machine.module {
                 None => all[FIRST].module.clone(),
                 Some(file) => {
                     let made = bytes_of(file.get_ref()).and_then(|bytes| Ok(Module::new(bytes)?));
-                    made.with_context(|| format!("machine {name}")).or_else(|error| self.wrong(&file.span(), error))?
+                    made.with_context(|| format!("machine {name}"))
+                        .or_else(|error| self.mistake_at(&file.span(), error))?
                 }
             };
             let settings = self.settings(&machine.settings)?;
             let roles = machine.roles.clone();
-            all.push(Declared { name: name.clone(), module, settings, roles, uploads: self.uploads(&machine.files)? });
+            all.push(MachineSpec {
+                name: name.clone(),
+                module,
+                settings,
+                roles,
+                uploads: self.uploads(&machine.files)?,
+            });
         }
         Ok(all)
     }
@@ -86,14 +94,18 @@ impl Reader<'_> {
                 Value::Integer(number) => number.to_string(),
                 Value::Boolean(truth) => truth.to_string(),
                 Value::Table(_) => {
-                    return self.wrong(&span, format!("the setting {name} is a table: put a name with dots in quotes"));
+                    return self
+                        .mistake_at(&span, format!("the setting {name} is a table: put a name with dots in quotes"));
                 }
-                _ => return self.wrong(&span, format!("the setting {name} must be a text: put its value in quotes")),
+                _ => {
+                    return self
+                        .mistake_at(&span, format!("the setting {name} must be a text: put its value in quotes"));
+                }
             };
-            settings::check(name, &value).or_else(|why| self.wrong(&span, why))?;
+            settings::check(name, &value).or_else(|why| self.mistake_at(&span, why))?;
             all.insert(name.clone(), value);
-            if !settings::fit(all.iter().map(|(name, value)| (name.as_str(), value.as_str()))) {
-                return self.wrong(&span, settings::too_many());
+            if !settings::fit_limits(all.iter().map(|(name, value)| (name.as_str(), value.as_str()))) {
+                return self.mistake_at(&span, settings::too_many_message());
             }
         }
         Ok(all)
@@ -109,7 +121,8 @@ impl Reader<'_> {
             let uploader = file.uploader.clone();
             let content_type = file.r#type.as_deref().unwrap_or("application/octet-stream").to_owned();
             if !(1..=64).contains(&id.len()) || [&name, &content_type, &uploader].iter().any(|text| text.len() > 255) {
-                return self.wrong(&key.span(), "the id of a file has 1 to 64 bytes, and its other texts at most 255");
+                return self
+                    .mistake_at(&key.span(), "the id of a file has 1 to 64 bytes, and its other texts at most 255");
             }
             let size = file.size.map_or(file.content.len() as u64, u64::from);
             let sha256 = Digest::of(file.content.as_bytes()).to_string();

@@ -208,7 +208,7 @@ impl RawStep {
     }
 
     /// Refuses keys that have no meaning for `what`.
-    pub fn only(&self, what: &str, allowed: &[&str]) -> Result<(), String> {
+    pub fn check_keys(&self, what: &str, allowed: &[&str]) -> Result<(), String> {
         match self.keys().into_iter().find(|key| !allowed.contains(key)) {
             Some(key) => Err(format!("{key} has no meaning for {what}, which takes {}", allowed.join(", "))),
             None => Ok(()),
@@ -223,12 +223,12 @@ pub(super) fn json(value: Option<&toml::Value>) -> anyhow::Result<Option<Value>>
         Some(toml::Value::String(text)) => {
             telegraft_json::to_value(text).map(Some).with_context(|| format!("{text:?} is not JSON"))
         }
-        Some(value) => Ok(Some(plain(value))),
+        Some(value) => Ok(Some(toml_to_json(value))),
     }
 }
 
 /// Converts a TOML value to protobuf's JSON.
-pub(super) fn plain(value: &toml::Value) -> Value {
+pub(super) fn toml_to_json(value: &toml::Value) -> Value {
     match value {
         toml::Value::String(text) => Value::String(text.clone()),
         toml::Value::Integer(number) => Value::from(*number),
@@ -239,9 +239,9 @@ pub(super) fn plain(value: &toml::Value) -> Value {
         toml::Value::Float(number) => Value::from(*number),
         toml::Value::Boolean(truth) => Value::Bool(*truth),
         toml::Value::Datetime(time) => Value::String(time.to_string()),
-        toml::Value::Array(elements) => Value::Array(elements.iter().map(plain).collect()),
+        toml::Value::Array(elements) => Value::Array(elements.iter().map(toml_to_json).collect()),
         toml::Value::Table(fields) => {
-            Value::Object(fields.iter().map(|(name, value)| (name.clone(), plain(value))).collect())
+            Value::Object(fields.iter().map(|(name, value)| (name.clone(), toml_to_json(value))).collect())
         }
     }
 }

@@ -72,7 +72,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     let all_passed = failed.is_empty();
     let mut failures_json = Vec::new();
     for (number, report) in failed.into_iter().enumerate() {
-        failures_json.push(format!("{{\"seed\":{},\"violation\":{:?}}}", report.run.seed, explain(&report)));
+        failures_json.push(format!("{{\"seed\":{},\"violation\":{:?}}}", report.run.seed, violation_text(&report)));
         if !arguments.json {
             report_failure(report, number < REPORTED_IN_FULL)?;
         }
@@ -142,7 +142,7 @@ fn run_seeds(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<
             }
             let run = Run {
                 voters: arguments.voters,
-                ..Run::of(first.wrapping_add(number.wrapping_mul(arguments.step)), machine)
+                ..Run::new(first.wrapping_add(number.wrapping_mul(arguments.step)), machine)
             };
             bar.inc(1);
             let focus = run.settings().second.map(|second| second.focus);
@@ -187,14 +187,14 @@ pub fn bar(length: u64, unit: &str) -> ProgressBar {
     bar
 }
 
-fn explain(report: &Report) -> String {
+fn violation_text(report: &Report) -> String {
     report.violation.as_ref().map_or_else(String::new, ToString::to_string)
 }
 
 /// Reports a failure: what was violated, how to reproduce it, and the end of the shortest trace that shows it.
 fn report_failure(report: Report, in_full: bool) -> Result<()> {
     println!();
-    println!("seed {} FAILED  {}", report.run.seed, explain(&report));
+    println!("seed {} FAILED  {}", report.run.seed, violation_text(&report));
     println!("  replay: {}", report.run.replay_command());
     if !in_full {
         return Ok(());
@@ -208,7 +208,7 @@ fn report_failure(report: Report, in_full: bool) -> Result<()> {
     bar.finish_and_clear();
     let kept = smallest.run.plan().into_iter().flatten().count();
     println!("  shrunk to {kept} of {fault_count} faults: {}", smallest.run.replay_command());
-    println!("  {}", explain(&smallest));
+    println!("  {}", violation_text(&smallest));
     let traced = Run { trace: true, ..smallest.run.clone() }.report()?;
     let from = traced.lines.len().saturating_sub(TRACE_LINES);
     println!("  the last of {} lines:", traced.lines.len());

@@ -9,7 +9,7 @@ use anyhow::Result;
 use parking_lot::Mutex;
 use telegraft_raft::defects;
 use telegraft_sim::{
-    defects::{CLASSES, Class, FOUND_HERE},
+    defects::{BugClass, CLASSES, FOUND_HERE},
     run::Run,
 };
 
@@ -32,7 +32,7 @@ pub struct Arguments {
 }
 
 /// The results of all searches for one bug.
-struct Hunt {
+struct SearchResults {
     /// Number of seeds until the bug was found, for each successful search.
     tries: Vec<u64>,
     /// The letters of the checkers that have found the bug.
@@ -46,8 +46,8 @@ struct Hunt {
 /// Returns whether each bug was found, and only by seeds that pass without it.
 pub fn run(arguments: &Arguments) -> Result<bool> {
     let wanted =
-        |class: &&Class| (arguments.only.is_empty() && !class.is_rare) || arguments.only.contains(&class.number);
-    let classes: Vec<&Class> = CLASSES.iter().chain(FOUND_HERE).filter(wanted).collect();
+        |class: &&BugClass| (arguments.only.is_empty() && !class.is_rare) || arguments.only.contains(&class.number);
+    let classes: Vec<&BugClass> = CLASSES.iter().chain(FOUND_HERE).filter(wanted).collect();
     let foreign_count = classes.iter().filter(|class| !is_ours(class)).count();
     let hunts = hunt_all(&classes, arguments)?;
 
@@ -83,10 +83,10 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
 }
 
 /// Searches for all classes on all cores. Returns the results in the order of the classes.
-fn hunt_all(classes: &[&Class], arguments: &Arguments) -> Result<Vec<Option<Hunt>>> {
+fn hunt_all(classes: &[&BugClass], arguments: &Arguments) -> Result<Vec<Option<SearchResults>>> {
     let bar = bar(classes.len() as u64 * arguments.times, "hunts");
     let next = AtomicUsize::new(0);
-    let hunts: Vec<Mutex<Option<Hunt>>> = classes.iter().map(|_| Mutex::new(None)).collect();
+    let hunts: Vec<Mutex<Option<SearchResults>>> = classes.iter().map(|_| Mutex::new(None)).collect();
     let worker = || -> Result<()> {
         loop {
             let number = next.fetch_add(1, Relaxed);
@@ -106,14 +106,14 @@ fn hunt_all(classes: &[&Class], arguments: &Arguments) -> Result<Vec<Option<Hunt
     Ok(hunts.into_iter().map(|hunt| hunt.into_inner()).collect())
 }
 
-impl Hunt {
+impl SearchResults {
     /// Whether most searches found the bug.
     fn is_success(&self, arguments: &Arguments) -> bool {
         self.tries.len() as u64 * 2 > arguments.times
     }
 }
 
-fn print(class: &Class, hunt: &Hunt, arguments: &Arguments) {
+fn print(class: &BugClass, hunt: &SearchResults, arguments: &Arguments) {
     let times = hunt.tries.len() as u64;
     let checkers: String = hunt.checkers.iter().collect();
     let median = median(hunt.tries.clone(), arguments.times);
@@ -142,18 +142,18 @@ fn print(class: &Class, hunt: &Hunt, arguments: &Arguments) {
 
 /// Whether the class is a bug of Telegraft itself, numbered from 101. The last line of the report counts only those of
 /// other systems.
-fn is_ours(class: &Class) -> bool {
+fn is_ours(class: &BugClass) -> bool {
     class.number > 100
 }
 
 /// Searches for one bug several times, each time in another range of seeds, up to the first seed that fails with the
 /// bug and passes without it. Calls `done` after each search.
-fn hunt(class: &Class, arguments: &Arguments, mut done: impl FnMut()) -> Result<Hunt> {
-    let mut hunt = Hunt { tries: Vec::new(), checkers: BTreeSet::new(), example: None, unsound: None };
+fn hunt(class: &BugClass, arguments: &Arguments, mut done: impl FnMut()) -> Result<SearchResults> {
+    let mut hunt = SearchResults { tries: Vec::new(), checkers: BTreeSet::new(), example: None, unsound: None };
     for time in 0..arguments.times {
         let first = 1 + time * arguments.seeds;
         for seed in first..first + arguments.seeds {
-            let run = Run { voters: class.voters, ..Run::of(seed, class.machine) };
+            let run = Run { voters: class.voters, ..Run::new(seed, class.machine) };
             defects::choose(Some(class.defect));
             let report = run.report();
             defects::choose(None);

@@ -49,7 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             class.ok_or_else(|| anyhow::anyhow!("there is no class {number}"))?.defect,
         ));
     }
-    let mut run = Run { voters: arguments.voters, keep, ..Run::of(arguments.seed, machine) };
+    let mut run = Run { voters: arguments.voters, keep, ..Run::new(arguments.seed, machine) };
     if arguments.shrink {
         run = shrink(run.report()?, |_, _| ())?.run;
     }

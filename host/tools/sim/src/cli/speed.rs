@@ -18,12 +18,12 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<bool> {
     for (machine, name) in [(MachineKind::Wasm, "with the Wasm guest"), (MachineKind::Plain, "with a plain machine")] {
         // The first run compiles the modules.
-        Run { voters: 3, ..Run::of(arguments.first, machine) }.report()?;
+        Run { voters: 3, ..Run::new(arguments.first, machine) }.report()?;
         let started_at = Instant::now();
         let mut simulated = 0;
         let mut operations = 0;
         for seed in arguments.first..arguments.first + arguments.seeds {
-            let report = Run { voters: 3, ..Run::of(seed, machine) }.report()?;
+            let report = Run { voters: 3, ..Run::new(seed, machine) }.report()?;
             if let Some(violation) = report.violation {
                 bail!("seed {seed} failed, {violation}: fix that before measuring speed");
             }

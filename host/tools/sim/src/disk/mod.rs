@@ -10,7 +10,7 @@ use std::{
     rc::Rc,
 };
 
-use telegraft_ports::{ConfAt, LogFault, LogWrite};
+use telegraft_ports::{IndexedConfState, LogFault, LogWrite};
 use telegraft_raft::{
     ConfState, Entry, HardState, Index, MemStorage, Snapshot, SnapshotMeta, Storage, StorageError, Term,
     defects::{self, Defect},
@@ -46,9 +46,9 @@ pub enum OpenError {
 
 /// The log as the running process reads it: everything that was reported as durable.
 #[derive(Debug, Default)]
-struct View {
+struct DurableView {
     log: MemStorage,
-    conf: ConfAt,
+    conf: IndexedConfState,
 }
 
 #[derive(Debug)]
@@ -58,17 +58,17 @@ struct Disk {
     synced: usize,
     /// What a new process knows of `synced`. As in the real log, a flaw before this length is damage, and one after it
     /// is a torn write.
-    recorded: usize,
-    /// The value to which `recorded` may fall back in a power loss, because the record of the last sync is not synced
+    recorded_synced: usize,
+    /// The value to which `recorded_synced` may fall back in a power loss, because the record of the last sync is not synced
     /// itself.
     recorded_durably: usize,
     /// Writes that have not been reported as durable yet.
     pending: Vec<LogWrite>,
-    view: View,
+    view: DurableView,
     /// The snapshot that is offered to followers. It is in a separate file, which is replaced atomically.
-    offered: Option<Snapshot>,
+    offered_snapshot: Option<Snapshot>,
     /// Whether a snapshot was requested while there was none.
-    wanted: Cell<bool>,
+    is_snapshot_wanted: Cell<bool>,
     next_error: Option<IoError>,
     full: bool,
     poisoned: bool,
@@ -86,18 +86,18 @@ impl LogDisk {
         let disk = LogDisk(Rc::new(RefCell::new(Disk {
             file: Vec::new(),
             synced: 0,
-            recorded: 0,
+            recorded_synced: 0,
             recorded_durably: 0,
             pending: Vec::new(),
-            view: View::default(),
-            offered: None,
-            wanted: Cell::new(false),
+            view: DurableView::default(),
+            offered_snapshot: None,
+            is_snapshot_wanted: Cell::new(false),
             next_error: None,
             full: false,
             poisoned: false,
             syncs: 0,
         })));
-        let conf_state = Some(ConfAt { index: 0, conf_state });
+        let conf_state = Some(IndexedConfState { index: 0, conf_state });
         let first = LogWrite { conf_state, must_sync: true, ..LogWrite::default() };
         // A new disk has space and no faults.
         let _ = disk.write(&[first]).and_then(|()| disk.sync());
@@ -110,28 +110,28 @@ impl LogDisk {
     /// Fails without changes if the log is damaged.
     pub fn open(&self) -> Result<(), OpenError> {
         let mut disk = self.0.borrow_mut();
-        let mut view = View::default();
+        let mut view = DurableView::default();
         let mut problem = None;
         let intact_bytes = record::read(&disk.file, |record| {
             if problem.is_none() {
-                problem = view.take(&record).err();
+                problem = view.replay_record(&record).err();
             }
         });
         if let Some(problem) = problem {
             return Err(OpenError::Contradiction(problem));
         }
         // A flaw in synced data must be refused. Class 30 cuts it off like a torn write.
-        if intact_bytes < disk.recorded && !defects::active(Defect::CorruptionTakenForTornTail) {
+        if intact_bytes < disk.recorded_synced && !defects::active(Defect::CorruptionTakenForTornTail) {
             return Err(OpenError::Damaged { at: intact_bytes });
         }
         // A torn record must be dropped. Class 31 accepts what it can read of it.
-        if intact_bytes >= disk.recorded && defects::active(Defect::TornWriteAccepted) {
-            let _ = record::read_leniently(&disk.file[intact_bytes..]).map(|record| view.take(&record));
+        if intact_bytes >= disk.recorded_synced && defects::active(Defect::TornWriteAccepted) {
+            let _ = record::read_leniently(&disk.file[intact_bytes..]).map(|record| view.replay_record(&record));
         }
         disk.file.truncate(intact_bytes);
         // Without this sync, data that a previous process wrote but never synced would be trusted now and lost later.
         disk.synced = intact_bytes;
-        disk.recorded = intact_bytes;
+        disk.recorded_synced = intact_bytes;
         disk.recorded_durably = intact_bytes;
         disk.pending.clear();
         disk.poisoned = false;
@@ -186,11 +186,11 @@ impl LogDisk {
         if !defects::active(Defect::AcknowledgedBeforeSync) {
             disk.recorded_durably = disk.synced;
             disk.synced = disk.file.len();
-            disk.recorded = disk.file.len();
+            disk.recorded_synced = disk.file.len();
         }
         disk.syncs += 1;
         for write in std::mem::take(&mut disk.pending) {
-            let written = disk.view.write(&write);
+            let written = disk.view.apply_write(&write);
             written.map_err(|error| LogFault::new("entries do not continue the log").caused_by(error))?;
         }
         Ok(())
@@ -212,7 +212,7 @@ impl LogDisk {
         // These choices take no numbers from `rng`, so that a recorded seed keeps its other events.
         let mut page_rng = rng.clone().fork();
         if page_rng.bool() {
-            disk.recorded = disk.recorded_durably;
+            disk.recorded_synced = disk.recorded_durably;
         }
         if page_rng.u8(..3) == 0 {
             for page in disk.file[disk.synced..].chunks_mut(PAGE_BYTES) {
@@ -233,7 +233,7 @@ impl LogDisk {
             return false;
         }
         // Data decays long after the record of its sync has reached the disk.
-        disk.recorded = disk.synced;
+        disk.recorded_synced = disk.synced;
         disk.recorded_durably = disk.synced;
         let bit = rng.usize(..disk.synced * 8);
         disk.file[bit / 8] ^= 1 << (bit % 8);
@@ -265,23 +265,23 @@ impl LogDisk {
     }
 
     /// Stores a snapshot, durably, to offer it to followers.
-    pub fn offer(&self, snapshot: Snapshot) {
-        self.0.borrow_mut().offered = Some(snapshot);
+    pub fn offer_snapshot(&self, snapshot: Snapshot) {
+        self.0.borrow_mut().offered_snapshot = Some(snapshot);
     }
 
     /// Whether a snapshot was requested but not available since the last call.
-    pub fn take_wanted(&self) -> bool {
-        self.0.borrow().wanted.take()
+    pub fn take_snapshot_request(&self) -> bool {
+        self.0.borrow().is_snapshot_wanted.take()
     }
 
     /// The newest stored snapshot.
-    pub fn offered(&self) -> Option<Snapshot> {
-        self.0.borrow().offered.clone()
+    pub fn offered_snapshot(&self) -> Option<Snapshot> {
+        self.0.borrow().offered_snapshot.clone()
     }
 
     /// Stops offering the snapshot at this index. Returns whether it was offered.
-    pub fn withdraw(&self, index: Index) -> bool {
-        self.0.borrow_mut().offered.take_if(|snapshot| snapshot.meta.index == index).is_some()
+    pub fn withdraw_snapshot(&self, index: Index) -> bool {
+        self.0.borrow_mut().offered_snapshot.take_if(|snapshot| snapshot.meta.index == index).is_some()
     }
 
     /// Drops entries up to and including `through` by rewriting the file durably. Must not be called while writes are
@@ -310,7 +310,7 @@ impl LogDisk {
         };
         record::append(&mut disk.file, &Record { base: Some((through, term)), write });
         disk.synced = disk.file.len();
-        disk.recorded = disk.synced;
+        disk.recorded_synced = disk.synced;
         disk.recorded_durably = disk.synced;
         Ok(())
     }
@@ -350,20 +350,20 @@ impl Disk {
     }
 }
 
-impl View {
+impl DurableView {
     /// Applies a record that was read from the file.
-    fn take(&mut self, record: &Record) -> Result<(), StorageError> {
+    fn replay_record(&mut self, record: &Record) -> Result<(), StorageError> {
         if let Some((index, term)) = record.base {
             let meta = SnapshotMeta { index, term, conf_state: ConfState::default() };
             self.log = MemStorage::with_snapshot(Snapshot { meta, ..Snapshot::default() });
         }
-        self.write(&record.write)
+        self.apply_write(&record.write)
     }
 
-    fn write(&mut self, write: &LogWrite) -> Result<(), StorageError> {
+    fn apply_write(&mut self, write: &LogWrite) -> Result<(), StorageError> {
         if let Some(meta) = &write.snapshot {
             self.log.apply_snapshot(Snapshot { meta: meta.clone(), ..Snapshot::default() });
-            self.conf = ConfAt { index: meta.index, conf_state: meta.conf_state.clone() };
+            self.conf = IndexedConfState { index: meta.index, conf_state: meta.conf_state.clone() };
             let hard_state = self.log.hard_state();
             self.log.set_hard_state(HardState { commit: hard_state.commit.max(meta.index), ..hard_state });
         }
@@ -404,10 +404,10 @@ impl Storage for LogDisk {
     fn snapshot(&self) -> Result<Snapshot, StorageError> {
         let disk = self.0.borrow();
         let compacted = disk.view.log.first_index() - 1;
-        match &disk.offered {
+        match &disk.offered_snapshot {
             Some(snapshot) if snapshot.meta.index >= compacted => Ok(snapshot.clone()),
             _ => {
-                disk.wanted.set(true);
+                disk.is_snapshot_wanted.set(true);
                 Err(StorageError::SnapshotTemporarilyUnavailable)
             }
         }

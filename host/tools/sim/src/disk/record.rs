@@ -8,7 +8,7 @@
 //! `head crc` covers magic and length.
 
 use bytes::{Buf, BufMut, Bytes};
-use telegraft_ports::{ConfAt, LogWrite};
+use telegraft_ports::{IndexedConfState, LogWrite};
 use telegraft_raft::{ConfState, Entry, EntryKind, HardState, Index, SnapshotMeta, Term};
 
 const MAGIC: u32 = 0x5447_4a31;
@@ -132,22 +132,23 @@ fn get_body(mut body: &[u8]) -> Option<Record> {
     let has = |flag| flags & flag != 0;
     let mut record = Record::default();
     if has(HAS_HARD_STATE) {
-        record.write.hard_state = Some(HardState { term: number(body)?, vote: number(body)?, commit: number(body)? });
+        record.write.hard_state =
+            Some(HardState { term: get_u64(body)?, vote: get_u64(body)?, commit: get_u64(body)? });
     }
     if has(HAS_BASE) {
-        record.base = Some((number(body)?, number(body)?));
+        record.base = Some((get_u64(body)?, get_u64(body)?));
     }
     if has(HAS_SNAPSHOT) {
-        let index = number(body)?;
-        let term = number(body)?;
+        let index = get_u64(body)?;
+        let term = get_u64(body)?;
         record.write.snapshot = Some(SnapshotMeta { index, term, conf_state: get_conf(body)? });
     }
     if has(HAS_CONF) {
-        record.write.conf_state = Some(ConfAt { index: number(body)?, conf_state: get_conf(body)? });
+        record.write.conf_state = Some(IndexedConfState { index: get_u64(body)?, conf_state: get_conf(body)? });
     }
     for _ in 0..body.try_get_u32_le().ok()? {
-        let term = number(body)?;
-        let index = number(body)?;
+        let term = get_u64(body)?;
+        let index = get_u64(body)?;
         let kind = match body.try_get_u8().ok()? {
             0 => EntryKind::Normal,
             1 => EntryKind::ConfChange,
@@ -166,7 +167,7 @@ fn get_conf(body: &mut &[u8]) -> Option<ConfState> {
     let mut lists: [Vec<u64>; 4] = Default::default();
     for ids in &mut lists {
         for _ in 0..body.try_get_u32_le().ok()? {
-            ids.push(number(body)?);
+            ids.push(get_u64(body)?);
         }
     }
     let auto_leave = body.try_get_u8().ok()? != 0;
@@ -174,7 +175,7 @@ fn get_conf(body: &mut &[u8]) -> Option<ConfState> {
     Some(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave })
 }
 
-fn number(body: &mut &[u8]) -> Option<u64> {
+fn get_u64(body: &mut &[u8]) -> Option<u64> {
     body.try_get_u64_le().ok()
 }
 
@@ -196,7 +197,7 @@ mod tests {
                     data: Bytes::from_static(b"dat\0"),
                 }],
                 snapshot: Some(SnapshotMeta { index, term: 2, conf_state: conf_state.clone() }),
-                conf_state: Some(ConfAt { index, conf_state }),
+                conf_state: Some(IndexedConfState { index, conf_state }),
                 must_sync: false,
             },
         }

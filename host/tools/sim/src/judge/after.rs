@@ -7,7 +7,7 @@ use telegraft_linearizability::{Verdict, kv};
 use telegraft_raft::Index;
 
 use crate::{
-    clients::{Consistency, PlainRead, Seen, get_call, seen_in},
+    clients::{ClientObservations, Consistency, NonLinearizableRead, get_call, read_result},
     judge::{Judge, Violation, violation},
     machine::{MachineDisk, plain::PlainDisk},
 };
@@ -17,8 +17,12 @@ use crate::{
 ///
 /// # Errors
 /// Violations of **D**, **S** and **X**.
-pub fn judge(judge: &mut Judge, observations: &Seen, has_swapped_modules: bool) -> Result<(), Violation> {
-    if let Some(absurd) = &observations.absurd {
+pub fn check_observations(
+    judge: &mut Judge,
+    observations: &ClientObservations,
+    has_swapped_modules: bool,
+) -> Result<(), Violation> {
+    if let Some(absurd) = &observations.impossible_result {
         return violation('X', format!("a result that no machine should give: {absurd}"));
     }
     for acknowledged in &observations.acknowledged {
@@ -40,7 +44,7 @@ pub fn judge(judge: &mut Judge, observations: &Seen, has_swapped_modules: bool) 
     }
     // While another module is active, the model below would answer differently from the machine.
     if !has_swapped_modules {
-        replay(judge, &observations.plain_reads)?;
+        check_reads_against_model(judge, &observations.plain_reads)?;
     }
     match kv::check(&observations.history) {
         Verdict::Linearizable => Ok(()),
@@ -49,10 +53,10 @@ pub fn judge(judge: &mut Judge, observations: &Seen, has_swapped_modules: bool) 
 }
 
 /// Applies the committed entries to a plain machine. Reads that named an index must show its state there.
-fn replay(judge: &mut Judge, reads: &[PlainRead]) -> Result<(), Violation> {
-    let mut by_index: BTreeMap<Index, Vec<&PlainRead>> = BTreeMap::new();
+fn check_reads_against_model(judge: &mut Judge, reads: &[NonLinearizableRead]) -> Result<(), Violation> {
+    let mut by_index: BTreeMap<Index, Vec<&NonLinearizableRead>> = BTreeMap::new();
     for read in reads {
-        if let Consistency::AtLeast(min_index) = read.asked
+        if let Consistency::AtLeast(min_index) = read.consistency
             && read.index < min_index
         {
             return violation('X', format!("a read that asked for index {min_index} was answered at {}", read.index));
@@ -74,7 +78,7 @@ fn replay(judge: &mut Judge, reads: &[PlainRead]) -> Result<(), Violation> {
         }
         for read in reads {
             let (method, payload) = get_call(read.key);
-            let expected = model.query(method, &payload, None).ok().and_then(|(_, outcome)| seen_in(&outcome));
+            let expected = model.query(method, &payload, None).ok().and_then(|(_, outcome)| read_result(&outcome));
             judge.checks += 1;
             if expected.as_ref() != Some(&read.seen) {
                 return violation(

@@ -15,7 +15,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **C**, if a quorum would vote for such a node.
-    pub fn cannot_be_lost(&mut self, disks: &BTreeMap<NodeId, LogDisk>) -> Result<(), Violation> {
+    pub fn check_commit_cannot_be_lost(&mut self, disks: &BTreeMap<NodeId, LogDisk>) -> Result<(), Violation> {
         let Some(Entry { index, term, .. }) = self.committed.last().map(|committed| &committed.entry) else {
             return Ok(());
         };
@@ -45,7 +45,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **Q**, if two quorums have no node in common.
-    pub fn quorums_overlap<'a>(
+    pub fn check_quorums_overlap<'a>(
         &mut self,
         process: &Process,
         mut written: impl Iterator<Item = &'a Entry>,
@@ -68,7 +68,7 @@ impl Judge {
         let entries = uncommitted.filter_map(|index| self.entries.get(&(index, raft.term_at(index).ok()?)));
         let changes = entries.filter(|entry| entry.kind != EntryKind::Normal);
         let newest = changes.fold(committed.clone(), |members, entry| members.after(entry).unwrap_or(members));
-        let disjoint_quorum = if used.index == newest.index { None } else { used.quorum_apart_from(&newest) };
+        let disjoint_quorum = if used.index == newest.index { None } else { used.quorum_disjoint_from(&newest) };
         if let Some(quorum) = disjoint_quorum {
             let id = process.id;
             let role = raft.role();
@@ -88,13 +88,13 @@ impl Judge {
     /// Checks that a voter does not refuse the candidate for which it has voted in this term: the first response may
     /// have been lost (Raft, figure 2). It may refuse once a leader of this term has made its log longer than the
     /// request says.
-    pub(super) fn keeps_its_vote(&mut self, message: &Message) -> Result<(), Violation> {
+    pub(super) fn check_vote_is_repeated(&mut self, message: &Message) -> Result<(), Violation> {
         let voter: NodeId = message.from;
         let candidate: NodeId = message.to;
         let term: Term = message.term;
         match message.kind {
-            MessageKind::Append | MessageKind::Snapshot => drop(self.replicated.insert(term)),
-            MessageKind::VoteResponse if message.reject && !self.replicated.contains(&term) => {
+            MessageKind::Append | MessageKind::Snapshot => drop(self.replicating_terms.insert(term)),
+            MessageKind::VoteResponse if message.reject && !self.replicating_terms.contains(&term) => {
                 self.checks += 1;
                 if self.votes.get(&(voter, term)) == Some(&candidate) {
                     return violation(
@@ -112,7 +112,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **S**, if another engine has computed the same write: their results could differ.
-    pub fn computed(&mut self, id: NodeId, index: Index, engine: &str) -> Result<(), Violation> {
+    pub fn check_engine(&mut self, id: NodeId, index: Index, engine: &str) -> Result<(), Violation> {
         self.checks += 1;
         let (first_node, first_engine) = self.engines.entry(index).or_insert_with(|| (id, engine.to_owned())).clone();
         if first_engine == engine {

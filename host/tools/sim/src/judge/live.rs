@@ -17,7 +17,7 @@ use telegraft_raft::{EntryKind, Index};
 use crate::{
     judge::{Committed, Violation, violation},
     scripts::{FAILING_ATTEMPTS, LISTEN, TABLES},
-    subscribers::{Received, Subscribed, Wanted},
+    subscribers::{EventSelector, Received, SubscriberRecord},
 };
 
 /// The pause after an alarm's first failure, in microseconds.
@@ -25,9 +25,9 @@ const FIRST_PAUSE_US: u64 = 1_000_000;
 
 /// What was observed in a world with the module `beacon`.
 #[derive(Clone, Debug)]
-pub struct Observed {
+pub struct LiveObservations {
     /// What each subscriber has received.
-    pub subscribers: Vec<Subscribed>,
+    pub subscribers: Vec<SubscriberRecord>,
     /// The alarms that have fired, as the module has recorded them.
     pub firings: Vec<Firing>,
     /// A module that rejects all calls and alarms of the module `beacon`, and is rolled back to the state before it.
@@ -38,16 +38,16 @@ pub struct Observed {
 ///
 /// # Errors
 /// Violations of **A** and **N**.
-pub fn judge(committed: &[Committed], observed: &Observed) -> Result<u64, Violation> {
-    let mut model = Model::default();
+pub fn check_events_and_alarms(committed: &[Committed], observed: &LiveObservations) -> Result<u64, Violation> {
+    let mut model = BeaconModel::default();
     for Committed { entry, .. } in committed.iter().filter(|committed| committed.entry.kind == EntryKind::Normal) {
         if let Ok(command) = Command::decode(entry.data.clone()) {
             model.apply(entry.index, command, &observed.foreign);
         }
     }
-    model.judge_alarms(&observed.firings)?;
+    model.check_alarms(&observed.firings)?;
     for (number, subscriber) in observed.subscribers.iter().enumerate() {
-        if let Err(what) = model.judge_subscriber(subscriber) {
+        if let Err(what) = model.check_subscriber(subscriber) {
             return violation('N', format!("subscriber {number} {what}"));
         }
     }
@@ -55,7 +55,7 @@ pub fn judge(committed: &[Committed], observed: &Observed) -> Result<u64, Violat
 }
 
 /// An alarm that has not fired.
-struct Pending {
+struct PendingAlarm {
     /// The time for which the alarm was set.
     at_us: u64,
     /// The time of its next attempt, which is later than `at_us` after a failure.
@@ -67,7 +67,7 @@ struct Pending {
 
 /// A model of a machine with the module `beacon`, which keeps only what decides events and alarms.
 #[derive(Default)]
-struct Model {
+struct BeaconModel {
     /// The position of the next event: the current entry's index, and the event's number within that entry.
     index: Index,
     number: u32,
@@ -76,7 +76,7 @@ struct Model {
     requests: BTreeSet<(String, u64)>,
     /// Who follows which key.
     links: BTreeSet<(String, String)>,
-    pending: BTreeMap<String, Pending>,
+    pending: BTreeMap<String, PendingAlarm>,
     firings: Vec<Firing>,
     /// All events, each with the keys whose listeners get it.
     events: Vec<(Received, Vec<String>)>,
@@ -96,7 +96,7 @@ fn actions(script: &Script) -> impl Iterator<Item = &Action> {
     script.steps.iter().filter_map(|step| step.action.as_ref())
 }
 
-impl Model {
+impl BeaconModel {
     /// Applies the command at `index`. `foreign` is the digest of the module that rejects all calls.
     fn apply(&mut self, index: Index, command: Command, foreign: &Digest) {
         self.index = index;
@@ -121,10 +121,10 @@ impl Model {
             Some(Body::Call(call)) => {
                 let script = Script::decode(call.payload).unwrap_or_default();
                 if !actions(&script).any(|action| matches!(action, Action::Fail(_))) {
-                    self.run(&script);
+                    self.run_script(&script);
                 }
             }
-            Some(Body::FireAlarm(_)) => self.fire(),
+            Some(Body::FireAlarm(_)) => self.fire_earliest_alarm(),
             Some(Body::SetEvents(set)) if set.add_tables.is_empty() => self.has_small_window = true,
             Some(Body::SetEvents(_)) => self.is_watched = true,
             _ => {}
@@ -163,14 +163,14 @@ impl Model {
     }
 
     /// Fires the earliest alarm, if it is due. An attempt that traps is repeated later, with a pause that doubles.
-    fn fire(&mut self) {
+    fn fire_earliest_alarm(&mut self) {
         let earliest = self.pending.iter().map(|(name, alarm)| (alarm.due_us, name.clone())).min();
         let Some((_, name)) = earliest.filter(|(due_us, _)| *due_us <= self.time_us) else { return };
         let Some(alarm) = self.pending.remove(&name) else { return };
-        let Pending { at_us, failures, .. } = alarm;
+        let PendingAlarm { at_us, failures, .. } = alarm;
         if failures < FAILING_ATTEMPTS && actions(&alarm.then).any(|action| matches!(action, Action::TrapIf(_))) {
             let due_us = self.time_us + (FIRST_PAUSE_US << failures);
-            self.pending.insert(name, Pending { due_us, failures: failures + 1, ..alarm });
+            self.pending.insert(name, PendingAlarm { due_us, failures: failures + 1, ..alarm });
             return;
         }
         self.emit("fired".to_owned(), name.clone().into(), Vec::new());
@@ -184,10 +184,10 @@ impl Model {
         ];
         self.change_row("fired", Kind::Insert, row);
         self.firings.push(Firing { name, at_us, failures, index: self.index, time_us: self.time_us });
-        self.run(&alarm.then);
+        self.run_script(&alarm.then);
     }
 
-    fn run(&mut self, script: &Script) {
+    fn run_script(&mut self, script: &Script) {
         for action in actions(script).cloned() {
             match action {
                 Action::Emit(emit) => self.emit(emit.topic, emit.payload, Vec::new()),
@@ -203,7 +203,7 @@ impl Model {
                 Action::SetAlarm(set) => {
                     let at_us = self.time_us + set.in_us;
                     let then = set.then.unwrap_or_default();
-                    self.pending.insert(set.name, Pending { at_us, due_us: at_us, failures: 0, then });
+                    self.pending.insert(set.name, PendingAlarm { at_us, due_us: at_us, failures: 0, then });
                 }
                 Action::CancelAlarm(name) => drop(self.pending.remove(&name)),
                 Action::Sql(_)
@@ -223,7 +223,7 @@ impl Model {
     }
 
     /// Checks that the module has recorded exactly the model's firings, none of them early, and that no alarm is left.
-    fn judge_alarms(&self, firings: &[Firing]) -> Result<(), Violation> {
+    fn check_alarms(&self, firings: &[Firing]) -> Result<(), Violation> {
         if let Some(early) = firings.iter().find(|firing| firing.time_us < firing.at_us) {
             return violation('A', format!("an alarm has fired early: {early:?}"));
         }
@@ -241,19 +241,19 @@ impl Model {
 
     /// Checks that a subscriber has received exactly the events that it wants, in order, apart from those that have
     /// rightly left the window. The error describes the first difference.
-    fn judge_subscriber(&self, subscriber: &Subscribed) -> Result<(), String> {
+    fn check_subscriber(&self, subscriber: &SubscriberRecord) -> Result<(), String> {
         let may_end_at = |to: &Position| self.has_small_window || self.emptied_at.map(Position::end_of) == Some(*to);
         if let Some((from, to)) = subscriber.skipped.iter().find(|(from, to)| to <= from || !may_end_at(to)) {
             return Err(format!("was told that the events from {from} to {to} have left the window"));
         }
-        let is_wanted = |event: &Received, listeners: &[String]| match &subscriber.wanted {
-            Wanted::Prefix(prefix) => event.topic.starts_with(prefix),
-            Wanted::Method(call) => {
+        let is_wanted = |event: &Received, listeners: &[String]| match &subscriber.selector {
+            EventSelector::Prefix(prefix) => event.topic.starts_with(prefix),
+            EventSelector::Method(call) => {
                 ListenRequest::decode(&*call.payload).is_ok_and(|request| listeners.contains(&request.key))
             }
         };
         let is_owed = |at: Position| {
-            at > subscriber.begun && !subscriber.skipped.iter().any(|(from, to)| *from < at && at <= *to)
+            at > subscriber.start_position && !subscriber.skipped.iter().any(|(from, to)| *from < at && at <= *to)
         };
         let owed =
             self.events.iter().filter(|(event, listeners)| is_wanted(event, listeners) && is_owed(event.position));

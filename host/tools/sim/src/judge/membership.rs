@@ -46,7 +46,7 @@ impl Members {
 
     /// A quorum of this configuration that has no node in common with some quorum of `other`. `None` if all quorums
     /// overlap.
-    pub fn quorum_apart_from(&self, other: &Members) -> Option<BTreeSet<NodeId>> {
+    pub fn quorum_disjoint_from(&self, other: &Members) -> Option<BTreeSet<NodeId>> {
         let voters: Vec<NodeId> = self.voters.union(&self.outgoing).copied().collect();
         // Tries all subsets of the voters: each bit of a number selects one voter.
         let subset = |bits: u32| (0..voters.len()).filter(|at| bits >> at & 1 == 1).map(|at| voters[at]).collect();
@@ -127,8 +127,8 @@ mod tests {
         assert!(!joint.is_quorum(|id| id == 4 || id == 3), "no majority of the outgoing");
         let left = joint.after(&entry(6, ConfChangeTransition::Auto, &[])).unwrap();
         assert_eq!(left.voters, BTreeSet::from([2, 3, 4]));
-        assert_eq!((first.quorum_apart_from(&joint), joint.quorum_apart_from(&left)), (None, None));
-        assert_eq!(first.quorum_apart_from(&left), Some(BTreeSet::from([1, 2])));
+        assert_eq!((first.quorum_disjoint_from(&joint), joint.quorum_disjoint_from(&left)), (None, None));
+        assert_eq!(first.quorum_disjoint_from(&left), Some(BTreeSet::from([1, 2])));
         assert_eq!(left.after(&entry(7, ConfChangeTransition::Auto, &[])), None);
     }
 

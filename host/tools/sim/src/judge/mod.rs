@@ -3,13 +3,13 @@
 //!
 //! | letter | what must hold | here |
 //! |---|---|---|
-//! | **E** | one leader per term, one vote per node and term, which it repeats when asked again | [`Judge::after_turn`], [`Judge::sent`] |
-//! | **L** | equal index and term, equal entry and equal term before it (log matching) | [`Judge::written`] |
-//! | **C** | a leader holds everything that earlier terms committed; committed entries never differ (leader completeness); no node without a committed entry can be elected | [`Judge::after_turn`], [`Judge::cannot_be_lost`] |
-//! | **S** | equal outcomes, and equal state digests, at equal index on all replicas and restored backups; one engine for each write | [`Judge::applied`], [`Judge::digest`], [`Judge::computed`], `after.rs` |
+//! | **E** | one leader per term, one vote per node and term, which it repeats when asked again | [`Judge::check_turn`], [`Judge::check_sent_message`] |
+//! | **L** | equal index and term, equal entry and equal term before it (log matching) | [`Judge::check_written_entries`] |
+//! | **C** | a leader holds everything that earlier terms committed; committed entries never differ (leader completeness); no node without a committed entry can be elected | [`Judge::check_turn`], [`Judge::check_commit_cannot_be_lost`] |
+//! | **S** | equal outcomes, and equal state digests, at equal index on all replicas and restored backups; one engine for each write | [`Judge::check_applied_entries`], [`Judge::check_state_digest`], [`Judge::check_engine`], `after.rs` |
 //! | **D** | an acknowledged write is the committed entry at its index, and stays | `after.rs` |
-//! | **M** | term, commit and applied never decrease, a vote never changes, and a machine never loses what it reported as durable | [`Judge::after_turn`], [`Judge::started`] |
-//! | **Q** | committed only when the logs of an actual quorum of the configuration in effect hold it, as reported durable to their processes; the quorums of configurations in use overlap | [`Judge::after_turn`], [`Judge::quorums_overlap`] |
+//! | **M** | term, commit and applied never decrease, a vote never changes, and a machine never loses what it reported as durable | [`Judge::check_turn`], [`Judge::check_start`] |
+//! | **Q** | committed only when the logs of an actual quorum of the configuration in effect hold it, as reported durable to their processes; the quorums of configurations in use overlap | [`Judge::check_turn`], [`Judge::check_quorums_overlap`] |
 //! | **X** | the clients' history is linearizable; other reads are of the state at their index | `after.rs` |
 //! | **N** | each subscriber receives each of its events once, in order, however often it resumes | `live.rs` |
 //! | **A** | each alarm fires once, in its turn, and not early | `live.rs` |
@@ -63,7 +63,7 @@ pub fn violation<T>(checker: char, what: impl Into<String>) -> Result<T, Violati
 }
 
 /// Converts a node's fault that nothing in the simulated world has caused to a violation of **P**.
-pub(crate) fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
+pub(crate) fn unexpected_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
     Violation { checker: 'P', what: format!("node {node}: {}", chain(fault)) }
 }
 
@@ -80,7 +80,7 @@ pub struct Committed {
 
 /// The identity of an entry, for log matching.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Written {
+struct EntryFingerprint {
     /// Hash of the entry's data and kind.
     data: u64,
     /// The term of the preceding entry; `Term::MAX` if the node did not know it.
@@ -92,8 +92,8 @@ pub struct Judge {
     leaders: HashMap<Term, NodeId>,
     votes: HashMap<(NodeId, Term), NodeId>,
     /// The highest term in which each node has made a promise.
-    promised: HashMap<NodeId, Term>,
-    written: HashMap<(Index, Term), Written>,
+    promised_terms: HashMap<NodeId, Term>,
+    fingerprints: HashMap<(Index, Term), EntryFingerprint>,
     entries: HashMap<(Index, Term), Entry>,
     /// The committed entries by index. The first one is 1.
     pub committed: Vec<Committed>,
@@ -104,7 +104,7 @@ pub struct Judge {
     digests: BTreeMap<Index, (NodeId, String)>,
     effects: BTreeMap<Index, (NodeId, [u8; 32])>,
     /// The terms in which a leader has sent entries or a snapshot.
-    replicated: BTreeSet<Term>,
+    replicating_terms: BTreeSet<Term>,
     /// The node that has first applied an entry, and its engine.
     engines: BTreeMap<Index, (NodeId, String)>,
     /// Number of comparisons so far.
@@ -117,15 +117,15 @@ impl Judge {
         Judge {
             leaders: HashMap::new(),
             votes: HashMap::new(),
-            promised: HashMap::new(),
-            written: HashMap::new(),
+            promised_terms: HashMap::new(),
+            fingerprints: HashMap::new(),
             entries: HashMap::new(),
             committed: Vec::new(),
             members: vec![Members::first(voters)],
             outcomes: Vec::new(),
             digests: BTreeMap::new(),
             effects: BTreeMap::new(),
-            replicated: BTreeSet::new(),
+            replicating_terms: BTreeSet::new(),
             engines: BTreeMap::new(),
             checks: 0,
         }
@@ -151,11 +151,11 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **M**, if the node forgot a promise.
-    pub fn started(&mut self, process: &Process) -> Result<(), Violation> {
+    pub fn check_start(&mut self, process: &Process) -> Result<(), Violation> {
         let Some(running) = &process.running else { return Ok(()) };
         let id = process.id;
         let raft = running.node.raft();
-        let promised = self.promised.get(&id).copied().unwrap_or(0);
+        let promised = self.promised_terms.get(&id).copied().unwrap_or(0);
         if raft.term() < promised {
             return violation(
                 'M',
@@ -169,8 +169,8 @@ impl Judge {
             return violation('M', format!("node {id} voted for {vote} in term {} and starts with {now}", raft.term()));
         }
         let applied = running.machine.applied_index();
-        if applied < process.machine_durable {
-            let durable = process.machine_durable;
+        if applied < process.machine_durable_index {
+            let durable = process.machine_durable_index;
             return violation('M', format!("node {id}'s machine called {durable} durable and starts at {applied}"));
         }
         self.checks += 3;
@@ -181,7 +181,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **L**, if an entry differs from another one with the same index and term.
-    pub fn written(&mut self, process: &Process, entries: &[Entry]) -> Result<(), Violation> {
+    pub fn check_written_entries(&mut self, process: &Process, entries: &[Entry]) -> Result<(), Violation> {
         let mut previous_term: Option<Term> = None;
         for entry in entries {
             let term_before = match previous_term {
@@ -192,9 +192,9 @@ impl Judge {
                 }
             };
             previous_term = Some(entry.term);
-            let fingerprint = Written { data: data_hash(&entry.data) ^ kind(entry), term_before };
+            let fingerprint = EntryFingerprint { data: data_hash(&entry.data) ^ kind_number(entry), term_before };
             let position = (entry.index, entry.term);
-            let known = *self.written.entry(position).or_insert(fingerprint);
+            let known = *self.fingerprints.entry(position).or_insert(fingerprint);
             self.entries.entry(position).or_insert_with(|| entry.clone());
             self.checks += 1;
             let has_same_predecessor = known.term_before == fingerprint.term_before
@@ -214,8 +214,8 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **E**, if the node votes twice in a term, or refuses the candidate that has its vote.
-    pub fn sent(&mut self, message: &Message) -> Result<(), Violation> {
-        self.keeps_its_vote(message)?;
+    pub fn check_sent_message(&mut self, message: &Message) -> Result<(), Violation> {
+        self.check_vote_is_repeated(message)?;
         // Votes and acknowledgements are promises in their term. A candidate's request implies its own vote.
         let voted_for = match message.kind {
             MessageKind::Vote => Some(message.from),
@@ -223,7 +223,7 @@ impl Judge {
             MessageKind::AppendResponse if !message.reject => None,
             _ => return Ok(()),
         };
-        let promised = self.promised.entry(message.from).or_default();
+        let promised = self.promised_terms.entry(message.from).or_default();
         *promised = message.term.max(*promised);
         let Some(candidate) = voted_for else { return Ok(()) };
         self.checks += 1;
@@ -240,7 +240,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violations of **E**, **C**, **M** and **Q**, which the module documentation explains.
-    pub fn after_turn(
+    pub fn check_turn(
         &mut self,
         process: &mut Process,
         holds: impl Fn(NodeId, Index, Term) -> bool,
@@ -249,7 +249,7 @@ impl Judge {
         let Some(running) = &mut process.running else { return Ok(()) };
         let raft = running.node.raft();
         let now = invariants::observe(raft);
-        let before = running.seen;
+        let before = running.last_observation;
         if now == before {
             return Ok(());
         }
@@ -262,10 +262,10 @@ impl Judge {
                 return violation('E', format!("nodes {leader} and {id} both lead term {}", now.term));
             }
             if before.role != Role::Leader || before.term != now.term {
-                self.leads(id, now.term, |index| raft.term_at(index))?;
+                self.check_new_leader(id, now.term, |index| raft.term_at(index))?;
             }
         }
-        let conf_indexes = running.conf_seen..=running.node.conf_index();
+        let conf_indexes = running.last_observed_conf_index..=running.node.conf_index();
         for index in before.commit + 1..=now.commit {
             // The log has no entries before a snapshot that was just accepted.
             let Ok(term) = raft.term_at(index) else { continue };
@@ -278,16 +278,16 @@ impl Judge {
                     );
                 }
                 Some(_) => self.checks += 1,
-                None => self.commits(id, index, term, now.term, &conf_indexes, &holds)?,
+                None => self.check_first_commit(id, index, term, now.term, &conf_indexes, &holds)?,
             }
         }
-        running.seen = now;
-        running.conf_seen = *conf_indexes.end();
+        running.last_observation = now;
+        running.last_observed_conf_index = *conf_indexes.end();
         Ok(())
     }
 
     /// Checks a node that leads a new term: its log must have everything that earlier terms committed.
-    fn leads(
+    fn check_new_leader(
         &mut self,
         id: NodeId,
         term: Term,
@@ -314,7 +314,7 @@ impl Judge {
     /// Checks and records the entry (`index`, `term`), which the node `id` is the first to know as committed: it must
     /// be durable on a quorum. `node_term` is the node's current term. `conf_indexes` reaches from the index of the
     /// node's configuration before its turn to that after it.
-    fn commits(
+    fn check_first_commit(
         &mut self,
         id: NodeId,
         index: Index,
@@ -364,13 +364,18 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks the entries that a machine has applied. The outcomes of those up to `skipped_to` are not compared: the
+    /// Checks the entries that a machine has applied. The outcomes of those up to `on_restored` are not compared: the
     /// machine had these entries before, and has skipped them.
     ///
     /// # Errors
     /// Violation of **S**, if an outcome differs from another replica's; of **C**, if an entry is not the committed
     /// one.
-    pub fn applied(&mut self, id: NodeId, applied: &[AppliedEntry], skipped_to: Index) -> Result<(), Violation> {
+    pub fn check_applied_entries(
+        &mut self,
+        id: NodeId,
+        applied: &[AppliedEntry],
+        skipped_to: Index,
+    ) -> Result<(), Violation> {
         for entry in applied {
             let index = entry.index;
             match self.committed_at(index) {
@@ -408,7 +413,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **Q**, if its configuration is not the one at its index; of **C**, if its term is not the entry's.
-    pub fn snapshot(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Violation> {
+    pub fn check_snapshot(&mut self, id: NodeId, meta: &SnapshotMeta) -> Result<(), Violation> {
         self.checks += 2;
         let index = meta.index;
         let expected = self.members.iter().rev().find(|members| members.index <= index);
@@ -434,7 +439,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **S**, if it differs from another replica's at the same index.
-    pub fn digest(&mut self, id: NodeId, index: Index, digest: String) -> Result<(), Violation> {
+    pub fn check_state_digest(&mut self, id: NodeId, index: Index, digest: String) -> Result<(), Violation> {
         self.checks += 1;
         let (first, known) = self.digests.entry(index).or_insert_with(|| (id, digest.clone()));
         if *known != digest {
@@ -450,7 +455,7 @@ impl Judge {
     ///
     /// # Errors
     /// Violation of **S**, if it differs from another replica's at the same index.
-    pub fn effects(&mut self, id: NodeId, index: Index, digest: [u8; 32]) -> Result<(), Violation> {
+    pub fn check_effect_digest(&mut self, id: NodeId, index: Index, digest: [u8; 32]) -> Result<(), Violation> {
         self.checks += 1;
         let (first, known) = *self.effects.entry(index).or_insert((id, digest));
         if known != digest {
@@ -464,7 +469,7 @@ impl Judge {
 }
 
 /// A number for an entry's kind, to mix into the hash of its data.
-fn kind(entry: &Entry) -> u64 {
+fn kind_number(entry: &Entry) -> u64 {
     match entry.kind {
         EntryKind::Normal => 0,
         EntryKind::ConfChange => 2,

@@ -44,7 +44,7 @@ pub trait RunningMachine: Machine {
     /// # Errors
     ///
     /// Fails only if the machine is defective.
-    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault>;
+    fn pack_snapshot(&mut self) -> Result<Option<Bytes>, MachineFault>;
 
     /// The digest of the effects of all commands up to an index, which is equal on all replicas. `None` if the machine
     /// has no such digest.
@@ -58,7 +58,7 @@ pub trait RunningMachine: Machine {
     }
 
     /// Takes the events that the machine has passed to its listener since the last call.
-    fn take_heard(&mut self) -> Vec<EventRange> {
+    fn take_published_events(&mut self) -> Vec<EventRange> {
         Vec::new()
     }
 }

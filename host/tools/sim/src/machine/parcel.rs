@@ -8,7 +8,7 @@ use std::fs;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_machine::{MachineReader, SnapshotFolder, has_arrived_intact, in_files};
+use telegraft_machine::{MachineReader, SnapshotFolder, encode_snapshot_info, has_arrived_intact};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::Index;
@@ -58,5 +58,5 @@ pub(super) fn unpack(
         paths.push(has_arrived_intact(file, &path)?.then_some(path).ok_or_else(damaged)?);
     }
     folder.accept(reader, &info, &paths)?;
-    Ok(in_files(&info))
+    Ok(encode_snapshot_info(&info))
 }

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use telegraft_machine::{CLIENT_ID_BYTES_MAX, REMEMBERED};
+use telegraft_machine::{CLIENT_ID_BYTES_MAX, SESSION_ENTRIES};
 use telegraft_ports::{Cause, Code, Machine, MachineFault, Outcome, Rejection};
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
@@ -45,28 +45,28 @@ struct PlainMachine {
 }
 
 /// A hash of one item of the state, or the sum of such hashes.
-type Sum = u64;
+type StateHash = u64;
 
 #[derive(Clone, Debug)]
-struct Pair {
+struct StoredValue {
     version: u64,
     value: Bytes,
     /// Hash of the pair's key, version and value.
-    hash: Sum,
+    hash: StateHash,
 }
 
 /// The stored reply to a session's request.
 #[derive(Clone, Debug)]
-struct Remembered {
+struct StoredReply {
     /// The index of the entry that was answered.
-    at: Index,
+    index: Index,
     client: Arc<str>,
     request: u64,
     /// Hash of the request.
-    call: Sum,
+    call_hash: StateHash,
     outcome: Outcome,
     /// Hash of all other fields.
-    hash: Sum,
+    hash: StateHash,
 }
 
 #[derive(Debug, Default)]
@@ -74,10 +74,10 @@ struct State {
     applied: Index,
     /// The sum of the hashes of all pairs and stored replies. It does not depend on the history, and an entry changes
     /// it only by what the entry changes in the state.
-    digest: Sum,
-    pairs: BTreeMap<String, Pair>,
+    digest: StateHash,
+    pairs: BTreeMap<String, StoredValue>,
     /// The stored replies, oldest first.
-    remembered: VecDeque<Remembered>,
+    stored_replies: VecDeque<StoredReply>,
     /// Indexes of stored replies by client and request. Never iterated.
     by_request: HashMap<(Arc<str>, u64), Index>,
     restored_from: Option<SnapshotMeta>,
@@ -91,7 +91,7 @@ struct State {
 struct Commit {
     /// The applied index before the commit.
     applied: Index,
-    digest: Sum,
+    digest: StateHash,
     /// Where the commit's undo information begins.
     undo: usize,
 }
@@ -100,11 +100,11 @@ struct Commit {
 #[derive(Debug)]
 enum Undo {
     /// The previous value of a key, or its absence.
-    Pair(String, Option<Pair>),
+    Pair(String, Option<StoredValue>),
     /// The newest stored reply must be removed.
     Remembered,
     /// The oldest stored reply, which must be restored.
-    Forgotten(Remembered),
+    Forgotten(StoredReply),
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -168,7 +168,7 @@ impl RunningMachine for PlainMachine {
     fn query(&mut self, method: &str, payload: &[u8], _: Option<&Caller>) -> Result<(Index, Outcome), MachineFault> {
         let state = lock(&self.state);
         let outcome = match method {
-            "kv.v1.Kv/Get" => answer(payload, |request: kv::GetRequest| state.get(&request)),
+            "kv.v1.Kv/Get" => call_handler(payload, |request: kv::GetRequest| state.get(&request)),
             _ => Err(unknown_method("queries", method)),
         };
         Ok((state.applied, outcome))
@@ -179,7 +179,7 @@ impl RunningMachine for PlainMachine {
         Ok((state.applied, format!("{:016x}", state.digest)))
     }
 
-    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault> {
+    fn pack_snapshot(&mut self) -> Result<Option<Bytes>, MachineFault> {
         Ok(Some(lock(&self.state).encode()))
     }
 }
@@ -201,7 +201,7 @@ impl State {
         for entry in new_entries {
             outcomes.push(self.apply_entry(entry));
             self.applied = entry.index;
-            self.forget();
+            self.expire_stored_replies();
         }
         if !new_entries.is_empty() {
             self.commits.push(commit);
@@ -223,7 +223,7 @@ impl State {
         let client = command.client_id.as_str();
         let request = command.request_id;
         if client.is_empty() {
-            return self.run(body);
+            return self.run_command(body);
         }
         if client.len() > CLIENT_ID_BYTES_MAX {
             let bytes = client.len() as u64;
@@ -233,28 +233,28 @@ impl State {
         let call_hash = body_hash(&body);
         let key = (Arc::from(client), request);
         if let Some(first_index) = self.by_request.get(&key)
-            && let Some(stored) = self.remembered_at(*first_index)
+            && let Some(stored) = self.stored_reply_at(*first_index)
         {
-            if stored.call == call_hash {
+            if stored.call_hash == call_hash {
                 return stored.outcome.clone();
             }
             return Err(Cause::RequestReused { client: client.to_owned(), request, first: *first_index }.into());
         }
-        let outcome = self.run(body);
-        let remembered = Remembered::new(entry.index, Arc::clone(&key.0), request, call_hash, outcome.clone());
+        let outcome = self.run_command(body);
+        let remembered = StoredReply::new(entry.index, Arc::clone(&key.0), request, call_hash, outcome.clone());
         self.digest = self.digest.wrapping_add(remembered.hash);
-        self.remembered.push_back(remembered);
+        self.stored_replies.push_back(remembered);
         self.by_request.insert(key, entry.index);
         self.undo.push(Undo::Remembered);
         outcome
     }
 
-    fn run(&mut self, body: Body) -> Outcome {
+    fn run_command(&mut self, body: Body) -> Outcome {
         match body {
             Body::Call(Call { method, payload }) => match &*method {
-                "kv.v1.Kv/Put" => answer(&payload, |request| self.put(request)),
-                "kv.v1.Kv/Delete" => answer(&payload, |request| self.delete(request)),
-                "kv.v1.Kv/CompareAndSet" => answer(&payload, |request| self.compare_and_set(request)),
+                "kv.v1.Kv/Put" => call_handler(&payload, |request| self.put(request)),
+                "kv.v1.Kv/Delete" => call_handler(&payload, |request| self.delete(request)),
+                "kv.v1.Kv/CompareAndSet" => call_handler(&payload, |request| self.compare_and_set(request)),
                 _ => Err(unknown_method("commands", &method)),
             },
             // A plain machine has no module to install, to limit or to audit.
@@ -285,8 +285,8 @@ impl State {
             (None, None) => None,
             (Some(present), Some(expected)) if present.value == *expected => None,
             (None, Some(_)) => Some(format!("there is no key {key:?}")),
-            (Some(Pair { version, .. }), None) => Some(format!("key {key:?} exists, at version {version}")),
-            (Some(Pair { version, .. }), Some(_)) => {
+            (Some(StoredValue { version, .. }), None) => Some(format!("key {key:?} exists, at version {version}")),
+            (Some(StoredValue { version, .. }), Some(_)) => {
                 Some(format!("key {key:?} has another value, at version {version}"))
             }
         };
@@ -306,13 +306,13 @@ impl State {
 
     fn write(&mut self, key: String, value: Bytes) -> kv::PutReply {
         let version = self.pairs.get(&key).map_or(0, |pair| pair.version) + 1;
-        let pair = Pair::new(&key, version, value);
+        let pair = StoredValue::new(&key, version, value);
         self.set(key, Some(pair));
         kv::PutReply { version }
     }
 
     /// Sets or removes a key. Returns the previous value.
-    fn set(&mut self, key: String, pair: Option<Pair>) -> Option<Pair> {
+    fn set(&mut self, key: String, pair: Option<StoredValue>) -> Option<StoredValue> {
         if let Some(pair) = &pair {
             self.digest = self.digest.wrapping_add(pair.hash);
         }
@@ -327,16 +327,16 @@ impl State {
         before
     }
 
-    fn remembered_at(&self, index: Index) -> Option<&Remembered> {
-        let i = self.remembered.partition_point(|remembered| remembered.at < index);
-        self.remembered.get(i).filter(|remembered| remembered.at == index)
+    fn stored_reply_at(&self, index: Index) -> Option<&StoredReply> {
+        let i = self.stored_replies.partition_point(|remembered| remembered.index < index);
+        self.stored_replies.get(i).filter(|remembered| remembered.index == index)
     }
 
     /// Drops the stored replies that are too old at the applied index.
-    fn forget(&mut self) {
-        let through = self.applied.saturating_sub(REMEMBERED);
-        while self.remembered.front().is_some_and(|oldest| oldest.at <= through) {
-            let Some(oldest) = self.remembered.pop_front() else { return };
+    fn expire_stored_replies(&mut self) {
+        let through = self.applied.saturating_sub(SESSION_ENTRIES);
+        while self.stored_replies.front().is_some_and(|oldest| oldest.index <= through) {
+            let Some(oldest) = self.stored_replies.pop_front() else { return };
             self.digest = self.digest.wrapping_sub(oldest.hash);
             self.by_request.remove(&(Arc::clone(&oldest.client), oldest.request));
             self.undo.push(Undo::Forgotten(oldest));
@@ -356,13 +356,13 @@ impl State {
                 Undo::Pair(key, Some(pair)) => drop(self.pairs.insert(key, pair)),
                 Undo::Pair(key, None) => drop(self.pairs.remove(&key)),
                 Undo::Remembered => {
-                    if let Some(newest) = self.remembered.pop_back() {
+                    if let Some(newest) = self.stored_replies.pop_back() {
                         self.by_request.remove(&(newest.client, newest.request));
                     }
                 }
                 Undo::Forgotten(oldest) => {
-                    self.by_request.insert((Arc::clone(&oldest.client), oldest.request), oldest.at);
-                    self.remembered.push_front(oldest);
+                    self.by_request.insert((Arc::clone(&oldest.client), oldest.request), oldest.index);
+                    self.stored_replies.push_front(oldest);
                 }
             }
         }
@@ -371,22 +371,22 @@ impl State {
     }
 }
 
-impl Pair {
-    fn new(key: &str, version: u64, value: Bytes) -> Pair {
-        Pair { hash: hash(&("pair", key, version, &*value)), version, value }
+impl StoredValue {
+    fn new(key: &str, version: u64, value: Bytes) -> StoredValue {
+        StoredValue { hash: hash(&("pair", key, version, &*value)), version, value }
     }
 }
 
-impl Remembered {
-    fn new(at: Index, client: Arc<str>, request: u64, call: Sum, outcome: Outcome) -> Remembered {
-        let (code, text) = parts(&outcome);
+impl StoredReply {
+    fn new(at: Index, client: Arc<str>, request: u64, call: StateHash, outcome: Outcome) -> StoredReply {
+        let (code, text) = code_and_text(&outcome);
         let hash = hash(&("remembered", at, &*client, request, call, code, &*text));
-        Remembered { at, client, request, call, outcome, hash }
+        StoredReply { index: at, client, request, call_hash: call, outcome, hash }
     }
 }
 
 /// The status code (0 for a reply), and the reply or message.
-fn parts(outcome: &Outcome) -> (u64, Bytes) {
+fn code_and_text(outcome: &Outcome) -> (u64, Bytes) {
     match outcome {
         Ok(reply) => (0, reply.clone()),
         Err(rejection) => (rejection.code() as u64, rejection.message().into()),
@@ -394,14 +394,14 @@ fn parts(outcome: &Outcome) -> (u64, Bytes) {
 }
 
 /// SipHash with fixed keys, so that hashes are the same in every run.
-fn hash(value: &impl Hash) -> Sum {
+fn hash(value: &impl Hash) -> StateHash {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
 }
 
 /// Hash of a request without its stamps, which differ in a retry.
-fn body_hash(body: &Body) -> Sum {
+fn body_hash(body: &Body) -> StateHash {
     match body {
         Body::Call(call) => hash(&("call", &*call.method, &*call.payload)),
         Body::ModuleChunk(chunk) => hash(&("chunk", chunk.encode_to_vec())),
@@ -411,7 +411,7 @@ fn body_hash(body: &Body) -> Sum {
 }
 
 /// Decodes a request, passes it to `handler`, and encodes the reply.
-fn answer<Request: Message + Default, Reply: Message>(
+fn call_handler<Request: Message + Default, Reply: Message>(
     payload: &[u8],
     handler: impl FnOnce(Request) -> Result<Reply, Rejection>,
 ) -> Outcome {

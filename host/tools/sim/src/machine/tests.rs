@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use telegraft_machine::REMEMBERED;
+use telegraft_machine::SESSION_ENTRIES;
 use telegraft_ports::{Digest, Outcome};
 use telegraft_proto::{
     internal::{Activate, Call, Command, ModuleChunk, command::Body},
@@ -99,7 +99,7 @@ fn digest(machine: &mut dyn RunningMachine) -> String {
 }
 
 fn snapshot(machine: &mut dyn RunningMachine) -> Snapshot {
-    let data = machine.pack().unwrap().unwrap();
+    let data = machine.pack_snapshot().unwrap().unwrap();
     let conf_state = ConfState { voters: vec![1, 2], learners_next: vec![3], ..ConfState::default() };
     Snapshot { meta: SnapshotMeta { conf_state, index: machine.applied_index(), term: 7 }, data }
 }
@@ -143,9 +143,9 @@ fn both_machines_drop_stored_replies_at_the_same_entry() {
     };
     let mut entries: Vec<Entry> = prologue().into();
     entries.extend([request(3, 1), request(4, 2), request(5, 3)]);
-    entries.extend((6..REMEMBERED + 4).map(|index| Entry { data: Bytes::new(), ..request(index, 0) }));
+    entries.extend((6..SESSION_ENTRIES + 4).map(|index| Entry { data: Bytes::new(), ..request(index, 0) }));
     // The first retry comes just too late, the third just in time.
-    entries.extend([request(REMEMBERED + 4, 1), request(REMEMBERED + 5, 3)]);
+    entries.extend([request(SESSION_ENTRIES + 4, 1), request(SESSION_ENTRIES + 5, 3)]);
     for (name, disk) in disks() {
         let mut disk = disk();
         let mut machine = disk.open().unwrap();

@@ -19,8 +19,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use telegraft_machine::{EventRange, MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, files_of};
-use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
+use telegraft_machine::{
+    EventRange, MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, decode_snapshot_info,
+};
+use telegraft_ports::{ErrorWithAdvice, Machine, MachineFault, Outcome, Queries, WaitReason};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_wasm::{Compiler, CompilerError, CompilerOptions};
@@ -46,14 +48,14 @@ pub struct WasmDisk {
     compiler: Compiler,
     folder: TempDir,
     options: MachineOptions,
-    synced: Synced,
+    synced: SyncedFrames,
     /// Whether power was lost since a process last opened the files.
     lost_power: bool,
 }
 
 /// The frames of a write-ahead log that no power loss removes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Synced {
+struct SyncedFrames {
     /// The log's salts, which distinguish it from the previous log in the same file.
     salts: [u8; 8],
     frames: u64,
@@ -66,7 +68,7 @@ struct WasmMachine {
     // them.
     machine: SqliteMachine,
     reader: MachineReader,
-    heard: mpsc::Receiver<EventRange>,
+    published_events: mpsc::Receiver<EventRange>,
     snapshots: SnapshotFolder,
 }
 
@@ -78,21 +80,25 @@ impl WasmDisk {
     ///
     /// Fails if there is no space for temporary files, or if the Wasm engine does not start.
     pub fn new() -> Result<WasmDisk, MachineFault> {
-        let folder = folder().map_err(disk_fault)?;
+        let folder = temporary_folder().map_err(disk_fault)?;
         let options = MachineOptions::default();
         let shared = shared_compiler()?;
-        let compiler = if RESTORES.replace(!RESTORES.get()) { shared } else { shared.without_restoring() };
-        Ok(WasmDisk { compiler, folder, options, synced: Synced::default(), lost_power: false })
+        let compiler = if NEXT_DISK_RESTORES_INSTANCES.replace(!NEXT_DISK_RESTORES_INSTANCES.get()) {
+            shared
+        } else {
+            shared.without_restoring()
+        };
+        Ok(WasmDisk { compiler, folder, options, synced: SyncedFrames::default(), lost_power: false })
     }
 
     /// Reads the write-ahead log's index, and remembers how many frames are synced, because the index forgets that when
     /// a process opens the log again. `None` if there is no index.
-    fn look(&mut self) -> Option<LogIndex> {
-        let mut index = LogIndex::read(&self.path("machine.db-shm"))?;
+    fn read_wal_index(&mut self) -> Option<WalIndex> {
+        let mut index = WalIndex::read(&self.path("machine.db-shm"))?;
         if index.salts == self.synced.salts {
-            index.copied = index.copied.max(self.synced.frames);
+            index.copied_frames = index.copied_frames.max(self.synced.frames);
         }
-        self.synced = Synced { salts: index.salts, frames: index.copied };
+        self.synced = SyncedFrames { salts: index.salts, frames: index.copied_frames };
         Some(index)
     }
 
@@ -104,7 +110,7 @@ impl WasmDisk {
 thread_local! {
     /// Whether the machines of this thread's next disk restore instances. It decides no result, so it is not drawn from
     /// a seed.
-    static RESTORES: Cell<bool> = const { Cell::new(true) };
+    static NEXT_DISK_RESTORES_INSTANCES: Cell<bool> = const { Cell::new(true) };
 }
 
 static COMPILER: Mutex<Option<Compiler>> = Mutex::new(None);
@@ -137,14 +143,15 @@ pub fn shared_compiler() -> Result<Compiler, MachineFault> {
     }
     // The cache folder is removed when this function returns. The compiler keeps compiled modules in memory, and
     // nothing would remove the folder when the process ends.
-    let cache = folder().map_err(disk_fault)?;
-    let options = CompilerOptions::new(telegraft_wasm::folder_of_tests().unwrap_or_else(|| cache.path().to_owned()));
+    let cache = temporary_folder().map_err(disk_fault)?;
+    let options =
+        CompilerOptions::new(telegraft_wasm::shared_modules_folder().unwrap_or_else(|| cache.path().to_owned()));
     let compiler = Compiler::new(options).map_err(no_compiler)?;
     Ok(shared.insert(compiler).clone())
 }
 
 /// Creates a temporary folder, in memory if possible.
-pub(crate) fn folder() -> io::Result<TempDir> {
+pub(crate) fn temporary_folder() -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("telegraft-sim-");
     builder.tempdir_in(MEMORY_FOLDER).or_else(|_| builder.tempdir())
@@ -156,21 +163,30 @@ fn no_compiler(error: CompilerError) -> MachineFault {
 
 fn disk_fault(error: io::Error) -> MachineFault {
     let advice = format!("Is there space in {MEMORY_FOLDER} or the temporary folder?");
-    MachineFault::new("the simulated disk has no files").caused_by(Advised::new(error, advice))
+    MachineFault::new("the simulated disk has no files").caused_by(ErrorWithAdvice::new(error, advice))
 }
 
 impl WasmDisk {
     /// Makes a process of a machine that was just opened.
-    fn run(&mut self, machine: SqliteMachine, reader: MachineReader) -> Result<Box<dyn RunningMachine>, MachineFault> {
+    fn start_process(
+        &mut self,
+        machine: SqliteMachine,
+        reader: MachineReader,
+    ) -> Result<Box<dyn RunningMachine>, MachineFault> {
         let (sender, heard) = mpsc::channel();
         reader.listen(Some(Box::new(move |range: &EventRange| drop(sender.send(range.clone())))));
-        let machine = WasmMachine { machine, reader, heard, snapshots: SnapshotFolder::of(self.folder.path()) };
-        machine.hold()?;
+        let machine = WasmMachine {
+            machine,
+            reader,
+            published_events: heard,
+            snapshots: SnapshotFolder::new(self.folder.path()),
+        };
+        machine.hold_read_connection()?;
         // All frames that have survived the power loss are on the disk, so the next power loss must keep them.
         if std::mem::take(&mut self.lost_power)
-            && let Some(index) = self.look()
+            && let Some(index) = self.read_wal_index()
         {
-            self.synced.frames = index.newest;
+            self.synced.frames = index.committed_frames;
         }
         Ok(Box::new(machine))
     }
@@ -178,18 +194,18 @@ impl WasmDisk {
 
 impl MachineDisk for WasmDisk {
     fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault> {
-        let _ = self.look();
+        let _ = self.read_wal_index();
         let (machine, reader) =
             telegraft_machine::open_with(self.compiler.clone(), self.folder.path(), self.options.clone())?;
-        self.run(machine, reader)
+        self.start_process(machine, reader)
     }
 
     fn open_or_rebuild(&mut self, first_index: Index) -> Result<(Box<dyn RunningMachine>, bool), MachineFault> {
-        let _ = self.look();
+        let _ = self.read_wal_index();
         let is_missing = !self.path("machine.db").exists();
         let (machine, reader, was_damaged) =
             telegraft_machine::open_or_rebuild(&self.compiler, self.folder.path(), first_index, &self.options)?;
-        Ok((self.run(machine, reader)?, was_damaged || is_missing))
+        Ok((self.start_process(machine, reader)?, was_damaged || is_missing))
     }
 
     fn folder(&self) -> Option<&Path> {
@@ -202,15 +218,15 @@ impl MachineDisk for WasmDisk {
 
     fn lose_power(&mut self, rng: &mut fastrand::Rng) {
         let log = self.path("machine.db-wal");
-        if let Some(unsynced) = self.look().and_then(|index| Unsynced::find(log, &index)) {
+        if let Some(unsynced) = self.read_wal_index().and_then(|index| UnsyncedFrames::find(log, &index)) {
             unsynced.lose(rng).expect("the simulated disk's files can be written");
         }
-        remove(&self.path("machine.db-shm"));
+        remove_if_present(&self.path("machine.db-shm"));
         self.lost_power = true;
     }
 }
 
-fn remove(path: &Path) {
+fn remove_if_present(path: &Path) {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             panic!("{} cannot be removed: {error}", path.display())
@@ -221,7 +237,7 @@ fn remove(path: &Path) {
 
 impl WasmMachine {
     /// Opens a reading connection, which stays open while nothing is read.
-    fn hold(&self) -> Result<(), MachineFault> {
+    fn hold_read_connection(&self) -> Result<(), MachineFault> {
         self.reader.modules().map(drop)
     }
 }
@@ -253,12 +269,12 @@ impl Machine for WasmMachine {
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
         let mut snapshot = snapshot.clone();
-        if files_of(&snapshot.data).is_none() && snapshot.meta.index > self.applied_index() {
+        if decode_snapshot_info(&snapshot.data).is_none() && snapshot.meta.index > self.applied_index() {
             snapshot.data = parcel::unpack(&self.snapshots, &self.reader, &snapshot.data)?;
         }
         self.machine.restore(&snapshot)?;
         // All reading connections were closed: open one again.
-        self.hold()
+        self.hold_read_connection()
     }
 
     fn restored_from(&self) -> Option<SnapshotMeta> {
@@ -269,7 +285,7 @@ impl Machine for WasmMachine {
         self.machine.halted()
     }
 
-    fn waits_for(&self) -> Option<WaitsFor> {
+    fn waits_for(&self) -> Option<WaitReason> {
         self.machine.waits_for()
     }
 
@@ -304,7 +320,7 @@ impl RunningMachine for WasmMachine {
         self.reader.state_digest()
     }
 
-    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault> {
+    fn pack_snapshot(&mut self) -> Result<Option<Bytes>, MachineFault> {
         self.machine.make_visible()?;
         parcel::pack(&self.snapshots, &self.reader)
     }
@@ -317,27 +333,27 @@ impl RunningMachine for WasmMachine {
         Some(&self.reader)
     }
 
-    fn take_heard(&mut self) -> Vec<EventRange> {
-        self.heard.try_iter().collect()
+    fn take_published_events(&mut self) -> Vec<EventRange> {
+        self.published_events.try_iter().collect()
     }
 }
 
 /// The content of a write-ahead log's index.
-struct LogIndex {
+struct WalIndex {
     salts: [u8; 8],
     /// Size of a page, in bytes.
-    page: u64,
+    page_bytes: u64,
     /// Number of frames up to the end of the newest commit.
-    newest: u64,
+    committed_frames: u64,
     /// Number of frames that have been copied to the database file.
-    copied: u64,
+    copied_frames: u64,
 }
 
-impl LogIndex {
+impl WalIndex {
     /// Reads the index of a log. It begins with its header (48 bytes, twice), then has the number of frames that a
     /// checkpoint has copied. Integers are in native byte order; the salts are those of the log, byte by byte.
-    fn read(path: &Path) -> Option<LogIndex> {
-        let index: [u8; 100] = head(path)?;
+    fn read(path: &Path) -> Option<WalIndex> {
+        let index: [u8; 100] = read_head(path)?;
         let word = |at: usize| index.get(at..at + 4).and_then(|w| w.try_into().ok()).map(u32::from_ne_bytes);
         let half = |at: usize| index.get(at..at + 2).and_then(|w| w.try_into().ok()).map(u16::from_ne_bytes);
         let page = match u64::from(half(14)?) {
@@ -345,12 +361,12 @@ impl LogIndex {
             page => page,
         };
         let salts = index.get(32..40)?.try_into().ok()?;
-        Some(LogIndex { salts, page, newest: word(16)?.into(), copied: word(96)?.into() })
+        Some(WalIndex { salts, page_bytes: page, committed_frames: word(16)?.into(), copied_frames: word(96)?.into() })
     }
 }
 
 /// The part of a write-ahead log that no sync has covered.
-struct Unsynced {
+struct UnsyncedFrames {
     log: PathBuf,
     /// Number of bytes in the file before this part.
     from: u64,
@@ -358,17 +374,17 @@ struct Unsynced {
     to: u64,
 }
 
-impl Unsynced {
+impl UnsyncedFrames {
     /// Finds the unsynced part of a log. Returns `None` if everything is synced or in the database file.
-    fn find(log: PathBuf, index: &LogIndex) -> Option<Unsynced> {
+    fn find(log: PathBuf, index: &WalIndex) -> Option<UnsyncedFrames> {
         // When the log restarts, the index shows it before the file does. In that case all of the file's frames have
         // been copied.
-        let header: [u8; 32] = head(&log)?;
-        if index.newest <= index.copied || header.get(16..24)? != index.salts {
+        let header: [u8; 32] = read_head(&log)?;
+        if index.committed_frames <= index.copied_frames || header.get(16..24)? != index.salts {
             return None;
         }
-        let end = |frames: u64| LOG_HEADER_BYTES + frames * (FRAME_HEADER_BYTES + index.page);
-        Some(Unsynced { log, from: end(index.copied), to: end(index.newest) })
+        let end = |frames: u64| LOG_HEADER_BYTES + frames * (FRAME_HEADER_BYTES + index.page_bytes);
+        Some(UnsyncedFrames { log, from: end(index.copied_frames), to: end(index.committed_frames) })
     }
 
     /// Loses a part of the unsynced data, in one of the ways in which a disk does.
@@ -416,7 +432,7 @@ fn overwrite(file: &mut File, from: u64, to: u64, mut change: impl FnMut(&mut [u
 }
 
 /// The first bytes of a file, if it has that many.
-fn head<const N: usize>(path: &Path) -> Option<[u8; N]> {
+fn read_head<const N: usize>(path: &Path) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     File::open(path).and_then(|mut file| file.read_exact(&mut bytes)).ok()?;
     Some(bytes)

@@ -23,30 +23,30 @@ use telegraft_server_cluster::modules::descriptors;
 use telegraft_server_transport::listen::Remote;
 use tonic::Status;
 
-use self::{reply::Leaving, request::Arriving};
+use self::{reply::CountedReplyBody, request::CountedRequestBody};
 
 /// The method that carries many calls.
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
 /// Metadata of a relayed call whose client's connection is [light](Weight::Light): it holds only a few small calls.
-const LIGHT: &str = "telegraft-light";
+const LIGHT_METADATA: &str = "telegraft-light";
 
 /// What a call holds of its connection's memory. It is in the request's extensions.
 #[derive(Clone)]
-pub struct Held {
+pub struct CallMemory {
     charge: Arc<Charge>,
     /// Bytes of the charge that do not depend on the call's messages.
-    base: u64,
+    base_bytes: u64,
 }
 
-impl Held {
+impl CallMemory {
     /// What the call of a request holds.
     ///
     /// # Errors
     ///
     /// Fails if the request has not passed [`admit`].
-    pub fn of<T>(request: &tonic::Request<T>) -> Result<Self, Refusal> {
+    pub fn from_request<T>(request: &tonic::Request<T>) -> Result<Self, Refusal> {
         request.extensions().get::<Self>().cloned().ok_or_else(not_counted)
     }
 
@@ -58,7 +58,7 @@ impl Held {
     /// Copies a payload if it may hold much more memory than its length. A decoded payload is a slice of its message's
     /// buffer, and that message may be padded or inflated. Returns whether the payload was copied.
     pub fn detach(&self, payload: &mut Bytes) -> bool {
-        let may_hold_more = self.charge.bytes() > self.base + 2 * payload.len() as u64 + CALL_BYTES;
+        let may_hold_more = self.charge.bytes() > self.base_bytes + 2 * payload.len() as u64 + CALL_BYTES;
         if may_hold_more {
             *payload = Bytes::copy_from_slice(payload);
         }
@@ -72,22 +72,25 @@ impl Held {
 /// # Errors
 ///
 /// Fails if the request has not passed [`admit`].
-pub fn arrived<T>(request: &mut tonic::Request<T>, payload: impl Fn(&mut T) -> &mut Bytes) -> Result<Weight, Refusal> {
-    let held = request.extensions_mut().remove::<Held>().ok_or_else(not_counted)?;
+pub fn release_message_buffer<T>(
+    request: &mut tonic::Request<T>,
+    payload: impl Fn(&mut T) -> &mut Bytes,
+) -> Result<Weight, Refusal> {
+    let held = request.extensions_mut().remove::<CallMemory>().ok_or_else(not_counted)?;
     let payload = payload(request.get_mut());
     if held.detach(payload) {
-        held.charge.shrink(held.charge.bytes().saturating_sub(held.base + payload.len() as u64));
+        held.charge.shrink(held.charge.bytes().saturating_sub(held.base_bytes + payload.len() as u64));
     }
     Ok(held.account().weight())
 }
 
 /// Tells the host to which a call is relayed whether its client's connection is light.
-pub fn pass_weight_on(request: &mut http::request::Parts) {
-    request.headers.remove(LIGHT);
+pub fn add_weight_metadata(request: &mut http::request::Parts) {
+    request.headers.remove(LIGHT_METADATA);
     // A single call that is forwarded out of a stream has only a `Weight` in its extensions.
-    let of_held = || request.extensions.get::<Held>().map(|held| held.account().weight());
+    let of_held = || request.extensions.get::<CallMemory>().map(|held| held.account().weight());
     if request.extensions.get::<Weight>().copied().or_else(of_held) == Some(Weight::Light) {
-        request.headers.insert(LIGHT, http::HeaderValue::from_static("1"));
+        request.headers.insert(LIGHT_METADATA, http::HeaderValue::from_static("1"));
     }
 }
 
@@ -110,7 +113,7 @@ pub async fn admit<F: Future<Output = Response>>(
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let held = match count(&request) {
+    let held = match count_call(&request) {
         Ok(held) => held,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
@@ -120,27 +123,28 @@ pub async fn admit<F: Future<Output = Response>>(
     let message_bytes_max =
         if descriptors::is_health(path) { descriptors::HEALTH_MESSAGE_BYTES_MAX as u64 } else { message_bytes_max };
     request.extensions_mut().insert(held.clone());
-    let request =
-        request.map(|body| Body::new(Arriving::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));
+    let request = request
+        .map(|body| Body::new(CountedRequestBody::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));
     let response = next(request).await;
-    response.map(|body| Body::new(Leaving::new(body, held.charge.clone(), !carries_calls)))
+    response.map(|body| Body::new(CountedReplyBody::new(body, held.charge.clone(), !carries_calls)))
 }
 
 /// The response to a request in another protocol than gRPC.
-type Translated<E> = BoxFuture<'static, Result<http::Response<tonic::body::Body>, E>>;
+type ResponseFuture<E> = BoxFuture<'static, Result<http::Response<tonic::body::Body>, E>>;
 
 /// Counts the memory for the bodies of a request in another protocol than gRPC, which its translation buffers. The gRPC
 /// call to which the request is translated passes [`admit`], which checks everything else.
-pub fn translated<E: 'static>(
+pub fn count_translated_bodies<E: 'static>(
     request: http::Request<tonic::body::Body>,
-    answer: impl FnOnce(http::Request<tonic::body::Body>) -> Translated<E>,
-) -> Translated<E> {
+    answer: impl FnOnce(http::Request<tonic::body::Body>) -> ResponseFuture<E>,
+) -> ResponseFuture<E> {
     let Ok(account) = account_of(request.extensions()) else { return answer(request) };
     let arriving = Arc::new(account.empty_charge());
     let leaving = Arc::new(account.empty_charge());
     let is_stream = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(CONNECT_STREAM));
-    let counted = |body| tonic::body::Body::new(Arriving::new(Body::new(body), arriving, is_stream.then_some(0), true));
-    let count = |body| tonic::body::Body::new(Leaving::new(Body::new(body), leaving, false));
+    let counted =
+        |body| tonic::body::Body::new(CountedRequestBody::new(Body::new(body), arriving, is_stream.then_some(0), true));
+    let count = |body| tonic::body::Body::new(CountedReplyBody::new(Body::new(body), leaving, false));
     answer(request.map(counted)).map_ok(|response| response.map(count)).boxed()
 }
 
@@ -150,7 +154,7 @@ pub fn header_bytes(headers: &HeaderMap) -> u64 {
 }
 
 /// Checks the size of a call's metadata, and counts the call for its connection.
-fn count(request: &Request) -> Result<Held, Refusal> {
+fn count_call(request: &Request) -> Result<CallMemory, Refusal> {
     let account = account_of(request.extensions())?;
     let bytes = header_bytes(request.headers());
     let max = account.bounds().settings.metadata_bytes_max;
@@ -164,6 +168,7 @@ fn count(request: &Request) -> Result<Held, Refusal> {
     let base = CALL_BYTES + bytes + target as u64;
     // All clients of another host share one connection. The calls of its light clients get accounts of their own, so
     // that they are not refused for what the heavy ones hold.
-    let apart = (account.is_peer() && request.headers().contains_key(LIGHT)).then(|| account.apart());
-    Ok(Held { charge: Arc::new(apart.as_ref().unwrap_or(account).call(base)?), base })
+    let apart =
+        (account.is_peer() && request.headers().contains_key(LIGHT_METADATA)).then(|| account.separate_account());
+    Ok(CallMemory { charge: Arc::new(apart.as_ref().unwrap_or(account).charge_call(base)?), base_bytes: base })
 }

@@ -26,7 +26,7 @@ use tonic::Status;
 const WATCHED_BYTES_MIN: u64 = 8 << 10;
 
 /// A reply's body.
-pub struct Leaving {
+pub struct CountedReplyBody {
     body: Body,
     call: Arc<Charge>,
     /// Whether a part for which there is no room is replaced by a refusal. Not if the part has the replies to many
@@ -39,7 +39,7 @@ pub struct Leaving {
 struct Part {
     data: Bytes,
     _charge: Charge,
-    watch: Option<AbortHandle>,
+    timeout_task: Option<AbortHandle>,
 }
 
 impl AsRef<[u8]> for Part {
@@ -50,11 +50,11 @@ impl AsRef<[u8]> for Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        self.watch.iter().for_each(AbortHandle::abort);
+        self.timeout_task.iter().for_each(AbortHandle::abort);
     }
 }
 
-impl Leaving {
+impl CountedReplyBody {
     /// Wraps the body of the reply to `call`.
     pub fn new(body: Body, call: Arc<Charge>, may_refuse: bool) -> Self {
         Self { body, call, may_refuse, sent: 0 }
@@ -73,7 +73,7 @@ impl Leaving {
         if self.may_refuse {
             charge.grow(bytes)?
         } else {
-            charge.force(bytes)
+            charge.force_grow(bytes)
         }
         let timeout_task = (bytes >= WATCHED_BYTES_MIN && !account.is_peer()).then(|| {
             let account = account.clone();
@@ -84,20 +84,20 @@ impl Leaving {
             });
             timeout_task.abort_handle()
         });
-        Ok(Bytes::from_owner(Part { data, _charge: charge, watch: timeout_task }))
+        Ok(Bytes::from_owner(Part { data, _charge: charge, timeout_task }))
     }
 
     /// Ends the body with a refusal in place of the rest.
     fn refuse(&mut self, refusal: Refusal) -> Result<Frame<Bytes>, axum::Error> {
         self.body = Body::empty();
-        let status = Status::from(Refusal::of_dropped_reply(refusal));
+        let status = Status::from(Refusal::reply_dropped(refusal));
         let mut trailers = HeaderMap::new();
         status.add_header(&mut trailers).map_err(axum::Error::new)?;
         Ok(Frame::trailers(trailers))
     }
 }
 
-impl http_body::Body for Leaving {
+impl http_body::Body for CountedReplyBody {
     type Data = Bytes;
     type Error = axum::Error;
 

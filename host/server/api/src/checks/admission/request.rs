@@ -24,26 +24,26 @@ use tonic::Status;
 use crate::codec::frames::HEAD_BYTES;
 
 /// A request's body.
-pub struct Arriving {
+pub struct CountedRequestBody {
     body: Body,
     charge: Arc<Charge>,
     /// `None` if the body is one message without a head.
-    messages: Option<Messages>,
+    messages: Option<MessageSizes>,
     received: u64,
     /// Bytes that the charge covers.
     counted: u64,
-    may_last: bool,
+    is_long_lived: bool,
     /// When the host first had to wait for the body, and the timer for the next check.
     waiting: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl Arriving {
+impl CountedRequestBody {
     /// Wraps a body. If it consists of framed messages, `inflated_bytes_max` is the size that a compressed one may
     /// reach. A body that `is_long_lived` has no time limit.
     pub fn new(body: Body, charge: Arc<Charge>, inflated_bytes_max: Option<u64>, is_long_lived: bool) -> Self {
-        let messages = inflated_bytes_max
-            .map(|inflated_bytes_max| Messages { inflated: inflated_bytes_max, ..Messages::default() });
-        Self { body, charge, messages, received: 0, counted: COVERED_BYTES, may_last: is_long_lived, waiting: None }
+        let messages =
+            inflated_bytes_max.map(|inflated_bytes_max| MessageSizes { inflated_bytes_max, ..MessageSizes::default() });
+        Self { body, charge, messages, received: 0, counted: COVERED_BYTES, is_long_lived, waiting: None }
     }
 
     fn count(&mut self, data: &[u8]) -> Result<(), Refusal> {
@@ -57,7 +57,7 @@ impl Arriving {
     }
 
     /// Completes with a refusal when the client's time is over. That time grows with the bytes that have arrived.
-    fn poll_late(&mut self, context: &mut Context<'_>) -> Poll<Refusal> {
+    fn poll_timeout(&mut self, context: &mut Context<'_>) -> Poll<Refusal> {
         let bounds = self.charge.account().bounds();
         let time = bounds.transfer_time(self.received);
         let (since, timer) = self.waiting.get_or_insert_with(|| {
@@ -77,7 +77,7 @@ impl Arriving {
     }
 }
 
-impl http_body::Body for Arriving {
+impl http_body::Body for CountedRequestBody {
     type Data = Bytes;
     type Error = axum::BoxError;
 
@@ -91,8 +91,8 @@ impl http_body::Body for Arriving {
                 Err(refusal) => refusal,
             },
             Poll::Ready(end) => return Poll::Ready(end.map(|failed| failed.map_err(axum::Error::into_inner))),
-            Poll::Pending if self.may_last => return Poll::Pending,
-            Poll::Pending => std::task::ready!(self.poll_late(context)),
+            Poll::Pending if self.is_long_lived => return Poll::Pending,
+            Poll::Pending => std::task::ready!(self.poll_timeout(context)),
         };
         Poll::Ready(Some(Err(Status::from(refusal).into())))
     }
@@ -109,9 +109,9 @@ impl http_body::Body for Arriving {
 /// Follows the frames in a body without buffering them, to learn the sizes of its messages. The decoder keeps a buffer
 /// of the size of the largest one.
 #[derive(Default)]
-pub struct Messages {
+pub struct MessageSizes {
     /// The size with which a compressed message counts.
-    inflated: u64,
+    inflated_bytes_max: u64,
     head: [u8; HEAD_BYTES],
     head_bytes: usize,
     /// Bytes of the current message that have arrived, and that have not.
@@ -122,7 +122,7 @@ pub struct Messages {
     announced: u64,
 }
 
-impl Messages {
+impl MessageSizes {
     /// Takes the next part of the body, and returns the largest size that the head of a message has announced so far.
     pub fn announced_with(&mut self, data: &[u8]) -> u64 {
         self.largest_with(data);
@@ -150,7 +150,7 @@ impl Messages {
                 self.missing = u32::from_be_bytes(length).into();
                 self.announced = self.announced.max(self.missing);
                 if flags & 1 == 1 {
-                    self.largest = self.largest.max(self.inflated);
+                    self.largest = self.largest.max(self.inflated_bytes_max);
                 }
             }
         }
@@ -168,7 +168,7 @@ mod tests {
         let plain = [message(0, 9), message(0, 0), message(0, 200), message(0, 30)].concat();
         for (body, largest) in [(plain.clone(), 200), (plain[..50].to_vec(), 26), (message(1, 3), 1_000)] {
             for part_bytes in 1..=body.len() {
-                let mut messages = Messages { inflated: 1_000, ..Messages::default() };
+                let mut messages = MessageSizes { inflated_bytes_max: 1_000, ..MessageSizes::default() };
                 assert_eq!(body.chunks(part_bytes).map(|part| messages.largest_with(part)).max(), Some(largest));
             }
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::{Sink, SinkExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use telegraft_proto::v1::SocketRequest;
-use telegraft_server_transport::listen::Stopped;
+use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf},
     sync::mpsc,
@@ -25,7 +25,7 @@ use tokio_tungstenite::{
     },
 };
 
-use super::requests::Requests;
+use super::requests::SocketRequests;
 
 /// Maximum size of a client's message, and of what waits to be written, in bytes. The socket keeps buffers of this
 /// size.
@@ -43,19 +43,19 @@ const DRAIN_TIME: Duration = Duration::from_millis(700);
 const CLOSE_TIME: Duration = Duration::from_millis(250);
 
 /// The code and the reason of a close frame.
-type End = (CloseCode, &'static str);
+type CloseReason = (CloseCode, &'static str);
 
-const CLOSED: End = (CloseCode::Normal, "");
-const STOPPING: End = (CloseCode::Away, "this host is stopping");
+const CLOSED: CloseReason = (CloseCode::Normal, "");
+const STOPPING: CloseReason = (CloseCode::Away, "this host is stopping");
 
 /// Serves a socket until it is closed, broken or silent, its client sends something else than requests, or the host
 /// stops. The host waits until `closing` is dropped.
-pub async fn serve(connection: impl AsyncRead + AsyncWrite, requests: Requests, mut closing: Stopped) {
+pub async fn serve(connection: impl AsyncRead + AsyncWrite, requests: SocketRequests, mut closing: ShutdownReceiver) {
     let config = WebSocketConfig::default().read_buffer_size(BUFFER_BYTES).write_buffer_size(BUFFER_BYTES);
     let config = config.max_message_size(Some(MESSAGE_BYTES_MAX)).max_frame_size(Some(MESSAGE_BYTES_MAX));
     let config = config.max_write_buffer_size(MESSAGE_BYTES_MAX);
     let (reader, writer) = tokio::io::split(connection);
-    let connection = tokio::io::join(Heard::new(reader, 2 * PING_INTERVAL), writer);
+    let connection = tokio::io::join(IdleTimeoutReader::new(reader, 2 * PING_INTERVAL), writer);
     let (sink, mut messages) = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await.split();
     let (outbox, waiting) = mpsc::channel(1);
     let mut writing = pin!(write(sink, waiting));
@@ -98,11 +98,11 @@ async fn write<S: Sink<Message> + Unpin>(mut sink: S, mut waiting: mpsc::Receive
 
 /// Takes requests and passes on their responses, until the socket must end.
 async fn answer(
-    mut requests: Requests,
+    mut requests: SocketRequests,
     messages: &mut (impl Stream<Item = Result<Message, Error>> + Unpin),
     outbox: mpsc::Sender<Message>,
-    closing: &mut Stopped,
-) -> End {
+    closing: &mut ShutdownReceiver,
+) -> CloseReason {
     let mut permit: Option<mpsc::Permit<'_, Message>> = None;
     let mut drain_timeout = pin!(sleep(DRAIN_TIME));
     while !(requests.is_stopping && requests.is_empty()) {
@@ -119,7 +119,7 @@ async fn answer(
                 }
             }
             message = messages.next() => {
-                if let Err(end) = take(&mut requests, message) {
+                if let Err(end) = handle_message(&mut requests, message) {
                     return end;
                 }
             }
@@ -134,12 +134,12 @@ async fn answer(
 }
 
 /// Handles one message from the client. Fails with the reason for closing the socket.
-fn take(requests: &mut Requests, message: Option<Result<Message, Error>>) -> Result<(), End> {
+fn handle_message(requests: &mut SocketRequests, message: Option<Result<Message, Error>>) -> Result<(), CloseReason> {
     match message {
         Some(Ok(Message::Binary(message))) => {
             // A copy, since a part of the socket's buffer would keep all of it in memory.
             let part = SocketRequest::decode(&message[..]).or(Err((CloseCode::Invalid, "not a SocketRequest")))?;
-            requests.take(part).ok_or((CloseCode::Policy, "an invalid id, path or header, or too many requests"))
+            requests.handle_part(part).ok_or((CloseCode::Policy, "an invalid id, path or header, or too many requests"))
         }
         Some(Ok(Message::Text(_))) => Err((CloseCode::Unsupported, "messages must be binary")),
         Some(Ok(Message::Close(_))) | None => Err(CLOSED),
@@ -151,21 +151,21 @@ fn take(requests: &mut Requests, message: Option<Result<Message, Error>>) -> Res
 }
 
 /// A reader that fails after a silence. It counts bytes and not messages, one of which may take minutes on a slow link.
-struct Heard<R> {
+struct IdleTimeoutReader<R> {
     reader: R,
     silence_max: Duration,
-    end: Pin<Box<Sleep>>,
+    timer: Pin<Box<Sleep>>,
 }
 
-impl<R> Heard<R> {
+impl<R> IdleTimeoutReader<R> {
     fn new(reader: R, silence_max: Duration) -> Self {
-        Self { reader, silence_max, end: Box::pin(sleep(silence_max)) }
+        Self { reader, silence_max, timer: Box::pin(sleep(silence_max)) }
     }
 }
 
-impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
+impl<R: AsyncRead + Unpin> AsyncRead for IdleTimeoutReader<R> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { reader, silence_max, end: timer } = self.get_mut();
+        let Self { reader, silence_max, timer } = self.get_mut();
         let read = Pin::new(reader).poll_read(cx, buffer);
         if read.is_pending() {
             return timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
@@ -185,8 +185,8 @@ mod tests {
     #[tokio::test]
     async fn a_single_byte_ends_a_silence() {
         let (mut client, host) = tokio::io::duplex(1);
-        let mut heard = Heard::new(host, Duration::from_secs(3600));
-        heard.end.as_mut().reset(Instant::now());
+        let mut heard = IdleTimeoutReader::new(host, Duration::from_secs(3600));
+        heard.timer.as_mut().reset(Instant::now());
         assert_eq!(heard.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         client.write_u8(7).await.unwrap();
         assert_eq!(heard.read_u8().await.unwrap(), 7);

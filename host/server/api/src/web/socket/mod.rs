@@ -12,12 +12,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, Status
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_transport::listen::{Remote, Stopped};
+use telegraft_server_transport::listen::{Remote, ShutdownReceiver};
 use tonic::body::Body;
 
-use self::requests::Requests;
+use self::requests::SocketRequests;
 use super::failure::Failure;
-use crate::front::Answer;
+use crate::front::AnswerFuture;
 
 /// The path of the socket.
 pub const PATH: &str = "/socket";
@@ -36,7 +36,7 @@ const NOT_INHERITED_PREFIXES: [&str; 3] = ["sec-", "accept", "content-"];
 /// Fails if it is not WebSocket's handshake, or if it has a token.
 pub fn open(
     mut request: Request<Body>,
-    answer: impl Fn(Request<Body>) -> Answer + Send + 'static,
+    answer: impl Fn(Request<Body>) -> AnswerFuture + Send + 'static,
 ) -> Result<Response<Body>, Failure> {
     let has = |name, value: &str| {
         request.headers().get(name).is_some_and(|given| given.as_bytes().eq_ignore_ascii_case(value.as_bytes()))
@@ -44,14 +44,15 @@ pub fn open(
     let is_handshake = (request.method(), request.version()) == (&Method::GET, Version::HTTP_11)
         && has(header::UPGRADE, "websocket")
         && has(header::SEC_WEBSOCKET_VERSION, "13");
-    let connection = request.extensions().get::<Remote>().cloned().zip(request.extensions().get::<Stopped>().cloned());
+    let connection =
+        request.extensions().get::<Remote>().cloned().zip(request.extensions().get::<ShutdownReceiver>().cloned());
     let key = if is_handshake { request.headers().get(header::SEC_WEBSOCKET_KEY) } else { None };
     let Some((key, (remote, closing))) = key.zip(connection) else {
         let message = "this is a WebSocket. A proxy must use HTTP/1.1, and pass on the headers Upgrade and Connection";
-        return Err(Failure::of_http(StatusCode::BAD_REQUEST, message));
+        return Err(Failure::with_http_status(StatusCode::BAD_REQUEST, message));
     };
     let proof = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.as_bytes(), KEY_SUFFIX].concat()));
-    let requests = Requests::new(Box::new(answer), remote, inherited(request.headers())?);
+    let requests = SocketRequests::new(Box::new(answer), remote, inherited_headers(request.headers())?);
     let upgrade = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         if let Ok(upgraded) = upgrade.await {
@@ -65,14 +66,14 @@ pub fn open(
 
 /// The headers of a handshake that count for each of its requests. A page cannot set any, so they are its browser's or
 /// its proxy's.
-fn inherited(handshake: &HeaderMap) -> Result<HeaderMap, Failure> {
+fn inherited_headers(handshake: &HeaderMap) -> Result<HeaderMap, Failure> {
     // A proxy may derive a bearer token from a login, which the socket would outlast. After this refusal, the client
     // libraries fall back on plain requests.
     let is_token =
         |value: &HeaderValue| value.as_bytes().get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"bearer "));
     if handshake.get_all(header::AUTHORIZATION).iter().any(is_token) {
         let message = "a WebSocket would outlast the token in its handshake: use plain requests, or send the token with each request";
-        return Err(Failure::of_http(StatusCode::BAD_REQUEST, message));
+        return Err(Failure::with_http_status(StatusCode::BAD_REQUEST, message));
     }
     let copy = |(name, value): (&HeaderName, &HeaderValue)| {
         let text = name.as_str();

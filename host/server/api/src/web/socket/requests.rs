@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, body::Body};
 
-use crate::{front::Answer, web::failure::Failure};
+use crate::{front::AnswerFuture, web::failure::Failure};
 
 /// Maximum size of the body in one of the host's messages, in bytes.
 const PART_BYTES_MAX: usize = 32 << 10;
@@ -31,13 +31,13 @@ const PART_BYTES: u64 = 256;
 /// The next bytes of a request's body, or why it has failed.
 type Part = Result<(Bytes, Charge), Status>;
 /// Answers a request.
-type Answering = Box<dyn Fn(Request<Body>) -> Answer + Send>;
+type RequestHandler = Box<dyn Fn(Request<Body>) -> AnswerFuture + Send>;
 
 /// The requests of a socket that are not answered yet.
-pub struct Requests {
+pub struct SocketRequests {
     /// Whether new ones are refused, because the host stops.
     pub is_stopping: bool,
-    answer: Answering,
+    answer: RequestHandler,
     remote: Remote,
     /// The headers that each request gets, in place of its own with these names.
     inherited: HeaderMap,
@@ -47,9 +47,9 @@ pub struct Requests {
     responses: SelectAll<BoxStream<'static, SocketResponse>>,
 }
 
-impl Requests {
+impl SocketRequests {
     /// Creates the requests of a new socket.
-    pub fn new(answer: Answering, remote: Remote, inherited: HeaderMap) -> Self {
+    pub fn new(answer: RequestHandler, remote: Remote, inherited: HeaderMap) -> Self {
         Self { is_stopping: false, answer, remote, inherited, open: HashMap::new(), responses: SelectAll::new() }
     }
 
@@ -69,7 +69,7 @@ impl Requests {
 
     /// Handles a part of a request. Returns `None` if the client has broken the protocol, so that the socket must be
     /// closed.
-    pub fn take(&mut self, SocketRequest { id, path, headers, body, end, cancel }: SocketRequest) -> Option<()> {
+    pub fn handle_part(&mut self, SocketRequest { id, path, headers, body, end, cancel }: SocketRequest) -> Option<()> {
         if cancel {
             self.open.remove(&id).into_iter().for_each(|(abort, _)| abort.abort());
             return Some(());
@@ -115,7 +115,7 @@ impl Requests {
             }
         }
         let admitted = if self.is_stopping {
-            Err(Refusal::new(Cause::Stopping, "this host is stopping: ask another host"))
+            Err(Refusal::new(Cause::StartingOrStopping, "this host is stopping: ask another host"))
         } else if (self.open.len() as u64) < max {
             account.charge(bytes)
         } else {

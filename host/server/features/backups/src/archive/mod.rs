@@ -16,9 +16,9 @@ use anyhow::{anyhow, ensure};
 use futures::StreamExt as _;
 use telegraft_backup::{
     Location,
-    names::{Archived, Use, end_of, segments_after},
+    names::{ModuleUse, SegmentFile, last_reachable_index, segments_after},
 };
-use telegraft_machine::{Happened, Segment};
+use telegraft_machine::{HistoryEvent, Segment};
 use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_server_cluster::machines::{Machine, Machines};
@@ -26,16 +26,16 @@ use telegraft_server_replica::group::status::ReplicaStatus;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    modules::Modules,
-    needs::Archive,
-    place::{Place, put},
-    sharing::shares,
+    modules::ModuleListing,
+    needs::ArchiveNeeds,
+    place::{MachineLocation, put_file},
+    sharing::shares_data,
     source::segment_of,
     state::Backups,
 };
 
 /// Interval at which to look which machines are due.
-const INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum pause after a failure.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of machines that are archived at a time. Each has a segment in memory.
@@ -46,7 +46,7 @@ const GAP_BACKUP_INTERVALS: u32 = 10;
 
 /// What this host knows of one machine's archive.
 #[derive(Default)]
-struct Progress {
+struct ArchiveProgress {
     /// The replica for which all of this holds.
     replica: Weak<Machine>,
     /// The machine's name, for which all of this holds. With another name, the machine has another place.
@@ -54,28 +54,28 @@ struct Progress {
     /// When the last attempt began, and the time until the next one.
     pause: Option<(Instant, Duration)>,
     /// Whether the last attempt found a backup, and archived what this host has. There may be a gap before that.
-    works: bool,
+    is_working: bool,
     /// The newest entry to which segments lead from the newest backup.
-    restorable: Index,
+    restorable_through: Index,
     /// Since when the entry after that one is neither in the archive nor in this host's log.
     gap_since: Option<Instant>,
     /// When a gap last asked for a backup.
-    gap_asked: Option<Instant>,
+    gap_backup_requested_at: Option<Instant>,
     /// The index of the activation at which the history was last searched for a change of the engine.
-    activated: Index,
+    checked_activation: Index,
     /// Added to the name of drafts, so that two writers on this host do not share one.
     draft_suffix: String,
 }
 
 /// Archives the entries that are due, as long as the host runs.
-pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &Machines) {
+pub(super) async fn run_archiver(backups: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
-    if !host.settings.backups.archives() {
+    if !host.settings.backups.archives_logs() {
         return;
     }
-    let mut progress_by_group = BTreeMap::<u64, Progress>::new();
+    let mut progress_by_group = BTreeMap::<u64, ArchiveProgress>::new();
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         backups.status.archives.begin_round();
         let mut due = Vec::new();
         for (machine, archive) in backups.archives.all() {
@@ -86,17 +86,17 @@ pub(super) async fn write_to(backups: &Backups, location: &Location, machines: &
         }
         progress_by_group
             .extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
-        progress_by_group.retain(|group, _| machines.of_group(*group).is_some());
+        progress_by_group.retain(|group, _| machines.by_group(*group).is_some());
         backups.status.archives.keep_only(|group| progress_by_group.contains_key(&group));
         backups.status.archives.log_failures();
     }
 }
 
-impl Progress {
+impl ArchiveProgress {
     /// Whether the pause is over. A working archive is also due at once if a compaction of the log waits for it.
     fn is_due(&self, machine: &Machine) -> bool {
         self.pause.is_none_or(|(started_at, pause)| started_at.elapsed() >= pause)
-            || (self.works && machine.group.snapshots.compactions.are_waiting())
+            || (self.is_working && machine.group.snapshots.compactions.are_waiting())
     }
 
     /// Archives a machine's new entries, and publishes the outcome. Returns the machine's group, and what is known now.
@@ -106,7 +106,7 @@ impl Progress {
         location: &Location,
         machines: &Machines,
         machine: Arc<Machine>,
-        archive: Arc<Archive>,
+        archive: Arc<ArchiveNeeds>,
     ) -> (u64, Self) {
         let host = &machine.host;
         let group = machine.group.id;
@@ -122,18 +122,24 @@ impl Progress {
         }
         let started_at = Instant::now();
         let now = SystemTime::now();
-        let outcome = self.catch_up(&Place::of(location, host, &record), backups, machines, &machine, &archive).await;
+        let outcome = self
+            .catch_up(&MachineLocation::of_machine(location, host, &record), backups, machines, &machine, &archive)
+            .await;
         // A halted replica counts as a failure: what it has applied is archived, but later entries will not be. Waiting
         // for another host's state is no failure.
-        let outcome = match machine.group.status.now() {
+        let outcome = match machine.group.status.current() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
             _ => Err(anyhow!("the machine is halted on this host")),
         };
-        self.works = matches!(outcome, Ok(true));
-        let failure = if self.works { self.gap(&machine, &archive) } else { outcome.err().map(|error| chain(&*error)) };
+        self.is_working = matches!(outcome, Ok(true));
+        let failure = if self.is_working {
+            self.check_gap(&machine, &archive)
+        } else {
+            outcome.err().map(|error| chain(&*error))
+        };
         // Hosts that were started together should not write the same entries at the same moment.
         let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
-        let is_current = self.works && failure.is_none();
+        let is_current = self.is_working && failure.is_none();
         self.pause = Some((started_at, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
         backups.status.archives.set(group, &record.name, is_current.then_some(now), failure);
         (group, self)
@@ -143,21 +149,21 @@ impl Progress {
     /// follow.
     async fn catch_up(
         &mut self,
-        place: &Place,
+        place: &MachineLocation,
         backups: &Backups,
         machines: &Machines,
         machine: &Arc<Machine>,
-        archive: &Archive,
+        archive: &ArchiveNeeds,
     ) -> anyhow::Result<bool> {
         let group = &machine.group;
         ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
         group.refresh().await;
         let applied = group.applied_index();
         let through = archive.through();
-        if through.min(self.restorable) >= applied {
+        if through.min(self.restorable_through) >= applied {
             return Ok(true);
         }
-        let Some((oldest, newest)) = place.backed_up().await? else {
+        let Some((oldest, newest)) = place.backup_index_range().await? else {
             // A backup is requested only from the second attempt on: a machine that is about to replace another one has
             // its present name only for a moment.
             if self.pause.is_some() {
@@ -167,11 +173,11 @@ impl Progress {
         };
         // This host cannot supply entries that its log no longer has, and nobody needs those before the oldest backup.
         let mut through = through.max(oldest).max(machine.log.first_index().saturating_sub(1));
-        self.restorable = self.restorable.max(newest);
+        self.restorable_through = self.restorable_through.max(newest);
         place.archive().create().await?;
-        let mut segments = segments_after(&place.archive(), through.min(self.restorable)).await?;
+        let mut segments = segments_after(&place.archive(), through.min(self.restorable_through)).await?;
         loop {
-            through = end_of(&segments, through);
+            through = last_reachable_index(&segments, through);
             archive.through.store(through, Relaxed);
             if through >= applied {
                 break;
@@ -180,9 +186,9 @@ impl Progress {
             let later = segments.partition_point(|segment| segment.first <= through);
             let last = segments.get(later).map_or(applied, |segment| applied.min(segment.first - 1));
             let draft = place.draft(machine.host.id()) + &self.draft_suffix;
-            segments.insert(later, write(place, &draft, backups, machines, machine, through + 1..=last).await?);
+            segments.insert(later, write_segment(place, &draft, backups, machines, machine, through + 1..=last).await?);
         }
-        self.restorable = end_of(&segments, self.restorable);
+        self.restorable_through = last_reachable_index(&segments, self.restorable_through);
         self.ask_after_engine_change(machine, archive, applied).await.map(|()| true)
     }
 
@@ -191,32 +197,33 @@ impl Progress {
     async fn ask_after_engine_change(
         &mut self,
         machine: &Machine,
-        archive: &Archive,
+        archive: &ArchiveNeeds,
         applied: Index,
     ) -> anyhow::Result<()> {
         // Such a change counts as an activation.
         let activated = machine.reader.active().map_or(0, |active| active.record.activated_index).min(applied);
-        if activated != self.activated {
+        if activated != self.checked_activation {
             let reader = machine.reader.clone();
             let history = spawn_blocking(move || reader.history(usize::MAX)).await??;
-            let change = history.iter().find(|line| line.what == Happened::EngineChanged.as_str());
+            let change = history.iter().find(|line| line.what == HistoryEvent::EngineChanged.as_str());
             archive.ask_for_backup(change.map_or(0, |line| line.index));
-            self.activated = activated;
+            self.checked_activation = activated;
         }
         Ok(())
     }
 
     /// Describes the gap, and asks for a backup, if the newest one does not lead to the end of the archive.
-    fn gap(&mut self, machine: &Machine, archive: &Archive) -> Option<String> {
+    fn check_gap(&mut self, machine: &Machine, archive: &ArchiveNeeds) -> Option<String> {
         let interval = machine.host.settings.backups.log_interval;
-        self.gap_since = (self.restorable < archive.through()).then(|| self.gap_since.unwrap_or_else(Instant::now));
+        self.gap_since =
+            (self.restorable_through < archive.through()).then(|| self.gap_since.unwrap_or_else(Instant::now));
         // Until then, another host may write the entries.
         if self.gap_since?.elapsed() < interval {
             return None;
         }
-        let missing = self.restorable + 1;
-        if self.gap_asked.is_none_or(|asked| asked.elapsed() / GAP_BACKUP_INTERVALS >= interval) {
-            self.gap_asked = Some(Instant::now());
+        let missing = self.restorable_through + 1;
+        if self.gap_backup_requested_at.is_none_or(|asked| asked.elapsed() / GAP_BACKUP_INTERVALS >= interval) {
+            self.gap_backup_requested_at = Some(Instant::now());
             archive.ask_for_backup(missing);
         }
         Some(format!(
@@ -227,18 +234,20 @@ impl Progress {
 }
 
 /// Writes one segment, which has as many of the `wanted` entries as fit, from the first one on.
-async fn write(
-    place: &Place,
+async fn write_segment(
+    place: &MachineLocation,
     draft: &str,
     backups: &Backups,
     machines: &Machines,
     machine: &Arc<Machine>,
     wanted: RangeInclusive<Index>,
-) -> anyhow::Result<Archived> {
+) -> anyhow::Result<SegmentFile> {
     let host = &machine.host;
     let archive = place.archive();
-    let is_sharing = shares(backups, host).await?;
-    let draft = Arc::new(archive.begin_unseen(draft, &host.settings.data_dir, host.left_by_copies()).await?);
+    let is_sharing = shares_data(backups, host).await?;
+    let draft = Arc::new(
+        archive.begin_unannounced_draft(draft, &host.settings.data_dir, host.reserve_bytes_for_copies()).await?,
+    );
     let to = draft.clone();
     let origin = place.origin.clone();
     let machine = machine.clone();
@@ -248,16 +257,19 @@ async fn write(
         let host = &machine.host;
         let shared = segment.share_modules(|digest| is_sharing && host.directory.current().has_module(digest));
         (&*to).write_all(&segment.encode(&origin))?;
-        ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
-        Ok((Archived::of(segment.indexes(), segment.time_us()), shared))
+        ensure!(Segment::read(to.rewound_file()?, &origin).is_ok(), "a segment that was just written cannot be read");
+        Ok((SegmentFile::new(segment.indexes(), segment.time_us()), shared))
     };
     let write = async {
         let (archived, shared) = spawn_blocking(fill).await??;
         // The record that the segment uses a module is written before the segment, so that the module is not removed.
         for (module, bytes) in shared {
-            let name = Use { origin: place.origin.clone(), last: archived.last, module }.name();
-            put(&place.location, host, &name, archived.name().into()).await?;
-            Modules::list(&place.location.outer(), host).await?.provide(&backups.compared, module, bytes).await?;
+            let name = ModuleUse { origin: place.origin.clone(), last: archived.last, module }.name();
+            put_file(&place.location, host, &name, archived.name().into()).await?;
+            ModuleListing::list(&place.location.parent(), host)
+                .await?
+                .ensure_stored(&backups.verified_modules, module, bytes)
+                .await?;
         }
         draft.finish(&archived.name(), &|_| {}).await.map(|()| archived)
     };

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{anyhow, bail, ensure};
 use futures::StreamExt as _;
-use telegraft_backup::names::{end_of, segments_after};
+use telegraft_backup::names::{last_reachable_index, segments_after};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as NameChange};
 use telegraft_raft::Index;
@@ -20,8 +20,8 @@ use telegraft_server_cluster::{
 };
 use tokio::time::timeout_at;
 
-use super::Progress;
-use crate::{place::Place, recorder, source::Source, state::Backups};
+use super::ArchiveProgress;
+use crate::{place::MachineLocation, recorder, source::BackupSource, state::Backups};
 
 /// Time limit for all machines when the host stops. Service managers allow 30 seconds or more for the whole stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 /// Number of machines that are archived at a time when the host stops.
 const MACHINES_AT_ONCE: usize = 16;
 /// The pauses between looks at the archive of a dropped machine. They grow, because a bucket charges for each look.
-const LOOK_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+const POLL_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// Why an archive can have no entries.
 const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
@@ -41,14 +41,14 @@ const TOO_SLOW: &str = "backups.folder does not answer, or is too slow";
 /// Archives the rest of the logs of this host's machines.
 #[derive(Clone, Copy)]
 pub struct Archiver<'a> {
-    all: &'a Backups,
+    backups: &'a Backups,
     machines: &'a Machines,
 }
 
 impl<'a> Archiver<'a> {
     /// The archiver of a host.
     pub fn new(backups: &'a Backups, machines: &'a Machines) -> Self {
-        Self { all: backups, machines }
+        Self { backups, machines }
     }
 
     /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any
@@ -60,13 +60,13 @@ impl<'a> Archiver<'a> {
         let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
         tokio::join!(
             futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive),
-            self.record(deadline)
+            self.write_records(deadline)
         );
     }
 
-    async fn record(&self, deadline: Instant) {
-        let Some(location) = &self.all.archives_in else { return };
-        let written = timeout_at(deadline.into(), recorder::write_rest(self.all, location, self.machines)).await;
+    async fn write_records(&self, deadline: Instant) {
+        let Some(location) = &self.backups.archive_location else { return };
+        let written = timeout_at(deadline.into(), recorder::write_rest(self.backups, location, self.machines)).await;
         if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
             tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
         }
@@ -80,14 +80,15 @@ impl<'a> Archiver<'a> {
     /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
     async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
         let (Some(location), Some((machine, archived))) =
-            (&self.all.archives_in, self.all.archives.of_group(record.group))
+            (&self.backups.archive_location, self.backups.archives.get_by_group(record.group))
         else {
             return;
         };
         let group = &machine.group;
-        let place = Place::of(location, &machine.host, record);
-        let committed = || group.positions.commit.get().max(group.applied_ahead());
-        let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
+        let place = MachineLocation::of_machine(location, &machine.host, record);
+        let committed = || group.positions.commit.get().max(group.newest_applied_index());
+        let mut progress =
+            ArchiveProgress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..ArchiveProgress::default() };
         let mut last = committed();
         let archive = async {
             // Writes that were under way may be committed during the first pass.
@@ -98,7 +99,7 @@ impl<'a> Archiver<'a> {
                 }
                 ensure!(Instant::now() < deadline, TOO_SLOW);
                 group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, self.all, self.machines, &machine, &archived).await?, NO_BACKUP);
+                ensure!(progress.catch_up(&place, self.backups, self.machines, &machine, &archived).await?, NO_BACKUP);
             }
             ensure!(archived.through() >= last, "this host has not applied all of them");
             Ok(())
@@ -112,7 +113,7 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Renames or drops a machine; see [`Operation::unname`]. The warning also says if the writes of a dropped one are
+    /// Renames or drops a machine; see [`Operation::drop_or_rename`]. The warning also says if the writes of a dropped one are
     /// not archived.
     pub async fn unname(
         &self,
@@ -120,17 +121,17 @@ impl<'a> Archiver<'a> {
         change: NameChange,
         force: bool,
     ) -> Result<(MachineRecord, Option<String>), Refusal> {
-        let dropped = operation.check_unnaming(&change).await?;
+        let dropped = operation.check_drop_or_rename(&change).await?;
         let timeout = operation.timeout;
         let ((record, forced), unarchived) =
-            self.check_after(operation.unname(change, force), dropped.as_deref(), timeout).await?;
+            self.run_and_check_archive(operation.drop_or_rename(change, force), dropped.as_deref(), timeout).await?;
         Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
     }
 
     /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have
     /// archived its writes. Returns the change's result, and a warning if they have not done so within the client's
     /// `timeout`.
-    async fn check_after<T>(
+    async fn run_and_check_archive<T>(
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
         name: Option<&str>,
@@ -140,8 +141,10 @@ impl<'a> Archiver<'a> {
         let started_at = Instant::now();
         let timeout = timeout.unwrap_or(Duration::MAX);
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
-        let (Some(location), Some(record)) = (&self.all.archives_in, record) else { return Ok((change.await?, None)) };
-        let local_replica = self.machines.of_group(record.group);
+        let (Some(location), Some(record)) = (&self.backups.archive_location, record) else {
+            return Ok((change.await?, None));
+        };
+        let local_replica = self.machines.by_group(record.group);
         let before = newest_write(self.machines, &record, started_at + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
         // A machine that never had a module has no data to archive, such as the `main` of a new cluster that a restore
@@ -153,7 +156,7 @@ impl<'a> Archiver<'a> {
         let after = local_replica.map_or(0, |machine| machine.group.positions.work.get());
 
         let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(started_at + STOP_TIME_MAX.min(timeout / 4 * 3));
-        let place = Place::of(location, host, &record);
+        let place = MachineLocation::of_machine(location, host, &record);
         let missing = until_archived(&place, before.map(|before| before.max(after)), deadline).await.err();
         let warning = missing.map(|why| {
             format!(
@@ -168,22 +171,22 @@ impl<'a> Archiver<'a> {
 
 /// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
 async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Instant) -> Option<Index> {
-    let source = Source::of(machines, record)?;
+    let source = BackupSource::of_machine(machines, record)?;
     timeout_at(deadline.into(), source.newest_change(&machines.shared().host, &record.name, deadline)).await.ok()?.ok()
 }
 
 /// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
-async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
-    let mut pauses = LOOK_PAUSES;
+async fn until_archived(place: &MachineLocation, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
+    let mut pauses = POLL_PAUSES;
     let mut reached = None;
     let look = async {
         loop {
-            let Some((_, newest)) = place.backed_up().await? else { bail!(NO_BACKUP) };
-            let end = *reached.insert(end_of(&segments_after(&place.archive(), newest).await?, newest));
+            let Some((_, newest)) = place.backup_index_range().await? else { bail!(NO_BACKUP) };
+            let end = *reached.insert(last_reachable_index(&segments_after(&place.archive(), newest).await?, newest));
             match wanted {
                 None => bail!("its archived log ends at index {end}, and no host has told how far its log goes"),
                 Some(wanted) if end >= wanted => return Ok(()),
-                Some(_) => tokio::time::sleep(pauses.pause()).await,
+                Some(_) => tokio::time::sleep(pauses.next_pause()).await,
             }
         }
     };

@@ -17,10 +17,10 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::hold::Hold;
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::{group::state::GroupState, routing::writes::Writes};
+use telegraft_server_replica::{group::state::GroupState, routing::writes::WriteRouter};
 use tokio::sync::watch;
 
-use super::next::Due;
+use super::next::NextWakeup;
 
 /// Maximum number of entries in one round. The next round begins when all are applied, so a client's write never waits
 /// behind more than these.
@@ -34,7 +34,7 @@ const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_s
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The parts of a machine that its alarms need.
-pub struct Firing {
+pub struct AlarmTask {
     /// This host.
     pub host: Arc<HostState>,
     /// The state of the machine's group.
@@ -42,12 +42,12 @@ pub struct Firing {
     /// Reads what the machine has applied.
     pub machine: MachineReader,
     /// Proposes the entries.
-    pub writes: Writes,
+    pub writes: WriteRouter,
     /// Says whether the alarms wait for a release.
     pub hold: Hold,
 }
 
-impl Firing {
+impl AlarmTask {
     /// Fires alarms when they are due, which `next_us` says. Runs as long as the machine's task.
     pub async fn run(self, mut next_us: watch::Receiver<Option<u64>>) {
         while next_us.wait_for(Option::is_some).await.is_ok() {
@@ -67,7 +67,7 @@ impl Firing {
             }
             return;
         }
-        let mut clock_set = self.host.clock.when_set();
+        let mut clock_set = self.host.clock.watch_jumps();
         let Some(due_us) = *next_us.borrow_and_update() else { return };
         match due_us.saturating_sub(self.now_us()) {
             0 => self.fire_due().await,
@@ -94,7 +94,7 @@ impl Firing {
         let mut round_size = 1;
         let mut pauses = PAUSES;
         loop {
-            let Some(due) = Due::of(&self.machine, self.hold) else { return };
+            let Some(due) = NextWakeup::of_machine(&self.machine, self.hold) else { return };
             if !self.can_propose() || due.at_us > self.now_us() {
                 return;
             }
@@ -103,12 +103,12 @@ impl Firing {
             let attempts = join_all((0..round_size).map(|_| self.fire_one(due.is_result))).await;
             let attempts = attempts.into_iter().filter(|was_attempted| *was_attempted).count() as u64;
             let time = Duration::from_micros(self.group.positions.apply_us.get().saturating_sub(before_us));
-            round_size = next_round(round_size, attempts, time);
+            round_size = next_round_size(round_size, attempts, time);
             if attempts > 0 {
                 pauses.reset();
             } else {
                 let mut leadership = self.group.watch_leadership();
-                let _ = tokio::time::timeout(pauses.pause(), leadership.changed()).await;
+                let _ = tokio::time::timeout(pauses.next_pause(), leadership.changed()).await;
             }
         }
     }
@@ -117,7 +117,7 @@ impl Firing {
     async fn fire_one(&self, is_result: bool) -> bool {
         let body = if is_result { Body::HandleResult(HandleResult {}) } else { Body::FireAlarm(FireAlarm {}) };
         let command = Command { body: Some(body), ..Command::default() };
-        let counter = match self.writes.submit_here(command, self.writes.deadline(None)).await {
+        let counter = match self.writes.submit_if_leader(command, self.writes.deadline(None)).await {
             Some(Ok((_, name))) if !name.is_empty() => &METERS.alarms_fired,
             Some(Err(Refusal { cause: Cause::Rejected(_), .. })) => &METERS.alarms_failed,
             Some(Err(refusal)) => {
@@ -136,7 +136,7 @@ impl Firing {
 ///
 /// How many alarms are due is not known, since counting them would read the database. So rounds double, and the entries
 /// that find no alarm at the end are fewer than those that have found one.
-fn next_round(entries: u64, attempts: u64, time: Duration) -> u64 {
+fn next_round_size(entries: u64, attempts: u64, time: Duration) -> u64 {
     if attempts < entries {
         1
     } else if time > ROUND_TIME_MAX {
@@ -158,7 +158,7 @@ mod tests {
             let attempts = entries.min(due);
             all.push(entries);
             due -= attempts;
-            entries = next_round(entries, attempts, each * u32::try_from(attempts).unwrap());
+            entries = next_round_size(entries, attempts, each * u32::try_from(attempts).unwrap());
         }
         all
     }

@@ -17,23 +17,23 @@ use telegraft_server_cluster::machines::{
     problems::{Problems, Subject},
 };
 
-use self::{firing::Firing, next::NextAlarm};
+use self::{firing::AlarmTask, next::NextAlarm};
 
 /// The alarms of all machines on this host.
 pub struct Alarms;
 
 /// The number of a machine's alarms that wait for a release.
-fn held(machine: &Machine) -> u64 {
+fn held_alarm_count(machine: &Machine) -> u64 {
     if machine.call_summary().alarms_held { machine.reader.alarm_summary().count } else { 0 }
 }
 
 impl Feature for Alarms {
     fn replica_starts(&self, machine: &Arc<Machine>, faults: &Faults) {
         let Machine { host, group, reader, writes, replica, hold, .. } = &**machine;
-        let next = NextAlarm::of(reader.clone(), *hold);
+        let next = NextAlarm::new(reader.clone(), *hold);
         let next_us = next.subscribe();
         replica.observers.add(move || next.observe());
-        let firing = Firing {
+        let firing = AlarmTask {
             host: host.clone(),
             group: group.clone(),
             machine: reader.clone(),
@@ -46,7 +46,7 @@ impl Feature for Alarms {
     fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
         let Subject::Machine(machine) = subject else { return };
         let parked = machine.reader.alarm_summary().parked;
-        let held = held(machine);
+        let held = held_alarm_count(machine);
         let name = || machine.host.machine_name(machine.group.id);
         if parked > 0 {
             problems.troubles.push(format!(
@@ -70,8 +70,8 @@ impl Feature for Alarms {
         let all = machines.all();
         let count = |has: fn(&Machine) -> bool| all.iter().filter(|machine| has(machine)).count() as u64;
         let parked = count(|machine| machine.reader.alarm_summary().parked > 0);
-        let held = count(|machine| held(machine) > 0);
-        page.rows([
+        let held = count(|machine| held_alarm_count(machine) > 0);
+        page.add_rows([
             ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", parked),
             ("machines_with_held_alarms", "Machines whose alarms wait for a release.", held),
         ]);
@@ -79,7 +79,7 @@ impl Feature for Alarms {
 
     fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
         let alarms = machine.reader.alarm_summary();
-        let is_held = alarms.next_us.is_some() && held(machine) > 0;
+        let is_held = alarms.next_us.is_some() && held_alarm_count(machine) > 0;
         let next_us = if is_held { None } else { alarms.next_us };
         let late_us = next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
         vec![

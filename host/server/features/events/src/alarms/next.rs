@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 /// What a machine's module is to get next, without a client.
 #[derive(Clone, Copy)]
-pub struct Due {
+pub struct NextWakeup {
     /// When, in microseconds since the Unix epoch.
     pub at_us: u64,
     /// Whether it is a result. Otherwise it is an alarm.
@@ -16,13 +16,13 @@ pub struct Due {
     pub count: u64,
 }
 
-impl Due {
+impl NextWakeup {
     /// The earliest one; `None` if there is none. Held alarms are not due.
-    pub fn of(machine: &MachineReader, hold: Hold) -> Option<Self> {
+    pub fn of_machine(machine: &MachineReader, hold: Hold) -> Option<Self> {
         let alarms = machine.alarm_summary();
         let calls = machine.call_totals();
         let alarm = match alarms.next_us {
-            Some(at_us) if !hold.stops(Activity::Alarms, &calls) => {
+            Some(at_us) if !hold.holds_back(Activity::Alarms, &calls) => {
                 Some(Self { at_us, is_result: false, count: alarms.count.saturating_sub(alarms.parked) })
             }
             _ => None,
@@ -45,8 +45,8 @@ pub struct NextAlarm {
 
 impl NextAlarm {
     /// Begins with the alarms that the machine has now.
-    pub fn of(machine: MachineReader, hold: Hold) -> Self {
-        Self { due_us: watch::Sender::new(Due::of(&machine, hold).map(|due| due.at_us)), machine, hold }
+    pub fn new(machine: MachineReader, hold: Hold) -> Self {
+        Self { due_us: watch::Sender::new(NextWakeup::of_machine(&machine, hold).map(|due| due.at_us)), machine, hold }
     }
 
     /// The time in microseconds since the Unix epoch, or `None` while no alarm waits to fire.
@@ -56,7 +56,7 @@ impl NextAlarm {
 
     /// Looks at the machine after its state has changed. Wakes no task unless the time has changed too.
     pub fn observe(&self) {
-        let next_us = Due::of(&self.machine, self.hold).map(|due| due.at_us);
+        let next_us = NextWakeup::of_machine(&self.machine, self.hold).map(|due| due.at_us);
         self.due_us.send_if_modified(|known| std::mem::replace(known, next_us) != next_us);
     }
 }

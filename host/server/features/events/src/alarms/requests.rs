@@ -10,13 +10,13 @@ use telegraft_proto::{
     v1::{AlarmList, ChangeAlarm, ChangedAlarm, ListAlarms},
 };
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::{machines::named::Named, requester::Requester};
+use telegraft_server_cluster::{machines::resolved::ResolvedMachine, requester::Requester};
 use telegraft_server_replica::routing::reads::read_blocking;
 
 /// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their
 /// payloads.
-pub const PAGE: usize = 100;
-pub const PAGE_MAX: usize = 1_000;
+pub const PAGE_SIZE_DEFAULT: usize = 100;
+pub const PAGE_SIZE_MAX: usize = 1_000;
 /// Size at which a page ends early, in bytes. Most clients accept messages of 4 MiB.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// Maximum length of an alarm's name, in bytes (wit/machine.wit).
@@ -26,15 +26,15 @@ const PARKED: &str = "parked";
 
 /// A page of at most `limit` alarms.
 pub async fn list(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ListAlarms,
     limit: usize,
 ) -> Result<AlarmList, Refusal> {
-    let after = begin_of_page(&request.page_token, request.only_parked)?;
+    let after = parse_page_token(&request.page_token, request.only_parked)?;
     machine.check_not_halted()?;
     let _permit = requester.host.ports.bounds.begin_inspection().await?;
-    let mut list = read_blocking(|| page(&machine.reader, after, limit))?;
+    let mut list = read_blocking(|| read_page(&machine.reader, after, limit))?;
     list.held = machine.call_summary().alarms_held;
     // Payloads are the module's data.
     if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
@@ -44,7 +44,11 @@ pub async fn list(
 }
 
 /// Retries or cancels an alarm, or all parked ones.
-pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeAlarm) -> Result<ChangedAlarm, Refusal> {
+pub async fn change(
+    machine: &ResolvedMachine,
+    requester: &Requester<'_>,
+    request: ChangeAlarm,
+) -> Result<ChangedAlarm, Refusal> {
     let ChangeAlarm { machine: machine_name, name, cancel } = request;
     if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
         let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
@@ -60,12 +64,12 @@ pub async fn change(machine: &Named, requester: &Requester<'_>, request: ChangeA
 }
 
 /// Reads the alarms after `after`, until the page is full.
-fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<AlarmList, MachineFault> {
+fn read_page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<AlarmList, MachineFault> {
     let mut list = AlarmList::default();
     let mut bytes = 0;
     loop {
         // One more alarm shows whether there is another page.
-        let wanted = (limit - list.alarms.len()).min(PAGE) + 1;
+        let wanted = (limit - list.alarms.len()).min(PAGE_SIZE_DEFAULT) + 1;
         let (index, summary, alarms) = machine.list_alarms(&after, wanted)?;
         list.index = index;
         list.count = summary.count;
@@ -73,7 +77,7 @@ fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<Al
         let is_last = alarms.len() < wanted;
         for alarm in alarms {
             if list.alarms.len() == limit || bytes >= PAGE_BYTES_MAX {
-                return Ok(AlarmList { next_page_token: token(&after), ..list });
+                return Ok(AlarmList { next_page_token: page_token(&after), ..list });
             }
             bytes += alarm.encoded_len();
             after = AlarmKey::of(&alarm);
@@ -86,12 +90,12 @@ fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<Al
 }
 
 /// The token of the page that begins after a place.
-fn token(AlarmKey { due_us, name }: &AlarmKey) -> String {
+fn page_token(AlarmKey { due_us, name }: &AlarmKey) -> String {
     format!("{}:{name}", due_us.map_or(PARKED.to_owned(), |due_us| due_us.to_string()))
 }
 
 /// The place after which a page begins.
-fn begin_of_page(token: &str, only_parked: bool) -> Result<AlarmKey, Refusal> {
+fn parse_page_token(token: &str, only_parked: bool) -> Result<AlarmKey, Refusal> {
     let refuse = || Refusal::bad_call("`page_token` is not the `next_page_token` of such a list");
     match token.split_once(':') {
         None if token.is_empty() => Ok(if only_parked { AlarmKey::FIRST_PARKED } else { AlarmKey::FIRST }),

@@ -18,7 +18,7 @@ use telegraft_server_base::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::share::Share;
+use super::throttle::LiveThrottle;
 
 /// Bytes with which a selected topic counts in addition to two copies of its text.
 const TOPIC_BYTES: usize = 192;
@@ -47,19 +47,19 @@ pub struct Subscribers {
     shared_statements: AtomicU64,
     /// How late their results were.
     pub(super) live_delays: Histogram,
-    turns: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     /// One for each lane of live reads: the quick one and the slow one.
-    pub(super) live_shares: [Share; 2],
+    pub(super) live_throttles: [LiveThrottle; 2],
 }
 
 /// Counts a subscriber and its topics until it is dropped.
-pub struct Seat {
-    of: Arc<Subscribers>,
+pub struct SubscriberPermit {
+    subscribers: Arc<Subscribers>,
     selected_bytes: u64,
 }
 
 /// Counts queued events until it is dropped.
-pub struct Queued(Arc<Subscribers>, u64);
+pub struct MemoryReservation(Arc<Subscribers>, u64);
 
 impl Subscribers {
     /// Creates the state of a host without subscribers.
@@ -68,7 +68,7 @@ impl Subscribers {
         let (count, selected_bytes, queued_bytes, sent, reads, runs, shared_statements, live_delays) =
             Default::default();
         // Slow reads leave half of the threads to the others.
-        let live_shares = [settings.machine.query_threads, settings.machine.query_threads / 2].map(Share::new);
+        let live_shares = [settings.machine.query_threads, settings.machine.query_threads / 2].map(LiveThrottle::new);
         Arc::new(Self {
             settings: settings.events.clone(),
             count,
@@ -79,8 +79,8 @@ impl Subscribers {
             runs,
             shared_statements,
             live_delays,
-            turns,
-            live_shares,
+            read_permits: turns,
+            live_throttles: live_shares,
         })
     }
 
@@ -118,12 +118,12 @@ impl Subscribers {
     }
 
     /// Admits a subscriber, or refuses it at `events.subscribers_max`.
-    pub fn seat(self: &Arc<Self>, bounds: &Bounds) -> Result<Seat, Refusal> {
+    pub fn admit(self: &Arc<Self>, bounds: &Bounds) -> Result<SubscriberPermit, Refusal> {
         // Created first, so that dropping it undoes the increment if the subscriber is refused.
-        let seat = Seat { of: self.clone(), selected_bytes: 0 };
+        let seat = SubscriberPermit { subscribers: self.clone(), selected_bytes: 0 };
         let max = self.settings.subscribers_max;
         if self.count.fetch_add(1, Relaxed) >= max {
-            return Err(full(bounds, &format!("has {max} subscribers already (events.subscribers_max)")));
+            return Err(overloaded(bounds, &format!("has {max} subscribers already (events.subscribers_max)")));
         }
         Ok(seat)
     }
@@ -142,8 +142,8 @@ impl Subscribers {
     }
 
     /// Reserves memory for events in queues. `None` if there is no room.
-    pub fn queue(self: &Arc<Self>, bytes: u64) -> Option<Queued> {
-        let queued = Queued(self.clone(), bytes);
+    pub fn try_reserve(self: &Arc<Self>, bytes: u64) -> Option<MemoryReservation> {
+        let queued = MemoryReservation(self.clone(), bytes);
         HOST.count(Holder::Subscribers, bytes);
         let held = self.queued_bytes.fetch_add(bytes, Relaxed) + bytes + self.selected_bytes.load(Relaxed);
         // Under memory pressure the queues get less. That loses nothing: subscribers then read from the database.
@@ -152,14 +152,15 @@ impl Subscribers {
     }
 
     /// Counts events that a subscriber has read from a database, or refuses it if there is no room.
-    pub fn hold(self: &Arc<Self>, bytes: u64, bounds: &Bounds) -> Result<Queued, Refusal> {
+    pub fn reserve(self: &Arc<Self>, bytes: u64, bounds: &Bounds) -> Result<MemoryReservation, Refusal> {
         let max = || format_size(self.settings.memory_max);
-        self.queue(bytes).ok_or_else(|| full(bounds, &format!("uses all of events.memory_max ({})", max())))
+        self.try_reserve(bytes).ok_or_else(|| overloaded(bounds, &format!("uses all of events.memory_max ({})", max())))
     }
 
     /// Waits until a subscriber may read a database, and refuses it at the deadline.
-    pub async fn turn_to_read(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Refusal> {
-        let Ok(Ok(permit)) = tokio::time::timeout_at(deadline.into(), self.turns.clone().acquire_owned()).await else {
+    pub async fn acquire_read_permit(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Refusal> {
+        let Ok(Ok(permit)) = tokio::time::timeout_at(deadline.into(), self.read_permits.clone().acquire_owned()).await
+        else {
             let message = "too many subscribers read earlier events on this host: try again, or ask another host";
             return Err(Refusal::new(Cause::NotCaughtUp, message));
         };
@@ -168,37 +169,40 @@ impl Subscribers {
     }
 }
 
-fn full(bounds: &Bounds, what: &str) -> Refusal {
+fn overloaded(bounds: &Bounds, what: &str) -> Refusal {
     let message = format!("this host {what}: try again later, or ask another host");
     bounds.refuse(Bound::Subscribers, Cause::Overloaded, message).with_retry_after(RETRY_PAUSE)
 }
 
-impl Seat {
+impl SubscriberPermit {
     /// Counts the subscriber's topics instead of its earlier ones, or refuses them if they are too many or too large.
-    pub fn select(&mut self, subscription: &Subscription, bounds: &Bounds) -> Result<(), Refusal> {
-        self.of.check_topics(subscription.topics().len(), subscription.prefixes().len(), bounds)?;
-        let memory_max = self.of.settings.memory_max;
+    pub fn account_for_topics(&mut self, subscription: &Subscription, bounds: &Bounds) -> Result<(), Refusal> {
+        self.subscribers.check_topics(subscription.topics().len(), subscription.prefixes().len(), bounds)?;
+        let memory_max = self.subscribers.settings.memory_max;
         let texts = subscription.topics().iter().chain(subscription.prefixes());
         let bytes = texts.map(|text| (TOPIC_BYTES + 2 * text.len()) as u64).sum();
         let before = std::mem::replace(&mut self.selected_bytes, bytes);
-        self.of.selected_bytes.fetch_sub(before, Relaxed);
+        self.subscribers.selected_bytes.fetch_sub(before, Relaxed);
         // A selection that does not grow is always accepted.
-        if self.of.selected_bytes.fetch_add(bytes, Relaxed) + bytes > memory_max / 2 && bytes > before {
+        if self.subscribers.selected_bytes.fetch_add(bytes, Relaxed) + bytes > memory_max / 2 && bytes > before {
             let max = format_size(memory_max);
-            return Err(full(bounds, &format!("uses half of events.memory_max ({max}) for its subscribers' topics")));
+            return Err(overloaded(
+                bounds,
+                &format!("uses half of events.memory_max ({max}) for its subscribers' topics"),
+            ));
         }
         Ok(())
     }
 }
 
-impl Drop for Seat {
+impl Drop for SubscriberPermit {
     fn drop(&mut self) {
-        self.of.count.fetch_sub(1, Relaxed);
-        self.of.selected_bytes.fetch_sub(self.selected_bytes, Relaxed);
+        self.subscribers.count.fetch_sub(1, Relaxed);
+        self.subscribers.selected_bytes.fetch_sub(self.selected_bytes, Relaxed);
     }
 }
 
-impl Drop for Queued {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.0.queued_bytes.fetch_sub(self.1, Relaxed);
         HOST.release(Holder::Subscribers, self.1);

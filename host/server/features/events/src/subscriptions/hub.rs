@@ -19,23 +19,23 @@ use telegraft_machine::{EntryEvents, EventRange, Subscription};
 use telegraft_raft::Index;
 use telegraft_server_base::{
     admission::bounds::Bound,
-    refusal::{Cause, Refusal, ended},
+    refusal::{Cause, Refusal, subscription_ended},
 };
 
 use super::{
-    event::{SharedEntry, bytes_of},
-    stored::Stored,
-    topics::{Selected, Topics},
+    event::{SharedEntry, entry_bytes},
+    stored::EventSource,
+    topics::{TopicKeys, Topics},
 };
 
 /// Bytes with which an entry counts for each queue that it is in.
-const PLACE_BYTES: u64 = 16;
+const QUEUE_ITEM_BYTES: u64 = 16;
 /// Size of entries at which a subscriber takes no more of them at once, in bytes.
-const TAKEN_BYTES: u64 = 64 << 10;
+const BATCH_BYTES: u64 = 64 << 10;
 
 /// The subscribers of one machine. It listens to the machine until it is closed.
 pub struct Hub {
-    pub stored: Arc<Stored>,
+    pub stored: Arc<EventSource>,
     state: Mutex<State>,
 }
 
@@ -53,7 +53,7 @@ struct State {
 
 #[derive(Default)]
 struct Slot {
-    selected: Selected,
+    topic_keys: TopicKeys,
     queue: VecDeque<Arc<SharedEntry>>,
     /// Size of the queue's entries, in bytes.
     bytes: u64,
@@ -68,45 +68,47 @@ struct Slot {
 }
 
 /// What a subscriber gets from the hub.
-pub struct Taken {
+pub struct EntryBatch {
     /// Its next entries.
     pub entries: Vec<Arc<SharedEntry>>,
     /// What follows them.
-    pub then: Then,
+    pub continuation: Continuation,
 }
 
 /// What follows the entries that a subscriber has taken.
-pub enum Then {
+pub enum Continuation {
     /// Further entries of its queue.
     More,
     /// No entry with its topics, up to this index.
-    Nothing(Index),
+    CaughtUp(Index),
     /// Entries that are only in the database.
     Gap,
 }
 
 impl Hub {
     /// Begins to listen to the machine. Returns the hub, and the id of its first subscriber.
-    pub fn open(stored: Arc<Stored>) -> (Arc<Self>, usize) {
+    pub fn open(stored: Arc<EventSource>) -> (Arc<Self>, usize) {
         let hub = Arc::new(Self { stored, state: Mutex::default() });
         let listening = Arc::downgrade(&hub);
         let mut state = hub.state.lock();
         let fence = hub.stored.reader.fence();
         hub.stored.reader.listen(Some(Box::new(move |range| match listening.upgrade() {
-            Some(hub) if hub.stored.reader.fence() == fence => hub.hear(range),
+            Some(hub) if hub.stored.reader.fence() == fence => hub.on_applied(range),
             // The subscribers' permissions were checked for the machine's name, which it is losing.
-            Some(hub) => hub.close(ended(Cause::Resume, "the machine is being renamed, replaced or dropped")),
+            Some(hub) => {
+                hub.close(subscription_ended(Cause::Resume, "the machine is being renamed, replaced or dropped"))
+            }
             None => {}
         })));
         // A batch that ends at this moment may be missed. The next one shows the gap, or `look_for_gap` does.
-        state.through = hub.stored.group.applied_ahead();
+        state.through = hub.stored.group.newest_applied_index();
         let first = state.add_slot();
         drop(state);
         (hub, first)
     }
 
     /// Changes the state, and then wakes the subscribers that the change has named.
-    fn change<T>(&self, change: impl FnOnce(&mut State, &mut Vec<Waker>) -> T) -> T {
+    fn change_and_wake<T>(&self, change: impl FnOnce(&mut State, &mut Vec<Waker>) -> T) -> T {
         let mut woken = Vec::new();
         let result = change(&mut self.state.lock(), &mut woken);
         woken.into_iter().for_each(Waker::wake);
@@ -115,8 +117,8 @@ impl Hub {
 
     /// Queues the events of entries that were just applied. Runs on the applying thread. It locks for one entry at a
     /// time, because the I/O threads wait meanwhile.
-    fn hear(&self, range: &EventRange) {
-        self.change(|state, woken| {
+    fn on_applied(&self, range: &EventRange) {
+        self.change_and_wake(|state, woken| {
             if range.after != state.through {
                 state.skip_to(range.after, woken);
             }
@@ -127,8 +129,8 @@ impl Hub {
         let mut entries = range.entries.iter().peekable();
         while let Some(entry) = entries.next() {
             let through = if entries.peek().is_some() { entry.index } else { range.through };
-            self.change(|state, woken| {
-                state.queue(entry, &self.stored, woken);
+            self.change_and_wake(|state, woken| {
+                state.enqueue(entry, &self.stored, woken);
                 state.through = through;
             });
         }
@@ -144,7 +146,7 @@ impl Hub {
     pub fn leave(&self, id: usize) {
         let mut state = self.state.lock();
         if let Some(slot) = state.slots[id].take() {
-            state.topics.remove(id, &slot.selected);
+            state.topics.remove(id, &slot.topic_keys);
             state.free.push(id);
         }
     }
@@ -153,9 +155,9 @@ impl Hub {
     pub fn select(&self, id: usize, subscription: &Subscription) -> Index {
         let state = &mut *self.state.lock();
         if let Some(slot) = &mut state.slots[id] {
-            state.topics.remove(id, &slot.selected);
+            state.topics.remove(id, &slot.topic_keys);
             let selected = state.topics.add(id, subscription);
-            *slot = Slot { selected, is_too_slow: slot.is_too_slow, ..Slot::default() };
+            *slot = Slot { topic_keys: selected, is_too_slow: slot.is_too_slow, ..Slot::default() };
         }
         state.through
     }
@@ -166,22 +168,22 @@ impl Hub {
     ///
     /// Returns the refusal that ends its subscription.
     pub fn check(&self, id: usize) -> Result<(), Refusal> {
-        self.state.lock().asking(id, &self.stored).map(drop)
+        self.state.lock().active_slot(id, &self.stored).map(drop)
     }
 
     /// Takes a subscriber's next entries. After a [sweep](Self::sweep) has marked it as due, this is ready even without
     /// entries, so that the subscriber reports its progress.
-    pub fn poll_take(&self, id: usize, context: &Context<'_>) -> Poll<Result<Taken, Refusal>> {
+    pub fn poll_take(&self, id: usize, context: &Context<'_>) -> Poll<Result<EntryBatch, Refusal>> {
         let mut state = self.state.lock();
         let through = state.through;
-        let slot = state.asking(id, &self.stored)?;
+        let slot = state.active_slot(id, &self.stored)?;
         if !mem::take(&mut slot.is_due) && slot.queue.is_empty() && !slot.has_gap {
             slot.waker = Some(context.waker().clone());
             return Poll::Pending;
         }
         let mut entries = Vec::new();
         let mut bytes = 0;
-        while bytes < TAKEN_BYTES
+        while bytes < BATCH_BYTES
             && let Some(entry) = slot.queue.pop_front()
         {
             bytes += entry.bytes;
@@ -189,23 +191,26 @@ impl Hub {
         }
         slot.bytes -= bytes;
         if !slot.queue.is_empty() {
-            return Poll::Ready(Ok(Taken { entries, then: Then::More }));
+            return Poll::Ready(Ok(EntryBatch { entries, continuation: Continuation::More }));
         }
         // An idle subscriber must not keep the memory of its longest queue.
         slot.queue.shrink_to(4);
-        Poll::Ready(Ok(Taken { entries, then: if slot.has_gap { Then::Gap } else { Then::Nothing(through) } }))
+        Poll::Ready(Ok(EntryBatch {
+            entries,
+            continuation: if slot.has_gap { Continuation::Gap } else { Continuation::CaughtUp(through) },
+        }))
     }
 
     /// Ends all subscriptions, and stops listening.
     pub fn close(&self, why: Refusal) {
-        self.change(|state, woken| self.close_locked(state, why, woken));
+        self.change_and_wake(|state, woken| self.close_locked(state, why, woken));
     }
 
     /// Closes the hub if it has no subscribers. Returns whether it is closed.
     pub fn close_if_unused(&self) -> bool {
-        self.change(|state, woken| {
+        self.change_and_wake(|state, woken| {
             if state.free.len() == state.slots.len() {
-                self.close_locked(state, ended(Cause::Resume, "it had no subscriber"), woken);
+                self.close_locked(state, subscription_ended(Cause::Resume, "it had no subscriber"), woken);
             }
             state.closed.is_some()
         })
@@ -223,9 +228,9 @@ impl Hub {
 
     /// Notices entries that the hub has not heard of.
     pub fn look_for_gap(&self) {
-        self.change(|state, woken| {
+        self.change_and_wake(|state, woken| {
             // The machine tells the hub of entries before it publishes their index.
-            let applied = self.stored.group.applied_ahead();
+            let applied = self.stored.group.newest_applied_index();
             if applied > state.through {
                 state.skip_to(applied, woken);
             }
@@ -238,7 +243,7 @@ impl Hub {
         let mut slow = 0;
         let now = Instant::now();
         let slow_time = host.settings.events.slow_time;
-        self.change(|state, woken| {
+        self.change_and_wake(|state, woken| {
             for (id, slot) in state.slots.iter_mut().enumerate() {
                 let Some(slot) = slot.as_mut().filter(|slot| !slot.is_too_slow) else { continue };
                 if slot.waiting_since.is_some_and(|since| now.saturating_duration_since(since) >= slow_time) {
@@ -252,7 +257,7 @@ impl Hub {
             }
         });
         let why = "a subscription was ended: its subscriber took no events while some waited (events.slow_time)";
-        (0..slow).for_each(|_| host.ports.bounds.count(Bound::SlowSubscriber, why));
+        (0..slow).for_each(|_| host.ports.bounds.count_refusal(Bound::SlowSubscriber, why));
     }
 }
 
@@ -268,14 +273,14 @@ impl State {
 
     /// The slot of a subscriber that asks for events, or the refusal that ends its subscription. Restarts the time
     /// after which the subscriber counts as too slow.
-    fn asking(&mut self, id: usize, stored: &Stored) -> Result<&mut Slot, Refusal> {
+    fn active_slot(&mut self, id: usize, stored: &EventSource) -> Result<&mut Slot, Refusal> {
         if let Some(why) = &self.closed {
             return Err(why.clone());
         }
         let Some(slot) = self.slots[id].as_mut().filter(|slot| !slot.is_too_slow) else {
             let time = format_duration(stored.host.settings.events.slow_time);
             let why = format!("the subscriber took no events for {time} while some waited (events.slow_time)");
-            return Err(ended(Cause::SubscriberTooSlow, &why));
+            return Err(subscription_ended(Cause::SubscriberTooSlow, &why));
         };
         slot.waiting_since = (!slot.queue.is_empty()).then(Instant::now);
         Ok(slot)
@@ -291,9 +296,9 @@ impl State {
     }
 
     /// Adds an entry to the queues of those who have selected one of its topics.
-    fn queue(&mut self, entry: &Arc<EntryEvents>, stored: &Stored, woken: &mut Vec<Waker>) {
+    fn enqueue(&mut self, entry: &Arc<EntryEvents>, stored: &EventSource, woken: &mut Vec<Waker>) {
         let mut sets: Vec<&BTreeSet<usize>> =
-            entry.events.iter().flat_map(|one| self.topics.sets(&one.topic)).collect();
+            entry.events.iter().flat_map(|one| self.topics.subscriber_sets(&one.topic)).collect();
         if sets.is_empty() || self.closed.is_some() {
             return;
         }
@@ -304,7 +309,7 @@ impl State {
         let now = Instant::now();
         let count = sets.iter().map(|set| set.len()).sum();
         // The entry counts twice, for its encodings.
-        let queued = stored.subscribers.queue(2 * bytes_of(entry) + PLACE_BYTES * count as u64);
+        let queued = stored.subscribers.try_reserve(2 * entry_bytes(entry) + QUEUE_ITEM_BYTES * count as u64);
         let shared = queued.map(|queued| SharedEntry::new(entry.clone(), count, Some(queued)));
         for id in sets.into_iter().flatten() {
             let Some(slot) = self.slots[*id].as_mut().filter(|slot| !slot.has_gap) else { continue };

@@ -10,15 +10,15 @@ use telegraft_proto::{
     v1::{LiveRead, LiveReads},
 };
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Cause, Refusal, ended};
-use telegraft_server_cluster::machines::{Machines, calls::check_form, named::Named};
+use telegraft_server_base::refusal::{Cause, Refusal, subscription_ended};
+use telegraft_server_cluster::machines::{Machines, calls::check_form, resolved::ResolvedMachine};
 use tokio::sync::oneshot;
 
 use super::{
     Subscriptions,
-    bounds::{Queued, Seat},
-    live_hub::{Closed, LiveHub},
-    stored::Stored,
+    bounds::{MemoryReservation, SubscriberPermit},
+    live_hub::{CloseReceiver, LiveHub},
+    stored::EventSource,
 };
 
 /// Maximum number of a stream's reads.
@@ -26,30 +26,30 @@ const READS_MAX: usize = 256;
 /// Bytes with which a read counts, in addition to its request and its caller.
 const READ_BYTES: usize = 1 << 10;
 /// Time without results after which a stream shows that it is alive. Proxies end one that is silent for long.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The next results of a stream. They count for the host's memory until this is dropped.
-pub struct Results {
+pub struct LiveResultStream {
     /// The results, and their index.
     pub update: LiveUpdate,
-    _counted: Option<Queued>,
+    _counted: Option<MemoryReservation>,
 }
 
 /// Live reads that advance together. They end when this is dropped.
 pub struct LiveStream {
     hub: Arc<LiveHub>,
-    closed: Closed,
-    machine: Named,
+    closed: CloseReceiver,
+    machine: ResolvedMachine,
     client: u64,
     /// The index of the newest results; `None` before the first ones.
     index: Option<Index>,
-    asked: Option<oneshot::Receiver<Result<Results, Refusal>>>,
-    _counted: (Seat, Queued),
+    pending_results: Option<oneshot::Receiver<Result<LiveResultStream, Refusal>>>,
+    _counted: (SubscriberPermit, MemoryReservation),
 }
 
 impl Drop for LiveStream {
     fn drop(&mut self) {
-        self.hub.reads.remove(self.client);
+        self.hub.reads.remove_client(self.client);
     }
 }
 
@@ -62,7 +62,7 @@ impl LiveStream {
         caller: Option<Caller>,
         timeout: Option<Duration>,
     ) -> Result<Self, Refusal> {
-        let machine = machines.named_for_calls(&name).await?;
+        let machine = machines.resolve_for_calls(&name).await?;
         if !(1..=READS_MAX).contains(&reads.len()) {
             return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
         }
@@ -78,16 +78,17 @@ impl LiveStream {
         }
         let overhead_bytes = READ_BYTES + caller.as_ref().map_or(0, Caller::encoded_len);
         let bytes = reads.iter().map(|read| (overhead_bytes + read.encoded_len()) as u64).sum();
-        let counted = (subscriptions.subscribers.seat(bounds)?, subscriptions.subscribers.hold(bytes, bounds)?);
+        let counted = (subscriptions.subscribers.admit(bounds)?, subscriptions.subscribers.reserve(bytes, bounds)?);
 
         machine.reads.check_member()?;
         machine.check_not_halted()?;
         machine.check_origin(&name, &origin, deadline).await?;
         machine.until_set_up(deadline).await?;
-        let events = subscriptions.of(&machine)?;
+        let events = subscriptions.of_machine(&machine)?;
         // A client that could resume on a stale replica, again and again, would take its old results for current ones.
         let needs_majority = min_index == 0 || events.is_stale();
-        let index = if needs_majority { events.newest(deadline).await?.index.max(min_index) } else { min_index };
+        let index =
+            if needs_majority { events.newest_position(deadline).await?.index.max(min_index) } else { min_index };
         events.until_reached(Position::end_of(index), deadline).await?;
 
         // The payload is copied: a slice would keep the whole request in memory, as long as any client has that read.
@@ -98,8 +99,8 @@ impl LiveStream {
             )
         };
         let (hub, closed) = events.enter_live()?;
-        let client = hub.reads.add(reads.into_iter().map(to_owned_read).collect(), index);
-        Ok(Self { hub, closed, machine, client, index: None, asked: None, _counted: counted })
+        let client = hub.reads.add_client(reads.into_iter().map(to_owned_read).collect(), index);
+        Ok(Self { hub, closed, machine, client, index: None, pending_results: None, _counted: counted })
     }
 
     /// Names the log that its indexes belong to.
@@ -112,24 +113,24 @@ impl LiveStream {
     /// # Errors
     ///
     /// Returns the refusal that ends the stream.
-    pub async fn next(&mut self) -> Result<Results, Refusal> {
-        let pending = self.asked.get_or_insert_with(|| {
+    pub async fn next(&mut self) -> Result<LiveResultStream, Refusal> {
+        let pending = self.pending_results.get_or_insert_with(|| {
             let (sender, receiver) = oneshot::channel();
             let stored = self.hub.stored.clone();
-            self.hub.reads.ask(self.client, move |update| drop(sender.send(counted(&stored, update))));
+            self.hub.reads.request_update(self.client, move |update| drop(sender.send(to_results(&stored, update))));
             receiver
         });
-        let stopped = || ended(Cause::Stopping, "this host is stopping");
+        let stopped = || subscription_ended(Cause::StartingOrStopping, "this host is stopping");
         let results = tokio::select! {
             biased;
             why = self.closed.wait_for(Option::is_some) => return Err(why.ok().and_then(|why| why.clone()).unwrap_or_else(stopped)),
             results = pending => results.map_err(|_| stopped()).flatten()?,
-            () = tokio::time::sleep(SILENCE_MAX), if self.index.is_some() => {
+            () = tokio::time::sleep(KEEPALIVE_INTERVAL), if self.index.is_some() => {
                 let update = LiveUpdate { index: self.index.unwrap_or(0), ..LiveUpdate::default() };
-                return Ok(Results { update, _counted: None });
+                return Ok(LiveResultStream { update, _counted: None });
             }
         };
-        self.asked = None;
+        self.pending_results = None;
         self.index = Some(results.update.index);
         // The caller's permissions were checked for the machine's name, so it gets nothing once the machine has lost
         // that.
@@ -137,7 +138,10 @@ impl LiveStream {
     }
 }
 
-fn counted(Stored { host, subscribers, .. }: &Stored, update: Result<LiveUpdate, LiveEnd>) -> Result<Results, Refusal> {
+fn to_results(
+    EventSource { host, subscribers, .. }: &EventSource,
+    update: Result<LiveUpdate, LiveEnd>,
+) -> Result<LiveResultStream, Refusal> {
     let update = update.map_err(|end| match end {
         LiveEnd::Canceled => Refusal::new(
             Cause::Deadline,
@@ -149,8 +153,8 @@ fn counted(Stored { host, subscribers, .. }: &Stored, update: Result<LiveUpdate,
         LiveEnd::TooLarge => Refusal::bad_call(format!(
             "the results of the live reads have over {LIVE_BYTES_MAX} bytes together: have them read less"
         )),
-        LiveEnd::Fault(fault) => Refusal::unread(fault),
+        LiveEnd::Fault(fault) => Refusal::read_failed(fault),
     })?;
     subscribers.live_delays.record(update.delay);
-    Ok(Results { _counted: Some(subscribers.hold(update.bytes as u64, &host.ports.bounds)?), update })
+    Ok(LiveResultStream { _counted: Some(subscribers.reserve(update.bytes as u64, &host.ports.bounds)?), update })
 }

@@ -1,6 +1,6 @@
 //! Subscriptions to the events of a machine that has a replica on this host (docs/clients/events.md).
 //!
-//! [`Events::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each
+//! [`MachineEvents::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each
 //! once. It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it:
 //! events from before it began, from a snapshot, or from a time when its queue was full.
 //!
@@ -25,12 +25,12 @@ pub mod live;
 mod live_hub;
 mod polls;
 pub mod settings;
-mod share;
+mod staleness;
 mod stored;
 mod subscriber;
+mod throttle;
 mod topics;
 mod upkeep;
-mod vigil;
 pub mod watch;
 
 use std::{
@@ -44,7 +44,7 @@ use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
 use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
-    refusal::{Cause, INDEX_KEY, OLDEST_KEY, ORIGIN_KEY, Refusal, ended},
+    refusal::{Cause, INDEX_KEY, OLDEST_KEY, ORIGIN_KEY, Refusal, subscription_ended},
     telemetry::page::{Labels, Page},
 };
 use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
@@ -53,9 +53,9 @@ use telegraft_server_replica::routing::reads::until_linearizable;
 use self::{
     bounds::Subscribers,
     hub::Hub,
-    live_hub::{Closed, LiveHub},
+    live_hub::{CloseReceiver, LiveHub},
     polls::Polls,
-    stored::Stored,
+    stored::EventSource,
 };
 pub use self::{event::Event, subscriber::Subscriber};
 
@@ -67,7 +67,7 @@ pub struct Subscriptions {
     /// What their subscribers hold.
     pub subscribers: Arc<Subscribers>,
     polls: Arc<Polls>,
-    machines: PerMachine<Events>,
+    machines: PerMachine<MachineEvents>,
 }
 
 impl Subscriptions {
@@ -85,8 +85,8 @@ impl Subscriptions {
     /// # Errors
     ///
     /// Fails if its replica has stopped.
-    pub fn of(&self, machine: &Machine) -> Result<Arc<Events>, Refusal> {
-        self.machines.of(machine).ok_or_else(|| ended(Cause::Stopping, STOPPED))
+    pub fn of_machine(&self, machine: &Machine) -> Result<Arc<MachineEvents>, Refusal> {
+        self.machines.get(machine).ok_or_else(|| subscription_ended(Cause::StartingOrStopping, STOPPED))
     }
 
     /// Ends all subscriptions, and refuses further ones, because the host stops.
@@ -101,7 +101,7 @@ impl Feature for Subscriptions {
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.machines.insert(machine, Events::new(machine, self));
+        self.machines.insert(machine, MachineEvents::new(machine, self));
     }
 
     fn replica_stops(&self, machine: &Machine) {
@@ -111,28 +111,28 @@ impl Feature for Subscriptions {
     }
 
     fn metrics(&self, _: &Machines, page: &mut Page) {
-        page.rows(self.subscribers.metrics());
-        let count = |events: &Events| events.live_hub().map_or(0, |hub| hub.reads.count() as u64);
+        page.add_rows(self.subscribers.metrics());
+        let count = |events: &MachineEvents| events.live_hub().map_or(0, |hub| hub.reads.count() as u64);
         let reads = self.machines.all().iter().map(|(_, events)| count(events)).sum();
-        page.rows([("live_reads", "Different reads that are live on this host.", reads)]);
+        page.add_rows([("live_reads", "Different reads that are live on this host.", reads)]);
         let help = "Time from applying a change until a waiting client's live results are ready.";
-        page.histograms("telegraft_live_delay_seconds", help, [(Labels::new(), &self.subscribers.live_delays)]);
+        page.add_histograms("telegraft_live_delay_seconds", help, [(Labels::new(), &self.subscribers.live_delays)]);
     }
 }
 
 /// The events of one machine.
-pub struct Events {
-    stored: Arc<Stored>,
+pub struct MachineEvents {
+    stored: Arc<EventSource>,
     /// The hub while there are subscribers, or why there can be no more.
     hub: Mutex<Result<Weak<Hub>, &'static str>>,
     /// The same for live reads.
     live: Mutex<Result<Weak<LiveHub>, &'static str>>,
 }
 
-impl Events {
+impl MachineEvents {
     /// Creates the events of a machine. They cost nothing until there is a subscriber.
     fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscriptions: &Subscriptions) -> Self {
-        let stored = Stored {
+        let stored = EventSource {
             host: host.clone(),
             group: group.clone(),
             reader: reader.clone(),
@@ -150,8 +150,8 @@ impl Events {
     /// # Errors
     ///
     /// Fails if no majority confirms it before the deadline.
-    pub async fn newest(&self, deadline: Instant) -> Result<Position, Refusal> {
-        let Stored { host, group, reads, .. } = &*self.stored;
+    pub async fn newest_position(&self, deadline: Instant) -> Result<Position, Refusal> {
+        let EventSource { host, group, reads, .. } = &*self.stored;
         reads.check_member()?;
         tokio::select! {
             biased;
@@ -173,7 +173,7 @@ impl Events {
     /// # Errors
     ///
     /// Fails if it is not a position, and with [`Cause::OtherOrigin`] if it belongs to another log.
-    pub async fn position(&self, after: &str, deadline: Instant) -> Result<Option<Position>, Refusal> {
+    pub async fn parse_position(&self, after: &str, deadline: Instant) -> Result<Option<Position>, Refusal> {
         if after.is_empty() {
             return Ok(None);
         }
@@ -185,7 +185,7 @@ impl Events {
             return Ok(Some(position));
         }
         // This fails on a host that has not heard yet that its machine was replaced, so the client asks another one.
-        let newest = self.newest(deadline).await?;
+        let newest = self.newest_position(deadline).await?;
         let message = format!(
             "the position {position} belongs to another log than this machine's, whose origin is {own_origin}: the machine was restored \
              or replaced, or its cluster was recovered. Read the state again, and subscribe after the index of that read"
@@ -201,10 +201,10 @@ impl Events {
     ///
     /// Fails if it does not catch up before the deadline, or if the machine has no such entry.
     pub async fn until_reached(&self, position: Position, deadline: Instant) -> Result<(), Refusal> {
-        if position.index <= self.stored.group.applied_ahead() {
+        if position.index <= self.stored.group.newest_applied_index() {
             return Ok(());
         }
-        let newest = self.newest(deadline).await?;
+        let newest = self.newest_position(deadline).await?;
         if position.index <= newest.index {
             return Ok(());
         }
@@ -235,7 +235,7 @@ impl Events {
         let needed = selected.position().index;
         let read =
             self.stored.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled));
-        read.await?.known(replaced).map_err(|oldest| {
+        read.await?.into_verified(replaced).map_err(|oldest| {
             let message = format!(
                 "the module has called `recheck` at {oldest}, so it is unknown which events after the position {to} were for this \
                  subscriber: read the state again, and subscribe after the index of that read"
@@ -257,12 +257,12 @@ impl Events {
         activated: Option<Index>,
         deadline: Instant,
     ) -> Result<Subscriber, Refusal> {
-        let Stored { host, group, reads, .. } = &*self.stored;
+        let EventSource { host, group, reads, .. } = &*self.stored;
         reads.check_member()?;
         if let Some(why) = group.status.halted() {
             return Err(Refusal::halted(&why));
         }
-        let seat = self.stored.subscribers.seat(&host.ports.bounds)?;
+        let seat = self.stored.subscribers.admit(&host.ports.bounds)?;
         self.until_reached(subscription.position(), deadline).await?;
         let (hub, id) = self.enter_hub()?;
         Subscriber::begin(hub, id, seat, subscription, activated, deadline).await
@@ -272,10 +272,12 @@ impl Events {
     fn close(&self, why: &'static str) {
         let hub = std::mem::replace(&mut *self.hub.lock(), Err(why));
         if let Some(hub) = hub.ok().and_then(|hub| hub.upgrade()) {
-            hub.close(ended(Cause::Stopping, why));
+            hub.close(subscription_ended(Cause::StartingOrStopping, why));
         }
         let live = std::mem::replace(&mut *self.live.lock(), Err(why));
-        live.iter().filter_map(Weak::upgrade).for_each(|live| live.close(ended(Cause::Stopping, why)));
+        live.iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|live| live.close(subscription_ended(Cause::StartingOrStopping, why)));
     }
 
     fn live_hub(&self) -> Option<Arc<LiveHub>> {
@@ -283,9 +285,9 @@ impl Events {
     }
 
     /// Enters the hub of live reads, which is opened if necessary.
-    fn enter_live(&self) -> Result<(Arc<LiveHub>, Closed), Refusal> {
+    fn enter_live(&self) -> Result<(Arc<LiveHub>, CloseReceiver), Refusal> {
         let mut current = self.live.lock();
-        if let Some(hub) = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade()
+        if let Some(hub) = current.as_ref().map_err(|why| subscription_ended(Cause::StartingOrStopping, why))?.upgrade()
             && let Some(closed) = hub.enter()
         {
             return Ok((hub, closed));
@@ -298,7 +300,7 @@ impl Events {
     /// Takes a slot in the hub, which is opened if necessary. Returns the hub, and the slot's id.
     fn enter_hub(&self) -> Result<(Arc<Hub>, usize), Refusal> {
         let mut current = self.hub.lock();
-        if let Some(hub) = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade()
+        if let Some(hub) = current.as_ref().map_err(|why| subscription_ended(Cause::StartingOrStopping, why))?.upgrade()
             && let Some(id) = hub.enter()
         {
             return Ok((hub, id));

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use telegraft_proto::internal::LogEndsRequest;
 use telegraft_raft::{ConfState, Index, NodeId};
-use telegraft_server_base::process::beat;
+use telegraft_server_base::process::periodic;
 use telegraft_server_cluster::machines::{Machines, for_peers::log_ends};
 use telegraft_server_member::calling::client::Call;
 use telegraft_server_replica::group::state::GroupState;
@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit of an answer. A host that gives none must not delay the next poll.
 const TIMEOUT: Duration = Duration::from_millis(900);
 
-struct Question {
+struct PollRequest {
     group: u64,
     members: ConfState,
     answer: oneshot::Sender<Option<Index>>,
@@ -34,8 +34,8 @@ struct Question {
 #[derive(Default)]
 pub struct Polls {
     /// Those for the next poll. Each hub waits for one at a time.
-    questions: Mutex<Vec<Question>>,
-    asked: Notify,
+    requests: Mutex<Vec<PollRequest>>,
+    requested: Notify,
 }
 
 impl Polls {
@@ -44,27 +44,28 @@ impl Polls {
     pub async fn next(&self, group: &GroupState) -> Option<Index> {
         let (answer, answered) = oneshot::channel();
         let members = group.members();
-        self.questions.lock().push(Question { group: group.id, members, answer });
-        self.asked.notify_one();
+        self.requests.lock().push(PollRequest { group: group.id, members, answer });
+        self.requested.notify_one();
         answered.await.ok()?
     }
 
     /// Polls whenever there are questions.
     pub async fn serve(self: Arc<Self>, machines: Arc<Machines>) {
         loop {
-            self.asked.notified().await;
-            beat::wait(INTERVAL).await;
-            let questions = std::mem::take(&mut *self.questions.lock());
+            self.requested.notified().await;
+            periodic::wait(INTERVAL).await;
+            let questions = std::mem::take(&mut *self.requests.lock());
             let mut groups_by_host = BTreeMap::<NodeId, BTreeSet<u64>>::new();
-            for Question { group, members, .. } in &questions {
+            for PollRequest { group, members, .. } in &questions {
                 for voter in members.voters.iter().chain(&members.voters_outgoing) {
                     groups_by_host.entry(*voter).or_default().insert(*group);
                 }
             }
-            let asking =
-                groups_by_host.into_iter().map(|(id, groups)| ask(&machines, id, groups.into_iter().collect()));
+            let asking = groups_by_host
+                .into_iter()
+                .map(|(id, groups)| fetch_log_ends(&machines, id, groups.into_iter().collect()));
             let ends: BTreeMap<_, _> = join_all(asking).await.into_iter().collect();
-            for Question { group, members, answer } in questions {
+            for PollRequest { group, members, answer } in questions {
                 // The hub may have closed.
                 let _ = answer.send(committed_max(&members, |id| ends.get(&id)?.get(&group).copied()));
             }
@@ -73,12 +74,16 @@ impl Polls {
 }
 
 /// Where a host's logs end, by their groups, as far as it tells.
-async fn ask(machines: &Machines, id: NodeId, groups: Vec<u64>) -> (NodeId, BTreeMap<u64, Index>) {
+async fn fetch_log_ends(machines: &Machines, id: NodeId, groups: Vec<u64>) -> (NodeId, BTreeMap<u64, Index>) {
     let host = &machines.shared().host;
     let reply = if id == host.id() {
         log_ends(machines, &groups)
     } else {
-        Call::to(host, id).within(TIMEOUT).log_ends(LogEndsRequest { groups: groups.clone() }).await.unwrap_or_default()
+        Call::to(host, id)
+            .with_timeout(TIMEOUT)
+            .log_ends(LogEndsRequest { groups: groups.clone() })
+            .await
+            .unwrap_or_default()
     };
     (id, groups.into_iter().zip(reply.last_indexes).filter(|(_, last)| *last != 0).collect())
 }

@@ -3,18 +3,20 @@
 use std::{collections::BTreeSet, time::Instant};
 
 use telegraft_config::settings::{format_duration, format_size};
-use telegraft_machine::{Live, Position, Selected, Value, WATCHED_TABLES_MAX, Window, can_be_watched};
+use telegraft_machine::{
+    EventWindow, EventsAndAlarms, Position, SelectResult, Value, WATCHED_TABLES_MAX, can_be_watched,
+};
 use telegraft_proto::{
     internal::{Command, SetEvents, command::Body},
     v1::{ConfigureEvents, Consistency, EventSettings},
 };
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Applied, Refusal};
-use telegraft_server_cluster::{machines::named::Named, requester::Requester};
+use telegraft_server_base::refusal::{AppliedStatus, Refusal};
+use telegraft_server_cluster::{machines::resolved::ResolvedMachine, requester::Requester};
 
 /// Changes the settings. Returns those that hold afterwards.
 pub async fn configure(
-    machine: &Named,
+    machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ConfigureEvents,
 ) -> Result<EventSettings, Refusal> {
@@ -23,16 +25,18 @@ pub async fn configure(
     let deadline = requester.deadline();
     check_settings(&set, &read(machine, Consistency::Linearizable, 0, deadline).await?.tables)?;
     check_tables(machine, &set.add_tables, deadline).await?;
-    let detail = detail(&set);
+    let detail = audit_detail(&set);
     let submitted = machine.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
     let (index, _) = requester.audited("machine.events", &machine_name, &detail, submitted).await?;
-    read(machine, Consistency::AtLeast, index, deadline).await.map_err(|refusal| refusal.with_applied(Applied::Yes))
+    read(machine, Consistency::AtLeast, index, deadline)
+        .await
+        .map_err(|refusal| refusal.with_applied(AppliedStatus::Yes))
 }
 
 /// Checks a change of the settings of a machine that has the tables `watched`.
 fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
-    let min = Window::MIN;
-    let max = Window::MAX;
+    let min = EventWindow::MIN;
+    let max = EventWindow::MAX;
     let time = |us| format_duration(std::time::Duration::from_micros(us));
     let too_many = || Refusal::bad_call(format!("the changes of at most {WATCHED_TABLES_MAX} tables can be events"));
     if set.events_bytes != 0 && !(min.bytes..=max.bytes).contains(&set.events_bytes) {
@@ -57,14 +61,14 @@ fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
 }
 
 /// Refuses tables that the machine does not have: a misspelled name would give a feed that stays empty.
-async fn check_tables(machine: &Named, added: &[String], deadline: Instant) -> Result<(), Refusal> {
+async fn check_tables(machine: &ResolvedMachine, added: &[String], deadline: Instant) -> Result<(), Refusal> {
     if added.is_empty() {
         return Ok(());
     }
     let reader = machine.reader.clone();
     let added = added.to_vec();
     let query = Box::new(move |_: &_| {
-        let (index, Selected { rows, complete }) = reader.columns()?;
+        let (index, SelectResult { rows, complete }) = reader.columns()?;
         // A view has a row without a column.
         let exists = |name: &str| {
             let is_of = |row: &[Value]| matches!(row, [Value::Text(table), Value::Text(_), _] if table.eq_ignore_ascii_case(name));
@@ -81,7 +85,7 @@ async fn check_tables(machine: &Named, added: &[String], deadline: Instant) -> R
 }
 
 /// A change of the settings, for the audit log.
-fn detail(set: &SetEvents) -> String {
+fn audit_detail(set: &SetEvents) -> String {
     let numbers = [("events_bytes", set.events_bytes), ("events_age_us", set.events_age_us)];
     let numbers = numbers.into_iter().filter(|(_, value)| *value > 0).map(|(name, value)| format!("{name}={value}"));
     let added = set.add_tables.iter().map(|table| format!("+{table}"));
@@ -90,14 +94,14 @@ fn detail(set: &SetEvents) -> String {
 
 /// Reads the settings.
 pub async fn read(
-    machine: &Named,
+    machine: &ResolvedMachine,
     consistency: Consistency,
     min_index: Index,
     deadline: Instant,
 ) -> Result<EventSettings, Refusal> {
     let reader = machine.reader.clone();
     let query = Box::new(move |_: &_| reader.live().map(Some));
-    let (index, live): (_, Live) =
+    let (index, live): (_, EventsAndAlarms) =
         machine.reads.run("events".to_owned(), query, consistency, min_index, deadline).await?;
     machine.check_name()?;
     Ok(EventSettings {
@@ -105,7 +109,7 @@ pub async fn read(
         events_age_us: live.window.age_us,
         tables: live.watched.as_deref().unwrap_or_default().to_vec(),
         bytes_used: live.bytes_used,
-        oldest: Position::end_of(live.removed).to_string(),
+        oldest: Position::end_of(live.removed_through).to_string(),
         index,
     })
 }

@@ -13,13 +13,13 @@ use telegraft_server_base::refusal::{Cause, OLDEST_KEY, Refusal};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     group::{inbox::NodeHandle, state::GroupState},
-    routing::reads::Reads,
+    routing::reads::ReadRouter,
 };
 use tokio::task::JoinSet;
 
 use super::{
     bounds::Subscribers,
-    event::{Event, SharedEntry, bytes_of},
+    event::{Event, SharedEntry, entry_bytes},
     polls::Polls,
 };
 
@@ -27,14 +27,14 @@ use super::{
 const PAGE_BYTES: usize = 128 << 10;
 
 /// The result of a read; `None` if it was canceled.
-type Found<T> = Result<Option<Result<T, OutsideWindow>>, MachineFault>;
+type EventsResult<T> = Result<Option<Result<T, OutsideWindow>>, MachineFault>;
 
 /// A machine, as subscriptions read it.
-pub struct Stored {
+pub struct EventSource {
     pub host: Arc<HostState>,
     pub group: Arc<GroupState>,
     pub reader: MachineReader,
-    pub reads: Reads,
+    pub reads: ReadRouter,
     pub node: NodeHandle,
     pub polls: Arc<Polls>,
     /// Whether streams have ended for lack of a confirmation, and there has been none since.
@@ -49,17 +49,17 @@ pub struct Page {
     pub subscription: Subscription,
     pub events: Vec<Event>,
     /// Whether its topics have changed.
-    pub has_changed: bool,
+    pub topics_changed: bool,
 }
 
-impl Stored {
+impl EventSource {
     /// Names the machine's log.
     pub fn origin(&self) -> String {
         self.host.origin(self.group.id)
     }
 
     /// Reads the next events of a subscription, in a state that has the entry `needed`.
-    pub async fn page(
+    pub async fn read_page(
         self: &Arc<Self>,
         mut subscription: Subscription,
         needed: Index,
@@ -74,11 +74,11 @@ impl Stored {
                 let mut has_changed = false;
                 for entry in range.entries {
                     // The entry counts twice, for its encoding.
-                    let queued = subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
+                    let queued = subscribers.reserve(2 * entry_bytes(&entry), &host.ports.bounds)?;
                     has_changed |= SharedEntry::new(entry, 1, Some(queued)).deliver(&mut subscription, &mut events);
                 }
-                subscription.pass(range.through);
-                Ok(Page { subscription, events, has_changed })
+                subscription.skip_to(range.through);
+                Ok(Page { subscription, events, topics_changed: has_changed })
             })))
         };
         self.read(after, needed, deadline, read).await?
@@ -91,14 +91,14 @@ impl Stored {
         after: Position,
         needed: Index,
         deadline: Instant,
-        read: impl FnOnce(&MachineReader, &Cancellation) -> Found<T> + Send + 'static,
+        read: impl FnOnce(&MachineReader, &Cancellation) -> EventsResult<T> + Send + 'static,
     ) -> Result<T, Refusal> {
         let source = self.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
             // Waits before taking a permit, because the machine may be busy with a long write.
             source.group.until_visible(needed, deadline).await;
-            let permit = source.subscribers.turn_to_read(deadline).await?;
+            let permit = source.subscribers.acquire_read_permit(deadline).await?;
             let reader = source.reader.clone();
             let query = Box::new(move |canceled: &Cancellation| {
                 let _permit = permit;
@@ -108,7 +108,7 @@ impl Stored {
         });
         match task.join_next().await {
             Some(Ok(answer)) => answer?.1.map_err(|outside| too_old(after, outside)),
-            _ => Err(Refusal::new(Cause::Stopping, "this host is stopping: ask another host")),
+            _ => Err(Refusal::new(Cause::StartingOrStopping, "this host is stopping: ask another host")),
         }
     }
 }

@@ -11,32 +11,33 @@ use std::{
 use futures::future::BoxFuture;
 use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Cause, POSITION_KEY, Refusal, ended};
+use telegraft_server_base::refusal::{Cause, POSITION_KEY, Refusal, subscription_ended};
 
 use super::{
-    bounds::Seat,
+    bounds::SubscriberPermit,
     event::Event,
-    hub::{Hub, Taken, Then},
+    hub::{Continuation, EntryBatch, Hub},
     stored::Page,
 };
 
 /// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for
 /// long, most of them after 60 s.
-const SILENCE_MAX: Duration = Duration::from_secs(12);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(12);
 
 /// Has a module select the topics again, for a subscription that needs a check.
-pub(super) type Select = Box<dyn Fn(Subscription) -> BoxFuture<'static, Result<Subscription, Refusal>> + Send + Sync>;
+pub(super) type SelectTopics =
+    Box<dyn Fn(Subscription) -> BoxFuture<'static, Result<Subscription, Refusal>> + Send + Sync>;
 
 /// A subscription that has begun. It ends when this is dropped.
 pub struct Subscriber {
     hub: Arc<Hub>,
     id: usize,
-    seat: Seat,
+    permit: SubscriberPermit,
     subscription: Subscription,
     /// The index at which the module that has selected the topics was activated.
-    activated: Option<Index>,
+    activated_index: Option<Index>,
     /// Set if a module has selected the topics.
-    pub(super) select: Option<Select>,
+    pub(super) select: Option<SelectTopics>,
     /// The index after which the hub has the entries. `None` if it must be told the topics first.
     queued_after: Option<Index>,
     /// Events up to the subscription's position that the caller has not had yet.
@@ -61,7 +62,7 @@ impl Subscriber {
     pub(super) async fn begin(
         hub: Arc<Hub>,
         id: usize,
-        seat: Seat,
+        seat: SubscriberPermit,
         subscription: Subscription,
         activated: Option<Index>,
         deadline: Instant,
@@ -70,16 +71,16 @@ impl Subscriber {
         let mut new = Self {
             hub,
             id,
-            seat,
+            permit: seat,
             subscription,
-            activated,
+            activated_index: activated,
             select: None,
             queued_after: None,
             ready: Vec::new(),
             position,
         };
-        if let Some(needed) = new.behind()? {
-            new.read(needed, deadline).await?;
+        if let Some(needed) = new.catch_up_index()? {
+            new.read_from_database(needed, deadline).await?;
         }
         Ok(new)
     }
@@ -106,7 +107,9 @@ impl Subscriber {
         let started_at = Instant::now();
         while self.ready.is_empty() {
             match self.step().await {
-                Ok(true) if self.subscription.position() > self.position || started_at.elapsed() >= SILENCE_MAX => {
+                Ok(true)
+                    if self.subscription.position() > self.position || started_at.elapsed() >= KEEPALIVE_INTERVAL =>
+                {
                     break;
                 }
                 Ok(_) if self.ready.is_empty() => tokio::task::yield_now().await,
@@ -123,19 +126,20 @@ impl Subscriber {
     /// more pages of the database must be read.
     async fn step(&mut self) -> Result<bool, Refusal> {
         if let Some(select) = &self.select
-            && self.subscription.needs_check()
+            && self.subscription.needs_recheck()
         {
             self.subscription = select(self.subscription.clone()).await?;
             self.queued_after = None;
             self.check_module()?;
         }
-        if let Some(needed) = self.behind()? {
+        if let Some(needed) = self.catch_up_index()? {
             self.hub.check(self.id)?;
             let deadline = Instant::now() + self.hub.stored.host.settings.requests.timeout_max;
-            Box::pin(self.read(needed, deadline)).await?;
+            Box::pin(self.read_from_database(needed, deadline)).await?;
             return Ok(self.queued_after.is_some_and(|after| self.subscription.position().complete_through() < after));
         }
-        let Taken { entries, then } = poll_fn(|context| self.hub.poll_take(self.id, context)).await?;
+        let EntryBatch { entries, continuation: then } =
+            poll_fn(|context| self.hub.poll_take(self.id, context)).await?;
         self.check_module()?;
         for entry in &entries {
             if entry.deliver(&mut self.subscription, &mut self.ready) {
@@ -145,30 +149,30 @@ impl Subscriber {
             }
         }
         match then {
-            Then::More => {}
-            Then::Nothing(through) => self.subscription.pass(through),
-            Then::Gap => self.queued_after = None,
+            Continuation::More => {}
+            Continuation::CaughtUp(through) => self.subscription.skip_to(through),
+            Continuation::Gap => self.queued_after = None,
         }
         Ok(entries.is_empty())
     }
 
     /// The index up to which the database must be read. `None` if the hub has the next entries. Registers the topics
     /// with the hub first, if they have changed or the queue has had a gap.
-    fn behind(&mut self) -> Result<Option<Index>, Refusal> {
+    fn catch_up_index(&mut self) -> Result<Option<Index>, Refusal> {
         let after = match self.queued_after {
             Some(after) => after,
             None => {
-                self.seat.select(&self.subscription, &self.hub.stored.host.ports.bounds)?;
+                self.permit.account_for_topics(&self.subscription, &self.hub.stored.host.ports.bounds)?;
                 *self.queued_after.insert(self.hub.select(self.id, &self.subscription))
             }
         };
         Ok((self.subscription.position().complete_through() < after).then_some(after))
     }
 
-    async fn read(&mut self, needed: Index, deadline: Instant) -> Result<(), Refusal> {
-        let page = self.hub.stored.page(self.subscription.clone(), needed, deadline).await?;
+    async fn read_from_database(&mut self, needed: Index, deadline: Instant) -> Result<(), Refusal> {
+        let page = self.hub.stored.read_page(self.subscription.clone(), needed, deadline).await?;
         self.check_module()?;
-        let Page { subscription, events, has_changed } = page;
+        let Page { subscription, events, topics_changed: has_changed } = page;
         self.subscription = subscription;
         self.ready = events;
         if has_changed {
@@ -180,8 +184,10 @@ impl Subscriber {
     /// Fails if the module that has selected the topics is no longer the active one.
     fn check_module(&self) -> Result<(), Refusal> {
         let now = || self.hub.stored.reader.active().map(|active| active.record.activated_index);
-        match self.activated {
-            Some(activated) if now() != Some(activated) => Err(ended(Cause::Resume, "another module was activated")),
+        match self.activated_index {
+            Some(activated) if now() != Some(activated) => {
+                Err(subscription_ended(Cause::Resume, "another module was activated"))
+            }
             _ => Ok(()),
         }
     }

@@ -21,14 +21,14 @@ pub struct Topics {
 
 /// The texts under which a subscriber is in the index.
 #[derive(Default)]
-pub struct Selected {
+pub struct TopicKeys {
     exact: Vec<Arc<str>>,
     prefixes: Vec<Arc<str>>,
 }
 
 impl Topics {
     /// Adds a subscriber.
-    pub fn add(&mut self, id: usize, subscription: &Subscription) -> Selected {
+    pub fn add(&mut self, id: usize, subscription: &Subscription) -> TopicKeys {
         let exact = subscription.topics().iter().map(|topic| add(&mut self.exact, topic, id)).collect();
         let prefixes = subscription.prefixes().iter().map(|prefix| {
             if !self.prefixes.contains_key(prefix.as_str()) {
@@ -36,11 +36,11 @@ impl Topics {
             }
             add(&mut self.prefixes, prefix, id)
         });
-        Selected { exact, prefixes: prefixes.collect() }
+        TopicKeys { exact, prefixes: prefixes.collect() }
     }
 
     /// Removes a subscriber.
-    pub fn remove(&mut self, id: usize, selected: &Selected) {
+    pub fn remove(&mut self, id: usize, selected: &TopicKeys) {
         for topic in &selected.exact {
             remove(&mut self.exact, topic, id);
         }
@@ -53,7 +53,7 @@ impl Topics {
     }
 
     /// The sets of subscribers that have selected a topic. A subscriber may be in several.
-    pub fn sets<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = &'a BTreeSet<usize>> {
+    pub fn subscriber_sets<'a>(&'a self, topic: &'a str) -> impl Iterator<Item = &'a BTreeSet<usize>> {
         let beginnings = self.lengths.range(..=topic.len()).filter_map(|(length, _)| topic.get(..*length));
         self.exact.get(topic).into_iter().chain(beginnings.filter_map(|prefix| self.prefixes.get(prefix)))
     }
@@ -92,7 +92,7 @@ mod tests {
                 added.push((id, topics.add(id, &subscription), stays));
             }
             added.iter().filter(|one| !one.2).for_each(|(id, selected, _)| topics.remove(*id, selected));
-            prop_assert_eq!(topics.sets(&topic).flatten().copied().collect::<BTreeSet<_>>(), expected);
+            prop_assert_eq!(topics.subscriber_sets(&topic).flatten().copied().collect::<BTreeSet<_>>(), expected);
             added.iter().filter(|one| one.2).for_each(|(id, selected, _)| topics.remove(*id, selected));
             prop_assert!(topics.exact.is_empty() && topics.prefixes.is_empty() && topics.lengths.is_empty());
         }

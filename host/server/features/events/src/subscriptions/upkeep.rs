@@ -7,7 +7,7 @@ use telegraft_server_base::refusal::Refusal;
 
 use super::{
     hub::Hub,
-    vigil::{TICK, until_stale},
+    staleness::{TICK, until_stale},
 };
 
 /// Number of ticks between two reports of a subscriber's progress. Each tick has its share of the subscribers.

@@ -15,12 +15,12 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
 };
 use telegraft_server_cluster::{
-    machines::{Machines, calls::other_module, named::Named},
+    machines::{Machines, calls::module_changed, resolved::ResolvedMachine},
     modules::fields::text_field,
 };
 use telegraft_wasm::StreamFields;
 
-use super::{Events, Subscriber, Subscriptions};
+use super::{MachineEvents, Subscriber, Subscriptions};
 
 /// Maximum length of a topic or a prefix in a request, in bytes. No event has a longer topic.
 const TOPIC_BYTES_MAX: usize = 256;
@@ -38,18 +38,18 @@ pub async fn begin(
     check_selection(&watch)?;
     subscriptions.subscribers.check_topics(watch.topics.len(), watch.prefixes.len(), &host.ports.bounds)?;
     let WatchEvents { machine: name, topics, after, prefixes, method, request } = watch;
-    let machine = machines.named_for_calls(&name).await?;
-    let events = subscriptions.of(&machine)?;
+    let machine = machines.resolve_for_calls(&name).await?;
+    let events = subscriptions.of_machine(&machine)?;
     let deadline = machine.writes.deadline(timeout);
-    let after = events.position(&after, deadline).await?;
+    let after = events.parse_position(&after, deadline).await?;
     let subscriber = if method.is_empty() {
         let after = match after {
             Some(after) => after,
-            None => events.newest(deadline).await?,
+            None => events.newest_position(deadline).await?,
         };
         events.subscribe(Subscription::of_topics(topics, prefixes, after), None, deadline).await?
     } else {
-        OfMethod { method, request, after, caller }.subscribe(subscriptions, &machine, timeout, weight).await?.0
+        StreamingCall { method, request, after, caller }.subscribe(subscriptions, &machine, timeout, weight).await?.0
     };
     machine.check_name().map(|()| subscriber)
 }
@@ -69,7 +69,7 @@ fn check_selection(watch: &WatchEvents) -> Result<(), Refusal> {
 }
 
 /// A call of a module's streaming method.
-pub struct OfMethod {
+pub struct StreamingCall {
     /// The method's full name.
     pub method: String,
     /// The encoded request.
@@ -80,26 +80,26 @@ pub struct OfMethod {
     pub caller: Option<Caller>,
 }
 
-impl OfMethod {
+impl StreamingCall {
     /// Has the module select the topics, and begins the subscription. Also returns the number of the replies' field
     /// for the position.
     pub async fn subscribe(
         self,
         subscriptions: &Subscriptions,
-        machine: &Named,
+        machine: &ResolvedMachine,
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<(Subscriber, u32), Refusal> {
         let Self { method, request, after, caller } = self;
         let deadline = machine.writes.deadline(timeout);
         machine.check_not_halted()?;
-        let (fields, _) = machine.find(timeout, || stream_fields(machine, &method)).await?;
-        let events = subscriptions.of(machine)?;
+        let (fields, _) = machine.find_or_catch_up(timeout, || stream_fields(machine, &method)).await?;
+        let events = subscriptions.of_machine(machine)?;
         let after = match after {
             Some(after) => Some(after),
             None => {
                 let after = text_field(request.clone(), fields.after)?;
-                events.position(&after, deadline).await?
+                events.parse_position(&after, deadline).await?
             }
         };
         if let Some(after) = after {
@@ -107,7 +107,8 @@ impl OfMethod {
         }
         let (fields, activated) = stream_fields(machine, &method)?;
         let machine = machine.clone();
-        let selector = Arc::new(Selector { events, calls: machine, method, request, caller, weight, activated });
+        let selector =
+            Arc::new(TopicSelector { events, machine, method, request, caller, weight, activated_index: activated });
         let subscription = selector.select(after, None, timeout).await?;
         let mut subscriber = selector.events.subscribe(subscription, Some(activated), deadline).await?;
         subscriber.select = Some(Box::new(move |old: Subscription| {
@@ -119,28 +120,28 @@ impl OfMethod {
 }
 
 /// Has a module select the topics of one subscription: at its beginning, and whenever the module asks for that.
-struct Selector {
-    events: Arc<Events>,
-    calls: Named,
+struct TopicSelector {
+    events: Arc<MachineEvents>,
+    machine: ResolvedMachine,
     method: String,
     request: Bytes,
     caller: Option<Caller>,
     weight: Weight,
     /// The index at which the module was activated.
-    activated: u64,
+    activated_index: u64,
 }
 
-impl Selector {
+impl TopicSelector {
     /// Calls the streaming method as a read, which returns the topics. Returns a subscription that begins after
-    /// `after`, or else after the state that the method has read. See [`Events::rewind`] for `replaced`.
+    /// `after`, or else after the state that the method has read. See [`MachineEvents::rewind`] for `replaced`.
     async fn select(
         &self,
         after: Option<Position>,
         replaced: Option<&Subscription>,
         timeout: Option<Duration>,
     ) -> Result<Subscription, Refusal> {
-        let Self { events, calls: machine, method, .. } = self;
-        let deadline = self.calls.writes.deadline(timeout);
+        let Self { events, machine, method, .. } = self;
+        let deadline = self.machine.writes.deadline(timeout);
         let (consistency, min_index) = match after {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
             None => (Consistency::Linearizable.into(), 0),
@@ -153,8 +154,8 @@ impl Selector {
             ..ReadCall::default()
         };
         let reply = machine.query(call, self.caller.clone(), timeout, self.weight).await?;
-        if stream_fields(machine, method)?.1 != self.activated {
-            return Err(other_module());
+        if stream_fields(machine, method)?.1 != self.activated_index {
+            return Err(module_changed());
         }
         let selection = TopicSelection::decode(reply.payload).map_err(|error| {
             Refusal::new(Cause::BadModule, format!("the module's answer to `{method}` is not a selection of topics"))
@@ -172,7 +173,7 @@ impl Selector {
 }
 
 /// The fields of a streaming method, and the index at which its module was activated.
-fn stream_fields(machine: &Named, method: &str) -> Result<(StreamFields, u64), Refusal> {
+fn stream_fields(machine: &ResolvedMachine, method: &str) -> Result<(StreamFields, u64), Refusal> {
     machine.group.check_first_state()?;
     let active = machine.reader.active().ok_or_else(Refusal::no_module)?;
     let name = &active.record.name;

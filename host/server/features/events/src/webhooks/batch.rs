@@ -78,9 +78,9 @@ impl Batch {
         let mut subscription = Subscription::of_topics(webhook.topics.clone(), webhook.prefixes.clone(), after);
         let mut selected = Vec::new();
         for entry in &range.entries {
-            subscription.take(entry, |position, event| selected.push((position, entry.time_us, event)));
+            subscription.advance(entry, |position, event| selected.push((position, entry.time_us, event)));
         }
-        subscription.pass(range.through.min(through));
+        subscription.skip_to(range.through.min(through));
 
         let active = reader.active();
         let active = if selected.is_empty() { None } else { active };

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use telegraft_directory::{progress_in, request_bytes};
-use telegraft_machine::{Attempt, MachineReader, OutsideWindow, Pauses, Position, Retries};
+use telegraft_machine::{Attempt, MachineReader, OutsideWindow, Position, RetryPauses, RetryState};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
     internal::{MachineRecord, Source, WebhookProgress, WebhookRecord},
@@ -24,11 +24,11 @@ use tokio::{
 use super::{
     batch::{Batch, Event, Request},
     endpoints::{self, Failure},
-    size::Size,
+    size::RequestSize,
 };
 
 /// The pauses after failed attempts.
-const PAUSES: Pauses = Pauses { first_ms: 250, max_ms: 60_000 };
+const PAUSES: RetryPauses = RetryPauses { first_ms: 250, max_ms: 60_000 };
 
 /// The pause of a machine that is getting another name.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
@@ -43,13 +43,13 @@ pub struct Deliveries {
     /// The progress that the directory does not have yet, by the id of the webhook's progress and the machine's group.
     pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
-    read_turn: Mutex<()>,
+    read_lock: Mutex<()>,
 }
 
 impl Deliveries {
     /// Creates the deliveries of a host, which use its sender.
     pub fn new(http: Arc<Sender>) -> Self {
-        Self { http, unreported: watch::Sender::default(), read_turn: Mutex::default() }
+        Self { http, unreported: watch::Sender::default(), read_lock: Mutex::default() }
     }
 
     /// Reads a state with all entries that the machine has applied.
@@ -58,7 +58,7 @@ impl Deliveries {
         machine: &Machine,
         read: impl FnOnce(&MachineReader) -> Result<T, MachineFault> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let _turn = self.read_turn.lock().await;
+        let _turn = self.read_lock.lock().await;
         let Machine { group, reader, reads, writes, .. } = machine;
         let reader = reader.clone();
         let query = Box::new(move |_: &_| read(&reader).map(|found| Some((0, found))));
@@ -69,7 +69,7 @@ impl Deliveries {
 
     /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is
     /// not read.
-    async fn until_outside(&self, machine: &Machine, position: Position) -> OutsideWindow {
+    async fn until_outside_window(&self, machine: &Machine, position: Position) -> OutsideWindow {
         let mut applied = machine.group.watch_applied();
         let mut seen = position.complete_through();
         loop {
@@ -77,8 +77,8 @@ impl Deliveries {
             let _ = applied.wait_for(|index| *index > seen).await.map(drop);
             // After a failure, the next round reads again.
             if let Ok((index, live)) = self.read(machine, MachineReader::live).await {
-                if live.removed > position.complete_through() {
-                    return OutsideWindow { oldest: Position::end_of(live.removed) };
+                if live.removed_through > position.complete_through() {
+                    return OutsideWindow { oldest: Position::end_of(live.removed_through) };
                 }
                 seen = index;
             }
@@ -92,19 +92,22 @@ pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookR
     let host = &machine.host;
     let is_in_copy = webhook.is_restored
         && (host.directory.current().holds_new_machines || machines.main().is_none_or(|main| main.call_summary().held));
-    machine.hold.stops(Activity::Webhook(webhook, is_in_copy), &machine.reader.call_totals())
+    machine.hold.holds_back(Activity::Webhook(webhook, is_in_copy), &machine.reader.call_totals())
         && webhook.origin == host.origin(webhook.group)
 }
 
 /// The retry policy for the next request. Its pauses have jitter, so that the machines of a prefix do not all retry at
 /// once.
-fn retries() -> Retries {
+fn new_retry_policy() -> RetryState {
     let percent = rand::random_range(75..=100);
-    Retries::until_accepted(Pauses { first_ms: PAUSES.first_ms * percent / 100, max_ms: PAUSES.max_ms * percent / 100 })
+    RetryState::until_accepted(RetryPauses {
+        first_ms: PAUSES.first_ms * percent / 100,
+        max_ms: PAUSES.max_ms * percent / 100,
+    })
 }
 
 /// Why a webhook sends nothing more.
-enum Stop {
+enum StopReason {
     /// Events that the endpoint needs have left the window.
     Gap(OutsideWindow),
     /// The endpoint has answered 410.
@@ -114,17 +117,17 @@ enum Stop {
 }
 
 /// Why a batch was not sent to its end.
-enum Break {
-    Stop(Stop),
+enum Interruption {
+    Stop(StopReason),
     /// An attempt has failed. The rest is read again after this pause.
     Pause(Duration),
 }
 
 /// The delivery of one webhook for one machine during one term.
 pub struct Delivery {
-    all: Arc<Deliveries>,
+    deliveries: Arc<Deliveries>,
     /// Shared by all machines of the webhook.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     machine: Arc<Machine>,
     webhook: Arc<WebhookRecord>,
     progress: WebhookProgress,
@@ -133,12 +136,12 @@ pub struct Delivery {
     /// Number of failed attempts at the present size of requests.
     attempts: u32,
     /// The attempts since the endpoint has last accepted a request.
-    retries: Retries,
+    retries: RetryState,
     /// What the machine was restored from; empty if it was not.
     source: Source,
     /// The entry after which it begins at the earliest.
     begins_after: Index,
-    size: Size,
+    size: RequestSize,
 }
 
 impl Delivery {
@@ -164,20 +167,20 @@ impl Delivery {
         } else if is_newer_than_webhook && record.restored.is_empty() {
             Some(0)
         } else {
-            Some(machine.group.applied_ahead())
+            Some(machine.group.newest_applied_index())
         };
         let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
         let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
-        let size = Size::new(request_bytes(&webhook) as usize);
+        let size = RequestSize::new(request_bytes(&webhook) as usize);
         Self {
-            all: deliveries,
-            turns: permits,
+            deliveries,
+            permits,
             machine,
             webhook,
             progress,
             begins_by,
             attempts: 0,
-            retries: retries(),
+            retries: new_retry_policy(),
             source,
             begins_after,
             size,
@@ -187,30 +190,30 @@ impl Delivery {
     /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
     pub async fn run(mut self) {
         let stop = if self.webhook.origin != self.machine.host.origin(self.webhook.group) {
-            Stop::Recovered
+            StopReason::Recovered
         } else if self.progress.stopped {
             return std::future::pending().await;
         } else {
             self.deliver().await
         };
         let why = match stop {
-            Stop::Gap(_) if !self.webhook.machines.is_empty() => format!(
+            StopReason::Gap(_) if !self.webhook.machines.is_empty() => format!(
                 "events after position {} have left the machine's window. Bring the endpoint up to date by other means, and \
                  run `telegraft webhook resume {} --skip-missed`",
                 self.position(),
                 self.webhook.name
             ),
-            Stop::Gap(OutsideWindow { oldest }) => format!(
+            StopReason::Gap(OutsideWindow { oldest }) => format!(
                 "events after position {} have left the machine's window. Bring the endpoint up to date by other means, remove \
                  the webhook, and create it again; --after {oldest} was the oldest possible position when it stopped",
                 self.position()
             ),
-            Stop::Gone => format!(
+            StopReason::Gone => format!(
                 "the endpoint has answered 410 Gone. If it wants events again, run `telegraft webhook resume {}` before they \
                  leave the machine's window. If not, remove the webhook",
                 self.webhook.name
             ),
-            Stop::Recovered => {
+            StopReason::Recovered => {
                 "the cluster was recovered, so the machine may have lost events that the endpoint has, and use their positions \
                  again. Bring the endpoint up to date by other means, reset its position, remove the webhook, and create it again"
                     .to_owned()
@@ -227,9 +230,9 @@ impl Delivery {
     }
 
     /// Sends one batch after another as the machine applies entries. Returns only when the webhook must stop.
-    async fn deliver(&mut self) -> Stop {
+    async fn deliver(&mut self) -> StopReason {
         let machine = self.machine.clone();
-        let permits = self.turns.clone();
+        let permits = self.permits.clone();
         let mut applied = machine.group.watch_applied();
         loop {
             let after = self.position();
@@ -243,35 +246,35 @@ impl Delivery {
             match sent {
                 Ok(false) => {}
                 Ok(true) => sleep(BATCH_PAUSE).await,
-                Err(Break::Pause(pause)) => sleep(pause).await,
-                Err(Break::Stop(Stop::Gap(OutsideWindow { oldest }))) if self.progress.skips_gap => {
+                Err(Interruption::Pause(pause)) => sleep(pause).await,
+                Err(Interruption::Stop(StopReason::Gap(OutsideWindow { oldest }))) if self.progress.skips_gap => {
                     let webhook = &self.webhook.name;
                     let machine = self.machine_name();
                     tracing::warn!(webhook, machine, from = %after, to = %oldest, "a webhook passes over missed events");
                     self.move_to(oldest);
                     self.progress.skips_gap = true;
                 }
-                Err(Break::Stop(stop)) => return stop,
+                Err(Interruption::Stop(stop)) => return stop,
             }
         }
     }
 
     /// Reads a batch and sends it. Returns whether it has reached the newest entry.
-    async fn send_next(&mut self) -> Result<bool, Break> {
-        let deliveries = self.all.clone();
+    async fn send_next(&mut self) -> Result<bool, Interruption> {
+        let deliveries = self.deliveries.clone();
         let machine = self.machine.clone();
-        let name = self.settled_name().ok_or(Break::Pause(NAME_PAUSE))?;
-        match self.read(name.clone()).await {
+        let name = self.settled_name().ok_or(Interruption::Pause(NAME_PAUSE))?;
+        match self.read_batch(name.clone()).await {
             // The batch may have events of the next name, which may belong to another webhook.
-            Ok(_) if self.settled_name() != Some(name) => Err(Break::Pause(NAME_PAUSE)),
+            Ok(_) if self.settled_name() != Some(name) => Err(Interruption::Pause(NAME_PAUSE)),
             Ok(Ok(batch)) => tokio::select! {
-                outside = deliveries.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
+                outside = deliveries.until_outside_window(&machine, batch.position) => Err(Interruption::Stop(StopReason::Gap(outside))),
                 sent = self.send(&batch) => sent.map(|()| batch.is_last),
             },
-            Ok(Err(outside)) => Err(Break::Stop(Stop::Gap(outside))),
+            Ok(Err(outside)) => Err(Interruption::Stop(StopReason::Gap(outside))),
             Err(refusal) => {
                 let failure = format!("the machine's events cannot be read: {}", chain(&refusal));
-                Err(Break::Pause(self.fail(&Failure(Attempt::Postponed(failure)), "")))
+                Err(Interruption::Pause(self.record_failure(&Failure(Attempt::Postponed(failure)), "")))
             }
         }
     }
@@ -292,10 +295,11 @@ impl Delivery {
     }
 
     /// Reads the next batch of the machine with this `name`. A delivery that has no position yet first finds one.
-    async fn read(&mut self, name: String) -> Result<Result<Batch, OutsideWindow>, Refusal> {
+    async fn read_batch(&mut self, name: String) -> Result<Result<Batch, OutsideWindow>, Refusal> {
         if let Some(latest) = self.begins_by {
             let since_us = self.webhook.since_us;
-            let after = self.all.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
+            let after =
+                self.deliveries.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
             let Position { index, number } = Position::end_of(after.max(self.begins_after));
             self.progress.index = index;
             self.progress.number = number;
@@ -309,16 +313,18 @@ impl Delivery {
         } else {
             (self.machine.origin.clone(), Index::MAX)
         };
-        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, &name, &origin, after, through)).await
+        self.deliveries
+            .read(&self.machine, move |reader| Batch::read(reader, &webhook, &name, &origin, after, through))
+            .await
     }
 
     /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
-    async fn send(&mut self, batch: &Batch) -> Result<(), Break> {
+    async fn send(&mut self, batch: &Batch) -> Result<(), Interruption> {
         let mut waiting = &batch.events[..];
         while let Some((first, after)) = waiting.split_first() {
             self.progress.waiting_us = first.time_us;
             self.report();
-            let accepted = self.send_some(batch, first, after).await?;
+            let accepted = self.send_until_accepted(batch, first, after).await?;
             waiting = &waiting[accepted.events..];
             if !waiting.is_empty() {
                 self.size.accept_full();
@@ -339,7 +345,12 @@ impl Delivery {
     /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts. A failure that
     /// may be due to the size leads to a request with fewer events. A prefix's webhook does not sleep here between
     /// attempts, but returns the pause, so that it frees its permit for other machines.
-    async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Break> {
+    async fn send_until_accepted(
+        &mut self,
+        batch: &Batch,
+        first: &Event,
+        after: &[Event],
+    ) -> Result<Request, Interruption> {
         let mut request = batch.request(first, after, self.size.bytes());
         loop {
             let Err(mut failure) = self.post(&request).await else { return Ok(request) };
@@ -348,7 +359,7 @@ impl Delivery {
             let bytes = request.body.len();
             let is_single = request.events == 1;
             // A 413 with a pause is temporary (RFC 9110, 15.5.14).
-            let is_final = is_too_large(&failure) && failure.pause().is_zero();
+            let is_final = is_too_large(&failure) && failure.retry_after().is_zero();
             if is_final && is_single && self.webhook.omit_oversized {
                 let short = batch.request_without_payload(first);
                 let Err(of_short) = self.post(&short).await else {
@@ -360,7 +371,7 @@ impl Delivery {
                 failure = of_short;
             }
             if failure.status() == Some(StatusCode::GONE) {
-                return Err(Break::Stop(Stop::Gone));
+                return Err(Interruption::Stop(StopReason::Gone));
             }
             if !is_single && failure.suggests_smaller(self.attempts) {
                 self.size.shrink(bytes);
@@ -370,10 +381,11 @@ impl Delivery {
                     continue;
                 }
             }
-            let advice = if is_single && is_too_large(&failure) { self.too_large(first, bytes) } else { String::new() };
-            let pause = self.fail(&failure, &advice);
+            let advice =
+                if is_single && is_too_large(&failure) { self.too_large_advice(first, bytes) } else { String::new() };
+            let pause = self.record_failure(&failure, &advice);
             if !self.webhook.machines.is_empty() {
-                return Err(Break::Pause(pause));
+                return Err(Interruption::Pause(pause));
             }
             sleep(pause).await;
         }
@@ -387,11 +399,11 @@ impl Delivery {
             // This delivery is about to be dropped.
             return std::future::pending().await;
         };
-        endpoints::post(&self.all.http, &self.machine_name(), webhook, request.body.clone(), now_us).await
+        endpoints::post(&self.deliveries.http, &self.machine_name(), webhook, request.body.clone(), now_us).await
     }
 
     /// What to do about a single event whose request of `bytes` is too large for the endpoint.
-    fn too_large(&self, event: &Event, bytes: usize) -> String {
+    fn too_large_advice(&self, event: &Event, bytes: usize) -> String {
         let omit = format!(
             ", or have such events sent without their payloads: `telegraft webhook update {} --oversized omit`",
             self.webhook.name
@@ -410,19 +422,19 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        self.retries = retries();
+        self.retries = new_retry_policy();
         self.attempts = 0;
     }
 
     /// Records a failure, with `advice` for it. Returns the pause before the next attempt.
-    fn fail(&mut self, attempt: &Failure, advice: &str) -> Duration {
+    fn record_failure(&mut self, attempt: &Failure, advice: &str) -> Duration {
         let failure = attempt.describe() + advice;
         if self.progress.failure != failure {
             tracing::warn!(webhook = self.webhook.name, machine = self.machine_name(), failure, "a webhook fails");
             self.progress.failure = failure;
             self.report();
         }
-        Duration::from_micros(self.retries.next_us(&attempt.0, 0).unwrap_or_default())
+        Duration::from_micros(self.retries.record_attempt(&attempt.0, 0).unwrap_or_default())
     }
 
     /// Queues the present progress for the next report to the directory.
@@ -430,7 +442,7 @@ impl Delivery {
         // A position that is not known yet must not be recorded as the beginning of the log.
         if self.begins_by.is_none() || self.progress.stopped {
             let key = (self.progress.id, self.progress.group);
-            self.all.unreported.send_modify(|reports| drop(reports.insert(key, self.progress.clone())));
+            self.deliveries.unreported.send_modify(|reports| drop(reports.insert(key, self.progress.clone())));
         }
     }
 }

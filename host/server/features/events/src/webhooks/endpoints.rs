@@ -7,17 +7,17 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use telegraft_machine::Attempt;
 use telegraft_proto::internal::WebhookRecord;
-use telegraft_server_outside::{addresses::Reach, client, guarded::Allowed, sender::Sender};
+use telegraft_server_outside::{addresses::Reach, client, guarded::AllowedRequest, sender::Sender};
 
 use super::signatures;
 
 /// Time limit of one attempt, from connecting to the end of the reply.
-const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(15);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of attempts with one request after which its size is suspected, although the status does not point to it.
 const ATTEMPTS_BEFORE_SMALLER: u32 = 3;
 /// The longest pause that an endpoint can ask for, in microseconds. Events leave the window meanwhile, so a wrong value
 /// must not cost them.
-const ASKED_US_MAX: u64 = 15 * 60_000_000;
+const RETRY_AFTER_US_MAX: u64 = 15 * 60_000_000;
 
 /// An attempt that the endpoint has not accepted.
 pub struct Failure(pub Attempt);
@@ -30,7 +30,7 @@ impl Failure {
     }
 
     /// The pause that the endpoint asks for; zero if it does not.
-    pub fn pause(&self) -> Duration {
+    pub fn retry_after(&self) -> Duration {
         Duration::from_micros(if let Attempt::Responded(_, asked_us) = self.0 { asked_us } else { 0 })
     }
 
@@ -51,7 +51,7 @@ impl Failure {
         match &self.0 {
             Attempt::Responded(..) => {
                 let status = self.status().unwrap_or_default();
-                format!("the endpoint answers {status}{}", remark(status, self.pause()))
+                format!("the endpoint answers {status}{}", remark(status, self.retry_after()))
             }
             Attempt::Refused(why)
             | Attempt::Postponed(why)
@@ -87,19 +87,19 @@ pub async fn post(
     let url: client::Url = webhook.url.parse().map_err(|_| invalid())?;
     // The webhook counts as a holder of its own in the sender's limits, so the machine's calls cannot use up its share.
     let holder = format!("{machine} {}", webhook.name).into();
-    let permit = sender.turn(holder, &url.origin().ascii_serialization(), body.len() as u64).await;
+    let permit = sender.acquire_permit(holder, &url.origin().ascii_serialization(), body.len() as u64).await;
     let headers = signatures::headers(webhook, &body, now_us());
     let headers = headers.into_iter().chain([("content-type", "application/json".to_owned())]);
     let headers = headers.map(|(name, value)| name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok()));
     let headers = headers.collect::<Option<HeaderMap>>().ok_or_else(invalid)?;
     let method = Method::POST;
-    let timeout = ATTEMPT_TIME_MAX;
+    let timeout = ATTEMPT_TIMEOUT;
     let reach = Reach::Everything;
     let request = client::Attempt { method, url, headers, body, timeout, reach, wants_content: false };
-    match sender.send(permit, Ok(Allowed::of_operator(request))).await.0 {
+    match sender.send(permit, Ok(AllowedRequest::unguarded(request))).await.0 {
         Attempt::Responded(response, _) if (200..300).contains(&response.status) => Ok(()),
         Attempt::Responded(response, retry_after_us) => {
-            Err(Failure(Attempt::Responded(response, retry_after_us.min(ASKED_US_MAX))))
+            Err(Failure(Attempt::Responded(response, retry_after_us.min(RETRY_AFTER_US_MAX))))
         }
         other => Err(Failure(other)),
     }

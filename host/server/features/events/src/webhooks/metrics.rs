@@ -19,17 +19,17 @@ pub fn render(host: &HostState, page: &mut Page) {
             directory.webhooks.values().map(|one| (labels(&[("webhook", &one.name)]), highest(one).unwrap_or(0)));
         per_webhook.collect::<Vec<_>>().into_iter()
     };
-    page.many(
+    page.add_labeled_metric(
         "telegraft_webhook_failing",
         "1 if a webhook's newest attempt has failed; `telegraft webhook list` says why.",
         samples(&|progress| u64::from(!progress.failure.is_empty())),
     );
-    page.many(
+    page.add_labeled_metric(
         "telegraft_webhook_stopped",
         "1 if a webhook sends nothing more, because of a gap or the status 410; `telegraft webhook list` says what to do.",
         samples(&|progress| u64::from(progress.stopped)),
     );
-    page.many(
+    page.add_labeled_metric(
         "telegraft_webhook_lag_seconds",
         "Age of the oldest event that waits for a webhook's endpoint; 0 if none does.",
         samples(&|progress| lag_us(progress, now_us)).map(|(labels, lag_us)| (labels, seconds(lag_us))),

@@ -35,37 +35,37 @@ use telegraft_server_cluster::machines::{
     problems::{Problems, Subject},
 };
 use telegraft_server_outside::sender::Sender;
-use telegraft_server_replica::routing::writes::Writes;
+use telegraft_server_replica::routing::writes::WriteRouter;
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
 use self::delivery::{Deliveries, Delivery, is_held};
 
 /// Interval at which to look which machines with webhooks this host leads.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum time between two reports of this host. Each is one entry of the directory, for many webhooks.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of positions in one report, which must fit into a forwarded command with their failures.
 const REPORTS_MAX: usize = 500;
 /// Maximum number of machines for which this host sends the events of one webhook at once. Each holds a batch and a
 /// connection.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENT_MACHINES_MAX: usize = 16;
 
 /// The tasks of one webhook.
 struct Tasks {
     /// Each of them takes one of these turns to read and send a batch.
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// By group.
-    running: BTreeMap<u64, Running>,
+    running: BTreeMap<u64, DeliveryTask>,
 }
 
 /// The task of one webhook for one machine, which ends when this is dropped.
-struct Running {
+struct DeliveryTask {
     machine: Weak<Machine>,
     term: Term,
     task: AbortHandle,
 }
 
-impl Drop for Running {
+impl Drop for DeliveryTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -108,7 +108,7 @@ impl Feature for Webhooks {
         let faults = machines.shared().faults.clone();
         let machines = machines.clone();
         spawn_task("webhooks", faults, async move {
-            tokio::join!(follow_leadership(&machines, &self.0), report(&self.0, &machines.directory().writes));
+            tokio::join!(follow_leadership(&machines, &self.0), report_progress(&self.0, &machines.directory().writes));
         });
     }
 
@@ -141,11 +141,11 @@ async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
         if needs_majority && confirmations.confirm().await.is_none() {
             continue;
         }
-        running = start_and_stop(machines, deliveries, &state, running);
-        let mut interval = LOOK_INTERVAL;
+        running = reconcile_tasks(machines, deliveries, &state, running);
+        let mut interval = POLL_INTERVAL;
         // A prefix may have thousands of machines, and the directory changes often while they are created.
         if state.webhooks.values().any(|webhook| !webhook.machines.is_empty()) {
-            interval = machines.scan_interval(LOOK_INTERVAL);
+            interval = machines.scan_interval(POLL_INTERVAL);
             sleep(interval / 4).await;
         }
         tokio::select! {
@@ -157,7 +157,7 @@ async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
 
 /// Returns the tasks that should run now, by the ids of their webhooks. Keeps those from `before` whose replica and
 /// term are unchanged, and starts the missing ones. The others end when they are dropped here.
-fn start_and_stop(
+fn reconcile_tasks(
     machines: &Machines,
     deliveries: &Arc<Deliveries>,
     state: &State,
@@ -165,23 +165,23 @@ fn start_and_stop(
 ) -> BTreeMap<u64, Tasks> {
     let mut now = BTreeMap::new();
     for (id, webhook) in &state.webhooks {
-        let new = || Tasks { turns: Arc::new(Semaphore::new(AT_ONCE_MAX)), running: BTreeMap::new() };
+        let new = || Tasks { permits: Arc::new(Semaphore::new(CONCURRENT_MACHINES_MAX)), running: BTreeMap::new() };
         let mut tasks = before.remove(id).unwrap_or_else(new);
         let mut earlier = std::mem::take(&mut tasks.running);
         for record in state.webhook_machines(webhook) {
-            let Some(machine) = machines.of_group(record.group) else { continue };
+            let Some(machine) = machines.by_group(record.group) else { continue };
             let leadership = machine.group.leadership();
             let replica = Arc::downgrade(&machine);
             if leadership.role != Role::Leader || is_held(machines, &machine, webhook) {
                 continue;
             }
-            let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);
+            let is_same = |running: &DeliveryTask| running.term == leadership.term && running.machine.ptr_eq(&replica);
             let running = earlier.remove(&record.group).filter(is_same).unwrap_or_else(|| {
-                let permits = tasks.turns.clone();
+                let permits = tasks.permits.clone();
                 let delivery =
                     Delivery::new(deliveries.clone(), permits, machine, record, webhook.clone(), leadership.term);
                 let task = spawn_task("webhook", machines.shared().faults.clone(), delivery.run());
-                Running { machine: replica, term: leadership.term, task }
+                DeliveryTask { machine: replica, term: leadership.term, task }
             });
             tasks.running.insert(record.group, running);
         }
@@ -191,7 +191,7 @@ fn start_and_stop(
 }
 
 /// Proposes the queued progress of deliveries to the directory, at most once in [`REPORT_INTERVAL`].
-async fn report(deliveries: &Deliveries, directory: &Writes) {
+async fn report_progress(deliveries: &Deliveries, directory: &WriteRouter) {
     let mut unreported = deliveries.unreported.subscribe();
     while unreported.wait_for(|reports| !reports.is_empty()).await.is_ok() {
         sleep(REPORT_INTERVAL).await;

@@ -15,7 +15,7 @@ use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::forms::webhook_urls;
 
 use super::delivery::is_held;
-use crate::subscriptions::{Events, Subscriptions};
+use crate::subscriptions::{MachineEvents, Subscriptions};
 
 /// Maximum number of machines with trouble that the description of a prefix's webhook names.
 const TROUBLED_MAX: usize = 10;
@@ -29,7 +29,7 @@ pub async fn create(
 ) -> Result<Webhook, Refusal> {
     let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = request;
     if request_bytes > 0 || omit_oversized {
-        check_level(machines, requester).await?;
+        require_webhook_options(machines, requester).await?;
     }
     let (url, shown_url) = webhook_urls(&url)?;
     let mut record = WebhookRecord {
@@ -49,33 +49,33 @@ pub async fn create(
                 "each machine has its own positions, so a prefix's webhook takes no `after`",
             ));
         }
-        requester.check_templates_level().await?;
+        requester.require_templates().await?;
         record.group = DIRECTORY_GROUP;
         record.machines = machine;
         record.since_us = requester.host.clock.now_us();
     } else {
-        let machine = machines.named_for_calls(&machine).await?;
+        let machine = machines.resolve_for_calls(&machine).await?;
         let Position { index, number } =
-            first_position(&*subscriptions.of(&machine)?, &after, requester.deadline()).await?;
+            first_position(&*subscriptions.of_machine(&machine)?, &after, requester.deadline()).await?;
         machine.check_name()?;
         record.group = machine.group.id;
         record.progress = Some(WebhookProgress { index, number, ..Default::default() });
     }
     record.origin = requester.host.origin(record.group);
     requester.change_directory(Body::CreateWebhook(record.clone())).await?;
-    Ok(shown(machines, &record))
+    Ok(webhook_summary(machines, &record))
 }
 
 /// All webhooks by name, or only those of the machine `of_machine`.
 pub async fn list(machines: &Machines, requester: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
     let directory = machines.current_directory(requester.deadline()).await?;
     let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
-        ("", _) => directory.webhooks.values().map(|record| shown(machines, record)).collect(),
+        ("", _) => directory.webhooks.values().map(|record| webhook_summary(machines, record)).collect(),
         (_, None) => Vec::new(),
         (_, Some(machine)) => {
             let for_machine = |record: &WebhookRecord| Webhook {
-                held: waits(machines, machine, record).into(),
-                ..described(requester.host, &directory, record, progress_in(record, machine))
+                held: waits_for_release(machines, machine, record).into(),
+                ..webhook_message(requester.host, &directory, record, progress_in(record, machine))
             };
             directory.webhooks_of(machine).map(|record| for_machine(record)).collect()
         }
@@ -91,7 +91,7 @@ pub async fn update(
     request: UpdateWebhook,
 ) -> Result<Webhook, Refusal> {
     let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized, skip_missed } = request;
-    check_level(machines, requester).await?;
+    require_webhook_options(machines, requester).await?;
     let old_secret_until_us = match u64::from(overlap_seconds) {
         // Not the current time: a leader whose clock is behind this one would still sign with the old secret.
         0 => 0,
@@ -100,35 +100,46 @@ pub async fn update(
     let change =
         ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed };
     requester.change_directory(Body::ChangeWebhook(change)).await?;
-    Ok(requester.host.directory.current().webhook(&name).map(|record| shown(machines, record)).unwrap_or_default())
+    Ok(requester
+        .host
+        .directory
+        .current()
+        .webhook(&name)
+        .map(|record| webhook_summary(machines, record))
+        .unwrap_or_default())
 }
 
 /// Removes a webhook. Returns what it was.
 pub async fn remove(machines: &Machines, requester: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
-    let removed =
-        machines.current_directory(requester.deadline()).await?.webhook(&name).map(|record| shown(machines, record));
+    let removed = machines
+        .current_directory(requester.deadline())
+        .await?
+        .webhook(&name)
+        .map(|record| webhook_summary(machines, record));
     requester.change_directory(Body::DropWebhook(DropWebhook { name })).await?;
     Ok(removed.unwrap_or_default())
 }
 
 /// Refuses what hosts of an earlier release would halt at.
-async fn check_level(machines: &Machines, requester: &Requester<'_>) -> Result<(), Refusal> {
+async fn require_webhook_options(machines: &Machines, requester: &Requester<'_>) -> Result<(), Refusal> {
     if machines.current_directory(requester.deadline()).await?.supports(ClusterFeature::WebhookOptions) {
         return Ok(());
     }
     let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \
                    the cluster run this version. Until then, remove it and create it again, without such options";
-    Err(Refusal::new(Cause::NotChanged, message))
+    Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
 /// A webhook for clients, with a summary of its machines if it is for a prefix.
-fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
+fn webhook_summary(machines: &Machines, record: &WebhookRecord) -> Webhook {
     let host = &machines.shared().host;
     let directory = host.directory.current();
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    let held = number(directory.webhook_machines(record).filter(|machine| waits(machines, machine, record)).count());
+    let held = number(
+        directory.webhook_machines(record).filter(|machine| waits_for_release(machines, machine, record)).count(),
+    );
     if record.machines.is_empty() {
-        return Webhook { held, ..described(host, &directory, record, record.progress.as_ref()) };
+        return Webhook { held, ..webhook_message(host, &directory, record, record.progress.as_ref()) };
     }
     let mut troubled: Vec<_> = directory.webhook_progress(record).filter(|(_, one)| !one.failure.is_empty()).collect();
     troubled.sort_by_key(|(_, progress)| !progress.stopped);
@@ -140,14 +151,15 @@ fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
         troubled: troubled.iter().take(TROUBLED_MAX).map(|(machine, _)| machine.name.clone()).collect(),
     };
     let lags = directory.webhook_progress(record).map(|(_, progress)| lag_us(progress, host.clock.now_us()));
-    let worst = described(host, &directory, record, troubled.first().map(|(_, progress)| *progress));
+    let worst = webhook_message(host, &directory, record, troubled.first().map(|(_, progress)| *progress));
     Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), held, ..worst }
 }
 
 /// A warning for each webhook that waits for a release. Its events leave the machines' windows meanwhile.
 pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
-    let is_waiting =
-        |record: &WebhookRecord| directory.webhook_machines(record).any(|machine| waits(machines, machine, record));
+    let is_waiting = |record: &WebhookRecord| {
+        directory.webhook_machines(record).any(|machine| waits_for_release(machines, machine, record))
+    };
     let warning = |name: &str| {
         format!("the webhook {name} waits for the release of a held machine: see `telegraft webhook list`")
     };
@@ -155,13 +167,13 @@ pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
 }
 
 /// Whether this host's replica of a machine shows that a webhook waits for a release.
-fn waits(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
+fn waits_for_release(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
     (record.needs_release || webhook.is_restored)
-        && machines.of_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
+        && machines.by_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
 }
 
 /// A webhook with its progress in one machine, and without its secrets.
-fn described(
+fn webhook_message(
     host: &HostState,
     directory: &State,
     record: &WebhookRecord,
@@ -189,9 +201,9 @@ fn described(
 }
 
 /// The position after which a new webhook begins. It is checked like that of a subscription.
-async fn first_position(events: &Events, after: &str, deadline: Instant) -> Result<Position, Refusal> {
-    let Some(after) = events.position(after, deadline).await? else {
-        return events.newest(deadline).await;
+async fn first_position(events: &MachineEvents, after: &str, deadline: Instant) -> Result<Position, Refusal> {
+    let Some(after) = events.parse_position(after, deadline).await? else {
+        return events.newest_position(deadline).await;
     };
     events.subscribe(Subscription::of_topics(Vec::new(), Vec::new(), after), None, deadline).await?;
     Ok(after)

@@ -17,7 +17,7 @@ pub fn headers(webhook: &WebhookRecord, body: &[u8], now_us: u64) -> Vec<(&'stat
         let secret = &webhook.secret[..];
         let old = old_secret(webhook, now_us);
         let signatures: Vec<_> =
-            [secret].into_iter().chain(old).map(|one| standard(one, &id, &timestamp, body)).collect();
+            [secret].into_iter().chain(old).map(|one| standard_signature(one, &id, &timestamp, body)).collect();
         headers.push(("webhook-signature", signatures.join(" ")));
         // This header has room for one signature. Until the overlap ends, the endpoint may have only the old secret.
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, old.unwrap_or(secret)), body);
@@ -27,8 +27,8 @@ pub fn headers(webhook: &WebhookRecord, body: &[u8], now_us: u64) -> Vec<(&'stat
     headers
 }
 
-fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> String {
-    format!("v1,{}", STANDARD.encode(telegraft_site::signature::standard(secret, id, timestamp, body)))
+fn standard_signature(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> String {
+    format!("v1,{}", STANDARD.encode(telegraft_site::signature::standard_signature(secret, id, timestamp, body)))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -49,7 +49,7 @@ mod tests {
             "a key of twenty-five byte",
         ] {
             assert_eq!(
-                standard(secret.as_bytes(), "msg_1", "1769868300", b"{}"),
+                standard_signature(secret.as_bytes(), "msg_1", "1769868300", b"{}"),
                 "v1,HnNdDLQsROIaNRqC/TYVnSmABjs5oyCnRIiVYGpyuNU="
             );
         }

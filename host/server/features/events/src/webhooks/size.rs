@@ -6,13 +6,13 @@
 const ACCEPTED_BEFORE_GROWTH: u32 = 16;
 
 /// The current maximum of a body with several events.
-pub struct Size {
+pub struct RequestSize {
     bytes: usize,
     bytes_max: usize,
     accepted: u32,
 }
 
-impl Size {
+impl RequestSize {
     /// Begins with the webhook's own maximum, and never exceeds it.
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes: bytes_max, bytes_max, accepted: 0 }
@@ -45,8 +45,8 @@ mod tests {
 
     #[test]
     fn the_size_halves_at_once_and_grows_slowly_up_to_its_maximum() {
-        let mut size = Size::new(1000);
-        let after = |size: &mut Size, requests| {
+        let mut size = RequestSize::new(1000);
+        let after = |size: &mut RequestSize, requests| {
             (0..requests).for_each(|_| size.accept_full());
             size.bytes()
         };

@@ -1,11 +1,11 @@
 //! Tests of a machine's task, with a machine that halts.
 
-use telegraft_ports::{Digest, Outcome, WaitsFor};
+use telegraft_ports::{Digest, Outcome, WaitReason};
 use telegraft_proto::internal::{Call, Checkpoint, DigestReport};
 use telegraft_raft::{ConfState, Index, SnapshotMeta};
 
 use super::*;
-use crate::group::inbox::{Bell, done_channel};
+use crate::group::inbox::{Bell, completion_channel};
 
 /// A machine that halts at an entry, as after an activation with another engine.
 struct HaltingMachine {
@@ -55,11 +55,11 @@ impl Machine for HaltingMachine {
         self.at.filter(|at| self.says_so && self.applied + 1 == *at).map(|at| format!("another engine at {at}"))
     }
 
-    fn waits_for(&self) -> Option<WaitsFor> {
-        (self.halted().is_some() && self.waits).then_some(WaitsFor::State)
+    fn waits_for(&self) -> Option<WaitReason> {
+        (self.halted().is_some() && self.waits).then_some(WaitReason::State)
     }
 
-    fn missing(&self) -> Option<Digest> {
+    fn missing_module(&self) -> Option<Digest> {
         (self.at.is_some() && self.lacks > 0).then_some(Digest([7; 32]))
     }
 
@@ -79,7 +79,7 @@ type TaskResults = (Result<(), Fault>, Vec<Vec<Index>>, Arc<GroupState>, Vec<Byt
 /// Runs the task on this work.
 fn done_with(machine: HaltingMachine, work: impl IntoIterator<Item = MachineWork>) -> TaskResults {
     let group = GroupState::new(1, machine.applied);
-    let (done, done_inbox) = done_channel(Bell::default());
+    let (done, done_inbox) = completion_channel(Bell::default());
     let (proposals, mut proposed) = mpsc::channel(8);
     let (to_machine, inbox) = mpsc::unbounded_channel();
     for one in work {
@@ -98,7 +98,7 @@ fn done_with(machine: HaltingMachine, work: impl IntoIterator<Item = MachineWork
         slot: None,
     }));
     let applied = done_inbox.iter().filter_map(|done| match done {
-        Done::Applied(entries) => Some(entries.iter().map(|entry| entry.index).collect()),
+        Completion::Applied(entries) => Some(entries.iter().map(|entry| entry.index).collect()),
         _ => None,
     });
     let applied = applied.collect();
@@ -132,7 +132,7 @@ fn a_machine_that_halts_answers_what_came_before_and_leaves_the_rest_until_it_is
 #[test]
 fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state() {
     let group = GroupState::new(1, 0);
-    let (done, done_inbox) = done_channel(Bell::default());
+    let (done, done_inbox) = completion_channel(Bell::default());
     let (to_machine, inbox) = mpsc::unbounded_channel();
     let machine = Box::new(HaltingMachine { applied: 0, at: Some(4), says_so: true, waits: true, lacks: 0 });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -150,7 +150,7 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
         let mut all = Vec::new();
         while all.last() != Some(&last) {
             match done_inbox.try_recv() {
-                Ok(Done::Applied(entries)) => all.extend(entries.iter().map(|entry| entry.index)),
+                Ok(Completion::Applied(entries)) => all.extend(entries.iter().map(|entry| entry.index)),
                 _ => tokio::time::sleep(Duration::from_millis(1)).await,
             }
         }
@@ -161,10 +161,10 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
         to_machine.send(entries(6..=6)).unwrap();
         assert_eq!(reported(3).await, [1, 2, 3]);
         let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
-        group.replacement.give(Snapshot { meta: SnapshotMeta { conf_state, index: 8, term: 1 }, data: Bytes::new() });
+        group.replacement.put(Snapshot { meta: SnapshotMeta { conf_state, index: 8, term: 1 }, data: Bytes::new() });
         // The core must hand out all entries of the state before the machine has it.
         assert_eq!(reported(6).await, [4, 5, 6]);
-        assert_eq!((group.applied_index(), group.status.waits_for()), (3, Some(WaitsFor::State)));
+        assert_eq!((group.applied_index(), group.status.waits_for()), (3, Some(WaitReason::State)));
         to_machine.send(entries(7..=10)).unwrap();
         assert_eq!(reported(10).await, [7, 8, 9, 10]);
         assert_eq!((group.applied_index(), group.status.halted()), (10, None));
@@ -180,7 +180,7 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
 #[test]
 fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
     let group = GroupState::new(1, 0);
-    let (done, done_inbox) = done_channel(Bell::default());
+    let (done, done_inbox) = completion_channel(Bell::default());
     let (to_machine, inbox) = mpsc::unbounded_channel();
     to_machine.send(entries(1..=6)).unwrap();
     let machine = Box::new(HaltingMachine { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 3 });
@@ -203,7 +203,7 @@ fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
         }
     });
     let batches = done_inbox.try_iter().filter_map(|done| match done {
-        Done::Applied(entries) => Some(entries.len()),
+        Completion::Applied(entries) => Some(entries.len()),
         _ => None,
     });
     assert_eq!(batches.collect::<Vec<_>>(), [3, 3]);
@@ -222,7 +222,7 @@ fn checkpoints_and_their_answers_are_no_work() {
     let group = GroupState::new(1, 0);
     let seen = |index, body: Option<Body>| {
         let data = Bytes::from(Command { time_us: u64::MAX, body, ..Command::default() }.encode_to_vec());
-        note(&Entry { term: 1, index, kind: EntryKind::Normal, data }, &group);
+        record_entry_kind(&Entry { term: 1, index, kind: EntryKind::Normal, data }, &group);
         (group.positions.work.get(), group.positions.checkpoint.get())
     };
     let digest = Bytes::from_static(&[0xff; 32]);
@@ -232,7 +232,7 @@ fn checkpoints_and_their_answers_are_no_work() {
     assert_eq!(seen(3, Some(Body::DigestReport(report))), (1, 2), "short enough to be looked into");
     let long = Call { payload: Bytes::from_static(&[0; VERIFICATION_BYTES_MAX]), ..Call::default() };
     assert_eq!(seen(4, Some(Body::Call(long))), (4, 2));
-    note(&Entry { term: 2, index: 5, kind: EntryKind::Normal, data: Bytes::new() }, &group);
+    record_entry_kind(&Entry { term: 2, index: 5, kind: EntryKind::Normal, data: Bytes::new() }, &group);
     assert_eq!(group.positions.work.get(), 4, "a new leader's empty entry");
 }
 
@@ -284,7 +284,7 @@ impl Machine for MigratingMachine {
 async fn a_long_entry_leaves_the_thread_to_other_tasks() {
     let group = GroupState::new(1, 0);
     let (has_run, other_has_run) = crossbeam_channel::bounded(1);
-    let (done, _done) = done_channel(Bell::default());
+    let (done, _done) = completion_channel(Bell::default());
     let (proposals, _proposed) = mpsc::channel(8);
     let (to_machine, inbox) = mpsc::unbounded_channel();
     to_machine.send(entries(1..=1)).unwrap();

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
-    output::{Output, number},
+    output::{Output, number_cell},
     streams::stderr_line,
 };
-use telegraft_directory::DONE;
+use telegraft_directory::AUDIT_OUTCOME_DONE;
 use telegraft_proto::v1::{AuditEntry, GetAuditLog, GetIdentity};
 
 use super::time_text;
@@ -37,7 +37,10 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
         let request =
             connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE_SIZE } else { args.last } });
         let page = connection.access().audit(request).await;
-        let page = page.map_err(|status| Failure::of_read("the audit log was not read", &status))?.into_inner().entries;
+        let page = page
+            .map_err(|status| Failure::from_read_status("the audit log was not read", &status))?
+            .into_inner()
+            .entries;
         // `--last` needs one page. `--after` continues behind each full page.
         let has_more = after.is_some() && page.len() == PAGE_SIZE as usize;
         after = if has_more { page.last().map(|last| last.number) } else { None };
@@ -84,9 +87,10 @@ fn print_table(entries: &[AuditEntry], output: Output) {
             ("", _) => "anonymous".to_owned(),
             (proof, _) => format!("{} ({proof})", entry.principal),
         };
-        let outcome = if entry.outcome == DONE { output.good(&entry.outcome) } else { output.bad(&entry.outcome) };
+        let outcome =
+            if entry.outcome == AUDIT_OUTCOME_DONE { output.good(&entry.outcome) } else { output.bad(&entry.outcome) };
         let first_cells =
-            [number(entry.number), Cell::new(time_text(entry.time_us)), Cell::new(who), Cell::new(&entry.address)];
+            [number_cell(entry.number), Cell::new(time_text(entry.time_us)), Cell::new(who), Cell::new(&entry.address)];
         table.add_row(first_cells.into_iter().chain([
             Cell::new(&entry.action),
             Cell::new(&entry.target),

@@ -12,7 +12,8 @@ use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     cert_folder::{
-        Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, lock, open_authority, replace, with_renewals,
+        Authorities, CLIENTS, CertificateHolder, HOSTS, client_files, local_holders, lock, open_authority, replace,
+        with_renewals,
     },
     failure::Failure,
     output::{Output, quoted},
@@ -20,8 +21,8 @@ use telegraft_cli_base::{
 use telegraft_config::{
     settings::parse_duration,
     tls::{
-        authority::CA_LIFE,
-        pem::{Pem, date},
+        authority::CA_LIFETIME,
+        pem::{Pem, format_date},
     },
 };
 
@@ -70,10 +71,10 @@ pub struct CreateArgs {
     /// A host: its name, which must never change, and the DNS names and IP addresses at which clients reach it
     /// [default: its name]; may be given several times
     #[arg(long, value_name = "NAME[=ADDRESS,…]", value_parser = parse_host)]
-    for_host: Vec<Holder>,
+    for_host: Vec<CertificateHolder>,
     /// A client: its name; may be given several times
     #[arg(long, value_name = "NAME", value_parser = parse_client)]
-    for_client: Vec<Holder>,
+    for_client: Vec<CertificateHolder>,
     /// How long the certificates are valid; the CAs are valid for ten years
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = parse_life)]
     valid_for: Duration,
@@ -108,29 +109,29 @@ pub struct RevokeArgs {
     folder: PathBuf,
 }
 
-fn parse_client(name: &str) -> Result<Holder, String> {
+fn parse_client(name: &str) -> Result<CertificateHolder, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.len() > NAME_BYTES_MAX || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
         return Err(format!(
             "a name has 1 to {NAME_BYTES_MAX} letters, digits, '-', '_', '.' or '@', and begins with a letter or digit"
         ));
     }
-    Ok(Holder { name: name.to_owned(), addresses: Vec::new() })
+    Ok(CertificateHolder { name: name.to_owned(), addresses: Vec::new() })
 }
 
-fn parse_host(text: &str) -> Result<Holder, String> {
+fn parse_host(text: &str) -> Result<CertificateHolder, String> {
     let (name, addresses) = text.split_once('=').unwrap_or((text, text));
     let addresses: Vec<String> = addresses.split(',').map(|address| address.trim().to_owned()).collect();
     let is_wrong = |address: &&String| ServerName::try_from(address.strip_prefix("*.").unwrap_or(address)).is_err();
     match addresses.iter().find(is_wrong) {
         Some(wrong) => Err(format!("{wrong:?} is neither a DNS name nor an IP address; write it without a port")),
-        None => Ok(Holder { addresses, ..parse_client(name)? }),
+        None => Ok(CertificateHolder { addresses, ..parse_client(name)? }),
     }
 }
 
 fn parse_life(text: &str) -> Result<Duration, String> {
     let life = parse_duration(text)?;
-    if life < Duration::from_secs(1) || life > CA_LIFE {
+    if life < Duration::from_secs(1) || life > CA_LIFETIME {
         return Err("must be between a second and ten years".to_owned());
     }
     Ok(life)
@@ -150,7 +151,7 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
 fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
     let named_holders = [args.for_host.as_slice(), args.for_client.as_slice()].concat();
-    let holders = if named_holders.is_empty() { for_trying(3) } else { named_holders };
+    let holders = if named_holders.is_empty() { local_holders(3) } else { named_holders };
     for (position, holder) in holders.iter().enumerate() {
         let folder = holder.folder(root);
         if holders.iter().take(position).any(|earlier| earlier.folder(root) == folder) {
@@ -173,14 +174,14 @@ fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
 fn print_created(
     root: &Path,
     are_cas_new: bool,
-    created: &[(&Holder, SystemTime)],
+    created: &[(&CertificateHolder, SystemTime)],
     output: Output,
 ) -> Result<(), Failure> {
-    let kind = |holder: &Holder| if holder.is_host() { "host" } else { "client" };
+    let kind = |holder: &CertificateHolder| if holder.is_host() { "host" } else { "client" };
     if output.json {
-        let to_json = |(holder, expires): &(&Holder, SystemTime)| {
+        let to_json = |(holder, expires): &(&CertificateHolder, SystemTime)| {
             json!({
-                "kind": kind(holder), "name": holder.name, "addresses": holder.addresses, "expires": date(*expires),
+                "kind": kind(holder), "name": holder.name, "addresses": holder.addresses, "expires": format_date(*expires),
                 "folder": holder.folder(root).to_string_lossy(),
             })
         };
@@ -190,7 +191,7 @@ fn print_created(
     let mut table = output.table(&["for", "name", "addresses", "expires", "folder"]);
     for (holder, expires) in created {
         let folder = holder.folder(root).display().to_string();
-        let cells = [kind(holder), &holder.name, &holder.addresses.join(", "), &date(*expires), &folder];
+        let cells = [kind(holder), &holder.name, &holder.addresses.join(", "), &format_date(*expires), &folder];
         table.add_row(cells.map(Cell::new));
     }
     output.print_table(&table);
@@ -219,7 +220,7 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     let mut revoked = Vec::new();
     let mut certificates = Vec::new();
     for file in &args.files {
-        let (certificate, facts) = Pem::read(file)?.first()?;
+        let (certificate, facts) = Pem::read(file)?.first_certificate()?;
         let Some(ca) = [&authorities.clients, &authorities.peers].into_iter().find(|ca| ca.has_signed(&certificate))
         else {
             let file = file.display();
@@ -232,7 +233,7 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     for (certificate, path) in &certificates {
         // The CA is opened again for each certificate, because the revocation before may have changed its file.
         let ca = open_authority(path)?;
-        let content = ca.revoking(certificate)?;
+        let content = ca.file_with_revocation(certificate)?;
         let holders = [HOSTS, CLIENTS].into_iter().filter_map(|kind| fs::read_dir(root.join(kind)).ok()).flatten();
         let copies = holders.flatten().filter_map(|holder| Some(holder.path().join(path.file_name()?)));
         // Each holder's folder has a copy of the CA's file, which gets the new revocation list too. A copy that someone

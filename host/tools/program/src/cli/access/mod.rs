@@ -82,12 +82,12 @@ pub struct Rotation {
     overlap: Duration,
     /// While two secrets work already: the one that goes on working. The other one ends now
     #[arg(long, value_name = "WHICH")]
-    keep: Option<Kept>,
+    keep: Option<KeptSecret>,
 }
 
 /// One of a token's two secrets.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-enum Kept {
+enum KeptSecret {
     Older,
     Newer,
 }
@@ -208,11 +208,11 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
         TokenCommand::Revoke { name, logins_of: Some(project) } => {
             let request = connection.request(LoginsToEnd { project: project.clone(), principal: name.clone() });
             Operation::new("ending the logins", "audit").run(connection.access().end_logins(request)).await?;
-            return done(output, name, &format!("the logins of {name} in {project} have ended"));
+            return print_change(output, name, &format!("the logins of {name} in {project} have ended"));
         }
         TokenCommand::Revoke { name, logins_of: None } => {
             remove(&connection, Kind::Token, name).await?;
-            return done(output, name, &format!("the token {name} is revoked"));
+            return print_change(output, name, &format!("the token {name} is revoked"));
         }
         TokenCommand::Rotate(rotation) => return print_token(rotate(&connection, rotation).await?, "rotated", output),
         TokenCommand::Create { name, roles, expires } => (name.clone(), roles, expires),
@@ -220,7 +220,7 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
     let new =
         NewToken { name, grants: roles.grants(&target.machine), valid_s: expires.map_or(0, |time| time.as_secs()) };
     let operation = Operation::new("creating the token", "token list")
-        .and("If it has, revoke the token and create it again: it cannot be shown any more");
+        .and_advise("If it has, revoke the token and create it again: it cannot be shown any more");
     let created = operation.run(connection.access().create_token(connection.request(new))).await?;
     print_token(created, "created", output)
 }
@@ -230,10 +230,10 @@ async fn rotate(connection: &Connection, rotation: &Rotation) -> Result<CreatedT
         name: rotation.name.clone(),
         valid_s: rotation.expires.map(|time| time.as_secs()),
         overlap_s: rotation.overlap.as_secs(),
-        keeps_older: rotation.keep.map(|kept| kept == Kept::Older),
+        keeps_older: rotation.keep.map(|kept| kept == KeptSecret::Older),
     };
     let operation = Operation::new("rotating the token", "token list")
-        .and("If it has, rotate it again with `--keep older`: the new secret cannot be shown any more");
+        .and_advise("If it has, rotate it again with `--keep older`: the new secret cannot be shown any more");
     operation.run(connection.access().rotate_token(connection.request(request))).await
 }
 
@@ -248,8 +248,8 @@ fn print_token(created: CreatedToken, verb: &str, output: Output) -> Result<(), 
     // Only the token goes to standard output, so that a script can keep it.
     let name = &entry.name;
     let grants = entry.grants.join(", ");
-    let expires = expiry(entry.expires_us);
-    let overlap = overlap(&entry);
+    let expires = expiry_text(entry.expires_us);
+    let overlap = overlap_text(&entry);
     stderr_line(format_args!(
         "{verb} the token {name} ({grants}; expires: {expires}{overlap}). It cannot be shown again:"
     ));
@@ -268,12 +268,12 @@ pub async fn grant(target: &Target, command: &GrantCommand, output: Output) -> R
             let message = format!("{who} have: {}", grants.join(", "));
             set(&connection, AccessEntry { kind: kind.into(), name: name.to_owned(), grants, ..Default::default() })
                 .await?;
-            done(output, name, &message)
+            print_change(output, name, &message)
         }
         GrantCommand::Remove { holder } => {
             let GrantEntry { kind, name, who } = holder.entry();
             remove(&connection, kind, name).await?;
-            done(output, name, &format!("the grants of {who} are removed"))
+            print_change(output, name, &format!("the grants of {who} are removed"))
         }
     }
 }
@@ -286,7 +286,7 @@ async fn print_grants(connection: &Connection, output: Output) -> Result<(), Fai
         Ok(listed) => listed.into_inner().entries,
         // A host of an earlier release does not know this kind.
         Err(status) if status.code() == tonic::Code::InvalidArgument => Vec::new(),
-        Err(status) => return Err(Failure::of_read("getting the list", &status)),
+        Err(status) => return Err(Failure::from_read_status("getting the list", &status)),
     };
     if output.json {
         let [certificates, machines] =
@@ -306,15 +306,15 @@ pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Res
     match command {
         RoleCommand::List => print_list(&connection, kind, output).await,
         RoleCommand::Set { name, permissions } => {
-            let message = format!("the role {name} has the permissions: {}", listed(permissions));
+            let message = format!("the role {name} has the permissions: {}", join_or_none(permissions));
             let kind = kind.into();
             let permissions = permissions.clone();
             set(&connection, AccessEntry { kind, name: name.clone(), permissions, ..Default::default() }).await?;
-            done(output, name, &message)
+            print_change(output, name, &message)
         }
         RoleCommand::Remove { name } => {
             remove(&connection, kind, name).await?;
-            done(output, name, &format!("the role {name} is removed"))
+            print_change(output, name, &format!("the role {name} is removed"))
         }
     }
 }
@@ -323,7 +323,7 @@ pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Res
 pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let me = connection.access().who_am_i(connection.request(GetIdentity {})).await;
-    let me = me.map_err(|status| Failure::of_read("the host does not say who you are", &status))?.into_inner();
+    let me = me.map_err(|status| Failure::from_read_status("the host does not say who you are", &status))?.into_inner();
     if output.json {
         let expires = (me.expires_us != 0).then(|| time_text(me.expires_us));
         return output.json(
@@ -338,7 +338,7 @@ pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
             if me.expires_us == 0 { String::new() } else { format!("; expires: {}", time_text(me.expires_us)) };
         output.line(&format!("{} ({}{expires})", me.principal, me.proof));
     }
-    output.line(&format!("grants: {}", listed(&me.grants)));
+    output.line(&format!("grants: {}", join_or_none(&me.grants)));
     if me.open {
         output.line("this host is open: it permits everything to everyone (access.required is not set)");
     }
@@ -347,12 +347,12 @@ pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
 
 /// Adds an entry, or replaces it.
 pub async fn set(connection: &Connection, entry: AccessEntry) -> Result<(), Failure> {
-    let operation = change_of(entry.kind(), "setting");
+    let operation = change_operation(entry.kind(), "setting");
     operation.run(connection.access().set(connection.request(entry))).await.map(drop)
 }
 
 /// The operation that changes an entry of this kind. `doing` is "setting" or "removing".
-fn change_of(kind: Kind, doing: &str) -> Operation {
+fn change_operation(kind: Kind, doing: &str) -> Operation {
     let command = match kind {
         Kind::Token => "token",
         Kind::Role => "role",
@@ -365,17 +365,17 @@ fn change_of(kind: Kind, doing: &str) -> Operation {
 /// Removes an entry.
 pub async fn remove(connection: &Connection, kind: Kind, name: &str) -> Result<(), Failure> {
     let request = connection.request(RemoveAccessEntry { kind: kind.into(), name: name.to_owned() });
-    change_of(kind, "removing").run(connection.access().remove(request)).await.map(drop)
+    change_operation(kind, "removing").run(connection.access().remove(request)).await.map(drop)
 }
 
 /// Fetches the entries of one kind.
 pub async fn list(connection: &Connection, kind: Kind) -> Result<Vec<AccessEntry>, Failure> {
     let listed = connection.access().list(connection.request(ListAccessEntries { kind: kind.into() })).await;
-    Ok(listed.map_err(|status| Failure::of_read("getting the list", &status))?.into_inner().entries)
+    Ok(listed.map_err(|status| Failure::from_read_status("getting the list", &status))?.into_inner().entries)
 }
 
 /// Reports that the entry `name` was changed. `message` is for people.
-pub fn done(output: Output, name: &str, message: &str) -> Result<(), Failure> {
+pub fn print_change(output: Output, name: &str, message: &str) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({ "name": name }));
     }
@@ -408,19 +408,19 @@ fn print_entries(entries: &[AccessEntry], kind: Kind, output: Output) -> Result<
         let mut row = vec![Cell::new(&entry.name)];
         match kind {
             Kind::Token => {
-                let has_expired = entry.expires_us != 0 && time_of(entry.expires_us) <= SystemTime::now();
-                let expires = expiry(entry.expires_us) + &overlap(entry);
+                let has_expired = entry.expires_us != 0 && system_time(entry.expires_us) <= SystemTime::now();
+                let expires = expiry_text(entry.expires_us) + &overlap_text(entry);
                 let expires = if has_expired { output.bad(format!("{expires} (expired)")) } else { Cell::new(expires) };
-                row.extend([Cell::new(listed(&entry.grants)), expires]);
+                row.extend([Cell::new(join_or_none(&entry.grants)), expires]);
             }
             Kind::Role => {
                 row.extend(
-                    [listed(&entry.permissions).as_str(), if entry.built_in { "built in" } else { "custom" }]
+                    [join_or_none(&entry.permissions).as_str(), if entry.built_in { "built in" } else { "custom" }]
                         .map(Cell::new),
                 );
             }
             Kind::Signer => row.push(Cell::new(to_hex(&entry.public_key))),
-            Kind::Machine | Kind::Certificate | Kind::Unspecified => row.push(Cell::new(listed(&entry.grants))),
+            Kind::Machine | Kind::Certificate | Kind::Unspecified => row.push(Cell::new(join_or_none(&entry.grants))),
         }
         table.add_row(row);
     }
@@ -442,27 +442,27 @@ fn entry_json(entry: &AccessEntry) -> Value {
     }
 }
 
-fn listed(names: &[String]) -> String {
+fn join_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-fn expiry(expires_us: u64) -> String {
+fn expiry_text(expires_us: u64) -> String {
     if expires_us == 0 { "never".to_owned() } else { time_text(expires_us) }
 }
 
 /// What follows a token's expiry while its former secret works.
-fn overlap(token: &AccessEntry) -> String {
+fn overlap_text(token: &AccessEntry) -> String {
     match token.old_expires_us {
         0 => String::new(),
         until_us => format!("; its former secret works until {}", time_text(until_us)),
     }
 }
 
-fn time_of(time_us: u64) -> SystemTime {
+fn system_time(time_us: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX))
 }
 
 /// A time in UTC, by RFC 3339.
 pub fn time_text(time_us: u64) -> String {
-    humantime::format_rfc3339_seconds(time_of(time_us)).to_string()
+    humantime::format_rfc3339_seconds(system_time(time_us)).to_string()
 }

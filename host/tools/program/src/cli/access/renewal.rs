@@ -16,14 +16,14 @@ use telegraft_cli_base::{
     failure::Failure,
     output::Output,
 };
-use telegraft_config::tls::pem::{Pem, date};
+use telegraft_config::tls::pem::{Pem, format_date};
 
 /// The folder of a host or a client, and what becomes of its certificates.
-struct Folder {
+struct HolderFolder {
     name: String,
     is_host: bool,
     path: PathBuf,
-    renewed: Vec<Renewed>,
+    renewed: Vec<Renewal>,
     /// The certificates that are not renewed.
     left_out: Vec<SkippedCertificate>,
 }
@@ -34,7 +34,7 @@ struct SkippedCertificate {
 }
 
 /// A certificate and its successor, which is in PEM format.
-struct Renewed {
+struct Renewal {
     file: &'static str,
     old: CertificateDer<'static>,
     new: String,
@@ -53,7 +53,8 @@ pub fn run(
     let folders = renew(root, names, life)?;
     let hosts: Vec<_> = folders.iter().filter(|folder| folder.is_host && !folder.renewed.is_empty()).collect();
     // A host that is down does not keep the others from getting their files.
-    let failure = |host: &&Folder| host.deliver(deliver?).err().map(|error| format!("\n  {}: {error}", host.name));
+    let failure =
+        |host: &&HolderFolder| host.deliver(deliver?).err().map(|error| format!("\n  {}: {error}", host.name));
     let failures: String = hosts.iter().filter_map(failure).collect();
     if !failures.is_empty() {
         return Err(Failure::refused(format!(
@@ -71,10 +72,10 @@ pub fn run(
 }
 
 /// Renews the certificates of the holders with these names, or of all. Writes nothing unless all of them can be read.
-fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, Failure> {
+fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<HolderFolder>, Failure> {
     let _lock = lock(root)?;
     let authorities = Authorities::open(root)?;
-    let mut folders = list(root).with_context(|| format!("{} cannot be read", root.display()))?;
+    let mut folders = list_holders(root).with_context(|| format!("{} cannot be read", root.display()))?;
     folders.retain(|folder| names.is_empty() || names.contains(&folder.name));
     folders.iter_mut().try_for_each(|folder| folder.sign(&authorities, life))?;
     let renewable = || folders.iter().filter(|folder| !folder.renewed.is_empty());
@@ -87,7 +88,7 @@ fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, F
         )));
     }
     for folder in &folders {
-        for Renewed { file, old, new, .. } in &folder.renewed {
+        for Renewal { file, old, new, .. } in &folder.renewed {
             // The renewal is recorded first, so that there is never a certificate that a revocation would miss.
             record_renewal(root, old, new)?;
             replace(&folder.path.join(file), new)?;
@@ -96,7 +97,7 @@ fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<Folder>, F
     Ok(folders)
 }
 
-fn list(root: &Path) -> io::Result<Vec<Folder>> {
+fn list_holders(root: &Path) -> io::Result<Vec<HolderFolder>> {
     let mut folders = Vec::new();
     for kind in [HOSTS, CLIENTS].into_iter().filter(|kind| root.join(kind).exists()) {
         for entry in fs::read_dir(root.join(kind))? {
@@ -104,7 +105,13 @@ fn list(root: &Path) -> io::Result<Vec<Folder>> {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = entry.path();
             if path.is_dir() && !name.starts_with('.') {
-                folders.push(Folder { name, is_host: kind == HOSTS, path, renewed: Vec::new(), left_out: Vec::new() });
+                folders.push(HolderFolder {
+                    name,
+                    is_host: kind == HOSTS,
+                    path,
+                    renewed: Vec::new(),
+                    left_out: Vec::new(),
+                });
             }
         }
     }
@@ -112,12 +119,12 @@ fn list(root: &Path) -> io::Result<Vec<Folder>> {
     Ok(folders)
 }
 
-impl Folder {
+impl HolderFolder {
     /// Signs a successor for each of the holder's certificates, or notes why there is none. Writes no file.
     fn sign(&mut self, authorities: &Authorities, life: Duration) -> anyhow::Result<()> {
         for CertificateSlot { ca, cert_file: file, usage, .. } in authorities.certificates(self.is_host) {
             let path = self.path.join(file);
-            let (old, facts) = Pem::read(&path)?.first()?;
+            let (old, facts) = Pem::read(&path)?.first_certificate()?;
             if !ca.has_signed(&old) {
                 self.left_out.push(SkippedCertificate { file, reason: "another CA has issued it" });
             } else if ca.has_revoked(&old)? {
@@ -128,7 +135,7 @@ impl Folder {
             } else {
                 let renewed = ca.renew(&old, usage, life);
                 let (new, expires) = renewed.with_context(|| format!("{} cannot be renewed", path.display()))?;
-                self.renewed.push(Renewed { file, old, new, expires, expires_with_ca: expires == ca.expires() });
+                self.renewed.push(Renewal { file, old, new, expires, expires_with_ca: expires == ca.expires() });
             }
         }
         Ok(())
@@ -149,7 +156,7 @@ impl Folder {
     }
 }
 
-fn print(folders: &[Folder], output: Output) -> Result<(), Failure> {
+fn print(folders: &[HolderFolder], output: Output) -> Result<(), Failure> {
     let mut renewed = Vec::<Value>::new();
     let mut left_out = Vec::<Value>::new();
     let mut lines = Vec::new();
@@ -158,7 +165,7 @@ fn print(folders: &[Folder], output: Output) -> Result<(), Failure> {
         let path = |file: &str| folder.path.join(file).display().to_string();
         for one in &folder.renewed {
             let file = path(one.file);
-            let expires = date(one.expires);
+            let expires = format_date(one.expires);
             let with_ca = one.expires_with_ca;
             let note = if with_ca { ", when its CA expires (docs/operating/tls.md)" } else { "" };
             lines.push(format!("renewed {file} until {expires}{note}"));

@@ -15,13 +15,13 @@ use serde_json::json;
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
-    files::{self, not_written},
+    files::{self, write_failure},
     output::{Output, quoted},
 };
 use telegraft_proto::v1::{AccessEntry, access_entry::Kind};
 use telegraft_server::signature::{KEY_BYTES, sign};
 
-use super::{done, list, print_list, remove, set};
+use super::{list, print_change, print_list, remove, set};
 
 /// The DER before the 32 bytes of a private key, and of a public key (RFC 8410, sections 7 and 4).
 const PRIVATE_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -75,7 +75,7 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
         SignerCommand::Keygen { file } => keygen(file, output),
         SignerCommand::List => print_list(&target.connect().await?, Kind::Signer, output).await,
         SignerCommand::Add { name, public_key } => {
-            let der = SubjectPublicKeyInfoDer::from_pem_slice(files::text(public_key)?.as_bytes()).ok();
+            let der = SubjectPublicKeyInfoDer::from_pem_slice(files::read_text(public_key)?.as_bytes()).ok();
             let key = der.and_then(|der| der.strip_prefix(PUBLIC_HEAD).map(<[u8]>::to_vec));
             let key = key.ok_or_else(|| not_a_key(public_key, "public"))?;
             let entry = AccessEntry {
@@ -85,7 +85,7 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
                 ..Default::default()
             };
             set(&target.connect().await?, entry).await?;
-            done(output, name, &format!("{name} may sign modules; the cluster takes only signed ones"))
+            print_change(output, name, &format!("{name} may sign modules; the cluster takes only signed ones"))
         }
         SignerCommand::Remove { name } => {
             let connection = target.connect().await?;
@@ -93,26 +93,26 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
             let was_last = list(&connection, Kind::Signer).await.is_ok_and(|remaining| remaining.is_empty());
             let consequence =
                 if was_last { "; it was the last one, so the cluster takes unsigned modules again" } else { "" };
-            done(output, name, &format!("the signer {name} is removed{consequence}"))
+            print_change(output, name, &format!("the signer {name} is removed{consequence}"))
         }
     }
 }
 
 /// Runs `module sign`.
 pub fn sign_module(SignArgs { file, signing_key }: &SignArgs, output: Output) -> Result<(), Failure> {
-    let der = PrivatePkcs8KeyDer::from_pem_slice(files::text(signing_key)?.as_bytes()).ok();
+    let der = PrivatePkcs8KeyDer::from_pem_slice(files::read_text(signing_key)?.as_bytes()).ok();
     let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
     let key = key.ok_or_else(|| not_a_key(signing_key, "private"))?;
-    let module = files::bytes(file)?;
+    let module = files::read_bytes(file)?;
     if !module.starts_with(WASM_MAGIC) {
         return Err(Failure::usage(format!("{} is not a WebAssembly component", file.display())));
     }
     let signed = sign(&module, &key);
-    let failed = |error| not_written(file, &error);
+    let failed = |error| write_failure(file, &error);
     if files::is_stream(file) {
         // What it was read from cannot be replaced.
         let written = files::binary_stdout().and_then(|mut stdout| stdout.write_all(&signed));
-        return written.map_err(|error| not_written(Path::new("-"), &error));
+        return written.map_err(|error| write_failure(Path::new("-"), &error));
     }
     replace(file, &signed).map_err(failed)?;
     if output.json {
@@ -157,7 +157,7 @@ fn keygen(file: &Path, output: Output) -> Result<(), Failure> {
 /// Writes a key, which is short enough for one line of PEM.
 fn write_pem(file: &Path, kind: &str, der: &[u8], mode: u32) -> Result<(), Failure> {
     let text = format!("-----BEGIN {kind} KEY-----\n{}\n-----END {kind} KEY-----\n", STANDARD.encode(der));
-    files::create(file, text.as_bytes(), mode).map_err(|error| not_written(file, &error))
+    files::create(file, text.as_bytes(), mode).map_err(|error| write_failure(file, &error))
 }
 
 fn not_a_key(file: &Path, kind: &str) -> Failure {

@@ -7,7 +7,7 @@ use telegraft_restore::{
     points::Point,
 };
 
-use super::failures::plain;
+use super::failures::escape_line;
 
 /// The flags that choose among scheduled backups.
 #[derive(Args, Clone, Debug)]
@@ -26,24 +26,24 @@ pub struct ChoiceArgs {
 
 impl ChoiceArgs {
     /// The choice that these flags express.
-    pub fn chosen(&self) -> Choice {
+    pub fn to_choice(&self) -> Choice {
         Choice { at: self.at, origin: self.origin.clone(), partial: self.partial, continued: None }
     }
 }
 
 /// The `restore` command that selects the same backups as `plan`, followed by `flags`.
-pub fn command(plan: &Plan, flags: &str) -> String {
-    format!("telegraft restore {}{flags}", arguments(plan))
+pub fn restore_command(plan: &Plan, flags: &str) -> String {
+    format!("telegraft restore {}{flags}", plan_arguments(plan))
 }
 
-/// Like [`command`], for a host that is in no cluster yet.
+/// Like [`restore_command`], for a host that is in no cluster yet.
 pub fn init_command(plan: &Plan, flags: &str) -> String {
-    format!("telegraft cluster init --from {}{flags}", arguments(plan))
+    format!("telegraft cluster init --from {}{flags}", plan_arguments(plan))
 }
 
 /// The place of a plan's backups, and the flags that pin its choice, so that a repetition restores the same point.
-fn arguments(Plan { place, again, .. }: &Plan) -> String {
+fn plan_arguments(Plan { place, repeat_choice: again, .. }: &Plan) -> String {
     let at = again.at.map(|time| format!(" --at {time}")).unwrap_or_default();
-    let origin = again.origin.as_ref().map(|origin| format!(" --origin {}", plain(origin))).unwrap_or_default();
+    let origin = again.origin.as_ref().map(|origin| format!(" --origin {}", escape_line(origin))).unwrap_or_default();
     format!("{}{at}{origin}{}", quoted(place), if again.partial { " --partial" } else { "" })
 }

@@ -25,42 +25,42 @@ use telegraft_proto::{
 use tonic::{Code, Streaming};
 
 use super::{
-    failures::{not_written, plain},
+    failures::{backup_write_failure, escape_line},
     records,
-    show::{lacking_in, note_kept_states},
+    show::{describe_gaps, note_kept_states},
 };
 use crate::cli::lifecycle;
 
 /// Deadline of a machine's backup and of its restoration, unless `--timeout` sets another.
-pub const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// How often to save the machines that have appeared meanwhile. A cluster may never stop creating them.
 const ROUNDS_MAX: usize = 3;
 /// How long to wait for a machine that has no leader, or for a host that makes another backup, unless `--timeout` sets
 /// another time.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Pause between two such attempts.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// The note of a backup that could not begin.
-const NEEDS: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
+const PRECONDITIONS_NOTE: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
                      `--machine NAME` backs up a single machine, if that has its own majority";
 /// The note of a backup that could not be completed.
-const INCOMPLETE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
+const INCOMPLETE_NOTE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
 
 /// The machines to save: those whose names begin with `prefix`. With `--survivor`, no majority confirms the list.
-async fn list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
+async fn list_machines(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
     match (prefix, survivor) {
         ("", false) => machines::confirmed_list(connection).await,
-        (_, false) => machines::selected(connection, prefix).await,
-        (_, true) => machines::all(connection, prefix).await,
+        (_, false) => machines::freshest_list(connection, prefix).await,
+        (_, true) => machines::local_list(connection, prefix).await,
     }
 }
 
-/// Like [`list`], for the beginning of a backup. Fails if a prefix matches no machine, or if the backup is of the whole
+/// Like [`list_machines`], for the beginning of a backup. Fails if a prefix matches no machine, or if the backup is of the whole
 /// cluster and the caller may see only a part of it.
 async fn first_list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
     if !prefix.is_empty() {
-        let machines = list(connection, prefix, survivor).await?;
+        let machines = list_machines(connection, prefix, survivor).await?;
         if machines.is_empty() {
             return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
         }
@@ -70,12 +70,13 @@ async fn first_list(connection: &Connection, prefix: &str, survivor: bool) -> Re
         // A host's own list silently leaves out the machines that the caller may not see. This call is made only as a
         // check, because it needs the permission for the whole cluster.
         let probe = connection.machines().default_limits(connection.request(GetDefaultLimits {})).await;
-        probe.map_err(|status| Failure::of_read("listing the machines", &status))?;
+        probe.map_err(|status| Failure::from_read_status("listing the machines", &status))?;
     }
-    let first = list(connection, prefix, survivor).await.map_err(|failure| failure.after(NEEDS))?;
+    let first =
+        list_machines(connection, prefix, survivor).await.map_err(|failure| failure.with_note(PRECONDITIONS_NOTE))?;
     // A host of an earlier release returns a partial list instead of refusing such a caller. Every cluster has `main`.
     if !first.iter().any(|machine| machine.name == MAIN_NAME) {
-        return Err(Failure::refused("you may not list all machines").after(NEEDS));
+        return Err(Failure::refused("you may not list all machines").with_note(PRECONDITIONS_NOTE));
     }
     Ok(first)
 }
@@ -101,13 +102,13 @@ pub async fn receive(
     let (records_file, records) =
         if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
     let adds_logs =
-        !survivor && ClusterFeature::BackupLogs.is_enabled_at(machines::standing(connection).await?.feature_level);
-    let writer = ClusterWriter::begin(to, records_file.as_deref(), adds_logs).map_err(not_written)?;
+        !survivor && ClusterFeature::BackupLogs.is_enabled_at(machines::cluster_facts(connection).await?.feature_level);
+    let writer = ClusterWriter::begin(to, records_file.as_deref(), adds_logs).map_err(backup_write_failure)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
         bar.set_style(style);
     }
-    let mut backup = Saving {
+    let mut backup = ClusterBackup {
         connection,
         prefix,
         survivor,
@@ -117,15 +118,15 @@ pub async fn receive(
         bytes: 0,
         cluster: String::new(),
         saved: BTreeMap::new(),
-        logged: BTreeMap::new(),
+        last_log_indexes: BTreeMap::new(),
         unreached: BTreeMap::new(),
     };
     let operation = Operation::repeatable("backing up").with_bar(backup.bar.clone()).counting("machines");
     let (listed, missing_logs) = operation
-        .wait(Box::pin(backup.save_moment(initial_list.clone())))
+        .wait(Box::pin(backup.save_machines_and_logs(initial_list.clone())))
         .await
-        .map_err(|failure| failure.after(INCOMPLETE))?;
-    let Saving { writer, cluster, mut saved, unreached, .. } = backup;
+        .map_err(|failure| failure.with_note(INCOMPLETE_NOTE))?;
+    let ClusterBackup { writer, cluster, mut saved, unreached, .. } = backup;
     let with_kept_states = saved.values().filter(|(_, info)| info.has_kept_state());
     note_kept_states(&with_kept_states.map(|(_, info)| &*info.machine).collect::<Vec<_>>());
     let has_one_moment = adds_logs && missing_logs.is_empty();
@@ -138,7 +139,7 @@ pub async fn receive(
         match saved.remove(&group) {
             Some((machine, info)) => {
                 machines.push(SavedMachine { name, group, replicas, ..machine });
-                lacking.extend(lacking_in(&info));
+                lacking.extend(describe_gaps(&info));
             }
             None if unreached.contains_key(&group) => lacking.push(format!(
                 "the machine {name} is missing. Try another surviving host with --host: {}",
@@ -167,7 +168,7 @@ pub async fn receive(
         records: records.as_ref().map(counts),
         records_at: None,
     };
-    writer.finish(&info).map(|()| lacking).map_err(not_written)
+    writer.finish(&info).map(|()| lacking).map_err(backup_write_failure)
 }
 
 /// The machines whose logs could not be saved, by their groups.
@@ -187,7 +188,7 @@ fn next_segment(received: &mut BytesMut) -> Option<BytesMut> {
 }
 
 /// A backup that is being written.
-struct Saving<'a, W> {
+struct ClusterBackup<'a, W> {
     connection: &'a Connection,
     prefix: &'a str,
     survivor: bool,
@@ -202,25 +203,28 @@ struct Saving<'a, W> {
     /// The machines in the file, by their groups, each with the description of its backup.
     saved: BTreeMap<u64, (SavedMachine, BackupInfo)>,
     /// The newest entry in the segments of a machine, by its group.
-    logged: BTreeMap<u64, u64>,
+    last_log_indexes: BTreeMap<u64, u64>,
     /// With `--survivor`: the machines that this host could not back up, by their groups, each with the reason.
     unreached: BTreeMap<u64, String>,
 }
 
-impl<W: Write> Saving<'_, W> {
+impl<W: Write> ClusterBackup<'_, W> {
     /// Saves the machines, and then each machine's log since its backup. Every log thus reaches the moment at which the
     /// last machine was saved, so that a restore can take all machines to that moment. A machine whose log could not be
     /// saved is saved again in the next round.
     ///
     /// Returns the machines that exist at the end, and those whose logs are still missing.
-    async fn save_moment(&mut self, mut listed: Vec<MachineInfo>) -> Result<(Vec<MachineInfo>, MissingLogs), Failure> {
+    async fn save_machines_and_logs(
+        &mut self,
+        mut listed: Vec<MachineInfo>,
+    ) -> Result<(Vec<MachineInfo>, MissingLogs), Failure> {
         let mut missing_logs = MissingLogs::new();
         for _ in 0..ROUNDS_MAX {
             for group in std::mem::take(&mut missing_logs).keys() {
                 self.saved.remove(group);
-                self.logged.remove(group);
+                self.last_log_indexes.remove(group);
             }
-            listed = self.save_all(listed).await?;
+            listed = self.save_missing_machines(listed).await?;
             // If no machine had exchanged calls when it was saved, none depends on another, and no log is needed.
             if !self.adds_logs || self.saved.values().all(|(_, info)| info.exchanges_calls == Some(false)) {
                 break;
@@ -231,7 +235,7 @@ impl<W: Write> Saving<'_, W> {
                 }
             }
             // A log is requested by name. If the machine has lost its name, another machine may have answered.
-            let current = list(self.connection, self.prefix, false).await?;
+            let current = list_machines(self.connection, self.prefix, false).await?;
             let names: BTreeMap<u64, &String> = current.iter().map(|machine| (machine.group, &machine.name)).collect();
             for MachineInfo { name, group, .. } in &listed {
                 if names.get(group) != Some(&name) {
@@ -248,7 +252,7 @@ impl<W: Write> Saving<'_, W> {
     }
 
     /// Saves the machines that are missing, and those that appear meanwhile. Returns the newest list.
-    async fn save_all(&mut self, mut listed: Vec<MachineInfo>) -> Result<Vec<MachineInfo>, Failure> {
+    async fn save_missing_machines(&mut self, mut listed: Vec<MachineInfo>) -> Result<Vec<MachineInfo>, Failure> {
         for _ in 0..ROUNDS_MAX {
             let missing: Vec<_> = listed.iter().filter(|machine| !self.has_tried(machine)).collect();
             if missing.is_empty() {
@@ -256,10 +260,10 @@ impl<W: Write> Saving<'_, W> {
             }
             self.bar.inc_length(missing.len() as u64);
             for machine in missing {
-                self.save(machine).await?;
+                self.save_machine(machine).await?;
                 self.bar.inc(1);
             }
-            listed = list(self.connection, self.prefix, self.survivor).await?;
+            listed = list_machines(self.connection, self.prefix, self.survivor).await?;
         }
         Ok(listed)
     }
@@ -268,10 +272,10 @@ impl<W: Write> Saving<'_, W> {
     /// not sent it, and does not end the backup.
     async fn save_log(&mut self, machine: &MachineInfo) -> Result<Result<(), String>, Failure> {
         let Some((saved, _)) = self.saved.get(&machine.group) else { return Ok(Ok(())) };
-        let mut after = self.logged.get(&machine.group).copied().unwrap_or(saved.index);
+        let mut after = self.last_log_indexes.get(&machine.group).copied().unwrap_or(saved.index);
         let origin = saved.origin.clone();
         let doing = format!("the log of {}", machine.name);
-        let Some(mut parts) = self.begin(machine, Some(after), &doing).await? else { return Ok(Ok(())) };
+        let Some(mut parts) = self.open_stream(machine, Some(after), &doing).await? else { return Ok(Ok(())) };
         let mut received = BytesMut::new();
         loop {
             match parts.message().await {
@@ -284,10 +288,10 @@ impl<W: Write> Saving<'_, W> {
                 let Some(indexes) = read.ok().filter(|indexes| *indexes.start() == after + 1) else {
                     return Ok(Err("the host has sent another log".to_owned()));
                 };
-                let number = self.writer.write_log(&file).map_err(not_written)?;
+                let number = self.writer.write_log(&file).map_err(backup_write_failure)?;
                 self.saved.entry(machine.group).and_modify(|(saved, _)| saved.logs.push(number));
                 after = *indexes.end();
-                self.logged.insert(machine.group, after);
+                self.last_log_indexes.insert(machine.group, after);
             }
         }
     }
@@ -297,13 +301,13 @@ impl<W: Write> Saving<'_, W> {
     }
 
     /// Adds a machine to the file, unless it no longer has this name, or a survivor has no usable replica of it.
-    async fn save(&mut self, machine: &MachineInfo) -> Result<(), Failure> {
+    async fn save_machine(&mut self, machine: &MachineInfo) -> Result<(), Failure> {
         let doing = format!("the backup of {}", machine.name);
-        let mut parts = match self.begin(machine, None, &doing).await {
+        let mut parts = match self.open_stream(machine, None, &doing).await {
             Ok(Some(parts)) => parts,
             Ok(None) => return Ok(()),
             Err(failure) if self.survivor => {
-                self.unreached.insert(machine.group, plain(failure.message.lines().next().unwrap_or_default()));
+                self.unreached.insert(machine.group, escape_line(failure.message.lines().next().unwrap_or_default()));
                 return Ok(());
             }
             Err(failure) => return Err(failure),
@@ -314,19 +318,19 @@ impl<W: Write> Saving<'_, W> {
             return Ok(());
         }
         // A host copies the state before it sends anything. That fails if the machine is dropped meanwhile.
-        if next.is_err() && !self.has_its_name(machine).await? {
+        if next.is_err() && !self.still_has_its_name(machine).await? {
             return Ok(());
         }
-        while let Some(part) = next.map_err(|status| Failure::of_read(&doing, &status))? {
-            self.writer.write_part(&part.data).map_err(not_written)?;
+        while let Some(part) = next.map_err(|status| Failure::from_read_status(&doing, &status))? {
+            self.writer.write_part(&part.data).map_err(backup_write_failure)?;
             self.bytes += part.data.len() as u64;
             self.bar.set_message(HumanBytes(self.bytes).to_string());
             next = parts.message().await;
         }
-        let (info, saved) = self.writer.end_machine(machine.replicas).map_err(not_written)?;
+        let (info, saved) = self.writer.end_machine(machine.replicas).map_err(backup_write_failure)?;
         self.cluster.clone_from(&info.cluster);
         // If the machine has lost its name meanwhile, this may be the data of another machine that has got the name.
-        if info.machine == machine.name && self.has_its_name(machine).await? {
+        if info.machine == machine.name && self.still_has_its_name(machine).await? {
             self.saved.insert(machine.group, (saved, info));
         }
         Ok(())
@@ -334,7 +338,7 @@ impl<W: Write> Saving<'_, W> {
 
     /// Requests a machine's backup, or with `log_after` its log after that index. Retries while the refusal may be
     /// temporary. `None` if the machine no longer has its name.
-    async fn begin(
+    async fn open_stream(
         &self,
         machine: &MachineInfo,
         log_after: Option<u64>,
@@ -349,13 +353,13 @@ impl<W: Write> Saving<'_, W> {
             let keeps_log = self.adds_logs;
             let request = machine_connection.request_within(
                 BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after, keeps_pages: false },
-                TIMEOUT,
+                BACKUP_TIMEOUT,
             );
             let status = match machine_connection.machines().backup(request).await {
                 Ok(parts) => return Ok(Some(parts.into_inner())),
                 Err(status) => status,
             };
-            if !self.has_its_name(machine).await? {
+            if !self.still_has_its_name(machine).await? {
                 return Ok(None);
             }
             // NOT_FOUND is temporary too: the host with the replica may not have heard of a new machine yet.
@@ -363,17 +367,17 @@ impl<W: Write> Saving<'_, W> {
                 || (!self.survivor && matches!(status.code(), Code::Unavailable | Code::NotFound));
             // A halted replica usually waits for an operator.
             let is_halted = Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::Halted);
-            if !is_transient || is_halted || started_at.elapsed() >= machine_connection.timeout.or(PATIENCE) {
-                return Err(Failure::of_read(doing, &status));
+            if !is_transient || is_halted || started_at.elapsed() >= machine_connection.timeout.or(RETRY_TIMEOUT) {
+                return Err(Failure::from_read_status(doing, &status));
             }
             if !std::mem::replace(&mut is_reported, true) {
                 self.bar.suspend(|| stderr_line(format_args!("waiting for {doing}: {}", in_one_line(&status))));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    async fn has_its_name(&self, machine: &MachineInfo) -> Result<bool, Failure> {
+    async fn still_has_its_name(&self, machine: &MachineInfo) -> Result<bool, Failure> {
         Ok(lifecycle::find(self.connection, &machine.name).await?.is_some_and(|now| now.group == machine.group))
     }
 }

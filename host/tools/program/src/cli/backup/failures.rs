@@ -4,17 +4,17 @@ use std::{borrow::Borrow, fmt, io};
 
 use telegraft_cli_base::{
     failure::Failure,
-    files::not_read,
+    files::read_failure,
     output::{counted, quoted},
-    shown::one_line,
+    safe_text::one_line,
     streams::stderr_line,
 };
 use telegraft_restore::{
     error::{Candidate, Error},
-    points::time,
+    points::format_time,
 };
 
-use crate::cli::many::some_of;
+use crate::cli::many::abbreviate_names;
 
 /// Maximum number of machines whose reasons an error gives.
 const REASONS_MAX: usize = 5;
@@ -25,42 +25,42 @@ pub fn warn(text: &str) {
 }
 
 /// The failure of a command that cannot read, plan or replay backups.
-pub fn failure_of(error: impl Borrow<Error>) -> Failure {
+pub fn restore_failure(error: impl Borrow<Error>) -> Failure {
     let error: &Error = error.borrow();
     match error {
         Error::Usage(message) => Failure::usage(message),
         Error::Refused(message) => Failure::refused(message),
-        Error::NotRead(file, error) => not_read(file, error),
+        Error::NotRead(file, error) => read_failure(file, error),
         Error::NoCluster(place) => Failure::usage(format!(
             "{} has no scheduled backups of a cluster\n  what to do: name the place that `backups.folder` has named, with a \
              folder for each machine. To restore one machine from its folder, use `telegraft restore` with --at and --into",
             quoted(place)
         )),
         Error::WhichCluster(place, all) => {
-            let lines: String = all.iter().map(describe).collect();
+            let lines: String = all.iter().map(describe_candidate).collect();
             Failure::usage(format!("choose among the clusters with backups in {}, by --origin:{lines}", quoted(place)))
         }
-        Error::Unreachable(lost) => unreachable(lost),
+        Error::Unreachable(lost) => unreachable_point_failure(lost),
     }
 }
 
 /// A line about a cluster, by which people can recognize it.
-fn describe(Candidate { cluster, machines, span_us }: &Candidate) -> String {
-    let span = span_us.map(|(from, to)| format!(", from {} to {}", time(from), time(to)));
+fn describe_candidate(Candidate { cluster, machines, span_us }: &Candidate) -> String {
+    let span = span_us.map(|(from, to)| format!(", from {} to {}", format_time(from), format_time(to)));
     format!("\n  {cluster} has backups of {}{}", counted(*machines, "machine"), span.unwrap_or_default())
 }
 
 /// The failure of a plan in which the backups of these machines do not lead to the point.
-fn unreachable(lost: &[(String, Error)]) -> Failure {
+fn unreachable_point_failure(lost: &[(String, Error)]) -> Failure {
     let reason = |(name, why): &(String, Error)| {
-        format!("\n  {}: {}", plain(name), failure_of(why).message.replace('\n', "\n  "))
+        format!("\n  {}: {}", escape_line(name), restore_failure(why).message.replace('\n', "\n  "))
     };
     let names = lost.iter().map(|(name, _)| name.as_str());
     let reasons = lost.iter().take(REASONS_MAX).map(reason);
     let mut failure = Failure::refused(format!(
         "nothing was restored, because of {}: {}{}\n  what to do: choose another point, or restore the others with --partial",
         counted(lost.len() as u64, "machine"),
-        some_of(names.clone()),
+        abbreviate_names(names.clone()),
         reasons.collect::<String>()
     ));
     failure.details.add("failed", names.collect::<Vec<_>>());
@@ -68,16 +68,16 @@ fn unreachable(lost: &[(String, Error)]) -> Failure {
 }
 
 /// The failure of reading a backup. The error names it.
-pub fn unusable(why: &anyhow::Error) -> Failure {
+pub fn unusable_backup_failure(why: &anyhow::Error) -> Failure {
     Failure::usage(format!("{why:#}"))
 }
 
 /// The failure of writing a backup.
-pub fn not_written(error: io::Error) -> Failure {
+pub fn backup_write_failure(error: io::Error) -> Failure {
     Failure::refused(format!("the backup cannot be written: {}", telegraft_ports::chain(&error)))
 }
 
 /// Escapes a text from a backup, which is untrusted, so that it can be printed within a line.
-pub fn plain(text: impl fmt::Display) -> String {
+pub fn escape_line(text: impl fmt::Display) -> String {
     one_line(&text.to_string()).into_owned()
 }

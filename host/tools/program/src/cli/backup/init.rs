@@ -13,7 +13,7 @@ use telegraft_cli_base::{
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
 use telegraft_restore::{
     file::Backup,
-    plan::{Found, Plan, REPLICAS},
+    plan::{Plan, REPLICAS, RestoreInput},
     scheduled::INTERIM_SUFFIX,
 };
 use telegraft_wasm::Compiler;
@@ -21,14 +21,14 @@ use tempfile::TempDir;
 
 use super::{
     choice::ChoiceArgs,
-    failures::{failure_of, warn},
+    failures::{restore_failure, warn},
     moment,
-    put::{Continues, Wanted, put},
-    records::{NOT_SAVED, mark_as_copy},
-    whole::{self, Options, has_empty_main},
+    records::{NO_RECORDS_NOTE, mark_as_copy},
+    restore_all::{self, RestoreOptions, has_empty_main},
+    restore_machine::{LogContinuation, RestoreTarget, restore_backup},
 };
 use crate::cli::{
-    held::{AlarmHold, Held},
+    held::{AlarmHold, HeldMachines},
     module::compiler::temporary_compiler,
 };
 
@@ -49,24 +49,24 @@ pub struct FromArgs {
 }
 
 /// The checked backup from which `cluster init --from` fills a new cluster.
-pub struct Beginning<'a> {
-    found: Found,
+pub struct InitialRestore<'a> {
+    found: RestoreInput,
     /// The folder of the compiled modules, which is removed on drop.
     _cache: TempDir,
     compiler: Compiler,
     args: &'a FromArgs,
 }
 
-impl<'a> Beginning<'a> {
+impl<'a> InitialRestore<'a> {
     /// Reads and checks a backup, or scheduled backups.
     ///
     /// # Errors
     ///
     /// If they cannot be restored.
-    pub async fn of(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
-        let mut found = Plan::find(place, &args.choice.chosen(), "", warn).await.map_err(failure_of)?;
+    pub async fn prepare(place: &Path, args: &'a FromArgs) -> Result<Self, Failure> {
+        let mut found = Plan::find(place, &args.choice.to_choice(), "", warn).await.map_err(restore_failure)?;
         let (cache, compiler) = temporary_compiler()?;
-        if let Found::Cluster(plan) = &mut found {
+        if let RestoreInput::Cluster(plan) = &mut found {
             moment::align(plan, &compiler, BTreeMap::new()).await;
         }
         Ok(Self { found, _cache: cache, compiler, args })
@@ -74,26 +74,32 @@ impl<'a> Beginning<'a> {
 
     /// Takes the `failure` of creating the cluster. If the host has a cluster that an interrupted `init --from` may
     /// have left, adds the command that continues that restore.
-    pub async fn advise(&self, failure: Failure, connection: &Connection) -> Failure {
+    pub async fn with_advice_to_continue(&self, failure: Failure, connection: &Connection) -> Failure {
         let connection = connection.to_machine("");
-        let Ok(cluster) = machines::standing(&connection).await else { return failure };
-        let mut machines_present = machines::all(&connection, "").await.unwrap_or_default();
+        let Ok(cluster) = machines::cluster_facts(&connection).await else { return failure };
+        let mut machines_present = machines::local_list(&connection, "").await.unwrap_or_default();
         machines_present.retain(|machine| machine.name.strip_suffix(INTERIM_SUFFIX) != Some(MAIN_NAME));
         let is_empty = machines_present.len() == 1 && has_empty_main(&connection, &machines_present).await;
-        if is_empty || (cluster.holds_new_machines && matches!(self.found, Found::Cluster(_))) {
-            return failure.after(&format!("an interrupted command may have created it. {}", self.how_to_continue()));
+        if is_empty || (cluster.holds_new_machines && matches!(self.found, RestoreInput::Cluster(_))) {
+            return failure
+                .with_note(&format!("an interrupted command may have created it. {}", self.how_to_continue()));
         }
         failure
     }
 
-    fn options(&self) -> Options<'static> {
-        Options { machines: true, records: !self.args.without_records, hold: self.args.hold, ..Options::default() }
+    fn options(&self) -> RestoreOptions<'static> {
+        RestoreOptions {
+            machines: true,
+            records: !self.args.without_records,
+            hold: self.args.hold,
+            ..RestoreOptions::default()
+        }
     }
 
     fn how_to_continue(&self) -> String {
         match &self.found {
-            Found::Cluster(plan) => self.options().how_to_continue(plan),
-            Found::Machine(backup) => format!(
+            RestoreInput::Cluster(plan) => self.options().how_to_continue(plan),
+            RestoreInput::Machine(backup) => format!(
                 "To continue, run `telegraft restore {} --into main --replace --continue {MAIN_GROUP}{}`",
                 quoted(&backup.file),
                 self.args.hold.flag()
@@ -113,21 +119,27 @@ impl<'a> Beginning<'a> {
         result: Value,
         output: Output,
     ) -> Result<(), Failure> {
-        let advised = |failure: Failure| failure.after(&format!("{LACKS_DATA}. {}", self.how_to_continue()));
+        let advised = |failure: Failure| failure.with_note(&format!("{LACKS_DATA}. {}", self.how_to_continue()));
         let connection = async {
             let connection = connection?.to_machine("");
             mark_as_copy(&connection).await.map(|()| connection)
         };
         let connection = connection.await.map_err(advised)?;
         match &self.found {
-            Found::Cluster(plan) => {
-                whole::run(&connection, plan, &self.compiler, self.options()).await?.report(result, false, output)
+            RestoreInput::Cluster(plan) => {
+                restore_all::run(&connection, plan, &self.compiler, self.options()).await?.report(result, false, output)
             }
-            Found::Machine(backup) => {
-                let wanted = Wanted::new(MAIN_NAME, REPLICAS, self.args.hold);
-                put(&connection, backup.content_of(None), wanted, Some(Continues::AfterReplaced), false)
-                    .await
-                    .map_err(advised)?;
+            RestoreInput::Machine(backup) => {
+                let wanted = RestoreTarget::new(MAIN_NAME, REPLICAS, self.args.hold);
+                restore_backup(
+                    &connection,
+                    backup.content_of(None),
+                    wanted,
+                    Some(LogContinuation::AfterReplaced),
+                    false,
+                )
+                .await
+                .map_err(advised)?;
                 print_main(backup, self.args.hold, result, output)
             }
         }
@@ -138,10 +150,10 @@ impl<'a> Beginning<'a> {
 fn print_main(backup: &Backup, hold: AlarmHold, mut result: Value, output: Output) -> Result<(), Failure> {
     if output.json {
         result["possibly_old"] = backup.contents.is_possibly_old().into();
-        return output.json(&hold.added_to(Held::All.added_to(result)));
+        return output.json(&hold.add_to_json(HeldMachines::All.add_to_json(result)));
     }
-    output.line(&format!("restored 1 machine; hosts that join get the missing replicas\n{NOT_SAVED}"));
-    Held::All.print(output);
+    output.line(&format!("restored 1 machine; hosts that join get the missing replicas\n{NO_RECORDS_NOTE}"));
+    HeldMachines::All.print(output);
     hold.print(output);
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
-use telegraft_backup::names::Kept;
+use telegraft_backup::names::StoredBackup;
 use telegraft_cli_base::{
     failure::Failure,
     output::{Output, counted},
@@ -12,13 +12,13 @@ use telegraft_cli_base::{
 use telegraft_directory::records::counts;
 use telegraft_proto::internal::Tenure;
 use telegraft_restore::{
-    points::{Moment, Past, time},
-    scheduled::{Folder, LISTED_AT_ONCE, Written},
+    points::{LogPosition, MachineArchive, format_time},
+    scheduled::{BackupFolder, ClusterBackups, LISTED_AT_ONCE},
 };
 
 use super::{
-    failures::{failure_of, plain, unusable},
-    records::listed,
+    failures::{escape_line, restore_failure, unusable_backup_failure},
+    records::describe_counts,
 };
 
 /// Shows what can be restored from `backups.folder`, or from the folder of one machine in it.
@@ -27,26 +27,30 @@ use super::{
 ///
 /// If the folder cannot be read, or has no backups.
 pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
-    let folder = if place.is_file() { None } else { Folder::open(place).await.map_err(|why| unusable(&why))? };
-    let Some(folder) = folder else { return of_machine(place, output).await };
+    let folder = if place.is_file() {
+        None
+    } else {
+        BackupFolder::open(place).await.map_err(|why| unusable_backup_failure(&why))?
+    };
+    let Some(folder) = folder else { return list_machine(place, output).await };
     let mut clusters = Vec::new();
     for cluster in folder.clusters() {
-        let written = folder.of_cluster(Some(cluster)).await.map_err(failure_of)?;
-        clusters.push(of_cluster(&written, output).await.map_err(|why| unusable(&why))?);
+        let written = folder.of_cluster(Some(cluster)).await.map_err(restore_failure)?;
+        clusters.push(list_cluster(&written, output).await.map_err(|why| unusable_backup_failure(&why))?);
     }
     if output.json { output.json(&json!({ "clusters": clusters })) } else { Ok(()) }
 }
 
-async fn of_machine(folder: &Path, output: Output) -> Result<(), Failure> {
+async fn list_machine(folder: &Path, output: Output) -> Result<(), Failure> {
     let mut table = output.table(&["origin", "from", "to", "backups"]);
     let mut ranges = Vec::new();
     let mut unreadable = Vec::new();
-    for past in Past::all_in(folder).await.map_err(|why| unusable(&why))? {
+    for past in MachineArchive::all_in(folder).await.map_err(|why| unusable_backup_failure(&why))? {
         let (found, errors) = past.ranges().await;
         unreadable.extend(errors);
         for (from, to) in found {
             let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
-            let backups: Vec<String> = within.map(Kept::name).collect();
+            let backups: Vec<String> = within.map(StoredBackup::name).collect();
             table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
             ranges.push(json!({ "origin": past.origin, "from": from.json(), "to": to.json(), "backups": backups }));
         }
@@ -60,57 +64,57 @@ async fn of_machine(folder: &Path, output: Output) -> Result<(), Failure> {
 }
 
 /// What can be restored of one machine, for the time in which it had one name.
-struct Line {
+struct RestorableMachine {
     tenure: Tenure,
     /// The first and the last moment of each range that can be restored.
-    ranges: Vec<(Moment, Moment)>,
+    ranges: Vec<(LogPosition, LogPosition)>,
     /// Why some files cannot be read.
     unreadable: Vec<String>,
 }
 
-async fn line(written: &Written<'_>, tenure: Tenure) -> anyhow::Result<Line> {
-    let mut pasts = written.pasts(tenure.group).await?;
+async fn read_restorable(written: &ClusterBackups<'_>, tenure: Tenure) -> anyhow::Result<RestorableMachine> {
+    let mut pasts = written.archives_of(tenure.group).await?;
     // The folder of the present name comes first. That of a former name counts only until the present one has a backup.
     pasts.sort_by_key(|(name, _)| *name != tenure.name);
     let (ranges, unreadable) = match pasts.first() {
         Some((_, past)) => past.ranges().await,
         None => Default::default(),
     };
-    Ok(Line { tenure, ranges, unreadable })
+    Ok(RestorableMachine { tenure, ranges, unreadable })
 }
 
 /// Says how a machine has lost the name of `tenure`; empty if it still has the name. `all` is sorted by the end of each
 /// tenure, with those that have not ended last, so the first later tenure of the same group has the machine's next
 /// name.
-fn end_of(tenure: &Tenure, all: &[Tenure]) -> String {
+fn describe_end(tenure: &Tenure, all: &[Tenure]) -> String {
     if tenure.until_us == 0 {
         return String::new();
     }
-    let at = time(tenure.until_us);
+    let at = format_time(tenure.until_us);
     match all.iter().find(|one| one.group == tenure.group && (one.until_us == 0 || one.until_us > tenure.until_us)) {
-        Some(next) => format!("renamed to {} at {at}", plain(&next.name)),
+        Some(next) => format!("renamed to {} at {at}", escape_line(&next.name)),
         None => format!("dropped or replaced at {at}"),
     }
 }
 
 /// Returns the JSON of one cluster. Without `--json`, also prints its table.
-async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Value> {
+async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::Result<Value> {
     let present = written.machines(None);
     let records = written.records.as_ref();
     let count = counted(present.len() as u64, "machine");
     let ended = records.iter().flat_map(|records| &records.tenures).filter(|tenure| tenure.until_us > 0).cloned();
-    let lines = stream::iter(present.into_iter().chain(ended)).map(|tenure| line(written, tenure));
-    let lines: Vec<Line> = lines.buffered(LISTED_AT_ONCE).try_collect().await?;
+    let lines = stream::iter(present.into_iter().chain(ended)).map(|tenure| read_restorable(written, tenure));
+    let lines: Vec<RestorableMachine> = lines.buffered(LISTED_AT_ONCE).try_collect().await?;
     let mut table = output.table(&["machine", "origin", "from", "to", "note"]);
     let mut machines = Vec::new();
-    for Line { tenure, ranges, unreadable } in &lines {
+    for RestorableMachine { tenure, ranges, unreadable } in &lines {
         let Tenure { name, group, from_us, until_us, .. } = tenure;
         let origin = format!("{}.{group}", written.cluster);
-        let time_if_known = |at: u64| (at > 0).then(|| time(at));
-        let end = records.map(|records| end_of(tenure, &records.tenures)).unwrap_or_default();
+        let time_if_known = |at: u64| (at > 0).then(|| format_time(at));
+        let end = records.map(|records| describe_end(tenure, &records.tenures)).unwrap_or_default();
         let spans = ranges.iter().map(|(from, to)| [from.to_string(), to.to_string()]);
         for [from, to] in spans.chain(ranges.is_empty().then(|| ["no backup".to_owned(), String::new()])) {
-            table.add_row([plain(name), plain(&origin), from, to, end.clone()]);
+            table.add_row([escape_line(name), escape_line(&origin), from, to, end.clone()]);
         }
         let ranges: Vec<_> = ranges.iter().map(|(from, to)| json!({ "from": from.json(), "to": to.json() })).collect();
         machines.push(json!({
@@ -119,12 +123,12 @@ async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Val
         }));
     }
     let name = records.map(|records| &records.name);
-    let saved = written.files.last().map(|file| time(file.time_us));
+    let saved = written.files.last().map(|file| format_time(file.time_us));
     if !output.json {
-        let named = name.map(|name| format!(" ({})", plain(name))).unwrap_or_default();
-        output.line(&format!("the cluster {}{named} has {count}", plain(written.cluster)));
+        let named = name.map(|name| format!(" ({})", escape_line(name))).unwrap_or_default();
+        output.line(&format!("the cluster {}{named} has {count}", escape_line(written.cluster)));
         output.line(&match records.zip(saved.as_ref()) {
-            Some((records, saved)) => format!("its records of {saved} have {}\n", listed(&counts(records))),
+            Some((records, saved)) => format!("its records of {saved} have {}\n", describe_counts(&counts(records))),
             None => "it has saved no records, so some of these machines may have been dropped\n".to_owned(),
         });
         output.print_table(&table);
@@ -148,8 +152,8 @@ mod tests {
             until_us,
             ..Tenure::default()
         });
-        let ends = all.each_ref().map(|tenure| end_of(tenure, &all));
-        let at = time(5);
+        let ends = all.each_ref().map(|tenure| describe_end(tenure, &all));
+        let at = format_time(5);
         assert_eq!(ends, [format!("dropped or replaced at {at}"), format!("renamed to main at {at}"), String::new()]);
     }
 }

@@ -14,7 +14,6 @@
 //! | `projects` | the warning about restored machines that lack their projects' modules |
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
-mod behind;
 mod choice;
 mod cluster;
 mod failures;
@@ -22,18 +21,19 @@ pub mod init;
 mod list;
 mod moment;
 pub mod projects;
-mod put;
 mod records;
+mod restore_all;
+mod restore_machine;
 pub mod salvage;
 mod show;
-mod whole;
+mod template_drift;
 mod write;
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use telegraft_backup::names::machine_of;
+use telegraft_backup::names::machine_of_location;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
@@ -47,24 +47,27 @@ use telegraft_machine::origin_id;
 use telegraft_ports::{chain, input};
 use telegraft_proto::{Selector, v1::MachineInfo};
 use telegraft_restore::{
-    arrival::Arriving,
+    arrival::ArrivingMachine,
     file::{Backup, verify_file},
-    plan::{Found, Plan, REPLICAS, origin_in, replicas_for},
+    plan::{Plan, REPLICAS, RestoreInput, origin_in, replicas_for},
     points::{Point, folder_of},
     replay::Replay,
-    scratch::scratch,
+    scratch::scratch_folder,
 };
 
 use self::{
     choice::ChoiceArgs,
-    failures::{failure_of, warn},
-    put::{Continues, ReplayedMachine, ReplayedState, Wanted, drop_leftover, live_index, put, put_replayed, replayed},
-    show::{choose, inspect, show},
-    whole::Options,
+    failures::{restore_failure, warn},
+    restore_all::RestoreOptions,
+    restore_machine::{
+        LogContinuation, ReplayedMachine, ReplayedState, RestoreTarget, drop_leftover, fetch_applied_index,
+        restore_backup, restore_replayed, run_replay,
+    },
+    show::{choose_machine, inspect, show},
     write::{Format, Source},
 };
 use crate::cli::{
-    held::{AlarmHold, Held},
+    held::{AlarmHold, HeldMachines},
     lifecycle::{self, replicas},
     module::compiler::temporary_compiler,
 };
@@ -158,12 +161,12 @@ pub struct RestoreArgs {
 pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Result<(), Failure> {
     match (&args.command, &args.file) {
         (Some(BackupCommand::Inspect { file }), _) => {
-            inspect(&Backup::open(file, false).await.map_err(failure_of)?, &target.machine, output).await
+            inspect(&Backup::open(file, false).await.map_err(restore_failure)?, &target.machine, output).await
         }
         (Some(BackupCommand::List { folder }), _) => list::run(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
             let contents =
-                Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(failure_of)?;
+                Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(restore_failure)?;
             show(&contents, "complete and undamaged: ", output)
         }
         (None, Some(file)) => {
@@ -184,11 +187,11 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     let stopped = || Failure::refused("interrupted: `telegraft machine list` shows whether anything was restored");
-    unless_stopped(Box::pin(restore_chosen(target, args, output)), stopped).await
+    unless_stopped(Box::pin(dispatch_restore(target, args, output)), stopped).await
 }
 
 /// Chooses the kind of restore by the flags.
-async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
+async fn dispatch_restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     match (&args.into, args.choice.at) {
         (None, _) if !args.all && !args.records => Err(Failure::usage(
             "say what to restore: --into NAME for one machine, --all for all of them or those of --machine 'PREFIX*', or --records",
@@ -215,7 +218,7 @@ async fn restore_chosen(target: &Target, args: &RestoreArgs, output: Output) -> 
 async fn was_restored(target: &Target, name: &str, continues: Option<u64>) -> Result<bool, Failure> {
     let Some(last_group) = continues else { return Ok(false) };
     let connection = target.connect().await?.to_machine("");
-    if machines::selected(&connection, name)
+    if machines::freshest_list(&connection, name)
         .await?
         .iter()
         .any(|machine| machine.name == name && machine.group > last_group)
@@ -230,12 +233,12 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
     if args.file.is_dir() {
         return Err(Failure::usage(format!("{} is a folder: name a backup, or add --at", args.file.display())));
     }
-    if args.choice.chosen().is_given() {
+    if args.choice.to_choice().is_given() {
         return Err(Failure::usage("--origin chooses among scheduled backups: add --at"));
     }
     // The file is not verified here, because the host verifies the backup that it receives.
-    let backup = Backup::open(&args.file, false).await.map_err(failure_of)?;
-    let saved = choose(&backup, &target.machine, into)?;
+    let backup = Backup::open(&args.file, false).await.map_err(restore_failure)?;
+    let saved = choose_machine(&backup, &target.machine, into)?;
     backup.warn_if_old(warn);
     let connection = target.connect().await?.to_machine("");
     let records = backup.records().await.ok().flatten();
@@ -247,11 +250,11 @@ async fn restore_file(target: &Target, into: &str, args: &RestoreArgs, output: O
         lifecycle::confirm_replacement(into).await?;
     }
     let replicas = args.replicas.or(saved.map(|saved| replicas_for(&saved.name, saved.replicas))).unwrap_or(REPLICAS);
-    let wanted = Wanted { origin, ..Wanted::new(into, replicas, args.hold) };
-    let replace = args.replace.then_some(Continues::AfterReplaced);
-    let restored = put(&connection, backup.content_of(saved), wanted, replace, args.force).await?;
+    let wanted = RestoreTarget { origin, ..RestoreTarget::new(into, replicas, args.hold) };
+    let replace = args.replace.then_some(LogContinuation::AfterReplaced);
+    let restored = restore_backup(&connection, backup.content_of(saved), wanted, replace, args.force).await?;
     let result = json!({ "possibly_old": backup.contents.is_possibly_old(), "disagreements": disagreements });
-    print(&connection, restored, result, args.hold, output).await
+    print_restored(&connection, restored, result, args.hold, output).await
 }
 
 /// Restores the state of one machine at a point.
@@ -263,7 +266,7 @@ async fn restore_point(
     output: Output,
 ) -> Result<(), Failure> {
     let folder = folder_of(&args.file, &target.machine).await;
-    let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await.map_err(failure_of)?;
+    let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await.map_err(restore_failure)?;
     let connection = target.connect().await?.to_machine("");
     // The new log continues after the archive's newest index, even if the restored state is older. Clients may hold the
     // indexes of the entries that are left out, and their reads must not wait for these.
@@ -279,32 +282,33 @@ async fn restore_point(
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
     let (_cache, compiler) = temporary_compiler()?;
-    let scratch = scratch().map_err(failure_of)?;
+    let scratch = scratch_folder().map_err(restore_failure)?;
     let origin = &replay.origin().to_owned();
-    let wanted = Wanted { origin, ..Wanted::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
-    let original = folder.file_name().map(|name| machine_of(&name.to_string_lossy())).unwrap_or_default();
-    let mut state = replayed(replay, compiler, &scratch, true).await?;
+    let wanted = RestoreTarget { origin, ..RestoreTarget::new(into, args.replicas.unwrap_or(REPLICAS), args.hold) };
+    let original = folder.file_name().map(|name| machine_of_location(&name.to_string_lossy())).unwrap_or_default();
+    let mut state = run_replay(replay, compiler, &scratch, true).await?;
     state.follow_calls(0).map_err(|why| Failure::refused(chain(&why)))?;
     let replaces = if args.replace { into } else { &original };
     let timeline = &state.take_timeline();
     let disagreements =
-        moment::compare(&connection, &[Arriving { name: into, replaces, origin: origin_id(origin), timeline }]).await;
+        moment::compare(&connection, &[ArrivingMachine { name: into, replaces, origin: origin_id(origin), timeline }])
+            .await;
     // The user confirms a second time, now that the warning about the calls has been printed.
     if !disagreements.is_empty() && args.replace && !args.yes {
         lifecycle::confirm_replacement(into).await?;
     }
     let state = ReplayedState { state, folder: &scratch, newest_index: newest };
     let ReplayedMachine { machine: restored, at, continues_after: index } =
-        put_replayed(&connection, state, wanted, args.replace, args.force).await?;
+        restore_replayed(&connection, state, wanted, args.replace, args.force).await?;
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }
     let result = json!({ "at": at.json(), "index": index, "disagreements": disagreements });
-    print(&connection, restored, result, args.hold, output).await
+    print_restored(&connection, restored, result, args.hold, output).await
 }
 
 /// Prints a restored machine. `result` has the other keys of its JSON.
-async fn print(
+async fn print_restored(
     connection: &Connection,
     restored: MachineInfo,
     mut result: Value,
@@ -312,16 +316,16 @@ async fn print(
     output: Output,
 ) -> Result<(), Failure> {
     let machines = [restored];
-    behind::note(connection, &machines).await;
+    template_drift::print_notes(connection, &machines).await;
     let name = &*machines[0].name;
-    let held = Held::One(name);
+    let held = HeldMachines::One(name);
     let mismatches = projects::compare(connection, &[name], Selector(name)).await;
     if output.json {
         result["differing_modules"] = json!(mismatches);
-        result["machines"] = machines.iter().map(lifecycle::json_of).collect();
-        return output.json(&hold.added_to(held.added_to(result)));
+        result["machines"] = machines.iter().map(lifecycle::machine_json).collect();
+        return output.json(&hold.add_to_json(held.add_to_json(result)));
     }
-    lifecycle::print(&machines, output)?;
+    lifecycle::print_machines(&machines, output)?;
     held.print(output);
     hold.print(output);
     Ok(())
@@ -339,7 +343,7 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
             "--all restores all machines, or those of a prefix: to restore one, use --machine with --into",
         ));
     }
-    let mut choice = args.choice.chosen();
+    let mut choice = args.choice.to_choice();
     // Since the first attempt, the restored machines may have added backups of their own to a folder of scheduled
     // backups, which the plan must recognize. A file or a stream cannot have grown like that.
     if let Some(last_group) = args.continues
@@ -348,8 +352,8 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
     {
         choice.continued = Some((moment::origin_of_main(&target.connect().await?.to_machine("")).await?, last_group));
     }
-    let Found::Cluster(mut plan) =
-        Plan::find(&args.file, &choice, Selector(selector).stem(), warn).await.map_err(failure_of)?
+    let RestoreInput::Cluster(mut plan) =
+        Plan::find(&args.file, &choice, Selector(selector).stem(), warn).await.map_err(restore_failure)?
     else {
         return Err(Failure::usage(format!("{place} is the backup of one machine: use --into NAME")));
     };
@@ -357,7 +361,7 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         return Err(Failure::usage(format!("{place} has no records of the cluster")));
     }
     let RestoreArgs { all: machines, records, replace, yes, force, hold, continues, .. } = *args;
-    let options = Options { selector, machines, records, replace, yes, force, hold, continues };
+    let options = RestoreOptions { selector, machines, records, replace, yes, force, hold, continues };
     // All replays share one compiler, so that each module is compiled once.
     let (_cache, compiler) = temporary_compiler()?;
     let connection = target.connect().await?.to_machine("");
@@ -366,18 +370,18 @@ async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Res
         let restored = moment::restored_before(&connection, &plan, if replace { continues } else { Some(0) }).await;
         moment::align(&mut plan, &compiler, restored).await;
     }
-    let restored = whole::run(&connection, &plan, &compiler, options).await?;
+    let restored = restore_all::run(&connection, &plan, &compiler, options).await?;
     // The notes need a call for each machine, which may take long. A signal skips them, and the report is still
     // printed.
     let machines = restored.machines();
     let mut signals = StopSignals::without_hangup()?;
-    tokio::select! { biased; () = behind::note(&connection, &machines) => {}, () = signals.wait() => {} }
+    tokio::select! { biased; () = template_drift::print_notes(&connection, &machines) => {}, () = signals.wait() => {} }
     restored.report(json!({}), true, output)
 }
 
 /// Warns if the machine that is to be replaced may have entries after the index `archived`.
 async fn warn_of_unarchived(connection: &Connection, name: &str, archived: u64) {
-    let state = match live_index(connection, name).await {
+    let state = match fetch_applied_index(connection, name).await {
         Ok(index) if index > archived => format!("is at index {index}"),
         Err(status) if status.code() != tonic::Code::NotFound => "does not answer".to_owned(),
         _ => return,
@@ -401,7 +405,7 @@ pub async fn restore_built(
     replicas: Option<u32>,
     replaces: bool,
 ) -> Result<MachineInfo, Failure> {
-    let content = Backup::open(file, false).await.map_err(failure_of)?.content_of(None);
-    let wanted = Wanted::new(name, replicas.unwrap_or(REPLICAS), AlarmHold::default());
-    put(connection, content, wanted, replaces.then_some(Continues::AfterReplaced), false).await
+    let content = Backup::open(file, false).await.map_err(restore_failure)?.content_of(None);
+    let wanted = RestoreTarget::new(name, replicas.unwrap_or(REPLICAS), AlarmHold::default());
+    restore_backup(connection, content, wanted, replaces.then_some(LogContinuation::AfterReplaced), false).await
 }

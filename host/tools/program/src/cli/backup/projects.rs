@@ -13,12 +13,12 @@ use telegraft_proto::{
     internal::ClusterRecords,
     v1::{Deployment, ListProjects, Project},
 };
-use telegraft_restore::projects::{Active, Mismatch, may_be_newer, mismatches, module_of, one_earlier};
+use telegraft_restore::projects::{ActiveModules, Mismatch, may_be_newer, mismatches, module_of, previous_if_matching};
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::failures::{plain, warn};
-use crate::cli::many::{Selection, some_of};
+use super::failures::{escape_line, warn};
+use crate::cli::many::{Selection, abbreviate_names};
 
 /// How long a backup waits for the list of projects. The wait is short, because the backup of one machine must also
 /// work while the directory has no majority.
@@ -63,7 +63,7 @@ fn note_files(project: &str, deployment: &Deployment) {
     stderr_line(format_args!(
         "note: the uploaded files of {} are only in its bucket or folder. A backup older than {} (`keep_deleted`) may refer to \
          removed ones, unless it is a scheduled one that hosts still keep: see docs/modules/files.md",
-        plain(project),
+        escape_line(project),
         humantime::format_duration(Duration::from_millis(files.keep_deleted_ms))
     ));
 }
@@ -75,15 +75,15 @@ async fn active_modules(
     connection: &Connection,
     deployment: &Deployment,
     among: Selector<'_>,
-) -> Result<Active, Failure> {
-    let all = machines::selected(connection, among.stem()).await?.into_iter().map(|machine| machine.name);
+) -> Result<ActiveModules, Failure> {
+    let all = machines::freshest_list(connection, among.stem()).await?.into_iter().map(|machine| machine.name);
     let names: Vec<String> = all.filter(|name| among.covers(name) && module_of(deployment, name).is_some()).collect();
     let named = deployment
         .modules
         .iter()
         .map(|active_digest| &active_digest.machines)
         .filter(|name| !Selector(name).is_prefix());
-    let mut active: Active = named
+    let mut active: ActiveModules = named
         .filter(|name| among.covers(name) && !names.contains(name))
         .map(|name| (name.clone(), String::new()))
         .collect();
@@ -95,10 +95,11 @@ async fn active_modules(
             .map(|module| module.digest)
             .unwrap_or_default())
     };
-    let outcomes =
-        Selection::named(connection.to_machine(""), "*", names).each("listing the modules", active_digest).await;
+    let outcomes = Selection::from_names(connection.to_machine(""), "*", names)
+        .run_each("listing the modules", active_digest)
+        .await;
     if let Some((_, why)) = outcomes.failed.first() {
-        let names = some_of(outcomes.failed.iter().map(|(name, _)| name.as_str()));
+        let names = abbreviate_names(outcomes.failed.iter().map(|(name, _)| name.as_str()));
         warn(&format!("the modules of {names} cannot be compared with their project: {}", why.message));
     }
     active.extend(outcomes.done);
@@ -108,12 +109,12 @@ async fn active_modules(
 /// Adjusts the saved records of projects for a restore to a point in time. A record from hosts without revisions may
 /// describe a deployment that the restored machines had not got yet. If only the deployment before has their modules,
 /// the record is changed to that one.
-pub async fn fit(connection: &Connection, saved: &mut ClusterRecords) -> Result<(), Failure> {
+pub async fn fit_records_to_machines(connection: &Connection, saved: &mut ClusterRecords) -> Result<(), Failure> {
     for rule in &mut saved.rules {
         if let Some(project) = project_of(rule).filter(may_be_newer)
             && let Some(current) = &project.current
             && let Some((earlier, closed)) =
-                one_earlier(&project, &active_modules(connection, current, Selector("*")).await?)
+                previous_if_matching(&project, &active_modules(connection, current, Selector("*")).await?)
         {
             closed.as_deref().into_iter().for_each(warn);
             *rule = rule_of(&earlier);
@@ -130,7 +131,7 @@ pub async fn compare(connection: &Connection, restored: &[&str], among: Selector
         Ok(listed) => compare_with(connection, restored, among, listed.into_inner().projects).await,
         // Whoever restores a prefix need not see projects, and older hosts have none.
         Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => return None,
-        Err(status) => Err(Failure::of_read("listing the projects", &status)),
+        Err(status) => Err(Failure::from_read_status("listing the projects", &status)),
     };
     compared.inspect_err(|why| warn(&format!("the projects were not compared with the modules: {}", why.message))).ok()
 }
@@ -151,9 +152,9 @@ async fn compare_with(
         let served = if revision == 0 { name.clone() } else { format!("revision {revision} of {name}") };
         for (active, wanted) in differing.iter().map(|one| (one.active, one.wanted)).collect::<BTreeSet<_>>() {
             let alike = differing.iter().filter(|one| (one.active, one.wanted) == (active, wanted));
-            let names = some_of(alike.map(|one| one.machine).collect::<Vec<_>>().into_iter());
+            let names = abbreviate_names(alike.map(|one| one.machine).collect::<Vec<_>>().into_iter());
             let active = if active.is_empty() { "none" } else { short_digest(active) };
-            warn(&plain(format!(
+            warn(&escape_line(format!(
                 "the page and the routes of {served} belong to the module {}, but {active} is active in {names}. Run \
                  `telegraft deploy` with the version that you want",
                 short_digest(wanted)

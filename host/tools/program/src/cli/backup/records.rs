@@ -10,7 +10,7 @@ use telegraft_cli_base::{
     machines,
     operation::Operation,
     output::{Output, counted},
-    shown::one_line,
+    safe_text::one_line,
     streams::stderr_line,
 };
 use telegraft_directory::{ClusterFeature, records};
@@ -21,10 +21,10 @@ use telegraft_proto::{
 use telegraft_restore::records::is_of_prefix;
 use tonic::{Code, transport::Channel};
 
-use crate::cli::many::some_of;
+use crate::cli::many::abbreviate_names;
 
 /// What a backup without the records lacks.
-pub const NOT_SAVED: &str = "this backup has no tokens, roles, grants, signers, templates, webhooks, destinations, secrets or \
+pub const NO_RECORDS_NOTE: &str = "this backup has no tokens, roles, grants, signers, templates, webhooks, destinations, secrets or \
                              default limits: a new cluster needs its own";
 
 /// Default deadline of restoring the records, which include modules.
@@ -43,7 +43,7 @@ fn client(connection: &Connection) -> RecordsClient<Channel> {
 ///
 /// Returns any other refusal.
 pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(Bytes, ClusterRecords)>, Failure> {
-    let failed = |status| Failure::of_read("the backup of the cluster's records", &status);
+    let failed = |status| Failure::from_read_status("the backup of the cluster's records", &status);
     let request = SaveRecords { survivor, with_revisions: true };
     let mut parts = match client(connection).save(connection.request(request)).await {
         Ok(parts) => parts.into_inner(),
@@ -78,7 +78,7 @@ pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(By
 ///
 /// Returns the cluster's refusal.
 pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
-    if !ClusterFeature::Holds.is_enabled_at(machines::standing(connection).await?.feature_level) {
+    if !ClusterFeature::Holds.is_enabled_at(machines::cluster_facts(connection).await?.feature_level) {
         return Ok(());
     }
     let part = RecordsPart { data: records::encode(&ClusterRecords::default()), replace: false, is_copy: true };
@@ -87,16 +87,16 @@ pub async fn mark_as_copy(connection: &Connection) -> Result<(), Failure> {
 }
 
 /// The numbers of records, for people.
-pub fn listed(counts: &BTreeMap<String, u64>) -> String {
+pub fn describe_counts(counts: &BTreeMap<String, u64>) -> String {
     let all: Vec<String> = counts.iter().map(|(kind, count)| counted(*count, &one_line(kind))).collect();
     if all.is_empty() { "no tokens or other entries".to_owned() } else { all.join(", ") }
 }
 
 /// What has become of the records that were sent.
 #[derive(Default)]
-pub struct Report(RestoredRecords);
+pub struct RecordsReport(RestoredRecords);
 
-impl Report {
+impl RecordsReport {
     /// Restores records, and adds the results.
     ///
     /// # Errors
@@ -136,7 +136,7 @@ impl Report {
         saved.webhooks.retain(|webhook| !is_of_prefix(webhook));
     }
 
-    fn with(&self, wanted: restored_record::Result) -> impl Iterator<Item = &RestoredRecord> {
+    fn with_result(&self, wanted: restored_record::Result) -> impl Iterator<Item = &RestoredRecord> {
         self.0.records.iter().filter(move |record| record.result() == wanted)
     }
 
@@ -154,30 +154,36 @@ impl Report {
         use restored_record::Result::{Added, Kept, Replaced, Same};
         for (result, words) in [(Added, "restored"), (Replaced, "replaced"), (Same, "the cluster already had")] {
             let mut counts = BTreeMap::new();
-            self.with(result).for_each(|record| *counts.entry(record.kind.clone()).or_default() += 1);
+            self.with_result(result).for_each(|record| *counts.entry(record.kind.clone()).or_default() += 1);
             if !counts.is_empty() {
-                output.line(&format!("{words} {}", listed(&counts)));
+                output.line(&format!("{words} {}", describe_counts(&counts)));
             }
             if result == Same {
                 continue;
             }
             for kind in counts.keys() {
-                let names: Vec<&str> =
-                    self.with(result).filter(|record| record.kind == *kind).map(|record| &*record.name).collect();
-                output.line(&format!("  {}", one_line(&format!("{kind}: {}", some_of(names.into_iter())))));
+                let names: Vec<&str> = self
+                    .with_result(result)
+                    .filter(|record| record.kind == *kind)
+                    .map(|record| &*record.name)
+                    .collect();
+                output.line(&format!("  {}", one_line(&format!("{kind}: {}", abbreviate_names(names.into_iter())))));
             }
         }
-        if self.with(Added).chain(self.with(Replaced)).any(|record| record.kind == records::WEBHOOK) {
+        if self.with_result(Added).chain(self.with_result(Replaced)).any(|record| record.kind == records::WEBHOOK) {
             output.line("the webhooks send nothing of a restored machine until it is released");
         }
-        for record in self.with(Replaced).chain(self.with(Same)).filter(|record| !record.reason.is_empty()) {
+        for record in
+            self.with_result(Replaced).chain(self.with_result(Same)).filter(|record| !record.reason.is_empty())
+        {
             output.line(&one_line(&record.reason));
         }
         let named = |record: &RestoredRecord| one_line(&format!("the {} {}", record.kind, record.name)).into_owned();
-        let (differing, left_out): (Vec<_>, Vec<_>) = self.with(Kept).partition(|record| record.reason.is_empty());
+        let (differing, left_out): (Vec<_>, Vec<_>) =
+            self.with_result(Kept).partition(|record| record.reason.is_empty());
         if !differing.is_empty() {
             let names: Vec<String> = differing.into_iter().map(named).collect();
-            let names = some_of(names.iter().map(String::as_str));
+            let names = abbreviate_names(names.iter().map(String::as_str));
             output.line(&format!(
                 "not restored, because the cluster has its own: {names}\n  --records --replace overwrites these"
             ));
@@ -197,6 +203,6 @@ impl Report {
     /// A line for each record that the cluster has refused.
     pub fn refused(&self) -> Vec<String> {
         let line = |record: &RestoredRecord| format!("the {} {}: {}", record.kind, record.name, record.reason);
-        self.with(restored_record::Result::Refused).map(|record| one_line(&line(record)).into_owned()).collect()
+        self.with_result(restored_record::Result::Refused).map(|record| one_line(&line(record)).into_owned()).collect()
     }
 }

@@ -18,7 +18,7 @@ use telegraft_cli_base::{
     cluster::hosts,
     connect::{Connection, Target},
     failure::{Failure, in_one_line},
-    output::{Output, grouped, number},
+    output::{Output, format_count, number_cell},
     streams::stderr_line,
 };
 use telegraft_proto::v1::{GetSurvivor, HostInfo, MachineInfo, SalvageMachine, SurvivingReplica};
@@ -27,22 +27,22 @@ use tempfile::NamedTempFile;
 use tonic::Code;
 
 use super::{
-    cluster::TIMEOUT,
-    failures::failure_of,
+    cluster::BACKUP_TIMEOUT,
+    failures::restore_failure,
     moment::compare_backup,
-    put::{Wanted, free_name, send},
+    restore_machine::{RestoreTarget, unused_interim_name, upload_backup},
 };
 use crate::cli::{
-    held::{AlarmHold, Held},
-    lifecycle::{self, confirmed},
+    held::{AlarmHold, HeldMachines},
+    lifecycle::{self, ask_to_confirm},
 };
 
 /// What a recovery costs.
-const LOSS: &str = "Writes that only the missing replicas have are lost, also if their hosts come back: these then delete them. \
+const LOSS_WARNING: &str = "Writes that only the missing replicas have are lost, also if their hosts come back: these then delete them. \
                     Writes that were never acknowledged may take effect. The machine's webhooks are removed.";
 
 /// How to go on if a host may have a better replica than the one that can be used.
-const MEND_OR_STOP: &str =
+const REPAIR_OR_STOP_ADVICE: &str =
     "what to do: mend the cause, or stop that host to give its replica up. Then repeat this command";
 
 /// `telegraft machine recover`
@@ -90,32 +90,33 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
     let old = lifecycle::find(&connection, name).await?;
     let old =
         old.ok_or_else(|| Failure::refused(format!("there is no machine {name}: see `telegraft machine list`")))?;
-    let survivors = survey(&connection, &old).await?;
+    let survivors = find_survivors(&connection, &old).await?;
     if !output.json && !survivors.is_empty() {
         print(&survivors, output);
     }
-    let best = choose(name, &survivors).map_err(Failure::refused)?;
+    let best = choose_best_survivor(name, &survivors).map_err(Failure::refused)?;
     let id = best.host.host_id;
     let index = if args.applied_only { best.replica.applied_index } else { best.replica.last_index };
     if !output.json {
-        output.line(&format!("\n{name} would continue from host {id}, at index {}. {LOSS}", grouped(index)));
+        output
+            .line(&format!("\n{name} would continue from host {id}, at index {}. {LOSS_WARNING}", format_count(index)));
     }
     let mut result =
         json!({ "host_id": id, "index": index, "survivors": as_json(&survivors), "recovered": !args.dry_run });
     if !args.dry_run {
-        if !args.yes && !confirmed(&format!("This cannot be undone.\nType the machine's name ({name})"), name) {
+        if !args.yes && !ask_to_confirm(&format!("This cannot be undone.\nType the machine's name ({name})"), name) {
             return Err(Failure::refused("nothing was changed: type the machine's name, or give --yes"));
         }
         // Clients may hold indexes that only the lost replicas had, so the old log is assumed to go beyond every
         // survivor's.
         let replaced_index = survivors.iter().map(|survivor| survivor.replica.last_index + 1).max().unwrap_or(0);
         let hold = AlarmHold { hold_alarms: args.hold.hold_alarms || best.replica.alarms_held };
-        let new = continue_from(&connection, &old, replaced_index, best, index, hold).await?;
-        result["machines"] = json!([lifecycle::json_of(&new)]);
-        result = hold.added_to(Held::One(name).added_to(result));
+        let new = replace_with_survivor(&connection, &old, replaced_index, best, index, hold).await?;
+        result["machines"] = json!([lifecycle::machine_json(&new)]);
+        result = hold.add_to_json(HeldMachines::One(name).add_to_json(result));
         if !output.json {
             output.line("Done. Now replace each lost host with `telegraft cluster replace ID`.");
-            Held::One(name).print(output);
+            HeldMachines::One(name).print(output);
             hold.print(output);
         }
     }
@@ -124,7 +125,7 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
 
 /// Asks all hosts for their replicas of a machine. Fails if a host that is up does not answer, because it may have the
 /// best replica.
-async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Survivor>, Failure> {
+async fn find_survivors(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Survivor>, Failure> {
     let ask = async |host: HostInfo| {
         let answer = async {
             let host_connection = Connection::to(&host.client_address, connection.timeout).await?;
@@ -142,7 +143,7 @@ async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Su
         };
         match answer.await {
             Err(why) if host.connected => Err(Failure::refused(format!(
-                "{} was not replaced: host {} is up, but does not say what it has of it: {why}\n  {MEND_OR_STOP}",
+                "{} was not replaced: host {} is up, but does not say what it has of it: {why}\n  {REPAIR_OR_STOP_ADVICE}",
                 machine.name, host.host_id
             ))),
             answer => Ok(answer.ok().flatten().map(|replica| Survivor { host, replica })),
@@ -152,7 +153,7 @@ async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Su
 }
 
 /// The usable replica with the newest log (Raft paper, §5.4.1), or why the machine must not be recovered.
-fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, String> {
+fn choose_best_survivor<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, String> {
     let usable = || survivors.iter().filter(|survivor| survivor.replica.unusable.is_empty());
     let best =
         usable().max_by_key(|Survivor { replica, .. }| (replica.last_term, replica.last_index, replica.applied_index));
@@ -189,9 +190,9 @@ fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, Str
         if newest.last_term == best.replica.last_term { best.replica.last_index } else { best.replica.applied_index };
     Err(format!(
         "{name} was not replaced: the entries {} to {} may be lost if it continues from host {}. Host {} has them, but its \
-         replica cannot be used: {}\n  {MEND_OR_STOP}",
-        grouped(last_shared_index + 1),
-        grouped(newest.last_index),
+         replica cannot be used: {}\n  {REPAIR_OR_STOP_ADVICE}",
+        format_count(last_shared_index + 1),
+        format_count(newest.last_index),
         best.host.host_id,
         host.host_id,
         newest.unusable
@@ -200,7 +201,7 @@ fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, Str
 
 /// Restores the state of the survivor `best` at `index` as a new machine, and lets that replace the `old` one. The new
 /// log continues after `replaced_index`.
-async fn continue_from(
+async fn replace_with_survivor(
     connection: &Connection,
     old: &MachineInfo,
     replaced_index: u64,
@@ -209,15 +210,17 @@ async fn continue_from(
     hold: AlarmHold,
 ) -> Result<MachineInfo, Failure> {
     let name = &old.name;
-    let new = free_name(connection, &old.name).await?;
-    let backup = salvage(connection, &best.host, SalvageMachine { name: name.clone(), through_index: index }).await?;
+    let new = unused_interim_name(connection, &old.name).await?;
+    let backup =
+        fetch_survivor_backup(connection, &best.host, SalvageMachine { name: name.clone(), through_index: index })
+            .await?;
     compare_backup(connection, backup.content_of(None), name, Some(name), "").await;
-    let wanted = Wanted::new(&new, old.replicas, hold);
-    send(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
+    let wanted = RestoreTarget::new(&new, old.replicas, hold);
+    upload_backup(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
-        let survivors = survey(connection, old).await?;
-        let now = &choose(name, &survivors).map_err(Failure::refused)?.replica;
+        let survivors = find_survivors(connection, old).await?;
+        let now = &choose_best_survivor(name, &survivors).map_err(Failure::refused)?.replica;
         let then = &best.replica;
         if (now.last_term, now.last_index) != (then.last_term, then.last_index) {
             return Err(Failure::refused(format!("{name} was not replaced: its best replica has changed meanwhile")));
@@ -225,21 +228,25 @@ async fn continue_from(
         lifecycle::replace(connection, &new, name, true).await
     };
     replace.await.map_err(|failure| {
-        failure.after(&format!("if the machine {new} still exists, drop it before you repeat this command"))
+        failure.with_note(&format!("if the machine {new} still exists, drop it before you repeat this command"))
     })
 }
 
 /// Fetches a survivor's backup into a temporary file.
-async fn salvage(connection: &Connection, host: &HostInfo, request: SalvageMachine) -> Result<Backup, Failure> {
+async fn fetch_survivor_backup(
+    connection: &Connection,
+    host: &HostInfo,
+    request: SalvageMachine,
+) -> Result<Backup, Failure> {
     let not_written =
         |e: io::Error| Failure::refused(format!("cannot write the state in {}: {e}", env::temp_dir().display()));
-    let failed = |status| Failure::of_read("copying the replica", &status);
+    let failed = |status| Failure::from_read_status("copying the replica", &status);
     let host_connection = Connection::to_any(std::slice::from_ref(&host.client_address), connection.timeout).await?;
     let mut file = NamedTempFile::new().map_err(not_written)?;
     stderr_line(format_args!("copying the replica of host {}", host.host_id));
     let mut parts = host_connection
         .machines()
-        .salvage(host_connection.request_within(request, TIMEOUT))
+        .salvage(host_connection.request_within(request, BACKUP_TIMEOUT))
         .await
         .map_err(failed)?
         .into_inner();
@@ -247,18 +254,18 @@ async fn salvage(connection: &Connection, host: &HostInfo, request: SalvageMachi
         file.write_all(&part.data).map_err(not_written)?;
     }
     // The temporary file is unlinked when this function returns, but the backup keeps it open.
-    Backup::open(file.path(), false).await.map_err(failure_of)
+    Backup::open(file.path(), false).await.map_err(restore_failure)
 }
 
 fn print(survivors: &[Survivor], output: Output) {
     let mut table = output.table(&["host", "role", "last term", "last entry", "applied", "state"]);
     for Survivor { host, replica } in survivors {
         table.add_row([
-            number(host.host_id),
+            number_cell(host.host_id),
             Cell::new(if replica.voters.contains(&host.host_id) { "voter" } else { "learner" }),
-            number(replica.last_term),
-            number(replica.last_index),
-            number(replica.applied_index),
+            number_cell(replica.last_term),
+            number_cell(replica.last_index),
+            number_cell(replica.applied_index),
             if replica.unusable.is_empty() { output.good("ok") } else { output.bad(&replica.unusable) },
         ]);
     }
@@ -287,7 +294,7 @@ mod tests {
 
     #[test]
     fn the_newest_usable_log_is_chosen_unless_the_voters_could_elect_a_leader() {
-        let chosen = |survivors: &[Survivor]| choose("m", survivors).map(|best| best.host.host_id).ok();
+        let chosen = |survivors: &[Survivor]| choose_best_survivor("m", survivors).map(|best| best.host.host_id).ok();
         assert_eq!(chosen(&[survivor(1, 2, 9), survivor(4, 3, 7)]), Some(4), "a learner with a newer term");
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(4, 3, 7)]), Some(1));
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(2, 3, 7)]), None);
@@ -303,8 +310,11 @@ mod tests {
             let mut halted = survivor(2, last_term, last_index);
             usable.replica.applied_index = 5;
             halted.replica.unusable = "it has halted".to_owned();
-            let why = choose("m", &[usable, halted]).unwrap_err();
-            assert!([lost, "Host 2", "it has halted", MEND_OR_STOP].iter().all(|part| why.contains(part)), "{why}");
+            let why = choose_best_survivor("m", &[usable, halted]).unwrap_err();
+            assert!(
+                [lost, "Host 2", "it has halted", REPAIR_OR_STOP_ADVICE].iter().all(|part| why.contains(part)),
+                "{why}"
+            );
         }
     }
 }

@@ -5,20 +5,20 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use telegraft_cli_base::{
     failure::Failure,
-    output::{Output, counted, grouped, number, time},
+    output::{Output, counted, format_count, format_time, number_cell},
     streams::stderr_line,
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{BackupInfo, BackupState, ClusterInfo, SavedMachine, inspect_backup};
 use telegraft_ports::input;
 use telegraft_restore::{
-    contents::{Contents, refused},
+    contents::{Contents, unusable_backup},
     file::{Backup, POSSIBLY_OLD},
 };
 
 use super::{
-    failures::{failure_of, plain, unusable},
-    records::{NOT_SAVED, listed},
+    failures::{escape_line, restore_failure, unusable_backup_failure},
+    records::{NO_RECORDS_NOTE, describe_counts},
 };
 
 /// Maximum number of machines that an error names.
@@ -30,7 +30,11 @@ const NAMES_MAX: usize = 20;
 /// # Errors
 ///
 /// Lists the names, if none fits.
-pub fn choose<'b>(backup: &'b Backup, named: &str, fallback: &str) -> Result<Option<&'b SavedMachine>, Failure> {
+pub fn choose_machine<'b>(
+    backup: &'b Backup,
+    named: &str,
+    fallback: &str,
+) -> Result<Option<&'b SavedMachine>, Failure> {
     let Contents::Cluster(ClusterInfo { machines, .. }) = &backup.contents else { return Ok(None) };
     let name = match &machines[..] {
         [only] if named.is_empty() => &*only.name,
@@ -40,7 +44,7 @@ pub fn choose<'b>(backup: &'b Backup, named: &str, fallback: &str) -> Result<Opt
     if let Some(machine) = machines.iter().find(|machine| machine.name == name) {
         return Ok(Some(machine));
     }
-    let mut names: Vec<String> = machines.iter().take(NAMES_MAX).map(|machine| plain(&machine.name)).collect();
+    let mut names: Vec<String> = machines.iter().take(NAMES_MAX).map(|machine| escape_line(&machine.name)).collect();
     if machines.len() > NAMES_MAX {
         names.push("and more, which `telegraft backup inspect` lists".to_owned());
     }
@@ -61,18 +65,19 @@ pub async fn inspect(backup: &Backup, named: &str, output: Output) -> Result<(),
         Contents::Cluster(info) if named.is_empty() && (output.json || info.machines.len() > 1) => {
             return show(&backup.contents, "", output);
         }
-        Contents::Cluster(_) => choose(backup, named, "")?,
+        Contents::Cluster(_) => choose_machine(backup, named, "")?,
     };
-    let info = backup.content_of(machine).read(inspect_backup).await.map_err(|why| unusable(&why))?;
-    let mut info = info.map_err(|bad| failure_of(refused(&backup.file, &bad)))?;
+    let info =
+        backup.content_of(machine).read_blocking(inspect_backup).await.map_err(|why| unusable_backup_failure(&why))?;
+    let mut info = info.map_err(|bad| restore_failure(unusable_backup(&backup.file, &bad)))?;
     // It may have been renamed during the backup.
     info.machine = machine.map_or(info.machine, |machine| machine.name.clone());
     show_details(&info, output)
 }
 
 /// What a machine's backup lacks, and what to do about it.
-pub fn lacking_in(info: &BackupInfo) -> Vec<String> {
-    let machine = plain(&info.machine);
+pub fn describe_gaps(info: &BackupInfo) -> Vec<String> {
+    let machine = escape_line(&info.machine);
     let lacking = |index| {
         format!(
             "the state of {machine} that was kept for a rollback of the activation at index {index} is damaged or lost. Try \
@@ -87,7 +92,7 @@ pub fn lacking_in(info: &BackupInfo) -> Vec<String> {
 pub fn note_kept_states(machines: &[&str]) {
     let (whose, name) = match machines {
         [] => return,
-        [only] => (plain(only), plain(only)),
+        [only] => (escape_line(only), escape_line(only)),
         many => (counted(many.len() as u64, "machine"), "NAME".to_owned()),
     };
     stderr_line(format_args!(
@@ -111,26 +116,27 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
         Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, has_one_moment, .. }) => {
             let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
             let count = counted(machines.len() as u64, "machine");
-            let cluster = plain(cluster);
-            let began = time(*time_us);
-            let which = selector.as_ref().map(|selector| format!(" ({})", plain(selector))).unwrap_or_default();
+            let cluster = escape_line(cluster);
+            let began = format_time(*time_us);
+            let which = selector.as_ref().map(|selector| format!(" ({})", escape_line(selector))).unwrap_or_default();
             output.line(&format!("{verdict}{count}{which} of the cluster {cluster} ({bytes}), begun at {began}\n"));
             let mut table = output.table(&["machine", "replicas", "index", "module", "size"]);
             for machine in machines {
                 table.add_row([
-                    Cell::new(plain(&machine.name)),
+                    Cell::new(escape_line(&machine.name)),
                     Cell::new(replicas_of(machine)),
-                    number(grouped(machine.index)),
-                    Cell::new(plain(if machine.module.is_empty() { "none" } else { &machine.module })),
-                    number(HumanBytes(machine.bytes)),
+                    number_cell(format_count(machine.index)),
+                    Cell::new(escape_line(if machine.module.is_empty() { "none" } else { &machine.module })),
+                    number_cell(HumanBytes(machine.bytes)),
                 ]);
             }
             output.print_table(&table);
-            let records = records.as_ref().map(|counts| format!("the cluster's records have {}", listed(counts)));
+            let records =
+                records.as_ref().map(|counts| format!("the cluster's records have {}", describe_counts(counts)));
             output.line(&format!(
                 "\neach machine is consistent at its own index{}\n{}",
                 if *has_one_moment { ", and `restore --all` takes them to one moment" } else { "" },
-                records.as_deref().unwrap_or(NOT_SAVED)
+                records.as_deref().unwrap_or(NO_RECORDS_NOTE)
             ));
         }
     }
@@ -143,17 +149,19 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
 fn summary(BackupInfo { cluster, machine, index, module, files, .. }: &BackupInfo) -> String {
     let bytes = HumanBytes(files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)));
     let module = if module.is_empty() { "no module" } else { module };
-    let index = grouped(*index);
-    plain(format_args!("the machine {machine} of the cluster {cluster} at index {index}, with {module} ({bytes})"))
+    let index = format_count(*index);
+    escape_line(format_args!(
+        "the machine {machine} of the cluster {cluster} at index {index}, with {module} ({bytes})"
+    ))
 }
 
 fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!(info));
     }
-    let field = |name: &str, value: &str| output.line(&format!("{name:<15}{}", plain(value)));
+    let field = |name: &str, value: &str| output.line(&format!("{name:<15}{}", escape_line(value)));
     output.line(&format!("{}\n", summary(info)));
-    field("time", &time(info.time_us));
+    field("time", &format_time(info.time_us));
     if info.possibly_old {
         field("warning", POSSIBLY_OLD);
     }
@@ -166,24 +174,28 @@ fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
             field("sessions", &counted(*remembered_answers, "remembered answer"));
             field("history", &counted(*history_lines, "line"));
             for line in history {
-                let at = time(line.time_us);
-                let index = grouped(line.index);
+                let at = format_time(line.time_us);
+                let index = format_count(line.index);
                 field("", format!("{at}, index {index}: {} {}", line.what, line.module).trim_end());
             }
             if limits.is_empty() {
                 field("limits", "the defaults");
             }
             for (row, (name, value)) in limits.iter().enumerate() {
-                field(if row == 0 { "limits" } else { "" }, &format!("{name:<15}{:>16}", grouped(*value)));
+                field(if row == 0 { "limits" } else { "" }, &format!("{name:<15}{:>16}", format_count(*value)));
             }
         }
     }
-    lacking_in(info).iter().for_each(|what| field("left out", what));
+    describe_gaps(info).iter().for_each(|what| field("left out", what));
     let mut table = output.table(&["entry", "size", "SHA-256"]);
     for file in &info.files {
         // A module's entry is named after its digest.
         let name = if file.name.contains(&file.sha256) { "a module" } else { &file.name };
-        table.add_row([Cell::new(plain(name)), number(HumanBytes(file.bytes)), Cell::new(plain(&file.sha256))]);
+        table.add_row([
+            Cell::new(escape_line(name)),
+            number_cell(HumanBytes(file.bytes)),
+            Cell::new(escape_line(&file.sha256)),
+        ]);
     }
     output.line("");
     output.print_table(&table);

@@ -24,22 +24,22 @@ use telegraft_proto::{Selector, v1::BackupMachine};
 use telegraft_restore::{
     compression::Compression,
     contents::Contents,
-    file::{Backup, place},
+    file::{Backup, locate},
     stream,
 };
 use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use super::{
-    cluster::{self, TIMEOUT},
-    failures::{failure_of, not_written, unusable},
+    cluster::{self, BACKUP_TIMEOUT},
+    failures::{backup_write_failure, restore_failure, unusable_backup_failure},
     projects::note_unsaved_files,
-    show::{lacking_in, note_kept_states, show},
+    show::{describe_gaps, note_kept_states, show},
 };
 
 /// The note of a backup that no majority has confirmed in time. The reason NO_LEADER needs none, because its usual
 /// advice already mentions `--survivor`.
-const AS_SURVIVOR: &str =
+const SURVIVOR_NOTE: &str =
     "without a majority, `telegraft backup --survivor` saves what this host has, which may be old";
 /// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
 const HEAD_BYTES_MAX: usize = 17 << 20;
@@ -86,7 +86,7 @@ pub async fn run(
     output: Output,
 ) -> Result<(), Failure> {
     let compression = chosen_compression.unwrap_or_else(|| {
-        Compression::of_name(file).unwrap_or_else(|ending| {
+        Compression::from_name(file).unwrap_or_else(|ending| {
             stderr_line(format_args!("warning: the backup is not compressed as {ending}: use the ending .gz or .zst"));
             Compression::None
         })
@@ -94,12 +94,12 @@ pub async fn run(
     let destination = if file.to_string_lossy().contains("://") {
         Destination::File(file.to_owned())
     } else {
-        Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?
+        Destination::open(file).map_err(|error| Failure::usage(files::write_failure(file, &error).message))?
     };
     let lacking = match destination {
         Destination::Stream(stream) => receive(source, compression, stream).await?,
         Destination::File(path) => {
-            let (contents, lacking) = write(source, compression, path).await?;
+            let (contents, lacking) = write_file(source, compression, path).await?;
             show(&contents, &format!("{} has ", quoted(file)), output)?;
             lacking
         }
@@ -117,7 +117,7 @@ pub async fn run(
 
 /// Writes a backup to a file or a bucket. It is written as a draft and verified, so that only a complete backup
 /// replaces an existing file. Returns what the backup contains, and what it lacks.
-async fn write(
+async fn write_file(
     source: Source<'_>,
     compression: Compression,
     file: PathBuf,
@@ -125,21 +125,21 @@ async fn write(
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
     let mut signals = StopSignals::without_hangup()?;
     let interrupted = || Err(Failure::refused("interrupted before the backup was complete"));
-    let (location, name) = place(&file).map_err(failure_of)?;
+    let (location, name) = locate(&file).map_err(restore_failure)?;
     let draft_name = format!("{name}.part");
     let scratch = env::temp_dir();
     let draft = tokio::select! {
-        draft = location.begin(&draft_name, &scratch, 0) => draft.map_err(failed)?,
+        draft = location.begin_draft(&draft_name, &scratch, 0) => draft.map_err(failed)?,
         () = signals.wait() => return interrupted(),
     };
     let write = async {
         let lacking = receive(source, compression, &draft).await?;
-        let written = draft.written().map_err(|e| failed(e.into()))?;
+        let written = draft.rewound_file().map_err(|e| failed(e.into()))?;
         let shown = file.clone();
         let verified = spawn_blocking(move || stream::verify(&shown, written, None));
         let verified = Operation::repeatable("checking the backup").wait(verified).await;
-        let contents = verified.map_err(|e| failed(e.into()))?.map_err(failure_of)?;
-        finish(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
+        let contents = verified.map_err(|e| failed(e.into()))?.map_err(restore_failure)?;
+        store_draft(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
     };
     let written = tokio::select! {
         written = write => written,
@@ -151,7 +151,7 @@ async fn write(
     written
 }
 
-async fn finish(draft: &Draft, name: &str) -> anyhow::Result<()> {
+async fn store_draft(draft: &Draft, name: &str) -> anyhow::Result<()> {
     let bar = ProgressBar::new(draft.file().metadata().map_or(0, |file| file.len()));
     if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
         bar.set_style(style);
@@ -170,7 +170,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
         }
     };
     let connection = target.connect().await?;
-    let mut to = compression.writer(to).map_err(not_written)?;
+    let mut to = compression.writer(to).map_err(backup_write_failure)?;
     let received = if connection.machine.is_empty() || Selector(&connection.machine).is_prefix() {
         cluster::receive(&connection.to_machine(""), &connection.machine, survivor, to.plain()).await
     } else {
@@ -178,9 +178,10 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
     };
     let lacks_majority =
         |failure: &Failure| failure.has_code(Code::Unavailable) && failure.has_reason(Reason::Deadline);
-    let lacking = received
-        .map_err(|failure| if !survivor && lacks_majority(&failure) { failure.after(AS_SURVIVOR) } else { failure })?;
-    to.finish().map_err(not_written)?;
+    let lacking = received.map_err(|failure| {
+        if !survivor && lacks_majority(&failure) { failure.with_note(SURVIVOR_NOTE) } else { failure }
+    })?;
+    to.finish().map_err(backup_write_failure)?;
     if !survivor {
         note_unsaved_files(&connection).await;
     }
@@ -188,14 +189,14 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
 }
 
 async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(), Failure> {
-    let mut content = Backup::open(file, false).await.map_err(failure_of)?.content_of(None);
-    let mut to = compression.writer(to).map_err(not_written)?;
+    let mut content = Backup::open(file, false).await.map_err(restore_failure)?.content_of(None);
+    let mut to = compression.writer(to).map_err(backup_write_failure)?;
     loop {
-        let part = content.next(PART_BYTES).await.map_err(|why| unusable(&why))?;
+        let part = content.next(PART_BYTES).await.map_err(|why| unusable_backup_failure(&why))?;
         if part.is_empty() {
-            return to.finish().map_err(not_written);
+            return to.finish().map_err(backup_write_failure);
         }
-        to.plain().write_all(&part).map_err(not_written)?;
+        to.plain().write_all(&part).map_err(backup_write_failure)?;
     }
 }
 
@@ -203,9 +204,9 @@ async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(
 async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
     let request = connection.request_within(
         BackupMachine { machine: connection.machine.clone(), survivor, ..BackupMachine::default() },
-        TIMEOUT,
+        BACKUP_TIMEOUT,
     );
-    let failed = |status| Failure::of_read("the backup", &status);
+    let failed = |status| Failure::from_read_status("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}, {elapsed}")
@@ -215,7 +216,7 @@ async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn W
     let mut head = Vec::new();
     let receive = async {
         while let Some(part) = parts.message().await.map_err(failed)? {
-            to.write_all(&part.data).map_err(not_written)?;
+            to.write_all(&part.data).map_err(backup_write_failure)?;
             bar.inc(part.data.len() as u64);
             if head.len() < HEAD_BYTES_MAX {
                 head.extend_from_slice(&part.data);
@@ -228,5 +229,5 @@ async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn W
     // A later version's format is passed on, even if this one cannot read it.
     let Ok(info) = inspect_backup(&head[..]) else { return Ok(Vec::new()) };
     note_kept_states(info.has_kept_state().then_some(&*info.machine).as_slice());
-    Ok(lacking_in(&info))
+    Ok(describe_gaps(&info))
 }

@@ -18,7 +18,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, in_one_line},
     operation::Operation,
-    output::{Output, counted, number},
+    output::{Output, counted, number_cell},
     signals::unless_stopped,
     streams::stderr_line,
 };
@@ -28,18 +28,18 @@ use telegraft_proto::v1::{
 };
 
 use self::{
-    init_once::{Once, init_once},
+    init_once::{InitOutcome, init_once},
     recover::{RecoverArgs, recover},
 };
 use crate::cli::{
-    backup::init::{Beginning, FromArgs},
-    moves::{STEP_INTERVAL, may_pass, until_done},
+    backup::init::{FromArgs, InitialRestore},
+    moves::{STEP_INTERVAL, is_transient_error, repeat_until_done},
 };
 
 /// How long a host may take to start after it has created a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a replacement or a resumption waits for a host that may be starting.
-const HOST_PATIENCE: Duration = Duration::from_secs(5);
+const HOST_START_GRACE: Duration = Duration::from_secs(5);
 
 /// `telegraft cluster`
 #[derive(Subcommand, Debug)]
@@ -172,35 +172,41 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         ClusterCommand::Init(InitArgs { name, from: None, .. }) => {
             let created = init(&connection, name.clone()).await?;
             // The next command of a script needs a host that serves. If it does not, that command says why.
-            let _ = until_it_serves(target).await;
+            let _ = connect_when_serving(target).await;
             print_init(&created, output)
         }
         ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
             let restore = async {
-                let initial_restore = Beginning::of(place, restored).await?;
+                let initial_restore = InitialRestore::prepare(place, restored).await?;
                 let created = match init(&connection, name.clone()).await {
                     Ok(created) => created,
-                    Err(failure) => return Err(initial_restore.advise(failure, &connection).await),
+                    Err(failure) => return Err(initial_restore.with_advice_to_continue(failure, &connection).await),
                 };
                 if !output.json {
                     print_init(&created, output)?;
                 }
-                initial_restore.fill(until_it_serves(target).await, init_json(&created), output).await
+                initial_restore.fill(connect_when_serving(target).await, init_json(&created), output).await
             };
             let stopped =
                 "interrupted: run the command again. If it has created the cluster, it then says how to continue";
             unless_stopped(Box::pin(restore), || Failure::refused(stopped)).await
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
-        ClusterCommand::Drain(HostArgs { id }) => change(&connection, *id, Change::Drain, output).await,
-        ClusterCommand::Resume(HostArgs { id }) => change(&connection, *id, Change::Resume, output).await,
-        ClusterCommand::Remove(HostArgs { id }) => change(&connection, *id, Change::Remove, output).await,
-        ClusterCommand::Replace(HostArgs { id }) => change(&connection, *id, Change::Replace, output).await,
+        ClusterCommand::Drain(HostArgs { id }) => change_host_and_print(&connection, *id, Change::Drain, output).await,
+        ClusterCommand::Resume(HostArgs { id }) => {
+            change_host_and_print(&connection, *id, Change::Resume, output).await
+        }
+        ClusterCommand::Remove(HostArgs { id }) => {
+            change_host_and_print(&connection, *id, Change::Remove, output).await
+        }
+        ClusterCommand::Replace(HostArgs { id }) => {
+            change_host_and_print(&connection, *id, Change::Replace, output).await
+        }
         ClusterCommand::Balance => balance(&connection, output).await,
         ClusterCommand::Healing { switch } => set_healing(&connection, *switch == Switch::Pause, output).await,
         ClusterCommand::TransferLeader(args) => {
             let request = TransferLeadership { machine: connection.machine.clone(), to: args.to.unwrap_or(0) };
-            let operation = Operation::within(&connection.machine, "transferring the leadership", "status");
+            let operation = Operation::in_machine(&connection.machine, "transferring the leadership", "status");
             let done = operation.run(client(&connection).transfer_leader(connection.request(request))).await?;
             print_transfer(&done, output)
         }
@@ -209,7 +215,7 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
 
 /// Connects to a host that has just created a cluster, as soon as it serves. A new connection is needed, because the
 /// host closes its earlier ones when it begins to serve.
-async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
+async fn connect_when_serving(target: &Target) -> Result<Connection, Failure> {
     let started_at = Instant::now();
     loop {
         let attempt = async {
@@ -234,7 +240,7 @@ struct OperatorAction {
 ///
 /// A replacement or a resumption may need the operator, for example to start a host. If it has needed the same action
 /// for the time `grace`, this returns that action. `None` means that the change is complete.
-pub async fn carry_out(
+pub async fn change_host(
     connection: &Connection,
     id: u64,
     change: Change,
@@ -247,14 +253,14 @@ pub async fn carry_out(
         let sent_at = Instant::now();
         let (remaining_work, action) = match client(connection).change_host(request).await {
             Ok(reply) => {
-                let remaining_work = progress(id, reply.get_ref());
+                let remaining_work = describe_remaining_work(id, reply.get_ref());
                 (
                     remaining_work,
-                    OperatorAction { text: left_to_do(id, change, reply.get_ref()), since: Instant::now() },
+                    OperatorAction { text: needed_operator_action(id, change, reply.get_ref()), since: Instant::now() },
                 )
             }
             // The resumption is committed, and only its progress is unknown.
-            Err(status) if change == Change::Resume && continues && may_pass(&status) => {
+            Err(status) if change == Change::Resume && continues && is_transient_error(&status) => {
                 let text = format!("not every group says whether host {id} votes: see `telegraft status`");
                 (Some(in_one_line(&status)), OperatorAction { text: Some(text), since: sent_at })
             }
@@ -273,12 +279,12 @@ pub async fn carry_out(
         }
         Ok(remaining_work)
     };
-    until_done(connection, &format!("changing host {id}"), "cluster hosts", step, output).await?;
+    repeat_until_done(connection, &format!("changing host {id}"), "cluster hosts", step, output).await?;
     Ok(awaited.into_inner().text)
 }
 
 /// Describes what is left of a change; `None` if nothing is.
-fn progress(id: u64, reply: &ChangedHost) -> Option<String> {
+fn describe_remaining_work(id: u64, reply: &ChangedHost) -> Option<String> {
     let groups = |count: u32| counted(count.into(), "group");
     let votes = (reply.votes_left > 0).then(|| format!("host {id} still votes in {}", groups(reply.votes_left)));
     let short = (reply.groups_short > 0).then(|| format!("a replica is catching up in {}", groups(reply.groups_short)));
@@ -289,7 +295,7 @@ fn progress(id: u64, reply: &ChangedHost) -> Option<String> {
 }
 
 /// What the operator must do for a replacement or a resumption to continue; `None` if the change proceeds by itself.
-fn left_to_do(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
+fn needed_operator_action(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
     match reply.waits_for.first() {
         Some(other) if change == Change::Resume => Some(format!("host {other} is down: start it")),
         _ if change != Change::Replace => None,
@@ -300,9 +306,14 @@ fn left_to_do(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
     }
 }
 
-/// Like [`carry_out`], and prints the result.
-async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
-    let left_for_operator = carry_out(connection, id, change, HOST_PATIENCE, output).await?;
+/// Like [`change_host`], and prints the result.
+async fn change_host_and_print(
+    connection: &Connection,
+    id: u64,
+    change: Change,
+    output: Output,
+) -> Result<(), Failure> {
+    let left_for_operator = change_host(connection, id, change, HOST_START_GRACE, output).await?;
     if let Some(left_for_operator) = &left_for_operator {
         let what = if change == Change::Resume { "resumption" } else { "replacement" };
         stderr_line(format_args!(
@@ -343,7 +354,7 @@ async fn balance(connection: &Connection, output: Output) -> Result<(), Failure>
         let moving = client(connection).balance(connection.request(BalanceMachines {})).await?.into_inner().moving;
         Ok((moving > 0).then(|| format!("{} still moving", counted(moving.into(), "machine"))))
     };
-    until_done(connection, "balancing the machines", "cluster hosts", step, output).await?;
+    repeat_until_done(connection, "balancing the machines", "cluster hosts", step, output).await?;
     print_hosts(&hosts(connection).await?, output)
 }
 
@@ -373,10 +384,10 @@ fn init_json(InitializedCluster { cluster_id, name, host_id }: &InitializedClust
     json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true })
 }
 
-fn print_once(done: Once, output: Output) -> Result<(), Failure> {
+fn print_once(done: InitOutcome, output: Output) -> Result<(), Failure> {
     let status = match done {
-        Once::Created(created) => return print_init(&created, output),
-        Once::Found(status) => status,
+        InitOutcome::Created(created) => return print_init(&created, output),
+        InitOutcome::AlreadyMember(status) => status,
     };
     let id = &status.cluster_id;
     let name = &status.cluster;
@@ -425,13 +436,13 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
             (_, false) => output.bad("down"),
         };
         let cells = [
-            number(host.host_id),
+            number_cell(host.host_id),
             Cell::new(&host.client_address),
             Cell::new(&host.peer_address),
             Cell::new(state_name(host.state())),
             Cell::new(&host.zone),
             Cell::new(&host.version),
-            number(host.replicas),
+            number_cell(host.replicas),
             up,
         ];
         table.add_row(cells.into_iter().chain(have_certificates.then(|| Cell::new(&host.certificate_name))));

@@ -5,12 +5,12 @@ use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     failure::Failure,
-    output::{Output, number},
+    output::{Output, number_cell},
 };
 use telegraft_ports::chain;
-use telegraft_server::recovery::{Found, Survivor};
+use telegraft_server::recovery::{SurvivingGroup, Survivor};
 
-use crate::cli::{held::Held, lifecycle::confirmed, serve::SettingArgs};
+use crate::cli::{held::HeldMachines, lifecycle::ask_to_confirm, serve::SettingArgs};
 
 /// `telegraft cluster recover`
 #[derive(Args, Debug)]
@@ -46,14 +46,14 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     if !args.dry_run {
         let cluster = &survivor.cluster;
         let question = format!("This cannot be undone.\nType the cluster's name ({cluster})");
-        if !args.yes && !confirmed(&question, cluster) {
+        if !args.yes && !ask_to_confirm(&question, cluster) {
             return Err(Failure::refused("nothing was changed: type the cluster's name, or give --yes".to_owned()));
         }
         survivor.recover(args.copy).map_err(failed)?;
     }
     if output.json {
         let result = as_json(&survivor, !args.dry_run);
-        return output.json(&if args.dry_run { result } else { Held::All.added_to(result) });
+        return output.json(&if args.dry_run { result } else { HeldMachines::All.add_to_json(result) });
     }
     if args.dry_run {
         return Ok(());
@@ -64,7 +64,7 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     } else {
         output.line("Done. Start this host. On each other host, move the data folder away and keep it, and start the host with an \
                      empty one and --join: it joins as a new host.");
-        Held::All.print(output);
+        HeldMachines::All.print(output);
     }
     Ok(())
 }
@@ -79,7 +79,7 @@ fn print(survivor: &Survivor, output: Output) {
             (None, None) => output.bad("no data on this host"),
             (None, Some(_)) => output.good("ok"),
         };
-        table.add_row(vec![Cell::new(&machine.name), number(term), number(index), state]);
+        table.add_row(vec![Cell::new(&machine.name), number_cell(term), number_cell(index), state]);
     }
     output.print_table(&table);
     let ids: Vec<String> = survivor.lost_hosts.iter().map(u64::to_string).collect();
@@ -100,7 +100,7 @@ fn print(survivor: &Survivor, output: Output) {
 }
 
 fn as_json(survivor: &Survivor, recovered: bool) -> Value {
-    let machine = |machine: &Found| {
+    let machine = |machine: &SurvivingGroup| {
         let (term, index) = machine.last.unzip();
         json!({ "machine": machine.name, "last_term": term, "last_index": index, "trouble": machine.trouble })
     };

@@ -10,15 +10,15 @@ use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     operation::Operation,
-    output::{Output, grouped},
+    output::{Output, format_count},
 };
 use telegraft_ports::chain;
 use telegraft_proto::v1::{HostInfo, MachineStatus, RebuildMachine, change_host::Change};
 use telegraft_server::recovery::OldData;
 
-use super::carry_out;
+use super::change_host;
 use crate::cli::{
-    lifecycle::{COPY_TIMEOUT, confirmed},
+    lifecycle::{COPY_TIMEOUT, ask_to_confirm},
     serve::SettingArgs,
 };
 
@@ -58,7 +58,8 @@ pub async fn run(target: &Target, HostCommand::Repair(args): &HostCommand, outpu
 /// Rebuilds the data of the machines that have halted on a host, or of the one that `--machine` names.
 async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let status = connection.status(false).await.map_err(|status| Failure::of_read("asking the host", &status))?;
+    let status =
+        connection.status(false).await.map_err(|status| Failure::from_read_status("asking the host", &status))?;
     if !status.waiting.is_empty() {
         return Err(Failure::refused(status.waiting));
     }
@@ -69,12 +70,12 @@ async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> 
     let mut failures = Vec::new();
     for MachineStatus { machine, .. } in halted.filter(is_meant) {
         let request = connection.request_within(RebuildMachine { name: machine.clone() }, COPY_TIMEOUT);
-        let operation = Operation::within(machine, &format!("rebuilding {machine}"), "status");
+        let operation = Operation::in_machine(machine, &format!("rebuilding {machine}"), "status");
         match operation.run(connection.machines().rebuild(request)).await {
             Ok(done) => {
                 let index = done.applied_index;
                 if !output.json {
-                    output.line(&format!("host {host_id} has rebuilt {machine} up to index {}", grouped(index)));
+                    output.line(&format!("host {host_id} has rebuilt {machine} up to index {}", format_count(index)));
                 }
                 rebuilt.push(json!({ "machine": machine, "applied_index": index }));
             }
@@ -101,7 +102,8 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     let old = OldData::inspect(&args.settings.load()?.settings.data_dir).map_err(failed)?;
     let id = old.host_id;
     let connection = target.connect().await?;
-    let status = connection.status(false).await.map_err(|status| Failure::of_read("asking the host", &status))?;
+    let status =
+        connection.status(false).await.map_err(|status| Failure::from_read_status("asking the host", &status))?;
     if status.cluster_id != old.cluster_id || status.host_id == id {
         return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));
     }
@@ -116,12 +118,12 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
             &format!("This folder has the data of host {id}, whose place host {leaving_id} has taken.\n"),
         );
     }
-    if !args.yes && !confirmed(&question, &leaving_id.to_string()) {
+    if !args.yes && !ask_to_confirm(&question, &leaving_id.to_string()) {
         return Err(Failure::refused("nothing was changed: type the host's id, or give --yes"));
     }
     if let Some(leaving) = leaving {
         // There is no point in waiting for the new host, which the operator can start only after this command.
-        carry_out(&connection, leaving, Change::Replace, Duration::ZERO, output).await?;
+        change_host(&connection, leaving, Change::Replace, Duration::ZERO, output).await?;
     }
     let old_data_folder = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);

@@ -18,27 +18,26 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_config::settings::TEST_USERS_FILE;
-use telegraft_deploy::file::{DEV, ProjectFile, Wanted};
-use telegraft_deployer::Files;
+use telegraft_deploy::file::{DEV, DeploymentInput, ProjectFile};
+use telegraft_deployer::DeploymentFiles;
 use telegraft_proto::{
     Selector,
     v1::{DeployPlan, DeployProject, DeployedModule},
 };
 
 use super::{
-    changes::Changes,
-    page_check,
-    reads::Reads,
-    start_over,
+    build_inputs::BuildInputs,
+    changes::ChangeWatcher,
+    page_check, start_over,
     vite::Vite,
     watch::{prune, take_snapshots, wait_until_active},
 };
 use crate::cli::project::{
     advice::ClusterFlags,
     build::Builder,
-    file::{load, mistake},
-    shown,
-    submit::{Submitted, submit},
+    display,
+    file::{file_error_failure, load},
+    submit::{SubmittedDeployment, submit},
 };
 
 /// Writes the grants of the test users, which the hosts read again when they change.
@@ -47,7 +46,7 @@ pub fn write_test_users(data: &Path, users: &BTreeMap<&str, Vec<String>>) -> Res
     let new = data.join("test-users.new");
     fs::write(&new, json!(users).to_string())
         .and_then(|()| fs::rename(&new, &file))
-        .map_err(|error| files::not_written(&file, &error))
+        .map_err(|error| files::write_failure(&file, &error))
 }
 
 /// An application that is kept deployed.
@@ -56,10 +55,10 @@ pub struct Application {
     data: PathBuf,
     target: Target,
     output: Output,
-    changes: Changes,
+    changes: ChangeWatcher,
     /// Builds run on another thread.
     builder: Arc<Mutex<Builder>>,
-    reads: Reads,
+    reads: BuildInputs,
     /// `None` if pages are always built.
     vite: Option<Vite>,
     /// The command that checks the page.
@@ -71,7 +70,7 @@ pub struct Application {
 
 impl Application {
     pub fn new(folder: &Path, data: &Path, target: Target, vite: Option<Vite>, output: Output) -> Self {
-        let changes = Changes::of(folder, data);
+        let changes = ChangeWatcher::new(folder, data);
         let builder = Arc::default();
         Self {
             folder: folder.to_owned(),
@@ -80,7 +79,7 @@ impl Application {
             output,
             changes,
             builder,
-            reads: Reads::default(),
+            reads: BuildInputs::default(),
             vite,
             check: None,
             left_out: Vec::new(),
@@ -96,25 +95,25 @@ impl Application {
             let has_failed = deployed.is_err();
             let edited = match deployed {
                 Ok(()) => Vec::new(),
-                Err(failure) if may_start_over && start_over::announces(&failure, self.output) => {
-                    start_over::edited_in(&failure)
+                Err(failure) if may_start_over && start_over::announce_if_edited(&failure, self.output) => {
+                    start_over::edited_machines(&failure)
                 }
                 Err(failure) => self.report(&failure),
             };
             tokio::select! {
                 biased;
-                () = start_over::accepted(&edited, may_start_over, self.output) => {
+                () = start_over::wait_for_consent(&edited, may_start_over, self.output) => {
                     // Machines start over by themselves only once for each change, so that a failure cannot loop.
                     may_start_over = false;
                     start_over::run(&self.target, &edited, self.output).await.err().map(|failure| self.report(&failure));
                 }
-                () = self.until_outdated(has_failed) => may_start_over = starts_over,
+                () = self.wait_until_outdated(has_failed) => may_start_over = starts_over,
             }
         }
     }
 
     /// Waits for a change that needs a deployment. The page is checked meanwhile, so that no deployment waits for that.
-    async fn until_outdated(&mut self, has_failed: bool) {
+    async fn wait_until_outdated(&mut self, has_failed: bool) {
         loop {
             let folder = &self.folder;
             let command = self.check.as_ref();
@@ -130,27 +129,31 @@ impl Application {
                 changed = self.changes.next(&self.reads.generated, output) => changed,
             };
             let is_broken = has_failed || self.vite.as_mut().is_some_and(Vite::has_ended);
-            if is_broken || self.changes.outdate(&changed, &self.reads) {
+            if is_broken || self.changes.needs_build(&changed, &self.reads) {
                 return;
             }
         }
     }
 
     /// Builds the project, and from then on watches what that has read, also if it fails.
-    async fn build(&mut self, file: &Arc<ProjectFile>, vite_port: Option<u16>) -> Result<(Wanted, Files), Failure> {
+    async fn build(
+        &mut self,
+        file: &Arc<ProjectFile>,
+        vite_port: Option<u16>,
+    ) -> Result<(DeploymentInput, DeploymentFiles), Failure> {
         let builder = self.builder.clone();
         let file_for_thread = file.clone();
         let output = self.output;
         let build = move || {
             let mut builder = builder.lock().unwrap_or_else(PoisonError::into_inner);
-            builder.page.served_at = vite_port;
-            (builder.build(&file_for_thread, true, output), builder.page.ran.take())
+            builder.page.dev_server_port = vite_port;
+            (builder.build(&file_for_thread, true, output), builder.page.last_build_time.take())
         };
         let (result, page_build_time) = tokio::task::spawn_blocking(build)
             .await
             .map_err(|error| Failure::refused(format!("the build was aborted: {error}")))?;
-        self.reads = Reads::of(file, vite_port.is_some());
-        self.changes.follow(&self.reads.watched, result.is_err());
+        self.reads = BuildInputs::of_project(file, vite_port.is_some());
+        self.changes.watch_inputs(&self.reads.watched, result.is_err());
         if let Some(page_build_time) = page_build_time {
             self.changes.skip_outputs(&page_build_time, &self.reads.generated, output);
         }
@@ -161,7 +164,7 @@ impl Application {
         let started_at = Instant::now();
         let output = self.output;
         let file = Arc::new(load(&self.folder, Some(DEV))?);
-        write_test_users(&self.data, &file.test_users().map_err(mistake)?)?;
+        write_test_users(&self.data, &file.test_users().map_err(file_error_failure)?)?;
         let name = file.name.clone();
         let vite_port = self.vite.as_ref().and_then(|vite| vite.port_for(&file));
         self.check = file.page.as_ref().and_then(|page| page.get_ref().check.clone());
@@ -182,11 +185,11 @@ impl Application {
         };
         let mut submitted = submit(&self.target, request, files, output).await?;
         if !output.json {
-            shown::print(&submitted.plan, output);
+            display::print(&submitted.plan, output);
         }
         submitted.finish(&ClusterFlags::default(), output).await?;
         let connection = self.target.connect().await?;
-        let swapped = self.until_swapped(&connection, &submitted.plan).await?;
+        let swapped = self.wait_until_swapped(&connection, &submitted.plan).await?;
         submitted.plan.notes.extend_from_slice(&self.left_out);
         if let Some(vite) = &mut self.vite {
             vite.serve(&file).await?;
@@ -200,15 +203,16 @@ impl Application {
     }
 
     /// Waits until all hosts run the modules that a plan has activated. Returns their machines.
-    async fn until_swapped(&self, connection: &Connection, plan: &DeployPlan) -> Result<Vec<String>, Failure> {
+    async fn wait_until_swapped(&self, connection: &Connection, plan: &DeployPlan) -> Result<Vec<String>, Failure> {
         let mut swapped = Vec::new();
-        let modules = plan.revision.iter().filter_map(shown::deployment_of).flat_map(|deployment| &deployment.modules);
+        let modules =
+            plan.revision.iter().filter_map(display::deployment_of).flat_map(|deployment| &deployment.modules);
         for DeployedModule { machines, digest } in modules {
             let selector = Selector(machines);
             if !plan.steps.iter().any(|step| step.action == "module" && selector.covers(&step.target)) {
                 continue;
             }
-            let all = machines::all(connection, selector.stem()).await?.into_iter().map(|machine| machine.name);
+            let all = machines::local_list(connection, selector.stem()).await?.into_iter().map(|machine| machine.name);
             for name in all.filter(|name| selector.covers(name)) {
                 wait_until_active(&self.target.hosts, &name, digest).await;
                 swapped.push(name);
@@ -217,15 +221,15 @@ impl Application {
         Ok(swapped)
     }
 
-    fn announce(&self, name: &str, submitted: &Submitted, started_at: Instant) -> Result<(), Failure> {
+    fn announce(&self, name: &str, submitted: &SubmittedDeployment, started_at: Instant) -> Result<(), Failure> {
         let seconds = started_at.elapsed().as_secs_f64();
         if self.output.json {
-            let mut event = shown::to_json(submitted);
+            let mut event = display::to_json(submitted);
             event["event"] = "deployed".into();
             event["seconds"] = seconds.into();
             return self.output.json(&event);
         }
-        let place = shown::urls(submitted).first().map(|url| format!(" at {url}")).unwrap_or_default();
+        let place = display::urls(submitted).first().map(|url| format!(" at {url}")).unwrap_or_default();
         self.output.line(&format!("{name} is up to date{place}, after {seconds:.1} s"));
         Ok(())
     }
@@ -238,6 +242,6 @@ impl Application {
         } else {
             stderr_line(format_args!("error: {failure}"));
         }
-        start_over::edited_in(failure)
+        start_over::edited_machines(failure)
     }
 }

@@ -12,8 +12,8 @@ use telegraft_cli_base::{
     advice::for_machine,
     connect::{Connection, Target, Timeout},
     failure::{code_name, explain_command},
-    output::{Output, grouped},
-    shown::{Shown, marked_lines, one_line},
+    output::{Output, format_count},
+    safe_text::{SafeText, marked_lines, one_line},
     streams::stderr_line,
 };
 use telegraft_proto::v1::{
@@ -21,10 +21,10 @@ use telegraft_proto::v1::{
 };
 use tonic::Code;
 
-use crate::cli::monitor::{each_host::monitor, logs::time_text};
+use crate::cli::monitor::{each_host::monitor_client, logs::time_text};
 
 /// Pause between two questions for new items.
-const INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time limit of a question. A host that hangs delays the items of the others this long.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of items that are remembered as shown: more than a host keeps.
@@ -72,7 +72,8 @@ impl Journal {
     /// Skips the items that the hosts have now, because a starting host applies entries of earlier runs again.
     pub async fn begin(addresses: &[String], host_flag: String, output: Output) -> Self {
         let target = Target { hosts: Vec::new(), timeout: Timeout(Some(TIMEOUT)), machine: String::new() };
-        let hosts = addresses.iter().filter_map(|address| Some((Connection::lasting(address, &target).ok()?, None)));
+        let hosts =
+            addresses.iter().filter_map(|address| Some((Connection::reconnecting(address, &target).ok()?, None)));
         let mut journal =
             Self { hosts: hosts.collect(), shown: HashSet::new(), order: VecDeque::new(), host_flag, output };
         while journal.fetch().await.has_more {}
@@ -83,7 +84,7 @@ impl Journal {
     pub async fn follow(&mut self) {
         loop {
             if !self.print_new().await {
-                tokio::time::sleep(INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -97,7 +98,7 @@ impl Journal {
                 Some(Item::Failure(call)) => (self.failure_json(&machine, call), self.failure_text(&machine, call)),
                 None => continue,
             };
-            self.output.print(&if self.output.json { Shown::new(json) } else { text });
+            self.output.print(&if self.output.json { SafeText::new(json) } else { text });
         }
         has_more
     }
@@ -107,7 +108,7 @@ impl Journal {
     async fn fetch(&mut self) -> NewItems {
         let pages = join_all(self.hosts.iter_mut().map(|(connection, cursor)| async move {
             let request = connection.request(GetJournal { cursor: *cursor, ..GetJournal::default() });
-            let page = monitor(connection).journal(request).await.ok()?.into_inner();
+            let page = monitor_client(connection).journal(request).await.ok()?.into_inner();
             *cursor = page.cursor;
             Some(page)
         }));
@@ -120,20 +121,24 @@ impl Journal {
             items.extend(page.items);
         }
         if lost > 0 && !self.output.json {
-            stderr_line(format_args!("warning: up to {} lines and failures came too fast to be shown", grouped(lost)));
+            stderr_line(format_args!(
+                "warning: up to {} lines and failures came too fast to be shown",
+                format_count(lost)
+            ));
         }
         // Lines that a host writes itself, such as those about slow calls, would appear once for each host.
         items.retain(|item| !matches!(&item.item, Some(Item::Line(line)) if line.source() == Source::Host));
         items.sort_by_key(order_of);
         items.retain(|item| {
             let ItemOrder { group, index, is_of_one_host, rank } = order_of(item);
-            is_of_one_host || self.is_new(ItemKey { group, index, position: u32::try_from(rank).unwrap_or(u32::MAX) })
+            is_of_one_host
+                || self.mark_shown(ItemKey { group, index, position: u32::try_from(rank).unwrap_or(u32::MAX) })
         });
         NewItems { items, has_more }
     }
 
     /// Records that an item is shown. Returns false if it was shown before.
-    fn is_new(&mut self, key: ItemKey) -> bool {
+    fn mark_shown(&mut self, key: ItemKey) -> bool {
         if !self.shown.insert(key) {
             return false;
         }
@@ -148,45 +153,46 @@ impl Journal {
 
     /// The command that explains a failed call; `None` for a read, which has no entry, and for a dropped machine,
     /// which has no name.
-    fn command(&self, machine: &str, call: &FailedCall) -> Option<String> {
+    fn explain_command_for(&self, machine: &str, call: &FailedCall) -> Option<String> {
         (!call.is_read && !machine.is_empty()).then(|| explain_command(call.index, machine) + &self.host_flag)
     }
 
     fn failure_json(&self, machine: &str, call: &FailedCall) -> Value {
         let outcome = call.outcome.clone().unwrap_or_default();
         json!({
-            "event": "rejected", "machine": machine, "time": time_text(call.time_us), "source": source(call.is_read),
+            "event": "rejected", "machine": machine, "time": time_text(call.time_us), "source": source_name(call.is_read),
             "index": call.index, "method": call.method, "code": code_name(Code::from_i32(outcome.code)),
-            "message": outcome.message, "cause": outcome.cause, "explain": self.command(machine, call),
+            "message": outcome.message, "cause": outcome.cause, "explain": self.explain_command_for(machine, call),
         })
     }
 
-    fn failure_text(&self, machine: &str, call: &FailedCall) -> Shown {
+    fn failure_text(&self, machine: &str, call: &FailedCall) -> SafeText {
         let outcome = call.outcome.clone().unwrap_or_default();
         let code = code_name(Code::from_i32(outcome.code));
         let why = marked_lines(&for_machine(&outcome.message, machine));
-        let command = self.command(machine, call).map(|command| format!("\n  see: {command}")).unwrap_or_default();
+        let command =
+            self.explain_command_for(machine, call).map(|command| format!("\n  see: {command}")).unwrap_or_default();
         let text = format!("{}: {code}: {why}{command}", one_line(&call.method));
         self.level_column("FAILED", true).and(&item_text(machine, call.index, call.is_read, &text))
     }
 
-    fn line_text(&self, machine: &str, line: &LogLine) -> Shown {
+    fn line_text(&self, machine: &str, line: &LogLine) -> SafeText {
         let level = self.level_column(&line.level.to_uppercase(), matches!(&*line.level, "warn" | "error"));
         level.and(&item_text(machine, line.index, line.source() == Source::Read, &marked_lines(&line.text)))
     }
 
     /// The first column of an item, which is red on a terminal if it `is_bad`.
-    fn level_column(&self, level: &str, is_bad: bool) -> Shown {
+    fn level_column(&self, level: &str, is_bad: bool) -> SafeText {
         let level = format!("{level:<6}");
-        if is_bad { self.output.verdict(&level, false) } else { Shown::new(level) }
+        if is_bad { self.output.verdict(&level, false) } else { SafeText::new(level) }
     }
 }
 
 /// What follows the level of an item: where it is from, and its text.
-fn item_text(machine: &str, index: u64, is_read: bool, text: &str) -> Shown {
+fn item_text(machine: &str, index: u64, is_read: bool, text: &str) -> SafeText {
     let place = if is_read { "read at" } else { "index" };
     let machine = if machine.is_empty() { "(dropped)" } else { machine };
-    Shown::new(format_args!(" {machine}  {place} {index}  {text}"))
+    SafeText::new(format_args!(" {machine}  {place} {index}  {text}"))
 }
 
 fn order_of(JournalItem { group, item, .. }: &JournalItem) -> ItemOrder {
@@ -201,12 +207,12 @@ fn order_of(JournalItem { group, item, .. }: &JournalItem) -> ItemOrder {
     }
 }
 
-fn source(is_read: bool) -> &'static str {
+fn source_name(is_read: bool) -> &'static str {
     if is_read { "read" } else { "command" }
 }
 
 fn line_json(machine: &str, line: &LogLine) -> Value {
-    let source = if line.source() == Source::Call { "call" } else { source(line.source() == Source::Read) };
+    let source = if line.source() == Source::Call { "call" } else { source_name(line.source() == Source::Read) };
     json!({
         "event": "log", "machine": machine, "time": time_text(line.time_us), "source": source,
         "index": line.index, "level": line.level, "module": line.module, "text": line.text,

@@ -1,11 +1,11 @@
 //! `telegraft dev`: runs a whole cluster on this computer until Ctrl-C.
 
 mod application;
+mod build_inputs;
 mod changes;
 mod journal;
 mod origins;
 mod page_check;
-mod reads;
 mod start_over;
 mod variables;
 mod vite;
@@ -27,7 +27,7 @@ use telegraft_cli_base::{
     failure::Failure,
     local::{LocalCluster, Ports},
     modules::info_json,
-    output::{Output, counted, grouped, number, quoted, short_digest},
+    output::{Output, counted, format_count, number_cell, quoted, short_digest},
     secure::ClientFiles,
     signals::StopSignals,
     streams::stderr_line,
@@ -39,20 +39,20 @@ use telegraft_proto::v1::ModuleInfo;
 use self::{
     application::{Application, write_test_users},
     journal::Journal,
-    origins::Origins,
+    origins::RefusedOrigins,
     vite::Vite,
     watch::{
-        SharedTools, Source, WatchOptions, Watcher, active, ensure_active, is_worth_watching, wait_for_engine,
-        wait_until_active,
+        ModuleSource, SharedTools, WatchOptions, Watcher, active_module, ensure_active, is_worth_watching,
+        wait_for_engine, wait_until_active,
     },
 };
-use super::project::file::{is_application, load, mistake};
+use super::project::file::{file_error_failure, is_application, load};
 use crate::cli::module::examples::Example;
 
 /// Difference between the ports of two hosts.
 const PORTS_PER_HOST: u16 = 10;
 /// Time limit for the hosts to elect a leader: generous, for a cold start on a busy computer.
-const LEADER_LIMIT: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a host may take to stop before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 /// Interval at which the child processes are checked.
@@ -142,7 +142,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     variables::announce(output);
     // Install the handlers before the first child starts, so that a signal always stops all of them.
     let mut stop = StopSignals::new()?;
-    let source = args.module.as_deref().map(Source::of);
+    let source = args.module.as_deref().map(ModuleSource::from_path);
     let ports = args.ports();
     let project = args.project()?;
     let addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.client)).collect();
@@ -155,7 +155,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     let mut application = project.as_ref().map(|file| args.application(file, target, output));
     let module = match &source {
         Some(source) => tokio::select! {
-            module = source.bytes(&tools, output) => continue_if_watched(module, args.watch, output)?,
+            module = source.build_or_read(&tools, output) => continue_if_watched(module, args.watch, output)?,
             () = stop.wait() => return Ok(()),
         },
         None => args.example.map(|example| Bytes::from_static(example.bytes())),
@@ -183,7 +183,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
                 running = Some((module, bytes));
             }
         }
-        let module = active(&connection).await?;
+        let module = active_module(&connection).await?;
         let introduction =
             Introduction { args, project: project.as_ref(), bytes_before, leader, module: module.as_ref() };
         print_introduction(&cluster, introduction, &connection, output).await?;
@@ -195,7 +195,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             }
         };
         tokio::select! {
-            result = watch(&mut cluster, output) => result,
+            result = supervise_hosts(&mut cluster, output) => result,
             () = swap => Ok(()),
             () = journal.follow() => Ok(()),
         }
@@ -223,11 +223,14 @@ async fn stop_hosts(cluster: &mut LocalCluster) {
 fn start(args: &DevArgs, ports: &[Ports], project: Option<&ProjectFile>) -> Result<LocalCluster, Failure> {
     let mut cluster = LocalCluster::prepare(&args.data, ports)?;
     let data = absolute(&args.data);
-    write_test_users(&data, &project.map(ProjectFile::test_users).transpose().map_err(mistake)?.unwrap_or_default())?;
-    changes::forget_compiled(&data);
+    write_test_users(
+        &data,
+        &project.map(ProjectFile::test_users).transpose().map_err(file_error_failure)?.unwrap_or_default(),
+    )?;
+    changes::remove_shared_modules(&data);
     // If the environment already names a folder for compiled modules, as in tests, the hosts keep that one.
-    if telegraft_wasm::folder_of_tests().is_none() {
-        let compiled = data.join(changes::COMPILED);
+    if telegraft_wasm::shared_modules_folder().is_none() {
+        let compiled = data.join(changes::COMPILED_FOLDER);
         if fs::create_dir_all(&compiled).is_ok() {
             cluster.compiled = Some(compiled);
         }
@@ -245,11 +248,12 @@ async fn connect_to_leader(
     addresses: &[String],
     timeout: Timeout,
 ) -> Result<(u64, Connection), Failure> {
-    cluster.wait_for_leader(LEADER_LIMIT).await?;
+    cluster.wait_for_leader(LEADER_TIMEOUT).await?;
     // A change of the engine may change the leader, so the leader is determined again afterwards.
     wait_for_engine(addresses).await;
-    let leader = cluster.wait_for_leader(LEADER_LIMIT).await?;
-    let address = cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client()).unwrap_or_default();
+    let leader = cluster.wait_for_leader(LEADER_TIMEOUT).await?;
+    let address =
+        cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client_address()).unwrap_or_default();
     Ok((leader, Connection::to_any(&[address], timeout).await?))
 }
 
@@ -307,7 +311,7 @@ async fn print_introduction(
             .iter()
             .map(|host| {
                 json!({
-                    "id": host.id, "client": host.client(), "peer": host.settings.peer_listen.to_string(),
+                    "id": host.id, "client": host.client_address(), "peer": host.settings.peer_listen.to_string(),
                     "http": host.settings.http_listen.to_string(), "pid": host.pid(), "config": host.config, "log": host.log,
                 })
             })
@@ -321,7 +325,7 @@ async fn print_introduction(
     }
     output.line(&format!("a cluster of {}, data in {}", counted(cluster.hosts.len() as u64, "host"), data.display()));
     if bytes_before > 0 {
-        output.line(&format!("the data of earlier runs takes {} MiB", grouped(bytes_before.div_ceil(1 << 20))));
+        output.line(&format!("the data of earlier runs takes {} MiB", format_count(bytes_before.div_ceil(1 << 20))));
     }
     output.line("");
     let mut table = output.table(&["host", "client API", "peers", "http", "process", "log"]);
@@ -329,10 +333,10 @@ async fn print_introduction(
         let log = host.log.strip_prefix(&data).unwrap_or(&host.log);
         table.add_row(vec![
             if host.id == leader { output.good(format!("{} (leader)", host.id)) } else { Cell::new(host.id) },
-            Cell::new(host.client()),
+            Cell::new(host.client_address()),
             Cell::new(host.settings.peer_listen),
             Cell::new(host.settings.http_listen),
-            number(host.pid().unwrap_or_default()),
+            number_cell(host.pid().unwrap_or_default()),
             Cell::new(log.display()),
         ]);
     }
@@ -346,7 +350,7 @@ async fn print_introduction(
         None => output.line("no module is active"),
     }
     if let Some(host) = cluster.hosts.first() {
-        output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client()));
+        output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client_address()));
     }
     output.line(if project.is_some() { "\nwhen it is built and deployed, try:" } else { "\ntry:" });
     for line in suggestions(cluster, module.is_some(), project.is_some(), connection).await {
@@ -373,7 +377,7 @@ fn token_file(cluster: &LocalCluster) -> Option<&Path> {
 /// The flag `--host` with which a command reaches this cluster, with a space before it. Empty if a command reaches the
 /// cluster by default.
 fn host_flag(cluster: &LocalCluster) -> String {
-    let first = cluster.hosts.first().map(|host| host.client()).unwrap_or_default();
+    let first = cluster.hosts.first().map(|host| host.client_address()).unwrap_or_default();
     // The variable may name another cluster.
     let is_default = first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) && std::env::var_os(HOST_VARIABLE).is_none();
     if is_default { String::new() } else { format!(" --host {first}") }
@@ -387,11 +391,11 @@ async fn suggestions(
     connection: &Connection,
 ) -> Vec<String> {
     let address = |position: usize| {
-        cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client()).unwrap_or_default()
+        cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client_address()).unwrap_or_default()
     };
     let host = host_flag(cluster);
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
-    lines.extend(token_file(cluster).map(token::export));
+    lines.extend(token_file(cluster).map(token::export_command));
     if has_project {
         lines.extend([
             format!("telegraft machine list{host}"),
@@ -418,15 +422,15 @@ async fn suggestions(
 }
 
 /// Reports hosts that die, and web pages that the hosts refuse. Fails when no host is left.
-async fn watch(cluster: &mut LocalCluster, output: Output) -> Result<(), Failure> {
-    let mut origins = Origins::of(cluster);
+async fn supervise_hosts(cluster: &mut LocalCluster, output: Output) -> Result<(), Failure> {
+    let mut origins = RefusedOrigins::follow_logs(cluster);
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
-        let warnings = origins.warnings();
+        let warnings = origins.new_warnings();
         if !output.json {
             warnings.into_iter().for_each(stderr_line);
         }
-        for death in cluster.deaths() {
+        for death in cluster.reap_exited_hosts() {
             if output.json {
                 stderr_line(json!({ "died": death.id, "report": death.report }));
             } else {

@@ -7,27 +7,27 @@ use std::{
     io::{Read as _, Seek as _, SeekFrom},
 };
 
-use telegraft_cli_base::{local::LocalCluster, shown::one_line};
+use telegraft_cli_base::{local::LocalCluster, safe_text::one_line};
 use telegraft_config::settings::REFUSED_ORIGIN;
 
 /// Follows the logs of all hosts.
-pub struct Origins {
+pub struct RefusedOrigins {
     logs: Vec<File>,
-    told: BTreeSet<String>,
+    reported: BTreeSet<String>,
 }
 
-impl Origins {
+impl RefusedOrigins {
     /// Begins at the present end of each log.
-    pub fn of(cluster: &LocalCluster) -> Self {
+    pub fn follow_logs(cluster: &LocalCluster) -> Self {
         let at_end = |mut log: File| log.seek(SeekFrom::End(0)).ok().map(|_| log);
         Self {
             logs: cluster.hosts.iter().filter_map(|host| File::open(&host.log).ok().and_then(at_end)).collect(),
-            told: BTreeSet::new(),
+            reported: BTreeSet::new(),
         }
     }
 
     /// A warning for each origin that was refused for the first time.
-    pub fn warnings(&mut self) -> Vec<String> {
+    pub fn new_warnings(&mut self) -> Vec<String> {
         let mut new = Vec::new();
         self.logs.iter_mut().for_each(|log| drop(log.read_to_end(&mut new)));
         let new = String::from_utf8_lossy(&new);
@@ -38,7 +38,7 @@ impl Origins {
                  TELEGRAFT_WEB_ALLOWED_ORIGINS={origin}"
             )
         };
-        origins.filter(|origin| self.told.insert((*origin).to_owned())).map(one_line).map(warning).collect()
+        origins.filter(|origin| self.reported.insert((*origin).to_owned())).map(one_line).map(warning).collect()
     }
 }
 

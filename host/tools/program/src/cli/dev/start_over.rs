@@ -20,48 +20,48 @@ use telegraft_proto::v1::{CreateMachine, RenameMachine};
 use tokio::sync::{Mutex, mpsc};
 use tonic::Code;
 
-use crate::cli::many::some_of;
+use crate::cli::many::abbreviate_names;
 
 /// The name of an empty machine until it replaces another. Machines are replaced instead of dropped and created again,
 /// because `main` cannot be dropped.
-const EMPTY: &str = "starting-over";
+const INTERIM_NAME: &str = "starting-over";
 const TIMEOUT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The lines that are typed. A read of the terminal cannot be canceled, so one thread does all of them.
-static TYPED: LazyLock<Mutex<mpsc::UnboundedReceiver<String>>> = LazyLock::new(|| {
+static TYPED_LINES: LazyLock<Mutex<mpsc::UnboundedReceiver<String>>> = LazyLock::new(|| {
     let (lines, typed) = mpsc::unbounded_channel();
     std::thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));
     Mutex::new(typed)
 });
 
 /// The machines that a failure names for an edited migration.
-pub fn edited_in(failure: &Failure) -> Vec<String> {
+pub fn edited_machines(failure: &Failure) -> Vec<String> {
     failure.details.edited.clone().unwrap_or_default()
 }
 
 /// If a failure is about an edited migration, says that `--start-over` is about to delete data. Returns whether it has
 /// printed that, in which case the caller does not report the failure as an error. Prints nothing with `--json`.
-pub fn announces(failure: &Failure, output: Output) -> bool {
-    let names = edited_in(failure);
+pub fn announce_if_edited(failure: &Failure, output: Output) -> bool {
+    let names = edited_machines(failure);
     if output.json || names.is_empty() {
         return false;
     }
-    let names = some_of(names.iter().map(String::as_str));
+    let names = abbreviate_names(names.iter().map(String::as_str));
     output.line(&format!("a migration was edited, so --start-over deletes the data of {names}"));
     true
 }
 
 /// Offers to start the machines `names` over, and returns when the user accepts. With `always`, returns at once. Never
 /// returns if there are no such machines, or if the user cannot be asked.
-pub async fn accepted(names: &[String], always: bool, output: Output) {
+pub async fn wait_for_consent(names: &[String], always: bool, output: Output) {
     if always && !names.is_empty() {
         return;
     }
     if !names.is_empty() && !output.json {
-        let offer = format!("To start {} over without the data,", some_of(names.iter().map(String::as_str)));
+        let offer = format!("To start {} over without the data,", abbreviate_names(names.iter().map(String::as_str)));
         if io::stdin().is_terminal() {
-            let mut typed = TYPED.lock().await;
+            let mut typed = TYPED_LINES.lock().await;
             // What was typed before the question is no answer to it.
             while typed.try_recv().is_ok() {}
             stderr_line(format_args!("{offer} type y and Enter. Or undo the edit."));
@@ -83,7 +83,7 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
     let operation = Operation::repeatable("starting over");
     let all = machines::confirmed_list(&connection).await?;
     // An earlier attempt may have left an empty machine, which then serves for the first replacement.
-    let mut has_leftover = all.iter().any(|machine| machine.name == EMPTY);
+    let mut has_leftover = all.iter().any(|machine| machine.name == INTERIM_NAME);
     for machine in all.into_iter().filter(|machine| names.contains(&machine.name)) {
         if !std::mem::take(&mut has_leftover) {
             // `main` is on all hosts, and has no number of replicas.
@@ -93,10 +93,10 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
                 replicas => replicas,
             };
             let create =
-                CreateMachine { name: EMPTY.to_owned(), replicas, own_module: true, ..CreateMachine::default() };
+                CreateMachine { name: INTERIM_NAME.to_owned(), replicas, own_module: true, ..CreateMachine::default() };
             operation.run(connection.machines().create(connection.request_within(create, TIMEOUT))).await?;
         }
-        let rename = RenameMachine { name: EMPTY.to_owned(), to: machine.name, replace: true, force: false };
+        let rename = RenameMachine { name: INTERIM_NAME.to_owned(), to: machine.name, replace: true, force: false };
         let started_at = Instant::now();
         while let Err(failure) =
             operation.run(connection.machines().rename(connection.request_within(rename.clone(), TIMEOUT))).await
@@ -107,12 +107,12 @@ pub async fn run(target: &Target, names: &[String], output: Output) -> Result<()
             if !may_retry || started_at.elapsed() > TIMEOUT {
                 return Err(failure);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
     if output.json {
         return output.json(&json!({ "event": "started_over", "machines": names }));
     }
-    output.line(&format!("started over: {}", some_of(names.iter().map(String::as_str))));
+    output.line(&format!("started over: {}", abbreviate_names(names.iter().map(String::as_str))));
     Ok(())
 }

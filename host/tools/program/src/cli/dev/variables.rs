@@ -6,11 +6,11 @@ use telegraft_cli_base::{local::shared_variables, output::Output, streams::stder
 use telegraft_config::settings::Sources;
 
 /// The variable of `backups.folder`.
-const BACKUPS: &str = "TELEGRAFT_BACKUPS_FOLDER";
+const BACKUPS_VARIABLE: &str = "TELEGRAFT_BACKUPS_FOLDER";
 
 /// Names the variables on stderr. With `--json`, prints only the warning.
 pub fn announce(output: Output) {
-    let names = shared_variables(&Sources::of_process(None).variables);
+    let names = shared_variables(&Sources::from_process(None).variables);
     if !names.is_empty() && !output.json {
         stderr_line(format_args!("the hosts take from the environment: {}", names.join(", ")));
     }
@@ -22,9 +22,9 @@ pub fn announce(output: Output) {
 }
 
 fn warning(names: &[String]) -> Option<String> {
-    names.iter().any(|name| name == BACKUPS).then(|| {
+    names.iter().any(|name| name == BACKUPS_VARIABLE).then(|| {
         format!(
-            "this cluster writes its backups to the location in {BACKUPS}. If another cluster uses that location, stop \
+            "this cluster writes its backups to the location in {BACKUPS_VARIABLE}. If another cluster uses that location, stop \
              now and unset the variable: with the backups of two clusters there, a restore needs --origin"
         )
     })
@@ -45,7 +45,7 @@ mod tests {
             ("TELEGRAFT_RAFT_TICK", "15ms"),
             ("TELEGRAFT_DATA_DIR", "/data"),
             ("TELEGRAFT_TOKEN", "secret"),
-            (BACKUPS, ""),
+            (BACKUPS_VARIABLE, ""),
         ]);
         assert_eq!(names, ["TELEGRAFT_RAFT_TICK"]);
         assert_eq!(warning(&names), None);
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn a_backup_location_gets_a_warning_without_its_value() {
-        let text = warning(&taken(&[(BACKUPS, "s3://live/backups")])).unwrap();
-        assert!(text.contains(BACKUPS) && !text.contains("s3://"), "{text}");
+        let text = warning(&taken(&[(BACKUPS_VARIABLE, "s3://live/backups")])).unwrap();
+        assert!(text.contains(BACKUPS_VARIABLE) && !text.contains("s3://"), "{text}");
     }
 }

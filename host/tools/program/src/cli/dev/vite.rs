@@ -20,7 +20,7 @@ use tokio::{
 /// Vite's port follows the three of the first host.
 const PORT_OFFSET: u16 = 3;
 /// Time limit for Vite to listen: generous, for a cold start on a busy computer.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long Vite's plugins may take to stop.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
@@ -88,14 +88,14 @@ impl Vite {
 
     async fn start(&self, project: &Path, settings: &str) -> Result<Child, Failure> {
         let script = self.data.join("vite.mjs");
-        fs::write(&script, include_str!("vite.mjs")).map_err(|error| files::not_written(&script, &error))?;
+        fs::write(&script, include_str!("vite.mjs")).map_err(|error| files::write_failure(&script, &error))?;
         let mut command = Command::new("node");
         // With NODE_ENV=production there is no hot reloading.
         command.current_dir(project).arg(script).arg(settings).env("NODE_ENV", "development");
         let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = started.map_err(|error| Failure::refused(format!("Vite needs Node.js: {error}")))?;
         if let Some(mut printed) = child.stdout.take().map(BufReader::new)
-            && matches!(timeout(START_LIMIT, printed.read_until(1, &mut Vec::new())).await, Ok(Ok(1..)))
+            && matches!(timeout(START_TIMEOUT, printed.read_until(1, &mut Vec::new())).await, Ok(Ok(1..)))
         {
             // Further output is discarded, so that the pipe never fills. The processes of a plugin may write there too.
             tokio::spawn(async move { tokio::io::copy(&mut printed, &mut tokio::io::sink()).await });

@@ -17,7 +17,7 @@ use serde_json::json;
 use telegraft_author::{Tools, project_of, read_by};
 use telegraft_cli_base::{
     connect::{Connection, Target, Timeout},
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
     machines,
     modules::{UPLOAD_TIMEOUT, digest_of, info_json, list, read, upload},
     operation::Operation,
@@ -30,20 +30,20 @@ use telegraft_proto::v1::{
     Consistency, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate, TakeSnapshot, Template,
 };
 
-use super::{changes::Changes, reads::Reads, start_over};
+use super::{build_inputs::BuildInputs, changes::ChangeWatcher, start_over};
 use crate::cli::{
-    many::some_of,
+    many::abbreviate_names,
     module::{author::build_with_progress, dry_runs, remove::prune_modules},
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
-const SWITCH_LIMIT: Duration = Duration::from_secs(120);
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval at which the followers are polled.
-const ASK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Deadline of one poll.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of rollbacks that stay possible after a change. Modules that only older rollbacks need are removed. A module
 /// in an interpreted language takes about 60 MB on each host.
@@ -54,16 +54,16 @@ pub type SharedTools = Arc<Mutex<Tools>>;
 
 /// The source of a module.
 #[derive(Clone, Debug)]
-pub enum Source {
+pub enum ModuleSource {
     /// A component's file.
     Component(PathBuf),
     /// The folder of a project.
     Project(PathBuf),
 }
 
-impl Source {
+impl ModuleSource {
     /// Interprets the value of `--module`.
-    pub fn of(path: &Path) -> Self {
+    pub fn from_path(path: &Path) -> Self {
         project_of(path).map_or_else(|| Self::Component(path.to_owned()), Self::Project)
     }
 
@@ -78,9 +78,9 @@ impl Source {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or the project cannot be built. The kind is [`Kind::Refused`] if the sources
+    /// Fails if the file cannot be read or the project cannot be built. The kind is [`FailureKind::Refused`] if the sources
     /// are the problem.
-    pub async fn bytes(&self, tools: &SharedTools, output: Output) -> Result<Bytes, Failure> {
+    pub async fn build_or_read(&self, tools: &SharedTools, output: Output) -> Result<Bytes, Failure> {
         match self {
             Self::Component(file) => read(file),
             Self::Project(folder) => {
@@ -110,7 +110,9 @@ pub async fn ensure_active(
     output: Output,
 ) -> Result<ModuleInfo, Failure> {
     let digest = digest_of(&bytes);
-    if let Some(active) = active(connection).await?.filter(|module| module.digest == digest && module.reuse == reuse) {
+    if let Some(active) =
+        active_module(connection).await?.filter(|module| module.digest == digest && module.reuse == reuse)
+    {
         return Ok(active);
     }
     let uploaded = upload(connection, bytes, !output.json).await?;
@@ -158,28 +160,29 @@ pub async fn take_snapshots(target: &Target, machine: &str) {
 pub async fn wait_for_engine(hosts: &[String]) {
     let started_at = Instant::now();
     for host in hosts {
-        let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { continue };
+        let Ok(connection) = Connection::to(host, Timeout(Some(POLL_TIMEOUT))).await else { continue };
         // A host may restart its replica during the change, and lists no machine meanwhile.
         let is_changing_engine = |status: HostStatus| status.machines.first().is_none_or(|main| main.changes_engine);
-        while started_at.elapsed() < SWITCH_LIMIT && connection.status(false).await.is_ok_and(is_changing_engine) {
-            tokio::time::sleep(ASK_INTERVAL).await;
+        while started_at.elapsed() < SWITCH_TIMEOUT && connection.status(false).await.is_ok_and(is_changing_engine) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Waits until all reachable hosts have switched a machine to the module, so that the next call uses it on any host.
-/// Gives up after [`SWITCH_LIMIT`]; `telegraft status` shows which hosts are behind.
+/// Gives up after [`SWITCH_TIMEOUT`]; `telegraft status` shows which hosts are behind.
 pub async fn wait_until_active(hosts: &[String], machine: &str, digest: &str) {
     let started_at = Instant::now();
     for host in hosts {
-        while started_at.elapsed() < SWITCH_LIMIT {
+        while started_at.elapsed() < SWITCH_TIMEOUT {
             // Skip a host that cannot be reached: it may have been killed on purpose.
-            let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { break };
+            let Ok(connection) = Connection::to(host, Timeout(Some(POLL_TIMEOUT))).await else { break };
             let connection = Connection { machine: machine.to_owned(), ..connection };
-            if active(&connection).await.is_ok_and(|module| module.is_some_and(|module| module.digest == digest)) {
+            if active_module(&connection).await.is_ok_and(|module| module.is_some_and(|module| module.digest == digest))
+            {
                 break;
             }
-            tokio::time::sleep(ASK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -189,7 +192,7 @@ pub async fn wait_until_active(hosts: &[String], machine: &str, digest: &str) {
 /// # Errors
 ///
 /// Returns the cluster's refusal.
-pub async fn active(connection: &Connection) -> Result<Option<ModuleInfo>, Failure> {
+pub async fn active_module(connection: &Connection) -> Result<Option<ModuleInfo>, Failure> {
     Ok(list(connection).await?.into_iter().find(|module| module.active))
 }
 
@@ -212,9 +215,9 @@ struct SwapResult {
 
 /// Watches a source, and replaces the module when it changes.
 pub struct Watcher {
-    source: Source,
+    source: ModuleSource,
     tools: SharedTools,
-    changes: Changes,
+    changes: ChangeWatcher,
     /// Requests go to any of its hosts.
     target: Target,
     reuse: bool,
@@ -228,7 +231,7 @@ pub struct Watcher {
 impl Watcher {
     /// Watches a source. `data` is the hosts' folder.
     pub fn new(
-        source: Source,
+        source: ModuleSource,
         tools: SharedTools,
         data: &Path,
         target: Target,
@@ -236,7 +239,7 @@ impl Watcher {
         output: Output,
     ) -> Self {
         Self {
-            changes: Changes::of(source.path(), data),
+            changes: ChangeWatcher::new(source.path(), data),
             source,
             tools,
             target,
@@ -256,19 +259,19 @@ impl Watcher {
             if let Some((module, bytes)) = running.take() {
                 self.update_others(&module, &bytes, &std::mem::take(&mut emptied)).await;
             }
-            let reads = Reads::with(self.source.path(), &read_by(self.source.path()));
-            self.changes.follow(&reads.watched, has_failed);
+            let reads = BuildInputs::from_paths(self.source.path(), &read_by(self.source.path()));
+            self.changes.watch_inputs(&reads.watched, has_failed);
             let edited = std::mem::take(&mut self.edited);
             tokio::select! {
                 biased;
-                () = start_over::accepted(&edited, self.starts_over, self.output) => match start_over::run(&self.target, &edited, self.output).await {
+                () = start_over::wait_for_consent(&edited, self.starts_over, self.output) => match start_over::run(&self.target, &edited, self.output).await {
                     Ok(()) => emptied = edited,
                     Err(failure) => {
                         self.report_failure(&failure).await;
                         continue;
                     }
                 },
-                () = self.until_outdated(&reads, has_failed) => {}
+                () = self.wait_until_outdated(&reads, has_failed) => {}
             }
             let started_at = Instant::now();
             match self.swap().await {
@@ -287,10 +290,10 @@ impl Watcher {
     }
 
     /// Waits for a change that needs a build.
-    async fn until_outdated(&mut self, reads: &Reads, has_failed: bool) {
+    async fn wait_until_outdated(&mut self, reads: &BuildInputs, has_failed: bool) {
         loop {
             let changed = self.changes.next(&[], self.output).await;
-            if has_failed || self.changes.outdate(&changed, reads) {
+            if has_failed || self.changes.needs_build(&changed, reads) {
                 return;
             }
             self.report_unchanged();
@@ -300,12 +303,12 @@ impl Watcher {
     /// Activates a module in `main`. If one of its migrations was edited after it ran there, fails instead, and records
     /// all machines that run a module of the same name in `self.edited`.
     pub async fn activate(&mut self, connection: &Connection, bytes: &Bytes) -> Result<ModuleInfo, Failure> {
-        if let Some(running) = active(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
+        if let Some(running) = active_module(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
             // A failed dry run is ignored: if the module is refused, its activation says why.
-            let tried = dry_runs::Module::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_deploy::edited) {
-                for machine in machines::all(connection, "").await? {
-                    let has_it = active(&connection.to_machine(&machine.name))
+            let tried = dry_runs::CandidateModule::new(bytes.clone(), self.reuse).try_on(connection).await;
+            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_deploy::describe_edited_migration) {
+                for machine in machines::local_list(connection, "").await? {
+                    let has_it = active_module(&connection.to_machine(&machine.name))
                         .await?
                         .is_some_and(|other| other.name == running.name);
                     self.edited.extend(has_it.then_some(machine.name));
@@ -320,9 +323,9 @@ impl Watcher {
 
     /// Builds the module, and activates it in `main`.
     async fn swap(&mut self) -> Result<SwapResult, Failure> {
-        let bytes = self.source.bytes(&self.tools, self.output).await?;
+        let bytes = self.source.build_or_read(&self.tools, self.output).await?;
         let connection = self.target.connect().await?;
-        let before = active(&connection).await?;
+        let before = active_module(&connection).await?;
         let now = self.activate(&connection, &bytes).await?;
         wait_until_active(&self.target.hosts, "", &now.digest).await;
         let is_new = before.is_none_or(|before| before.digest != now.digest);
@@ -336,7 +339,7 @@ impl Watcher {
             let connection = self.target.connect().await?;
             // The templates come first, so that no machine is created with the older module meanwhile.
             let templates = self.update_templates(&connection, module, bytes).await?;
-            Ok((machines::all(&connection, "").await?, templates, connection))
+            Ok((machines::local_list(&connection, "").await?, templates, connection))
         };
         let (all, templates, mut connection) = match listed.await {
             Ok(listed) => listed,
@@ -364,7 +367,7 @@ impl Watcher {
             "{} {} is also active in {}",
             module.name,
             module.version,
-            some_of(updated.iter().map(String::as_str))
+            abbreviate_names(updated.iter().map(String::as_str))
         ));
     }
 
@@ -378,7 +381,7 @@ impl Watcher {
         is_empty: bool,
     ) -> Result<bool, Failure> {
         let is_older = is_empty
-            || active(connection)
+            || active_module(connection)
                 .await?
                 .is_some_and(|running| running.name == module.name && running.digest != module.digest);
         if is_older {
@@ -397,7 +400,8 @@ impl Watcher {
         bytes: &Bytes,
     ) -> Result<Vec<String>, Failure> {
         let all = connection.templates().list(connection.request(ListTemplates {})).await;
-        let mut all = all.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates;
+        let mut all =
+            all.map_err(|status| Failure::from_read_status("listing the templates", &status))?.into_inner().templates;
         all.retain(|template| {
             template.module.as_ref().is_some_and(|module_of_template| {
                 module_of_template.name == module.name && module_of_template.digest != module.digest
@@ -441,13 +445,13 @@ impl Watcher {
         if self.output.json {
             return self.report_json(json!({ "event": "failed", "error": failure.details.to_json() }));
         }
-        if self.starts_over && start_over::announces(failure, self.output) {
+        if self.starts_over && start_over::announce_if_edited(failure, self.output) {
             return;
         }
         stderr_line(format_args!("error: {failure}"));
         let connection = self.target.connect().await.ok();
         let active = match &connection {
-            Some(connection) => active(connection).await.ok().flatten(),
+            Some(connection) => active_module(connection).await.ok().flatten(),
             None => None,
         };
         if let Some(module) = active {
@@ -465,7 +469,7 @@ impl Watcher {
 /// Whether to continue watching after a failed first attempt. The next change may fix the sources, but not a missing
 /// tool.
 pub fn is_worth_watching(failure: &Failure) -> bool {
-    failure.kind == Kind::Refused
+    failure.kind == FailureKind::Refused
 }
 
 #[cfg(test)]
@@ -476,8 +480,8 @@ mod tests {
     fn a_folder_and_a_manifest_are_projects_and_a_file_is_a_component() {
         let folder = tempfile::tempdir().unwrap();
         let manifest = folder.path().join("telegraft.toml");
-        assert!(matches!(Source::of(folder.path()), Source::Project(_)));
-        assert!(matches!(Source::of(&manifest), Source::Project(path) if path == folder.path()));
-        assert!(matches!(Source::of(&folder.path().join("a.wasm")), Source::Component(_)));
+        assert!(matches!(ModuleSource::from_path(folder.path()), ModuleSource::Project(_)));
+        assert!(matches!(ModuleSource::from_path(&manifest), ModuleSource::Project(path) if path == folder.path()));
+        assert!(matches!(ModuleSource::from_path(&folder.path().join("a.wasm")), ModuleSource::Component(_)));
     }
 }

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     advice::for_machine,
     failure::Failure,
-    output::{Output, counted, grouped, number, quoted},
-    shown::one_line,
+    output::{Output, counted, format_count, number_cell, quoted},
+    safe_text::one_line,
 };
 use telegraft_machine::trial::{ImportError, ImportProblem, ImportReport, Remedy, TakenSchema, TrialError};
 use telegraft_ports::chain;
@@ -17,7 +17,7 @@ use telegraft_proto::v1::MachineInfo;
 use crate::cli::{lifecycle, sql::printable};
 
 /// The failure of writing the temporary files.
-pub fn not_written(error: &(dyn Error + 'static)) -> Failure {
+pub fn scratch_failure(error: &(dyn Error + 'static)) -> Failure {
     Failure::refused(format!(
         "cannot build the machine in {}: {}\n  what to do: if that folder has no room for three times the file, name another one \
          in the variable TMPDIR",
@@ -27,7 +27,7 @@ pub fn not_written(error: &(dyn Error + 'static)) -> Failure {
 }
 
 /// The failure of an import that has no report.
-pub fn failure(file: &Path, error: &ImportError) -> Failure {
+pub fn import_failure(file: &Path, error: &ImportError) -> Failure {
     let name = file.display();
     let why = one_line(&chain(error)).into_owned();
     match error {
@@ -51,7 +51,7 @@ pub fn failure(file: &Path, error: &ImportError) -> Failure {
             Failure::refused(format!("nothing was imported from {name}: {why}\n  what to do: {advice}"))
         }
         ImportError::Trial(TrialError::Module(_)) => Failure::usage(format!("nothing was imported from {name}: {why}")),
-        ImportError::Trial(_) => not_written(error),
+        ImportError::Trial(_) => scratch_failure(error),
     }
 }
 
@@ -114,17 +114,17 @@ pub fn print(report: &ImportReport, created: Option<&MachineInfo>, output: Outpu
             json!({ "label": label, "schema": schema, "from_schema": from_schema })
         });
         return output.json(&json!({
-            "dry_run": created.is_none(), "machine": created.map(lifecycle::json_of), "rows": rows, "tables": tables,
+            "dry_run": created.is_none(), "machine": created.map(lifecycle::machine_json), "rows": rows, "tables": tables,
             "module": module, "notes": notes,
         }));
     }
     let mut table = output.table(&["table", "rows"]);
-    table.add_rows(tables.iter().map(|(name, rows)| [Cell::new(printable(name)), number(grouped(*rows))]));
+    table.add_rows(tables.iter().map(|(name, rows)| [Cell::new(printable(name)), number_cell(format_count(*rows))]));
     output.print_table(&table);
     output.line("");
     let advise = |text: &str| output.line(&for_machine(text, created.map_or("", |machine| &machine.name)));
     notes.iter().for_each(|note| advise(&format!("note: {}", one_line(note))));
-    advise(&module.as_ref().map_or_else(|| NO_MODULE.to_owned(), taken));
+    advise(&module.as_ref().map_or_else(|| NO_MODULE_NOTE.to_owned(), describe_schema_handling));
     let all = format!("{} in {}", counted(rows, "row"), counted(tables.len() as u64, "table"));
     output.line(&match created {
         Some(machine) => format!("created the machine {} with {all}", machine.name),
@@ -136,10 +136,10 @@ pub fn print(report: &ImportReport, created: Option<&MachineInfo>, output: Outpu
 const UNFINISHED_BACKFILL: &str = "the file was exported during a backfill, so some rows are not filled yet. Only a later migration \
                                    finishes it; `telegraft machine backfills` shows whether one is left";
 
-const NO_MODULE: &str =
+const NO_MODULE_NOTE: &str =
     "without --module, only `telegraft sql` uses the data; docs/operating/import.md says how a module takes it";
 
-fn taken(TakenSchema { label, schema, from_schema }: &TakenSchema) -> String {
+fn describe_schema_handling(TakenSchema { label, schema, from_schema }: &TakenSchema) -> String {
     let how = match from_schema {
         Some(from) if from == schema => "takes the schema as it is".to_owned(),
         Some(from) => format!("migrates the data from schema version {from}"),

@@ -14,7 +14,7 @@ use clap::Args;
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
-    files::{self, Content},
+    files::{self, FileKind},
     output::Output,
 };
 use telegraft_ports::input;
@@ -76,27 +76,27 @@ fn is_sqlite(file: &Path) -> Result<bool, Failure> {
     if files::is_stream(file) {
         return Ok(false);
     }
-    let content = Content::of(file).map_err(|error| files::not_read(file, &error))?;
+    let content = FileKind::detect(file).map_err(|error| files::read_failure(file, &error))?;
     let name = input::name(file);
     let has_extension = |extension: &str| file.extension().is_some_and(|actual| actual.eq_ignore_ascii_case(extension));
     let mistake = match content {
-        Content::Sqlite => return Ok(true),
-        Content::Archive => {
+        FileKind::Sqlite => return Ok(true),
+        FileKind::Archive => {
             "is a tar archive\n  what to do: `telegraft restore` reads a backup; unpack any other archive"
         }
-        Content::Other if is_compressed(file) => {
+        FileKind::Other if is_compressed(file) => {
             "is compressed\n  what to do: unpack it first. Rows may also come through a pipe, with - as the file and --table"
         }
-        Content::Empty if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
+        FileKind::Empty if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
             "does not begin like a SQLite file: it is empty"
         }
-        Content::Other if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
+        FileKind::Other if SQLITE_EXTENSIONS.into_iter().any(has_extension) => {
             "does not begin like a SQLite file: it may be encrypted, compressed or damaged"
         }
-        Content::Other if has_extension("sql") => {
+        FileKind::Other if has_extension("sql") => {
             "is named like a dump of SQL statements\n  what to do: make a SQLite file of it with `sqlite3 app.db < FILE`, and import that"
         }
-        Content::Empty | Content::Other => return Ok(false),
+        FileKind::Empty | FileKind::Other => return Ok(false),
     };
     Err(Failure::usage(format!("{name} {mistake}")))
 }

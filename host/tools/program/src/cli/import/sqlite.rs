@@ -16,11 +16,11 @@ use telegraft_cli_base::{
     failure::{Failure, in_one_line},
     machines,
     operation::Operation,
-    output::{Output, grouped},
+    output::{Output, format_count},
     signals::StopSignals,
     streams::{is_stderr_json, stderr_line},
 };
-use telegraft_directory::{MAIN_NAME, bad_name};
+use telegraft_directory::{MAIN_NAME, machine_name_mistake};
 use telegraft_machine::{
     Limits,
     trial::{ImportReport, SqliteImport},
@@ -91,7 +91,7 @@ impl SqliteArgs {
 /// Names all that a machine cannot take, or returns the cluster's refusal.
 pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, output: Output) -> Result<(), Failure> {
     let name = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
-    if let Some(why) = bad_name(name) {
+    if let Some(why) = machine_name_mistake(name) {
         return Err(Failure::usage(why));
     }
     // A file can be checked before there is a cluster.
@@ -99,7 +99,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         Err(_) if is_dry => None,
         connected => Some(connected?),
     };
-    let limits = limits(connection.as_ref(), &args.limit).await?;
+    let limits = choose_limits(connection.as_ref(), &args.limit).await?;
     // A dry run needs the cluster only for its default limits.
     let connection = if is_dry { None } else { connection };
     let replaces = match &connection {
@@ -108,10 +108,10 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
     };
     let mut signals = StopSignals::without_hangup()?;
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-    let folder = folder.map_err(|error| findings::not_written(&error))?;
+    let folder = folder.map_err(|error| findings::scratch_failure(&error))?;
     let import = async {
         let saved = connection.as_ref().map(|_| folder.path().join("machine.tar"));
-        let report = build(file, name, limits, args.clone(), folder.path(), saved.as_deref()).await?;
+        let report = build_machine(file, name, limits, args.clone(), folder.path(), saved.as_deref()).await?;
         findings::check(file, &report)?;
         let created = match connection.as_ref().zip(saved) {
             Some((connection, saved)) => Some(create(connection, &saved, name, args.replicas, replaces).await?),
@@ -129,7 +129,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
 }
 
 /// The limits of the new machine: the cluster's defaults, changed by those of `--limit`. Fails if one is out of range.
-async fn limits(connection: Option<&Connection>, settings: &[Setting]) -> Result<Limits, Failure> {
+async fn choose_limits(connection: Option<&Connection>, settings: &[Setting]) -> Result<Limits, Failure> {
     let mut wanted = v1::Limits::default();
     if let Some(connection) = connection {
         match connection.machines().default_limits(connection.request(GetDefaultLimits {})).await {
@@ -139,10 +139,10 @@ async fn limits(connection: Option<&Connection>, settings: &[Setting]) -> Result
                     "warning: you may not see the cluster's default limits, so the machine gets the built-in ones",
                 );
             }
-            Err(status) => return Err(Failure::of_read("getting the default limits", &status)),
+            Err(status) => return Err(Failure::from_read_status("getting the default limits", &status)),
         }
     }
-    settings.iter().for_each(|setting| setting.put(&mut wanted));
+    settings.iter().for_each(|setting| setting.apply_to(&mut wanted));
     let v1::Limits {
         fuel,
         memory_bytes,
@@ -201,7 +201,7 @@ async fn must_replace(connection: &Connection, name: &str, args: &SqliteArgs) ->
 
 /// Copies the file into a machine `name` in `folder`, and writes that machine's backup to `saved`. Without `saved`, as
 /// in a dry run, the file is only checked.
-async fn build(
+async fn build_machine(
     file: &Path,
     name: &str,
     limits: Limits,
@@ -209,10 +209,10 @@ async fn build(
     folder: &Path,
     saved: Option<&Path>,
 ) -> Result<ImportReport, Failure> {
-    let module = args.module.as_deref().map(lifecycle::checked).transpose()?;
-    let backup = saved.map(File::create).transpose().map_err(|error| findings::not_written(&error))?;
+    let module = args.module.as_deref().map(lifecycle::read_checked_module).transpose()?;
+    let backup = saved.map(File::create).transpose().map_err(|error| findings::scratch_failure(&error))?;
     let (_cache, compiler) = temporary_compiler()?;
-    let work = tempfile::tempdir_in(folder).map_err(|error| findings::not_written(&error))?;
+    let work = tempfile::tempdir_in(folder).map_err(|error| findings::scratch_failure(&error))?;
     let bar = if is_stderr_json() { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     if let Ok(style) = ProgressStyle::with_template("{spinner} checking and copying {msg}, {elapsed}") {
         bar.set_style(style);
@@ -234,12 +234,12 @@ async fn build(
             entropy: rand::random(),
             compiler: &compiler,
             folder: work.path(),
-            progress: &|table, rows| bar.set_message(format!("{}: {} rows", printable(table), grouped(rows))),
+            progress: &|table, rows| bar.set_message(format!("{}: {} rows", printable(table), format_count(rows))),
         };
         import.run(&name, backup.map(|to| BufWriter::with_capacity(BUFFER_BYTES, to)))
     };
     let copied = operation.wait(tokio::task::spawn_blocking(copy)).await;
-    copied.map_err(|error| findings::not_written(&error))?.map_err(|error| findings::failure(file, &error))
+    copied.map_err(|error| findings::scratch_failure(&error))?.map_err(|error| findings::import_failure(file, &error))
 }
 
 /// Creates the machine from the backup in `saved`. A restored machine is held, because it could repeat the calls of its
@@ -252,7 +252,7 @@ async fn create(
     replaces: bool,
 ) -> Result<MachineInfo, Failure> {
     let created = backup::restore_built(connection, saved, name, replicas, replaces).await?;
-    if !machines::standing(connection).await.is_ok_and(|cluster| !cluster.holds_new_machines) {
+    if !machines::cluster_facts(connection).await.is_ok_and(|cluster| !cluster.holds_new_machines) {
         stderr_line(format_args!(
             "note: {name} is held, since the cluster may be a copy: see `telegraft status --machine {name}`"
         ));

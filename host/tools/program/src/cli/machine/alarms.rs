@@ -8,19 +8,19 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
-    output::{Output, counted, grouped, number, time},
+    output::{Output, counted, format_count, format_time, number_cell},
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_ports::cut;
+use telegraft_ports::truncate_text;
 use telegraft_proto::v1::{Alarm, AlarmList, ChangeAlarm, ListAlarms, alarms_client::AlarmsClient};
 
 use crate::cli::{
-    lifecycle::confirmed,
-    many::{self, Done},
+    lifecycle::ask_to_confirm,
+    many::{self, MachineReport},
 };
 
 /// Maximum number of alarms that one call lists, or changes.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 /// Maximum length of a failure in the table, in bytes. `--json` has all of it.
 const FAILURE_BYTES_MAX: usize = 100;
 
@@ -74,7 +74,7 @@ pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(
                 if is_prefix { format!("all machines of {}", target.machine) } else { "the machine".to_owned() };
             let alarms = if which.parked { "all parked alarms" } else { "this alarm" };
             let question = format!("This permanently removes {alarms} of {machines}.\nType `cancel`");
-            if (which.parked || is_prefix) && !yes && !confirmed(&question, "cancel") {
+            if (which.parked || is_prefix) && !yes && !ask_to_confirm(&question, "cancel") {
                 return Err(Failure::refused("no alarm was canceled: type `cancel`, or give --yes"));
             }
             change(target, which, true, output).await
@@ -84,7 +84,7 @@ pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(
 
 /// Counts the alarms of one of many machines. The text has a number only for parked alarms, so that all machines which
 /// need no operator are reported together.
-async fn totals(connection: Connection) -> Result<Done, Failure> {
+async fn totals(connection: Connection) -> Result<MachineReport, Failure> {
     let AlarmList { index, count, parked, held, .. } = list(&connection, 1, false).await?;
     let text = match parked {
         0 if count == 0 => "no alarms".to_owned(),
@@ -92,7 +92,7 @@ async fn totals(connection: Connection) -> Result<Done, Failure> {
         _ => counted(parked, "parked alarm"),
     };
     let text = if held { format!("{text}; held until `telegraft machine calls release --machine NAME`") } else { text };
-    Ok(Done::new(text, json!({ "index": index, "count": count, "parked": parked, "held": held })))
+    Ok(MachineReport::new(text, json!({ "index": index, "count": count, "parked": parked, "held": held })))
 }
 
 /// Fetches pages until the list has `limit` alarms.
@@ -102,12 +102,12 @@ async fn list(connection: &Connection, limit: u32, only_parked: bool) -> Result<
         let missing = limit.saturating_sub(u32::try_from(list.alarms.len()).unwrap_or(u32::MAX));
         let request = connection.request(ListAlarms {
             machine: connection.machine.clone(),
-            limit: missing.min(PAGE),
+            limit: missing.min(PAGE_SIZE),
             page_token: list.next_page_token,
             only_parked,
         });
         let page = AlarmsClient::new(connection.channel.clone()).list(request).await;
-        let mut page = page.map_err(|status| Failure::of_read("listing the alarms", &status))?.into_inner();
+        let mut page = page.map_err(|status| Failure::from_read_status("listing the alarms", &status))?.into_inner();
         list.alarms.append(&mut page.alarms);
         list = AlarmList { alarms: list.alarms, ..page };
         if list.next_page_token.is_empty() || list.alarms.len() >= limit as usize {
@@ -119,30 +119,35 @@ async fn list(connection: &Connection, limit: u32, only_parked: bool) -> Result<
 async fn change(target: &Target, which: &Which, cancel: bool, output: Output) -> Result<(), Failure> {
     let is_one = !many::is_prefix(&target.machine);
     many::run_or_one(target, "changing alarms", output, async |connection| {
-        change_in(connection, which, cancel, is_one).await
+        change_in_machine(connection, which, cancel, is_one).await
     })
     .await
 }
 
 /// Cancels or retries the alarms of one machine. `is_one` says that the command is about this machine alone. Only then
 /// is a missing alarm a failure, because among many machines some may well lack it.
-async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: bool) -> Result<Done, Failure> {
+async fn change_in_machine(
+    connection: Connection,
+    which: &Which,
+    cancel: bool,
+    is_one: bool,
+) -> Result<MachineReport, Failure> {
     let name = which.name.clone().unwrap_or_default();
     let mut changed = 0;
     let doing = if cancel { "canceling alarms" } else { "retrying alarms" };
-    let operation = Operation::within(&connection.machine, doing, "machine alarms");
+    let operation = Operation::in_machine(&connection.machine, doing, "machine alarms");
     let index = loop {
         let request =
             connection.request(ChangeAlarm { machine: connection.machine.clone(), name: name.clone(), cancel });
         let reply = match operation.run(AlarmsClient::new(connection.channel.clone()).change(request)).await {
             Err(failure) if changed > 0 => {
-                return Err(failure.after(&format!("{} were changed before", counted(changed, "alarm"))));
+                return Err(failure.with_note(&format!("{} were changed before", counted(changed, "alarm"))));
             }
             reply => reply?,
         };
         changed += reply.changed;
         // One request changes at most a page of alarms.
-        if reply.changed < u64::from(PAGE) {
+        if reply.changed < u64::from(PAGE_SIZE) {
             break reply.index;
         }
     };
@@ -159,7 +164,7 @@ async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: 
         (_, true) => format!("canceled {}{at}", counted(changed, "alarm")),
         (_, false) => format!("made {} due again{at}", counted(changed, "alarm")),
     };
-    Ok(Done::new(text, json!({ "changed": changed, "index": index })))
+    Ok(MachineReport::new(text, json!({ "changed": changed, "index": index })))
 }
 
 fn print(list: &AlarmList, machine: &str, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
@@ -186,32 +191,32 @@ fn print(list: &AlarmList, machine: &str, args: &AlarmsArgs, output: Output) -> 
         let next = match alarm.due_us {
             0 => output.bad("parked"),
             _ if list.held => output.bad("held"),
-            due_us => Cell::new(time(due_us)),
+            due_us => Cell::new(format_time(due_us)),
         };
-        let shown = cut(&alarm.failure, FAILURE_BYTES_MAX);
+        let shown = truncate_text(&alarm.failure, FAILURE_BYTES_MAX);
         let failure = if shown.len() < alarm.failure.len() { format!("{shown}…") } else { shown.to_owned() };
         table.add_row([
             Cell::new(&alarm.name),
-            Cell::new(time(alarm.at_us)),
+            Cell::new(format_time(alarm.at_us)),
             next,
-            number(alarm.failures),
+            number_cell(alarm.failures),
             Cell::new(failure),
         ]);
     }
     output.print_table(&table);
     let more = if has_more {
-        format!("; --limit shows more than these {}", grouped(args.limit.into()))
+        format!("; --limit shows more than these {}", format_count(args.limit.into()))
     } else {
         String::new()
     };
-    output.line(&format!("\n{}, {} parked{more}", counted(list.count, "alarm"), grouped(list.parked)));
+    output.line(&format!("\n{}, {} parked{more}", counted(list.count, "alarm"), format_count(list.parked)));
     Ok(())
 }
 
 fn alarm_json(alarm: &Alarm) -> Value {
     let due_us = Some(alarm.due_us).filter(|due_us| *due_us > 0);
     json!({
-        "name": alarm.name, "at_us": alarm.at_us, "at": time(alarm.at_us), "due_us": due_us, "due": due_us.map(time),
+        "name": alarm.name, "at_us": alarm.at_us, "at": format_time(alarm.at_us), "due_us": due_us, "due": due_us.map(format_time),
         "parked": due_us.is_none(), "failures": alarm.failures, "failure": alarm.failure,
         "payload": STANDARD.encode(&alarm.payload),
     })

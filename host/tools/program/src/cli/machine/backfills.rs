@@ -9,7 +9,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     error_details::{Cause, Refusal},
     failure::Failure,
-    output::{Output, counted, grouped},
+    output::{Output, counted, format_count},
 };
 use telegraft_proto::v1::{
     Alarm, Consistency, ListAlarms, SelectRows, SqlValue, alarms_client::AlarmsClient, sql_value,
@@ -17,18 +17,18 @@ use telegraft_proto::v1::{
 
 use crate::cli::{
     many::{Selection, is_prefix},
-    sql::{json_value, shown},
+    sql::{json_value, value_text},
 };
 
-const ALARM: &str = "telegraft/backfill";
-const PROGRESS: &str = "SELECT name, phase, rows_done, rows_total FROM telegraft_backfills ORDER BY position";
+const ALARM_NAME: &str = "telegraft/backfill";
+const PROGRESS_QUERY: &str = "SELECT name, phase, rows_done, rows_total FROM telegraft_backfills ORDER BY position";
 /// Returns one row: the word `from`, followed by the key of the first row of the next step.
-const NEXT_KEY: &str = "SELECT * FROM telegraft_backfill_keys WHERE mark = 'from'";
+const NEXT_KEY_QUERY: &str = "SELECT * FROM telegraft_backfill_keys WHERE mark = 'from'";
 /// Number of alarms that one call lists.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum BackfillState {
     /// An earlier backfill of the same migration is not done.
     Waiting,
     Counting,
@@ -44,7 +44,7 @@ enum State {
     Stopped,
 }
 
-impl State {
+impl BackfillState {
     fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -62,11 +62,11 @@ impl State {
     fn advice(self, machine: &str) -> Option<String> {
         Some(match self {
             Self::Parked => format!(
-                "fix the row or the module, then run `telegraft machine alarms retry {ALARM} --machine {machine}`"
+                "fix the row or the module, then run `telegraft machine alarms retry {ALARM_NAME} --machine {machine}`"
             ),
             Self::Held => format!("it continues after `telegraft machine calls release --machine {machine}`"),
             Self::Stopped => format!(
-                "its alarm {ALARM} is gone. Activate a version with another migration, which may be empty: that finishes it"
+                "its alarm {ALARM_NAME} is gone. Activate a version with another migration, which may be empty: that finishes it"
             ),
             _ => return None,
         })
@@ -75,7 +75,7 @@ impl State {
 
 struct Backfill {
     name: String,
-    state: State,
+    state: BackfillState,
     rows_done: u64,
     /// `None` until the rows are counted.
     rows_total: Option<u64>,
@@ -86,14 +86,15 @@ struct Backfill {
 }
 
 impl Backfill {
-    /// Parses a row of [`PROGRESS`]. `None` if it does not have the expected form.
-    fn of(row: &[SqlValue]) -> Option<Self> {
+    /// Parses a row of [`PROGRESS_QUERY`]. `None` if it does not have the expected form.
+    fn from_row(row: &[SqlValue]) -> Option<Self> {
         use sql_value::Value::{Integer, Text};
         let values: Vec<_> = row.iter().map(|value| value.value.as_ref()).collect::<Option<_>>()?;
         let [Text(name), Text(phase), Integer(done), Integer(total)] = values[..] else { return None };
-        let phases = [State::Waiting, State::Counting, State::Running, State::Done];
+        let phases = [BackfillState::Waiting, BackfillState::Counting, BackfillState::Running, BackfillState::Done];
         let state = phases.into_iter().find(|state| state.name() == phase)?;
-        let rows_total = matches!(state, State::Running | State::Done).then_some(u64::try_from(*total).ok()?);
+        let rows_total =
+            matches!(state, BackfillState::Running | BackfillState::Done).then_some(u64::try_from(*total).ok()?);
         Some(Self {
             name: name.clone(),
             state,
@@ -108,7 +109,7 @@ impl Backfill {
         if self.failed_key.is_empty() {
             return self.failure.clone();
         }
-        let key: Vec<String> = self.failed_key.iter().map(shown).collect();
+        let key: Vec<String> = self.failed_key.iter().map(value_text).collect();
         format!("in the step from the key {}: {}", key.join(", "), self.failure)
     }
 
@@ -116,8 +117,8 @@ impl Backfill {
         let Some(total) = self.rows_total else { return String::new() };
         // Clients add and remove rows meanwhile, so more rows may be done than were counted. Only the end is 100%.
         let share = (self.rows_done.saturating_mul(100) / total.max(1)).min(99);
-        let percent = if self.state == State::Done { 100 } else { share };
-        format!("{} of {} ({percent}%)", grouped(self.rows_done), grouped(total))
+        let percent = if self.state == BackfillState::Done { 100 } else { share };
+        format!("{} of {} ({percent}%)", format_count(self.rows_done), format_count(total))
     }
 }
 
@@ -126,7 +127,7 @@ pub async fn run(target: &Target, output: Output) -> Result<(), Failure> {
     if is_prefix(&target.machine) {
         return run_for_many(target, output).await;
     }
-    let backfills = look(target.connect().await?).await?;
+    let backfills = fetch_backfills(target.connect().await?).await?;
     let name = if target.machine.is_empty() { telegraft_directory::MAIN_NAME } else { &target.machine };
     let machines = [(name.to_owned(), backfills)];
     if output.json {
@@ -140,7 +141,8 @@ pub async fn run(target: &Target, output: Output) -> Result<(), Failure> {
 }
 
 async fn run_for_many(target: &Target, output: Output) -> Result<(), Failure> {
-    let outcomes = Selection::of(target, &target.machine).await?.each("reading the backfills", look).await;
+    let outcomes =
+        Selection::resolve(target, &target.machine).await?.run_each("reading the backfills", fetch_backfills).await;
     let unfinished = outcomes.done.iter().filter(|(_, backfills)| !backfills.is_empty()).count() as u64;
     if output.json {
         let mut report = outcomes.to_json(|backfills| as_json(backfills));
@@ -152,33 +154,33 @@ async fn run_for_many(target: &Target, output: Output) -> Result<(), Failure> {
             output.line("");
         }
         let read = counted(outcomes.done.len() as u64, "machine");
-        output.line(&format!("unfinished backfills in {} of {read}", grouped(unfinished)));
+        output.line(&format!("unfinished backfills in {} of {read}", format_count(unfinished)));
     }
     let progress = check_progress(&outcomes.done);
-    outcomes.conclude().and(progress)
+    outcomes.into_result().and(progress)
 }
 
 /// The backfills of a machine's newest migration; none if all are done.
-async fn look(connection: Connection) -> Result<Vec<Backfill>, Failure> {
-    let before = progress(&connection).await?;
+async fn fetch_backfills(connection: Connection) -> Result<Vec<Backfill>, Failure> {
+    let before = read_progress(&connection).await?;
     if before.is_empty() {
         return Ok(before);
     }
     let (alarm, is_held) = find_alarm(&connection).await?;
     // The last step removes both the alarm and the table. So a missing alarm may only mean that the backfills have
     // ended since the table was read, which a second read shows.
-    let mut backfills = if alarm.is_some() { before } else { progress(&connection).await? };
-    if let Some(current) = backfills.iter_mut().find(|backfill| backfill.state != State::Done) {
+    let mut backfills = if alarm.is_some() { before } else { read_progress(&connection).await? };
+    if let Some(current) = backfills.iter_mut().find(|backfill| backfill.state != BackfillState::Done) {
         current.state = match &alarm {
-            None => State::Stopped,
-            Some(Alarm { due_us: 0, .. }) => State::Parked,
-            Some(_) if is_held => State::Held,
-            Some(Alarm { failures: 1.., .. }) => State::Failing,
+            None => BackfillState::Stopped,
+            Some(Alarm { due_us: 0, .. }) => BackfillState::Parked,
+            Some(_) if is_held => BackfillState::Held,
+            Some(Alarm { failures: 1.., .. }) => BackfillState::Failing,
             Some(_) => current.state,
         };
         current.failure = alarm.filter(|alarm| alarm.failures > 0).map(|alarm| alarm.failure).unwrap_or_default();
         if !current.failure.is_empty() {
-            current.failed_key = select(&connection, NEXT_KEY).await?.into_iter().skip(1).collect();
+            current.failed_key = select(&connection, NEXT_KEY_QUERY).await?.into_iter().skip(1).collect();
         }
     }
     Ok(backfills)
@@ -191,18 +193,18 @@ async fn select(connection: &Connection, sql: &str) -> Result<Vec<SqlValue>, Fai
     match connection.machines().select(connection.request(request)).await {
         Ok(selected) => Ok(selected.into_inner().values),
         // The tables exist only while a backfill is unfinished.
-        Err(status) if is_invalid(&status) => Ok(Vec::new()),
-        Err(status) => Err(Failure::of_read("reading the backfills", &status)),
+        Err(status) if is_invalid_statement(&status) => Ok(Vec::new()),
+        Err(status) => Err(Failure::from_read_status("reading the backfills", &status)),
     }
 }
 
-async fn progress(connection: &Connection) -> Result<Vec<Backfill>, Failure> {
-    let values = select(connection, PROGRESS).await?;
-    let backfills: Option<Vec<Backfill>> = values.chunks(4).map(Backfill::of).collect();
+async fn read_progress(connection: &Connection) -> Result<Vec<Backfill>, Failure> {
+    let values = select(connection, PROGRESS_QUERY).await?;
+    let backfills: Option<Vec<Backfill>> = values.chunks(4).map(Backfill::from_row).collect();
     backfills.ok_or_else(|| Failure::refused("the table telegraft_backfills has a row that no library has written"))
 }
 
-fn is_invalid(status: &tonic::Status) -> bool {
+fn is_invalid_statement(status: &tonic::Status) -> bool {
     Refusal::from_status(status).is_some_and(|refusal| refusal.cause == Cause::StatementInvalid)
 }
 
@@ -212,10 +214,10 @@ async fn find_alarm(connection: &Connection) -> Result<(Option<Alarm>, bool), Fa
     for only_parked in [true, false] {
         let mut next = Some(String::new());
         while let Some(page_token) = next {
-            let request = ListAlarms { machine: connection.machine.clone(), limit: PAGE, page_token, only_parked };
+            let request = ListAlarms { machine: connection.machine.clone(), limit: PAGE_SIZE, page_token, only_parked };
             let page = AlarmsClient::new(connection.channel.clone()).list(connection.request(request)).await;
-            let page = page.map_err(|status| Failure::of_read("listing the alarms", &status))?.into_inner();
-            if let Some(alarm) = page.alarms.into_iter().find(|alarm| alarm.name == ALARM) {
+            let page = page.map_err(|status| Failure::from_read_status("listing the alarms", &status))?.into_inner();
+            if let Some(alarm) = page.alarms.into_iter().find(|alarm| alarm.name == ALARM_NAME) {
                 return Ok((Some(alarm), page.held));
             }
             next = Some(page.next_page_token).filter(|token| !token.is_empty());
@@ -225,13 +227,14 @@ async fn find_alarm(connection: &Connection) -> Result<(Option<Alarm>, bool), Fa
 }
 
 /// All backfills, each with its machine.
-fn each(machines: &[(String, Vec<Backfill>)]) -> impl Iterator<Item = (&String, &Backfill)> {
+fn with_machines(machines: &[(String, Vec<Backfill>)]) -> impl Iterator<Item = (&String, &Backfill)> {
     machines.iter().flat_map(|(machine, backfills)| backfills.iter().map(move |backfill| (machine, backfill)))
 }
 
 /// Fails if a backfill does not continue by itself, so that a script which waits for it ends.
 fn check_progress(machines: &[(String, Vec<Backfill>)]) -> Result<(), Failure> {
-    let mut stuck = each(machines).filter_map(|(machine, one)| Some((machine, one, one.state.advice(machine)?)));
+    let mut stuck =
+        with_machines(machines).filter_map(|(machine, one)| Some((machine, one, one.state.advice(machine)?)));
     let Some((machine, Backfill { name, state, .. }, advice)) = stuck.next() else { return Ok(()) };
     let others = match stuck.count() as u64 {
         0 => String::new(),
@@ -244,10 +247,12 @@ fn check_progress(machines: &[(String, Vec<Backfill>)]) -> Result<(), Failure> {
 
 fn print(machines: &[(String, Vec<Backfill>)], output: Output) {
     let mut table = output.table(&["machine", "backfill", "state", "rows", "last failure"]);
-    for (machine, backfill) in each(machines) {
+    for (machine, backfill) in with_machines(machines) {
         let state = match backfill.state {
-            State::Done => output.good("done"),
-            state @ (State::Waiting | State::Counting | State::Running) => Cell::new(state.name()),
+            BackfillState::Done => output.good("done"),
+            state @ (BackfillState::Waiting | BackfillState::Counting | BackfillState::Running) => {
+                Cell::new(state.name())
+            }
             state => output.bad(state.name()),
         };
         let [name, failure] =

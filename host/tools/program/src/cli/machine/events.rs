@@ -8,13 +8,13 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
-    output::{Output, grouped},
+    output::{Output, format_count},
 };
 use telegraft_config::settings::{format_duration, format_size, parse_duration, parse_size};
 use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
 
 use crate::cli::{
-    many::{self, Done},
+    many::{self, MachineReport},
     sql::printable,
 };
 
@@ -60,16 +60,16 @@ pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(
         if change == ConfigureEvents::default() {
             let reply = connection.events().settings(connection.request(GetEventSettings { machine })).await;
             return Ok(reply
-                .map_err(|status| Failure::of_read("getting the settings of events", &status))?
+                .map_err(|status| Failure::from_read_status("getting the settings of events", &status))?
                 .into_inner());
         }
         let request = connection.request(ConfigureEvents { machine, ..change.clone() });
-        let operation = Operation::within(&connection.machine, "changing the settings of events", "machine events");
+        let operation = Operation::in_machine(&connection.machine, "changing the settings of events", "machine events");
         operation.run(connection.events().configure(request)).await
     };
     let is_one = !many::is_prefix(&target.machine);
     let apply_and_describe = async |connection| {
-        apply(connection).await.map(|settings| Done::new(as_text(&settings, is_one), as_json(&settings)))
+        apply(connection).await.map(|settings| MachineReport::new(as_text(&settings, is_one), as_json(&settings)))
     };
     many::run_or_one(target, "the settings of events", output, apply_and_describe).await
 }
@@ -93,7 +93,7 @@ fn as_text(settings: &EventSettings, is_one: bool) -> String {
     if is_one {
         lines.push(format!(
             "kept      {} bytes: all events after position {oldest}, up to {index}",
-            grouped(*bytes_used)
+            format_count(*bytes_used)
         ));
     }
     lines.push(format!("row feed  {}", if tables.is_empty() { "no tables".to_owned() } else { tables.join(", ") }));

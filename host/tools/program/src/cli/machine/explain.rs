@@ -14,8 +14,8 @@ use telegraft_cli_base::{
     failure::{Failure, code_name},
     modules::info_json,
     operation::Operation,
-    output::{Output, counted, elapsed, grouped, short_digest},
-    shown::{Shown, marked_lines, one_line},
+    output::{Output, counted, format_count, format_elapsed, short_digest},
+    safe_text::{SafeText, marked_lines, one_line},
 };
 use telegraft_proto::v1::{
     CallOutcome, ExplainEntry, ExplainedOutput, ExplainedResult, ExplainedStatement, Explanation, GetEntries, LogEntry,
@@ -24,9 +24,9 @@ use telegraft_proto::v1::{
 use tonic::{Code, Status};
 
 use crate::cli::{
-    events::{DecodedPayload, decoded},
-    monitor::{each_host::monitor, logs::time_text},
-    sql::{REBUILD_TIMEOUT, json_value, printable, shown},
+    events::{DecodedPayload, decode_event},
+    monitor::{each_host::monitor_client, logs::time_text},
+    sql::{REBUILD_TIMEOUT, json_value, printable, value_text},
 };
 
 /// Maximum number of characters of a payload in the text. The JSON has all that the host has sent.
@@ -41,13 +41,13 @@ pub struct ExplainArgs {
 }
 
 /// An explanation, with the methods of its module.
-struct Report {
-    told: Explanation,
+struct EntryReport {
+    explanation: Explanation,
     entry: LogEntry,
     outcome: CallOutcome,
     methods: Vec<Method>,
     /// The methods of the machines that the entry calls, as far as the module does not have them.
-    called: Vec<Method>,
+    called_methods: Vec<Method>,
 }
 
 /// A payload, decoded as far as that is possible.
@@ -67,17 +67,22 @@ pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<
     let request = ExplainEntry { machine: connection.machine.clone(), index: args.index };
     let operation = Operation::repeatable(&format!("rebuilding the state before entry {}", args.index));
     let explanation =
-        operation.wait(monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT))).await;
+        operation.wait(monitor_client(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT))).await;
     let mut explanation = match explanation {
         Ok(reply) => reply.into_inner(),
-        Err(status) => return Err(refused(&connection, &status).await),
+        Err(status) => return Err(refusal_failure(&connection, &status).await),
     };
     let mut entry = explanation.entry.take().unwrap_or_default();
     let methods: Vec<_> =
         Service::decode(&explanation.service).map(|service| service.methods().collect()).unwrap_or_default();
-    let called = called_methods(&connection, &explanation.outputs, &methods).await;
-    let mut report =
-        Report { told: explanation, outcome: entry.outcome.take().unwrap_or_default(), entry, methods, called };
+    let called = fetch_called_methods(&connection, &explanation.outputs, &methods).await;
+    let mut report = EntryReport {
+        explanation,
+        outcome: entry.outcome.take().unwrap_or_default(),
+        entry,
+        methods,
+        called_methods: called,
+    };
     if output.json {
         return output.json(&report.json());
     }
@@ -95,7 +100,11 @@ fn callee(ExplainedOutput { kind, name, .. }: &ExplainedOutput) -> Option<(&str,
 /// Fetches the methods that the entry calls in other machines, so that these requests can be decoded. A module's
 /// descriptors leave out the services that it imports, so the receiving machines are asked. A machine that refuses is
 /// left out.
-async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], own_methods: &[Method]) -> Vec<Method> {
+async fn fetch_called_methods(
+    connection: &Connection,
+    outputs: &[ExplainedOutput],
+    own_methods: &[Method],
+) -> Vec<Method> {
     let unknown =
         outputs.iter().filter_map(callee).filter(|(_, name)| own_methods.iter().all(|method| method.name != *name));
     let ask = async |machine: &str| {
@@ -114,15 +123,15 @@ async fn called_methods(connection: &Connection, outputs: &[ExplainedOutput], ow
 ///
 /// Such a host answers PERMISSION_DENIED to all but admins, because it does not know which permission the method needs.
 /// It still lists its entries, which need the same permission. So if that succeeds, the permission was not the cause.
-async fn refused(connection: &Connection, status: &Status) -> Failure {
+async fn refusal_failure(connection: &Connection, status: &Status) -> Failure {
     let entries = GetEntries { machine: connection.machine.clone(), before: 1, limit: 1 };
     let is_older = match status.code() {
         Code::Unimplemented => true,
-        Code::PermissionDenied => monitor(connection).entries(connection.request(entries)).await.is_ok(),
+        Code::PermissionDenied => monitor_client(connection).entries(connection.request(entries)).await.is_ok(),
         _ => false,
     };
     if !is_older {
-        return Failure::of_read("explaining the entry", status);
+        return Failure::from_read_status("explaining the entry", status);
     }
     Failure::refused(format!(
         "{}, or the host to which it forwards this machine's calls, runs a release that cannot explain entries\n  what to do: \
@@ -159,7 +168,7 @@ impl Payload {
 }
 
 /// What the text and the JSON have in common.
-impl Report {
+impl EntryReport {
     fn method(&self) -> Option<&Method> {
         self.methods.iter().find(|method| method.name == self.entry.method)
     }
@@ -175,7 +184,7 @@ impl Report {
     }
 
     fn reply(&self) -> Option<Payload> {
-        let Explanation { reply, reply_bytes, .. } = &self.told;
+        let Explanation { reply, reply_bytes, .. } = &self.explanation;
         let message = self.method().and_then(|method| method.decode(reply.clone()).ok());
         let has_reply = self.is_write() && self.outcome.code == 0;
         has_reply.then(|| Payload::new(message, reply, reply.len() as u64 == *reply_bytes))
@@ -185,7 +194,7 @@ impl Report {
         let ExplainedOutput { kind, name, payload, payload_bytes, .. } = output;
         let is_whole = payload.len() as u64 == *payload_bytes;
         if let Some((_, name)) = callee(output) {
-            let method = self.methods.iter().chain(&self.called).find(|method| method.name == name);
+            let method = self.methods.iter().chain(&self.called_methods).find(|method| method.name == name);
             return Payload::new(
                 method.and_then(|method| method.decode_request(payload.clone()).ok()),
                 payload,
@@ -194,7 +203,11 @@ impl Report {
         }
         let is_event = kind == "event" && is_whole;
         Payload {
-            decoded: if is_event { decoded(&self.methods, name, payload) } else { DecodedPayload::from_bytes(payload) },
+            decoded: if is_event {
+                decode_event(&self.methods, name, payload)
+            } else {
+                DecodedPayload::from_bytes(payload)
+            },
             is_whole,
         }
     }
@@ -205,9 +218,9 @@ impl Report {
 }
 
 /// The JSON.
-impl Report {
+impl EntryReport {
     fn json(&self) -> Value {
-        let Self { told: explanation, entry, outcome, .. } = self;
+        let Self { explanation, entry, outcome, .. } = self;
         let session = json!({ "client_id": entry.client_id, "request_id": entry.request_id });
         let alarm = explanation.alarm.as_ref().map(|alarm| {
             let payload = Payload::new(None, &alarm.payload, true).json();
@@ -278,9 +291,9 @@ fn first_rows(statement: &ExplainedStatement) -> impl Iterator<Item = &[SqlValue
 }
 
 /// The text.
-impl Report {
+impl EntryReport {
     fn print(&self, output: Output) {
-        let Self { told: explanation, entry, .. } = self;
+        let Self { explanation, entry, .. } = self;
         self.print_head(output);
         if explanation.statement_count > 0 {
             output.line(&format!("\n{}", counted(explanation.statement_count, "statement")));
@@ -288,7 +301,7 @@ impl Report {
         let mut next = 1;
         for statement in &explanation.statements {
             if statement.number > next {
-                output.line(&format!("  … {} left out", grouped(statement.number - next)));
+                output.line(&format!("  … {} left out", format_count(statement.number - next)));
             }
             print_statement(statement, output);
             next = statement.number.saturating_add(1);
@@ -309,7 +322,7 @@ impl Report {
         }
         explanation.outputs.iter().for_each(|one| output.line(&format!("  {}", self.output_text(one))));
         if let more @ 1.. = explanation.output_count.saturating_sub(explanation.outputs.len() as u64) {
-            output.line(&format!("  … {} left out", grouped(more)));
+            output.line(&format!("  … {} left out", format_count(more)));
         }
         self.print_outcome(output);
         let Explanation { host_id, oldest_index, newest_index, .. } = explanation;
@@ -319,15 +332,19 @@ impl Report {
     }
 
     fn print_head(&self, output: Output) {
-        let Self { told: explanation, entry, .. } = self;
+        let Self { explanation, entry, .. } = self;
         let what = if self.is_write() { &entry.method } else { &entry.detail };
-        fact(output, "entry", format!("{}: {} {}", entry.index, entry.kind, one_line(what)).trim_end());
+        print_fact(output, "entry", format!("{}: {} {}", entry.index, entry.kind, one_line(what)).trim_end());
         if entry.time_us > 0 {
-            fact(output, "time", &time_text(entry.time_us));
+            print_fact(output, "time", &time_text(entry.time_us));
         }
         let has_run_module = self.is_write() || explanation.alarm.is_some() || explanation.result.is_some();
         if has_run_module && let Some(module) = &explanation.module {
-            fact(output, "module", &format!("{} {} ({})", module.name, module.version, short_digest(&module.digest)));
+            print_fact(
+                output,
+                "module",
+                &format!("{} {} ({})", module.name, module.version, short_digest(&module.digest)),
+            );
         }
         if self.is_write() || !entry.principal.is_empty() {
             let mut caller = match &*entry.principal {
@@ -338,33 +355,33 @@ impl Report {
             for (title, names) in [("roles", &explanation.roles), ("claims", &explanation.claims)] {
                 caller.extend((!names.is_empty()).then(|| format!("; {title}: {}", names.join(", "))));
             }
-            fact(output, "caller", &caller);
+            print_fact(output, "caller", &caller);
         }
         if !entry.client_id.is_empty() {
-            fact(output, "session", &format!("{}, request {}", printable(&entry.client_id), entry.request_id));
+            print_fact(output, "session", &format!("{}, request {}", printable(&entry.client_id), entry.request_id));
         }
         if let Some(request) = self.request() {
-            fact(output, "request", &request.text());
+            print_fact(output, "request", &request.text());
         }
         if let Some(alarm) = &explanation.alarm {
             let name = printable(&alarm.name);
             let at = time_text(alarm.at_us);
             let attempt = u64::from(alarm.failures) + 1;
-            fact(output, "alarm", &format!("{name}, set for {at}, attempt {attempt}"));
-            fact(output, "payload", &Payload::new(None, &alarm.payload, true).text());
+            print_fact(output, "alarm", &format!("{name}, set for {at}, attempt {attempt}"));
+            print_fact(output, "payload", &Payload::new(None, &alarm.payload, true).text());
         }
         if let Some(result) = &explanation.result {
             let [value, payload] = payloads_of(result);
             let attempt = u64::from(result.failures) + 1;
-            fact(
+            print_fact(
                 output,
                 "handler",
                 &format!("{} for call {}, attempt {attempt}", printable(&result.handler), result.id),
             );
-            fact(output, "value", &value.text());
-            fact(output, "result", &result.outcome);
+            print_fact(output, "value", &value.text());
+            print_fact(output, "result", &result.outcome);
             if result.payload_bytes > 0 {
-                fact(output, "payload", &payload.text());
+                print_fact(output, "payload", &payload.text());
             }
         }
     }
@@ -388,24 +405,29 @@ impl Report {
     fn print_outcome(&self, output: Output) {
         let CallOutcome { code, message, fuel, time_ns, .. } = &self.outcome;
         let why = if *code == 0 { String::new() } else { format!(": {}", marked_lines(message)) };
-        output.print(&Shown::new("\noutcome  ").and(&output.verdict(self.code(), *code == 0)).and(&Shown::new(why)));
+        output.print(
+            &SafeText::new("\noutcome  ").and(&output.verdict(self.code(), *code == 0)).and(&SafeText::new(why)),
+        );
         if let Some(reply) = self.reply() {
-            fact(output, "reply", &reply.text());
+            print_fact(output, "reply", &reply.text());
         }
         if *fuel > 0 {
-            let time =
-                if *time_ns > 0 { format!(", {} when it was applied", elapsed(*time_ns)) } else { String::new() };
-            fact(
+            let time = if *time_ns > 0 {
+                format!(", {} when it was applied", format_elapsed(*time_ns))
+            } else {
+                String::new()
+            };
+            print_fact(
                 output,
                 "cost",
-                &format!("{} fuel, {}{time}", grouped(*fuel), counted(self.told.sql_steps, "SQL step")),
+                &format!("{} fuel, {}{time}", format_count(*fuel), counted(self.explanation.sql_steps, "SQL step")),
             );
         }
-        self.told.notes.iter().for_each(|note| fact(output, "note", note));
+        self.explanation.notes.iter().for_each(|note| print_fact(output, "note", note));
     }
 }
 
-fn fact(output: Output, title: &str, text: &str) {
+fn print_fact(output: Output, title: &str, text: &str) {
     output.line(&format!("{title:<8} {}", one_line(text)));
 }
 
@@ -414,18 +436,19 @@ fn print_statement(statement: &ExplainedStatement, output: Output) {
     let detail = |text: &str| output.line(&format!("       {text}"));
     output.line(&format!("{number:>5}  {}", marked_lines(sql.trim())));
     if !parameters.is_empty() {
-        let numbered: Vec<_> = (1..).zip(parameters).map(|(at, value)| format!("?{at} = {}", shown(value))).collect();
+        let numbered: Vec<_> =
+            (1..).zip(parameters).map(|(at, value)| format!("?{at} = {}", value_text(value))).collect();
         detail(&numbered.join(", "));
     }
     let steps = counted(*steps, "step");
     let cut = if *truncated { " (long texts and values are cut here)" } else { "" };
     if !error.is_empty() {
-        let why = Shown::new(format_args!(" after {steps}: {}{cut}", one_line(error)));
-        return output.print(&Shown::new("       ").and(&output.verdict("failed", false)).and(&why));
+        let why = SafeText::new(format_args!(" after {steps}: {}{cut}", one_line(error)));
+        return output.print(&SafeText::new("       ").and(&output.verdict("failed", false)).and(&why));
     }
-    detail(&format!("{} returned, {} changed, {steps}{cut}", counted(*rows, "row"), grouped(*changed)));
+    detail(&format!("{} returned, {} changed, {steps}{cut}", counted(*rows, "row"), format_count(*changed)));
     for row in first_rows(statement) {
-        let named = columns.iter().zip(row).map(|(name, value)| format!("{} = {}", printable(name), shown(value)));
+        let named = columns.iter().zip(row).map(|(name, value)| format!("{} = {}", printable(name), value_text(value)));
         detail(&format!("> {}", named.collect::<Vec<_>>().join(", ")));
     }
 }

@@ -9,14 +9,14 @@ use telegraft_cli_base::{
     failure::Failure,
     machines,
     modules::info_json,
-    output::{Output, counted, number, short_digest},
+    output::{Output, counted, number_cell, short_digest},
     streams::stderr_line,
 };
 use telegraft_proto::{Selector, v1::ModuleInfo};
 
 use crate::cli::{
-    details::{Details, details},
-    lifecycle::{HEADINGS, cells, json_of},
+    lifecycle::{HEADINGS, machine_cells, machine_json},
+    machine_details::{MachineDetails, fetch_details},
 };
 
 /// `telegraft machine list`
@@ -36,17 +36,17 @@ pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(),
     let selector = if args.prefix.is_empty() { &target.machine } else { &args.prefix };
     let is_exact_name = args.prefix.is_empty() && !selector.is_empty() && !Selector(selector).is_prefix();
     let connection = Connection::to_any(&target.hosts, target.timeout).await?;
-    let mut listed = machines::all(&connection, Selector(selector).prefix().unwrap_or(selector)).await?;
+    let mut listed = machines::local_list(&connection, Selector(selector).prefix().unwrap_or(selector)).await?;
     listed.retain(|machine| !is_exact_name || machine.name == *selector);
-    let details = details(&connection, &listed).await;
+    let details = fetch_details(&connection, &listed).await;
     if output.json {
         let machines: Vec<Value> =
-            listed.iter().map(|one| with_details(json_of(one), details.get(&one.name))).collect();
+            listed.iter().map(|one| with_details(machine_json(one), details.get(&one.name))).collect();
         return output.json(&json!({ "machines": machines }));
     }
     let mut table = output.table(&[&HEADINGS[..], &["module", "version", "digest", "schema", "size"]].concat());
     for machine in &listed {
-        table.add_row(cells(machine).into_iter().chain(detail_cells(details.get(&machine.name), output)));
+        table.add_row(machine_cells(machine).into_iter().chain(detail_cells(details.get(&machine.name), output)));
     }
     output.print_table(&table);
     let unknown = listed.iter().filter(|machine| !details.contains_key(&machine.name)).count() as u64;
@@ -57,19 +57,19 @@ pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(),
     Ok(())
 }
 
-fn with_details(mut machine: Value, details: Option<&Details>) -> Value {
+fn with_details(mut machine: Value, details: Option<&MachineDetails>) -> Value {
     machine["answered"] = json!(details.is_some());
     machine["module"] = json!(details.and_then(|details| details.module.as_ref()).map(info_json));
     machine["database_bytes"] = json!(details.map(|details| details.bytes));
     machine
 }
 
-fn detail_cells(details: Option<&Details>, output: Output) -> Vec<Cell> {
-    let Some(Details { module, bytes }) = details else { return vec![output.bad("?")] };
-    let size = number(HumanBytes(*bytes));
+fn detail_cells(details: Option<&MachineDetails>, output: Output) -> Vec<Cell> {
+    let Some(MachineDetails { module, bytes }) = details else { return vec![output.bad("?")] };
+    let size = number_cell(HumanBytes(*bytes));
     match module {
         Some(ModuleInfo { name, version, digest, schema, .. }) => {
-            vec![Cell::new(name), Cell::new(version), Cell::new(short_digest(digest)), number(schema), size]
+            vec![Cell::new(name), Cell::new(version), Cell::new(short_digest(digest)), number_cell(schema), size]
         }
         None => vec!["none".into(), "".into(), "".into(), "".into(), size],
     }

@@ -20,7 +20,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
-    output::{Output, grouped, number, short_digest, time},
+    output::{Output, format_count, format_time, number_cell, short_digest},
 };
 pub use telegraft_ports::limit_names::Setting;
 use telegraft_ports::limit_names::{LIMITS, Limit, size};
@@ -40,7 +40,7 @@ use self::{
 use crate::cli::{
     backup::salvage,
     lifecycle::{self, CreateArgs, DropArgs, RebuildArgs, RenameArgs, SnapshotArgs},
-    many::{self, Done},
+    many::{self, MachineReport},
 };
 
 /// `telegraft machine`
@@ -186,8 +186,8 @@ pub struct HistoryArgs {
 /// A limit's name and its value in a machine, with the default if that differs.
 fn limit_line(limit: &Limit, of: &MachineLimits) -> String {
     let [value, default] = [of.limits, of.default].map(|limits| (limit.of)(&limits.unwrap_or_default()));
-    let default = if value == default { String::new() } else { format!(" (default: {})", limit.text(default)) };
-    format!("{:<15} {}{default}", limit.name, limit.text(value))
+    let default = if value == default { String::new() } else { format!(" (default: {})", limit.format_value(default)) };
+    format!("{:<15} {}{default}", limit.name, limit.format_value(value))
 }
 
 /// Runs a `machine` command.
@@ -204,7 +204,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Recover(args) => salvage::recover(target, args, output).await,
         MachineCommand::Rebuild(args) => lifecycle::rebuild(target, args, output).await,
         MachineCommand::Events(args) => events::run(target, args, output).await,
-        MachineCommand::Limits(args) => limits(target, args, output).await,
+        MachineCommand::Limits(args) => run_limits(target, args, output).await,
         MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
         MachineCommand::Backfills => backfills::run(target, output).await,
         MachineCommand::Calls(args) => calls::run(target, args, output).await,
@@ -213,13 +213,14 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
             let connection = target.connect().await?;
             let request = GetHistory { machine: connection.machine.clone(), limit: args.limit.unwrap_or(0) };
             let history = connection.machines().history(connection.request(request)).await;
-            let history = history.map_err(|status| Failure::of_read("getting the machine's history", &status))?;
+            let history =
+                history.map_err(|status| Failure::from_read_status("getting the machine's history", &status))?;
             print_history(&history.into_inner().entries, &target.machine, output)
         }
     }
 }
 
-async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<(), Failure> {
+async fn run_limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<(), Failure> {
     let mut wanted = Limits::default();
     for Setting { limit, value } in &args.set {
         if (limit.of)(&wanted) != 0 {
@@ -236,10 +237,10 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
         let work = async |connection: Connection| {
             let (before, after) = change_limits(&connection, args, wanted).await?;
             let lines = match &after {
-                Some(after) => changes(&args.set, &before, after, ""),
+                Some(after) => describe_changes(&args.set, &before, after, ""),
                 None => LIMITS.iter().map(|limit| limit_line(limit, &before)).collect(),
             };
-            Ok(Done::new(lines.join("\n"), limits_json(&after.unwrap_or(before))))
+            Ok(MachineReport::new(lines.join("\n"), limits_json(&after.unwrap_or(before))))
         };
         return many::run(target, "the limits", output, work).await;
     }
@@ -250,7 +251,7 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
             } else {
                 format!(" on every host since log index {}", after.index)
             };
-            output.line(&changes(&args.set, &before, &after, &scope).join("\n"));
+            output.line(&describe_changes(&args.set, &before, &after, &scope).join("\n"));
             Ok(())
         }
         (before, after) => print_limits(&after.unwrap_or(before), args.defaults, output),
@@ -271,39 +272,49 @@ async fn change_limits(
     } else {
         client.limits(connection.request(GetLimits { machine: machine.clone() })).await
     };
-    let before = before.map_err(|status| Failure::of_read("getting the limits", &status))?.into_inner();
+    let before = before.map_err(|status| Failure::from_read_status("getting the limits", &status))?.into_inner();
     if args.set.is_empty() {
         return Ok((before, None));
     }
-    check(&args.set, before.max.as_ref())?;
+    check_maximums(&args.set, before.max.as_ref())?;
     let after = if args.defaults {
         let operation = Operation::new("setting the limits", "machine limits --defaults");
         operation.run(client.set_default_limits(connection.request(SetClusterLimits { limits }))).await?
     } else {
-        let operation = Operation::within(&machine, "setting the limits", "machine limits");
+        let operation = Operation::in_machine(&machine, "setting the limits", "machine limits");
         operation.run(client.set_limits(connection.request(SetMachineLimits { machine, limits }))).await?
     };
     Ok((before, Some(after)))
 }
 
 /// A line for each limit that was set. `scope` follows its new value.
-fn changes(set: &[Setting], before: &MachineLimits, after: &MachineLimits, scope: &str) -> Vec<String> {
+fn describe_changes(set: &[Setting], before: &MachineLimits, after: &MachineLimits, scope: &str) -> Vec<String> {
     let was = before.limits.unwrap_or_default();
     let is = after.limits.unwrap_or_default();
     let line = |Setting { limit, .. }: &Setting| {
-        format!("{} is {}{scope}; it was {}", limit.name, limit.text((limit.of)(&is)), limit.text((limit.of)(&was)))
+        format!(
+            "{} is {}{scope}; it was {}",
+            limit.name,
+            limit.format_value((limit.of)(&is)),
+            limit.format_value((limit.of)(&was))
+        )
     };
     set.iter().map(line).collect()
 }
 
 /// Rejects values above the maximum before they are sent, with readable units.
-fn check(settings: &[Setting], max: Option<&Limits>) -> Result<(), Failure> {
+fn check_maximums(settings: &[Setting], max: Option<&Limits>) -> Result<(), Failure> {
     let wrong: Vec<String> = settings
         .iter()
         .filter_map(|Setting { limit, value }| {
             let most = (limit.of)(max?);
             (*value > most).then(|| {
-                format!("{} can be at most {}, but {} was given", limit.name, limit.text(most), limit.text(*value))
+                format!(
+                    "{} can be at most {}, but {} was given",
+                    limit.name,
+                    limit.format_value(most),
+                    limit.format_value(*value)
+                )
             })
         })
         .collect();
@@ -333,11 +344,11 @@ fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> R
     for limit in LIMITS {
         let bounds = match limit.name {
             "database_bytes" if !are_defaults => {
-                format!("{}; {} used", limit.bounds, used(limits.database_bytes_used, now.database_bytes))
+                format!("{}; {} used", limit.bounds, usage_text(limits.database_bytes_used, now.database_bytes))
             }
             _ => limit.bounds.to_owned(),
         };
-        let text = |limits: &Limits| number(limit.text((limit.of)(limits)));
+        let text = |limits: &Limits| number_cell(limit.format_value((limit.of)(limits)));
         table.add_row(vec![limit.name.into(), text(&now), text(&default), text(&max), bounds.into()]);
     }
     output.print_table(&table);
@@ -345,9 +356,9 @@ fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> R
 }
 
 /// Formats a size in bytes, with its percentage of the limit `of`.
-fn used(bytes: u64, of: u64) -> String {
+fn usage_text(bytes: u64, of: u64) -> String {
     let percent = u128::from(bytes) * 100 / u128::from(of.max(1));
-    format!("{} bytes ({percent}%)", grouped(bytes))
+    format!("{} bytes ({percent}%)", format_count(bytes))
 }
 
 fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Result<(), Failure> {
@@ -370,16 +381,17 @@ fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Res
         // A refused rollback leaves the active module as it is, so the row shows that module. The entry itself names
         // the module that the rollback would have activated, which goes into the detail.
         let refused = entry.what == "rollback-refused";
-        let concerned = if refused { active(older) } else { Some(entry).filter(|entry| !entry.digest.is_empty()) };
+        let concerned =
+            if refused { activating_entry(older) } else { Some(entry).filter(|entry| !entry.digest.is_empty()) };
         let schema = concerned.map(|entry| entry.schema.to_string()).unwrap_or_default();
-        let detail = if refused { refused_rollback(entry, concerned) } else { detail(entry) };
+        let detail = if refused { refused_rollback_detail(entry, concerned) } else { format_detail(entry) };
         table.add_row(vec![
-            number(entry.index),
-            time(entry.time_us).into(),
+            number_cell(entry.index),
+            format_time(entry.time_us).into(),
             what,
-            concerned.map(module).unwrap_or_default().trim_start().into(),
-            number(schema),
-            number(grouped(entry.commands)),
+            concerned.map(module_label).unwrap_or_default().trim_start().into(),
+            number_cell(schema),
+            number_cell(format_count(entry.commands)),
             concerned.map_or("", |entry| &entry.engine).into(),
             detail.into(),
         ]);
@@ -389,33 +401,33 @@ fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Res
 }
 
 /// The name and version of an entry's module.
-fn module(entry: &HistoryEntry) -> String {
+fn module_label(entry: &HistoryEntry) -> String {
     format!("{} {} ({})", entry.name, entry.version, short_digest(&entry.digest))
 }
 
 /// The newest of these entries that has activated a module. They are sorted newest first. `None` if they do not go back
 /// to an activation or a rollback.
-fn active(entries: &[HistoryEntry]) -> Option<&HistoryEntry> {
+fn activating_entry(entries: &[HistoryEntry]) -> Option<&HistoryEntry> {
     entries.iter().find(|entry| matches!(entry.what.as_str(), "activated" | "rolled-back"))
 }
 
 /// The detail of a refused rollback: its target, and the reason.
-fn refused_rollback(entry: &HistoryEntry, active: Option<&HistoryEntry>) -> String {
-    let why = detail(entry);
+fn refused_rollback_detail(entry: &HistoryEntry, active: Option<&HistoryEntry>) -> String {
+    let why = format_detail(entry);
     // If the host that received the request was behind, the entry names the active module itself.
     let itself = active.is_some_and(|active| active.digest == entry.digest);
-    if entry.digest.is_empty() || itself { why } else { format!("not rolled back to {}: {why}", module(entry)) }
+    if entry.digest.is_empty() || itself { why } else { format!("not rolled back to {}: {why}", module_label(entry)) }
 }
 
 /// Formats an entry's detail: sizes with their units, grouped digits, shortened digests.
-fn detail(entry: &HistoryEntry) -> String {
+fn format_detail(entry: &HistoryEntry) -> String {
     // Hosts of earlier versions send no parts.
     if entry.parts.is_empty() {
         return entry.detail.clone();
     }
     let text = |part: &DetailPart| match &part.part {
         Some(Part::Words(text)) => text.clone(),
-        Some(Part::Count(number)) => grouped(*number),
+        Some(Part::Count(number)) => format_count(*number),
         Some(Part::Bytes(bytes)) => size(*bytes),
         Some(Part::Digest(digest)) => short_digest(digest).to_owned(),
         None => String::new(),
@@ -425,7 +437,7 @@ fn detail(entry: &HistoryEntry) -> String {
 
 fn entry_json(entry: &HistoryEntry) -> Value {
     json!({
-        "index": entry.index, "time_us": entry.time_us, "time": time(entry.time_us), "what": entry.what,
+        "index": entry.index, "time_us": entry.time_us, "time": format_time(entry.time_us), "what": entry.what,
         "digest": entry.digest, "name": entry.name, "version": entry.version, "schema": entry.schema,
         "engine": entry.engine, "detail": entry.detail, "commands": entry.commands,
     })
@@ -459,16 +471,16 @@ mod tests {
     fn a_value_above_the_maximum_is_refused_with_both_values() {
         let max = Limits { value_bytes: 1 << 20, rows: 10, ..Limits::default() };
         let settings = [setting("value_bytes=2MiB").unwrap(), setting("rows=10").unwrap()];
-        let refused = check(&settings, Some(&max)).unwrap_err();
+        let refused = check_maximums(&settings, Some(&max)).unwrap_err();
         assert_eq!(refused.message, "value_bytes can be at most 1MiB, but 2MiB was given");
         assert_eq!(refused.kind.exit_code(), 2);
-        assert!(check(&settings[1..], Some(&max)).is_ok());
+        assert!(check_maximums(&settings[1..], Some(&max)).is_ok());
     }
 
     #[test]
     fn times_beyond_the_calendar_are_shown_in_microseconds() {
-        assert_eq!(time(1_700_000_000_000_000), "2023-11-14T22:13:20Z");
-        assert_eq!(time(u64::MAX), "18446744073709551615 us");
+        assert_eq!(format_time(1_700_000_000_000_000), "2023-11-14T22:13:20Z");
+        assert_eq!(format_time(u64::MAX), "18446744073709551615 us");
     }
 
     #[test]
@@ -486,9 +498,9 @@ mod tests {
         ];
         let parts = parts.map(|part| DetailPart { part: Some(part) }).into();
         let entry = HistoryEntry { detail: "the same".to_owned(), parts, ..HistoryEntry::default() };
-        assert_eq!(detail(&entry), "fuel from 1,000,000,000 to 5, value_bytes: 2MiB, module 0123456789ab");
+        assert_eq!(format_detail(&entry), "fuel from 1,000,000,000 to 5, value_bytes: 2MiB, module 0123456789ab");
         let of_an_older_host = HistoryEntry { detail: "rows from 1000 to 5".to_owned(), ..HistoryEntry::default() };
-        assert_eq!(detail(&of_an_older_host), "rows from 1000 to 5");
+        assert_eq!(format_detail(&of_an_older_host), "rows from 1000 to 5");
     }
 
     #[test]
@@ -509,19 +521,19 @@ mod tests {
             entry("activated", "2.0", ""),
             entry("activated", "1.0", ""),
         ];
-        let still_active = active(&entries[2..]);
+        let still_active = activating_entry(&entries[2..]);
         assert_eq!(still_active.map(|entry| entry.version.as_str()), Some("2.0"));
         assert_eq!(
-            refused_rollback(&entries[1], still_active),
+            refused_rollback_detail(&entries[1], still_active),
             "not rolled back to probe 1.0 (1.01.01.01.0): no downgrade"
         );
-        assert_eq!(refused_rollback(&entries[0], still_active), "the active module is another");
-        assert_eq!(active(&entries[..3]), None);
+        assert_eq!(refused_rollback_detail(&entries[0], still_active), "the active module is another");
+        assert_eq!(activating_entry(&entries[..3]), None);
     }
 
     #[test]
     fn usage_is_shown_as_a_percentage() {
-        assert_eq!(used(2_500, 10_000), "2,500 bytes (25%)");
-        assert_eq!(used(5, 0), "5 bytes (500%)");
+        assert_eq!(usage_text(2_500, 10_000), "2,500 bytes (25%)");
+        assert_eq!(usage_text(5, 0), "5 bytes (500%)");
     }
 }

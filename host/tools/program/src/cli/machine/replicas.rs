@@ -12,7 +12,7 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::{MachineReplicas, SetMachineReplicas};
 use tonic::Status;
 
-use crate::cli::{lifecycle, many::is_prefix, moves::until_done};
+use crate::cli::{lifecycle, many::is_prefix, moves::repeat_until_done};
 
 /// `telegraft machine replicas`
 #[derive(Args, Debug)]
@@ -51,7 +51,7 @@ pub async fn set(
         }
         Ok((reply.moving > 0).then(|| format!("{} still changing", counted(reply.moving.into(), "machine"))))
     };
-    until_done(&connection, "changing the number of replicas", "machine list", step, output).await?;
+    repeat_until_done(&connection, "changing the number of replicas", "machine list", step, output).await?;
     Ok(last_reply.get())
 }
 

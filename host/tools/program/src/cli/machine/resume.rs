@@ -8,7 +8,7 @@ use telegraft_cli_base::{connect::Target, failure::Failure, operation::Operation
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{ResumeMachine, ResumedMachine};
 
-use crate::cli::lifecycle::name_of;
+use crate::cli::lifecycle::machine_argument;
 
 /// Default time limit. The hosts ask each other twice, and start their replicas again.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,13 +41,14 @@ pub struct ResumeArgs {
 ///
 /// Returns the cluster's refusal.
 pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Result<(), Failure> {
-    let machine = name_of(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref())?;
     let connection = target.connect().await?;
     let message =
         ResumeMachine { machine: machine.to_owned(), skip: args.skip.unwrap_or(0), new_engine: args.new_engine };
     let request = connection.request_within(message, TIMEOUT);
-    let resumed =
-        Operation::within(machine, "resuming the machine", "status").run(connection.machines().resume(request)).await?;
+    let resumed = Operation::in_machine(machine, "resuming the machine", "status")
+        .run(connection.machines().resume(request))
+        .await?;
     let ResumedMachine { host_id, first_index, last_index } = resumed;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     if output.json {

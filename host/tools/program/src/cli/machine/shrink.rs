@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     advice::machine_flag,
     connect::{Connection, Target},
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
     machines,
     operation::Operation,
-    output::{Output, counted, elapsed},
+    output::{Output, counted, format_elapsed},
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::{
@@ -21,8 +21,8 @@ use telegraft_proto::{
 };
 
 use crate::cli::{
-    lifecycle::{COPY_TIMEOUT, name_of},
-    many::{self, Done, Selection},
+    lifecycle::{COPY_TIMEOUT, machine_argument},
+    many::{self, MachineReport, Selection},
     monitor::each_host,
 };
 
@@ -37,7 +37,7 @@ pub struct ShrinkArgs {
 }
 
 /// Where the replicas are.
-struct Places {
+struct ReplicaLocations {
     /// The client addresses of the hosts, by id.
     addresses: BTreeMap<u64, String>,
     /// The hosts of each selected machine.
@@ -50,13 +50,14 @@ struct Places {
 ///
 /// Names each replica that was not shrunk.
 pub async fn run(target: &Target, args: &ShrinkArgs, output: Output) -> Result<(), Failure> {
-    let selector = Some(name_of(target, args.name.as_ref())?).filter(|name| !name.is_empty()).unwrap_or(MAIN_NAME);
+    let selector =
+        Some(machine_argument(target, args.name.as_ref())?).filter(|name| !name.is_empty()).unwrap_or(MAIN_NAME);
     // A host shrinks one machine at a time.
-    let selection = Selection::of(target, selector).await?.at_once(1);
-    let places = if args.here { None } else { Some(Places::of(&selection).await?) };
+    let selection = Selection::resolve(target, selector).await?.at_once(1);
+    let places = if args.here { None } else { Some(ReplicaLocations::fetch(&selection).await?) };
     let work = async |connection: Connection| shrink(&connection, places.as_ref()).await;
     if many::is_prefix(selector) {
-        return selection.each("shrinking", work).await.report(output);
+        return selection.run_each("shrinking", work).await.report(output);
     }
     work(selection.connection.to_machine(selector)).await?.print(output)?;
     if !output.json {
@@ -65,22 +66,24 @@ pub async fn run(target: &Target, args: &ShrinkArgs, output: Output) -> Result<(
     Ok(())
 }
 
-impl Places {
-    async fn of(Selection { connection, selector, .. }: &Selection) -> Result<Self, Failure> {
-        let listed = each_host::list(connection).await;
-        let listed = listed.map_err(|status| Failure::of_read("listing the hosts", &status))?.hosts;
+impl ReplicaLocations {
+    async fn fetch(Selection { connection, selector, .. }: &Selection) -> Result<Self, Failure> {
+        let listed = each_host::list_hosts(connection).await;
+        let listed = listed.map_err(|status| Failure::from_read_status("listing the hosts", &status))?.hosts;
         let addresses: BTreeMap<_, _> = listed.into_iter().map(|host| (host.host_id, host.client_address)).collect();
-        let machines = machines::selected(connection, Selector(selector).stem()).await?.into_iter().map(|machine| {
-            let hosts = if machine.name == MAIN_NAME { addresses.keys().copied().collect() } else { machine.voters };
-            (machine.name, hosts)
-        });
+        let machines =
+            machines::freshest_list(connection, Selector(selector).stem()).await?.into_iter().map(|machine| {
+                let hosts =
+                    if machine.name == MAIN_NAME { addresses.keys().copied().collect() } else { machine.voters };
+                (machine.name, hosts)
+            });
         Ok(Self { hosts: machines.collect(), addresses })
     }
 }
 
 /// Shrinks the replicas of the connection's machine, one after the other. Without `places`, shrinks only the replica of
 /// the connected host. A host that fails does not stop the others.
-async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done, Failure> {
+async fn shrink(connection: &Connection, places: Option<&ReplicaLocations>) -> Result<MachineReport, Failure> {
     let mut done = Vec::new();
     let mut failed = Vec::new();
     // In two further cases only the connected host is asked. If the machine is unknown, that host's refusal says so.
@@ -89,23 +92,27 @@ async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done
         .filter(|places| places.addresses.len() > 1)
         .and_then(|all| Some((all, all.hosts.get(&connection.machine)?)))
     {
-        None => done.push(ask(connection).await?),
+        None => done.push(shrink_replica(connection).await?),
         Some((places, hosts)) => {
             for id in hosts {
-                match ask_at(places.addresses.get(id).map_or("", String::as_str), connection).await {
+                match shrink_at(places.addresses.get(id).map_or("", String::as_str), connection).await {
                     Ok(shrunk) => done.push(shrunk),
                     Err(failure) => failed.push((*id, failure)),
                 }
             }
         }
     }
-    let (mut lines, replicas): (Vec<String>, Vec<Value>) = done.iter().map(|one| (line(one), to_json(one))).unzip();
+    let (mut lines, replicas): (Vec<String>, Vec<Value>) =
+        done.iter().map(|one| (describe_shrink(one), to_json(one))).unzip();
     if failed.is_empty() {
         if done.iter().any(|one| one.after.is_some_and(|files| files.kept_bytes > 0)) {
             let prune = format!("telegraft module prune --rollbacks 0{}", machine_flag(&connection.machine));
             lines.push(format!("the kept states have the rows from before activations; `{prune}` gives them up"));
         }
-        return Ok(Done::new(lines.join("\n"), json!({ "machine": connection.machine, "replicas": replicas })));
+        return Ok(MachineReport::new(
+            lines.join("\n"),
+            json!({ "machine": connection.machine, "replicas": replicas }),
+        ));
     }
     lines.extend(failed.iter().map(|(id, failure)| format!("host {id}: {}", failure.message.replace('\n', "\n  "))));
     let all = counted((done.len() + failed.len()) as u64, "replica");
@@ -116,20 +123,20 @@ async fn shrink(connection: &Connection, places: Option<&Places>) -> Result<Done
     Err(failure)
 }
 
-async fn ask_at(address: &str, like: &Connection) -> Result<ShrunkMachine, Failure> {
+async fn shrink_at(address: &str, like: &Connection) -> Result<ShrunkMachine, Failure> {
     let connection = Connection::to(address, like.timeout).await.map_err(|why| {
         let advice = "when the host can be reached, run the command again with --here and --host ADDR";
-        Failure::new(Kind::Unreachable, format!("cannot reach {address}: {why}\n  what to do: {advice}"))
+        Failure::new(FailureKind::Unreachable, format!("cannot reach {address}: {why}\n  what to do: {advice}"))
     })?;
-    ask(&connection.to_machine(&like.machine)).await
+    shrink_replica(&connection.to_machine(&like.machine)).await
 }
 
-async fn ask(connection: &Connection) -> Result<ShrunkMachine, Failure> {
+async fn shrink_replica(connection: &Connection) -> Result<ShrunkMachine, Failure> {
     let request = connection.request_within(ShrinkMachine { machine: connection.machine.clone() }, COPY_TIMEOUT);
     Operation::repeatable("shrinking the machine").run(connection.machines().shrink(request)).await
 }
 
-fn line(shrunk: &ShrunkMachine) -> String {
+fn describe_shrink(shrunk: &ShrunkMachine) -> String {
     let before = shrunk.before.unwrap_or_default();
     let after = shrunk.after.unwrap_or_default();
     let sizes = [
@@ -145,7 +152,7 @@ fn line(shrunk: &ShrunkMachine) -> String {
         "host {}: {}; paused for {}",
         shrunk.host_id,
         sizes.join(", "),
-        elapsed(shrunk.pause_us.saturating_mul(1_000))
+        format_elapsed(shrunk.pause_us.saturating_mul(1_000))
     )
 }
 

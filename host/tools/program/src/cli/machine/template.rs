@@ -13,7 +13,7 @@ use telegraft_cli_base::{
     machines,
     modules::{UPLOAD_TIMEOUT, upload},
     operation::Operation,
-    output::{Output, counted, grouped, number, short_digest},
+    output::{Output, counted, format_count, number_cell, short_digest},
 };
 use telegraft_directory::check_machines;
 use telegraft_proto::{
@@ -28,9 +28,9 @@ use tonic::Code;
 use super::{LIMITS, Setting as LimitValue};
 use crate::cli::{
     lifecycle::replicas,
-    many::{Done, Selection, is_prefix},
-    module::Wanted,
-    rollout::{shown, watch},
+    many::{MachineReport, Selection, is_prefix},
+    module::ModuleArgument,
+    rollout::{display, watch},
     rules::setting::setting,
     sql::printable,
     webhook,
@@ -40,7 +40,7 @@ use crate::cli::{
 const AT_ONCE: usize = 32;
 /// Default time limit for each of them. It is long, because the machines of a large prefix get a change one after the
 /// other.
-const WAIT_TIME: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `telegraft template`
 #[derive(Subcommand, Debug)]
@@ -159,14 +159,14 @@ pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> 
                 "the template of {machines} is dropped. Its {} stay as they are, and so do the prefix's settings and webhooks",
                 counted(dropped.machine_count.into(), "machine")
             );
-            Done::new(message, to_json(&dropped)).print(output)
+            MachineReport::new(message, to_json(&dropped)).print(output)
         }
     }
 }
 
 async fn list(connection: &Connection) -> Result<Vec<Template>, Failure> {
     let listed = connection.templates().list(connection.request(ListTemplates {})).await;
-    Ok(listed.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates)
+    Ok(listed.map_err(|status| Failure::from_read_status("listing the templates", &status))?.into_inner().templates)
 }
 
 impl SetArgs {
@@ -209,14 +209,16 @@ impl SetArgs {
 }
 
 async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Failure> {
-    let wanted = args.module.as_deref().map(Wanted::new).transpose()?;
+    let wanted = args.module.as_deref().map(ModuleArgument::parse).transpose()?;
     let (machines, connection) = args.prefix.connect(target).await?;
     let mut change = args.request(&machines)?;
     args.check_quota(&connection, &machines).await?;
     let digest = match wanted {
         None => None,
-        Some(Wanted::Digest(digest)) => Some(digest),
-        Some(Wanted::File(bytes)) => Some(upload(&connection.to_machine(&machines), bytes, !output.json).await?.digest),
+        Some(ModuleArgument::Digest(digest)) => Some(digest),
+        Some(ModuleArgument::File(bytes)) => {
+            Some(upload(&connection.to_machine(&machines), bytes, !output.json).await?.digest)
+        }
     };
     // The template gets the module directly only if no existing machine is to get it. Otherwise a rollout changes the
     // template, once the module has succeeded on the first machines.
@@ -235,8 +237,9 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     }
     let request = connection.request_within(change, UPLOAD_TIMEOUT);
     let changed = Operation::repeatable("setting the template").run(connection.templates().set(request)).await;
-    let ChangedTemplate { template, machines: names, version } = changed
-        .map_err(|failure| if has_settings { failure.after("the prefix's settings were changed") } else { failure })?;
+    let ChangedTemplate { template, machines: names, version } = changed.map_err(|failure| {
+        if has_settings { failure.with_note("the prefix's settings were changed") } else { failure }
+    })?;
     // The reply lists the machines that exist now. If a first one was created since the check above, it needs a rollout
     // too.
     let needs_rollout = !args.only_new && (!sets_module || !names.is_empty());
@@ -246,15 +249,20 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
             roll_out(target, &connection, start, args.detach, output).await
         }
         _ => {
-            until_taken(Selection::named(connection, &machines, names), &template.unwrap_or_default(), version, output)
-                .await
+            wait_until_applied(
+                Selection::from_names(connection, &machines, names),
+                &template.unwrap_or_default(),
+                version,
+                output,
+            )
+            .await
         }
     }
 }
 
 /// Whether a prefix has no machines. False for a caller who may not list them.
 async fn is_known_to_be_empty(connection: &Connection, prefix: &str) -> Result<bool, Failure> {
-    match machines::selected(connection, Selector(prefix).stem()).await {
+    match machines::freshest_list(connection, Selector(prefix).stem()).await {
         Err(failure) if failure.has_reason(Reason::Denied) => Ok(false),
         listed => Ok(listed?.is_empty()),
     }
@@ -270,63 +278,70 @@ async fn roll_out(
 ) -> Result<(), Failure> {
     let request = connection.request_within(start, UPLOAD_TIMEOUT);
     let started = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await;
-    let started = started.map_err(|failure| failure.after("the template has the other changes, but not the module"))?;
-    let rollout = if detaches { started } else { watch::until_over(target, started).await? };
+    let started =
+        started.map_err(|failure| failure.with_note("the template has the other changes, but not the module"))?;
+    let rollout = if detaches { started } else { watch::wait_until_ended(target, started).await? };
     // This connects again, because the first host may have gone during the rollout. A failure is ignored, so that the
     // rollout is reported in any case, also to a caller who may not inspect templates.
     let all = async { list(&Connection::to_any(&target.hosts, target.timeout).await?).await }.await.unwrap_or_default();
     let template = all.iter().find(|one| one.machines == rollout.machines);
     if output.json {
-        output.json(&json!({ "template": template.map(to_json), "rollout": shown::summary_json(&rollout) }))?;
+        output.json(&json!({ "template": template.map(to_json), "rollout": display::summary_json(&rollout) }))?;
     } else {
         if let Some(template) = template {
             print(template, &all, output);
             output.line("");
         }
-        shown::print(&rollout, output)?;
+        display::print(&rollout, output)?;
     }
-    if detaches || rollout.state() == State::Done { Ok(()) } else { Err(shown::failure(&rollout)) }
+    if detaches || rollout.state() == State::Done { Ok(()) } else { Err(display::rollout_failure(&rollout)) }
 }
 
 /// Waits until machines have taken a change of their template, and reports that.
-async fn until_taken(selection: Selection, template: &Template, version: u64, output: Output) -> Result<(), Failure> {
+async fn wait_until_applied(
+    selection: Selection,
+    template: &Template,
+    version: u64,
+    output: Output,
+) -> Result<(), Failure> {
     let wait = async |connection: Connection| {
         let request =
-            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIME);
+            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIMEOUT);
         match connection.settings().wait(request).await {
-            Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
+            Ok(_) => Ok(MachineReport::new("has the change", json!({ "gone": false }))),
             Err(status) if status.code() == Code::NotFound => {
-                Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
+                Ok(MachineReport::new("was dropped or renamed", json!({ "gone": true })))
             }
-            Err(status) => Err(Failure::of_read("waiting for the change", &status)),
+            Err(status) => Err(Failure::from_read_status("waiting for the change", &status)),
         }
     };
-    let outcomes = selection.at_once(AT_ONCE).each("changing the machines", wait).await;
+    let outcomes = selection.at_once(AT_ONCE).run_each("changing the machines", wait).await;
     if !output.json {
         print(template, &[], output);
     }
-    outcomes
-        .report_with(json!({ "template": to_json(template) }), output)
-        .map_err(|failure| failure.after("the template has the change, and these machines take it as soon as they can"))
+    outcomes.report_with(json!({ "template": to_json(template) }), output).map_err(|failure| {
+        failure.with_note("the template has the change, and these machines take it as soon as they can")
+    })
 }
 
 async fn show(connection: &Connection, machines: &str, output: Output) -> Result<(), Failure> {
     let request = connection.request(GetPrefixSettings { machines: machines.to_owned() });
     let settings = connection.settings().get_of_prefix(request).await;
-    let settings = settings.map_err(|status| Failure::of_read("getting the template", &status))?.into_inner().settings;
+    let settings =
+        settings.map_err(|status| Failure::from_read_status("getting the template", &status))?.into_inner().settings;
     let all = list(connection).await?;
     let Some(template) = all.iter().find(|one| one.machines == machines) else {
         return Err(Failure::refused(format!("there is no template for {machines}: see `telegraft template list`")));
     };
     // Only a caller who may inspect the whole cluster sees webhooks.
-    let webhooks: Option<Vec<Webhook>> = match webhook::selected(connection, machines).await {
+    let webhooks: Option<Vec<Webhook>> = match webhook::list_for_selector(connection, machines).await {
         Ok(all) => Some(all.into_iter().filter(|one| is_prefix(&one.machine)).collect()),
         Err(status) if status.code() == Code::PermissionDenied => None,
-        Err(status) => return Err(Failure::of_read("listing the webhooks", &status)),
+        Err(status) => return Err(Failure::from_read_status("listing the webhooks", &status)),
     };
     if output.json {
         let mut shown = to_json(template);
-        shown["creating_template"] = creating(machines, &all).map(|one| one.machines.as_str()).into();
+        shown["creating_template"] = creating_template(machines, &all).map(|one| one.machines.as_str()).into();
         let object = |v1::Setting { name, value, source }| json!({ "name": name, "value": value, "source": source });
         shown["settings"] = settings.into_iter().map(object).collect();
         shown["webhooks"] = webhooks.map(|all| all.iter().map(webhook::to_json).collect::<Vec<_>>()).into();
@@ -360,12 +375,12 @@ fn limits_of(template: &Template) -> impl Iterator<Item = TemplateLimit> {
     let limits = template.limits.unwrap_or_default();
     let all = LIMITS.iter().map(move |limit| {
         let value = (limit.of)(&limits);
-        TemplateLimit { name: limit.name, value, text: limit.text(value) }
+        TemplateLimit { name: limit.name, value, text: limit.format_value(value) }
     });
     all.filter(|limit| limit.value > 0)
 }
 
-fn module_of(template: &Template) -> String {
+fn module_label(template: &Template) -> String {
     let label =
         |ModuleInfo { name, version, digest, .. }: &ModuleInfo| format!("{name} {version} {}", short_digest(digest));
     template.module.as_ref().map_or_else(|| "none".to_owned(), label)
@@ -373,7 +388,7 @@ fn module_of(template: &Template) -> String {
 
 /// The template under whose quota writes create the machines of a prefix: the one with the longest prefix that covers
 /// `machines` and has a quota.
-fn creating<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
+fn creating_template<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
     let creates = |one: &&Template| one.quota > 0 && machines.starts_with(Selector(&one.machines).stem());
     all.iter().filter(creates).max_by_key(|one| one.machines.len())
 }
@@ -382,8 +397,8 @@ fn creating<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
 fn print(template: &Template, known: &[Template], output: Output) {
     let Template { machines, quota, replicas, machine_count, .. } = template;
     output.line(&format!("template   {machines}, with {}", counted((*machine_count).into(), "machine")));
-    output.line(&format!("module     {}", module_of(template)));
-    output.line(&match (quota, creating(machines, known)) {
+    output.line(&format!("module     {}", module_label(template)));
+    output.line(&match (quota, creating_template(machines, known)) {
         (0, Some(wider)) => format!("creation   by the first write, as the template of {} says", wider.machines),
         (0, None) => "creation   not by writes, unless the template of a shorter prefix says so".to_owned(),
         _ => {
@@ -408,9 +423,9 @@ fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
         let limits: Vec<String> = limits_of(template).map(|limit| format!("{}={}", limit.name, limit.text)).collect();
         table.add_row([
             Cell::new(&template.machines),
-            Cell::new(module_of(template)),
-            number(grouped(template.machine_count.into())),
-            number(if template.quota == 0 { String::new() } else { grouped(template.quota.into()) }),
+            Cell::new(module_label(template)),
+            number_cell(format_count(template.machine_count.into())),
+            number_cell(if template.quota == 0 { String::new() } else { format_count(template.quota.into()) }),
             Cell::new(limits.join(" ")),
         ]);
     }

@@ -22,7 +22,7 @@ use telegraft_cli_base::{
 use telegraft_directory::check_machines;
 use telegraft_proto::Selector;
 
-pub use self::report::{Done, Outcomes, some_of};
+pub use self::report::{MachineReport, Outcomes, abbreviate_names};
 
 /// Number of machines that are worked on at once, unless a command sets another. Their writes share the hosts' fsyncs,
 /// and leave room for those of clients.
@@ -42,9 +42,9 @@ pub async fn run(
     target: &Target,
     doing: &str,
     output: Output,
-    work: impl AsyncFn(Connection) -> Result<Done, Failure>,
+    work: impl AsyncFn(Connection) -> Result<MachineReport, Failure>,
 ) -> Result<(), Failure> {
-    Selection::of(target, &target.machine).await?.each(doing, work).await.report(output)
+    Selection::resolve(target, &target.machine).await?.run_each(doing, work).await.report(output)
 }
 
 /// Like [`run`], but the target may also be one machine, whose outcome is then printed as it is.
@@ -56,7 +56,7 @@ pub async fn run_or_one(
     target: &Target,
     doing: &str,
     output: Output,
-    work: impl AsyncFn(Connection) -> Result<Done, Failure>,
+    work: impl AsyncFn(Connection) -> Result<MachineReport, Failure>,
 ) -> Result<(), Failure> {
     if is_prefix(&target.machine) {
         run(target, doing, output, work).await
@@ -83,11 +83,13 @@ impl Selection {
     /// # Errors
     ///
     /// Fails if the selector is malformed or matches nothing, or if the machines cannot be listed.
-    pub async fn of(target: &Target, selector: &str) -> Result<Self, Failure> {
+    pub async fn resolve(target: &Target, selector: &str) -> Result<Self, Failure> {
         check_machines(selector).map_err(Failure::usage)?;
         let connection = Connection::to_any(&target.hosts, target.timeout).await?;
         let names = match Selector(selector).prefix() {
-            Some(prefix) => machines::selected(&connection, prefix).await?.into_iter().map(|one| one.name).collect(),
+            Some(prefix) => {
+                machines::freshest_list(&connection, prefix).await?.into_iter().map(|one| one.name).collect()
+            }
             None => vec![selector.to_owned()],
         };
         if names.is_empty() {
@@ -96,11 +98,11 @@ impl Selection {
                  permission `inspect`"
             )));
         }
-        Ok(Self::named(connection, selector, names))
+        Ok(Self::from_names(connection, selector, names))
     }
 
     /// Machines whose names are known already.
-    pub fn named(connection: Connection, selector: &str, names: Vec<String>) -> Self {
+    pub fn from_names(connection: Connection, selector: &str, names: Vec<String>) -> Self {
         Self { selector: selector.to_owned(), connection, names, at_once: AT_ONCE }
     }
 
@@ -111,8 +113,8 @@ impl Selection {
 
     /// Runs `work` for each machine, with a connection whose calls name that machine. A machine that fails does not
     /// stop the others. Shows one progress bar, instead of the progress of the operations within `work`.
-    pub async fn each<T>(&self, doing: &str, work: impl AsyncFn(Connection) -> Result<T, Failure>) -> Outcomes<T> {
-        let bar = bar(doing, self.names.len() as u64);
+    pub async fn run_each<T>(&self, doing: &str, work: impl AsyncFn(Connection) -> Result<T, Failure>) -> Outcomes<T> {
+        let bar = machines_bar(doing, self.names.len() as u64);
         let one = async |name: &String| {
             let outcome = work(self.connection.to_machine(name)).await;
             bar.inc(1);
@@ -125,7 +127,7 @@ impl Selection {
 }
 
 /// A bar that counts machines on a terminal.
-pub fn bar(doing: &str, machines: u64) -> ProgressBar {
+pub fn machines_bar(doing: &str, machines: u64) -> ProgressBar {
     let bar = if is_stderr_json() { ProgressBar::hidden() } else { ProgressBar::new(machines) };
     if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} machines, {elapsed}") {
         bar.set_style(style);

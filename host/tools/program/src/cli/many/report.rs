@@ -6,19 +6,19 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     error_details::WriteEffect,
     failure::{Failure, code_name},
-    output::{Output, counted, grouped},
+    output::{Output, counted, format_count},
 };
 
 /// Maximum number of machines that a success or a question names. A failure names all.
 const NAMED_MAX: usize = 10;
 
 /// What a command has done or found in one machine.
-pub struct Done {
+pub struct MachineReport {
     text: String,
     json: Value,
 }
 
-impl Done {
+impl MachineReport {
     /// Machines with the same `text` are reported together, so the text should have neither the machine's name nor a
     /// log index. `json` is an object, usually the one that the command prints for a single machine.
     pub fn new(text: impl Into<String>, json: Value) -> Self {
@@ -99,14 +99,14 @@ impl<T> Outcomes<T> {
     /// # Errors
     ///
     /// Names every machine that has failed, with its reason. The exit code is 1, whatever the reasons are.
-    pub fn conclude(self) -> Result<(), Failure> {
+    pub fn into_result(self) -> Result<(), Failure> {
         if self.failed.is_empty() {
             return Ok(());
         }
         let all = counted((self.done.len() + self.failed.len()) as u64, "machine");
-        let mut failure = Failure::refused(format!("{} of {all} failed", grouped(self.failed.len() as u64)));
+        let mut failure = Failure::refused(format!("{} of {all} failed", format_count(self.failed.len() as u64)));
         failure.details.add("failed", self.failed.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>());
-        for (first, names) in groups(&self.failed, reason) {
+        for (first, names) in group_by_key(&self.failed, failure_key) {
             let example = match names.as_slice() {
                 [name, _, ..] => format!("\n  for example, {name}: "),
                 _ => "\n  ".to_owned(),
@@ -118,12 +118,12 @@ impl<T> Outcomes<T> {
     }
 }
 
-impl Outcomes<Done> {
+impl Outcomes<MachineReport> {
     /// Prints the report.
     ///
     /// # Errors
     ///
-    /// See [`Self::conclude`].
+    /// See [`Self::into_result`].
     pub fn report(self, output: Output) -> Result<(), Failure> {
         self.report_with(json!({}), output)
     }
@@ -137,26 +137,26 @@ impl Outcomes<Done> {
             }
             output.json(&report)?;
         } else if !self.done.is_empty() {
-            output.line(&self.successes());
+            output.line(&self.describe_successes());
         }
-        self.conclude()
+        self.into_result()
     }
 
-    fn successes(&self) -> String {
-        let group = |(done, names): (&Done, Vec<&str>)| {
+    fn describe_successes(&self) -> String {
+        let group = |(done, names): (&MachineReport, Vec<&str>)| {
             let machines = match names.as_slice() {
                 [name] => (*name).to_owned(),
-                _ => format!("{} ({})", counted(names.len() as u64, "machine"), some_of(names.into_iter())),
+                _ => format!("{} ({})", counted(names.len() as u64, "machine"), abbreviate_names(names.into_iter())),
             };
             format!("{machines}:\n  {}", done.text.replace('\n', "\n  "))
         };
-        groups(&self.done, |_, done| done.text.clone()).into_iter().map(group).collect::<Vec<_>>().join("\n")
+        group_by_key(&self.done, |_, done| done.text.clone()).into_iter().map(group).collect::<Vec<_>>().join("\n")
     }
 }
 
 /// Groups the machines whose outcomes have the same key. Returns the first outcome and the machines of each group, the
 /// largest group first.
-fn groups<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<(&T, Vec<&str>)> {
+fn group_by_key<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<(&T, Vec<&str>)> {
     let mut groups = HashMap::new();
     for (name, outcome) in outcomes {
         groups.entry(key(name, outcome)).or_insert_with(|| (outcome, Vec::new())).1.push(name.as_str());
@@ -168,7 +168,7 @@ fn groups<T>(outcomes: &[(String, T)], key: impl Fn(&str, &T) -> String) -> Vec<
 
 /// A key that is equal for two machines which have failed for the same reason. It leaves out the machine's name, the
 /// leader and the log index, which may differ.
-fn reason(name: &str, failure: &Failure) -> String {
+fn failure_key(name: &str, failure: &Failure) -> String {
     let details = &failure.details;
     let parts = [
         details.code.map_or("", code_name),
@@ -180,20 +180,20 @@ fn reason(name: &str, failure: &Failure) -> String {
 }
 
 /// Joins the first [`NAMED_MAX`] names with commas, and adds the number of the others.
-pub fn some_of<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+pub fn abbreviate_names<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let more = names.len().saturating_sub(NAMED_MAX) as u64;
     let first = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
-    if more == 0 { first } else { format!("{first} and {} more", grouped(more)) }
+    if more == 0 { first } else { format!("{first} and {} more", format_count(more)) }
 }
 
 #[cfg(test)]
 mod tests {
-    use telegraft_cli_base::failure::Kind;
+    use telegraft_cli_base::failure::FailureKind;
 
     use super::*;
 
     /// The machines `v/00` to `v/29`, in reverse order.
-    fn outcomes(outcome: impl Fn(u32, &str) -> Result<Done, Failure>) -> Outcomes<Done> {
+    fn outcomes(outcome: impl Fn(u32, &str) -> Result<MachineReport, Failure>) -> Outcomes<MachineReport> {
         let one = |number| {
             let name = format!("v/{number:02}");
             (name.clone(), outcome(number, &name))
@@ -203,24 +203,25 @@ mod tests {
 
     #[test]
     fn equal_successes_are_told_once_and_the_usual_one_first() {
-        let all = outcomes(|number, _| Ok(Done::new(if number == 0 { "odd\none" } else { "usual" }, json!({}))));
+        let all =
+            outcomes(|number, _| Ok(MachineReport::new(if number == 0 { "odd\none" } else { "usual" }, json!({}))));
         let usual = "v/01, v/02, v/03, v/04, v/05, v/06, v/07, v/08, v/09, v/10 and 19 more";
-        assert_eq!(all.successes(), format!("29 machines ({usual}):\n  usual\nv/00:\n  odd\n  one"));
-        assert!(all.conclude().is_ok());
+        assert_eq!(all.describe_successes(), format!("29 machines ({usual}):\n  usual\nv/00:\n  odd\n  one"));
+        assert!(all.into_result().is_ok());
     }
 
     #[test]
     fn every_failed_machine_is_named_and_the_exit_code_is_1() {
         let all = outcomes(|number, name| match number {
-            0 => Ok(Done::new("done", json!({ "index": 7 }))),
-            1 => Err(Failure::new(Kind::Unreachable, "broke")),
+            0 => Ok(MachineReport::new("done", json!({ "index": 7 }))),
+            1 => Err(Failure::new(FailureKind::Unreachable, "broke")),
             _ => Err(Failure::usage(format!("{name} has no module"))),
         });
         let report = all.to_json(|done| done.json.clone());
         assert_eq!((&report["succeeded"], &report["failed"]), (&json!(1), &json!(29)));
         assert_eq!(report["machines"][0], json!({ "machine": "v/00", "ok": true, "index": 7 }));
         assert_eq!(report["machines"][1], json!({ "machine": "v/01", "ok": false, "error": { "message": "broke" } }));
-        let Failure { kind, message, .. } = all.conclude().unwrap_err();
+        let Failure { kind, message, .. } = all.into_result().unwrap_err();
         assert_eq!(kind.exit_code(), 1);
         assert!(message.starts_with("29 of 30 machines failed") && message.ends_with("v/01:\n  broke"), "{message}");
         assert!((1..30).all(|number| message.contains(&format!("v/{number:02}"))), "{message}");

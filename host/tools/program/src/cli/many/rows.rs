@@ -7,7 +7,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     output::counted,
-    shown::one_line,
+    safe_text::one_line,
 };
 use telegraft_proto::v1::{SelectedRows, SqlValue, sql_value::Value};
 
@@ -21,7 +21,7 @@ const AT_ONCE: usize = 2;
 const BYTES_MAX: usize = 256 << 20;
 
 /// What one machine has added to the result.
-pub struct Part {
+pub struct MachineRows {
     /// The log index at which it was read.
     pub index: u64,
     /// Its number of rows.
@@ -36,8 +36,8 @@ pub struct Part {
 pub async fn select_all(
     target: &Target,
     select: impl AsyncFn(&Connection) -> Result<SelectedRows, Failure>,
-) -> Result<(SelectedRows, Outcomes<Part>), Failure> {
-    let selection = Selection::of(target, &target.machine).await?.at_once(AT_ONCE);
+) -> Result<(SelectedRows, Outcomes<MachineRows>), Failure> {
+    let selection = Selection::resolve(target, &target.machine).await?.at_once(AT_ONCE);
     let bytes = Cell::new(0);
     let read = async |connection: Connection| {
         if bytes.get() >= BYTES_MAX {
@@ -51,12 +51,12 @@ pub async fn select_all(
         bytes.set(bytes.get() + selected.encoded_len() + size_of_val(selected.values.as_slice()));
         Ok(selected)
     };
-    Ok(joined(selection.each("reading", read).await))
+    Ok(join_results(selection.run_each("reading", read).await))
 }
 
 /// Joins the results whose columns are those that most machines have returned. A machine with other columns counts as
 /// failed. So does one whose result is truncated, although its rows are included.
-fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
+fn join_results(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<MachineRows>) {
     let mut counts = BTreeMap::<_, usize>::new();
     for (_, selected) in &results.done {
         *counts.entry(&selected.columns).or_default() += 1;
@@ -82,13 +82,13 @@ fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
             all.values.extend(values.by_ref().take(width));
         }
         all.truncated |= truncated;
-        if truncated { Err(incomplete(rows)) } else { Ok(Part { index, rows }) }
+        if truncated { Err(incomplete_result_failure(rows)) } else { Ok(MachineRows { index, rows }) }
     });
     (all, parts)
 }
 
 /// The failure of a machine of whose result only the first `rows` have come.
-pub fn incomplete(rows: u64) -> Failure {
+pub fn incomplete_result_failure(rows: u64) -> Failure {
     Failure::refused(format!(
         "the result is incomplete: only the first {} fit into a reply\n  what to do: `telegraft export FILE --query …` \
          writes all rows of a machine; or select fewer rows or columns at once, for example with WHERE and LIMIT",

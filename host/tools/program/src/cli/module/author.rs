@@ -10,17 +10,19 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Manifest, Scaffolded, Tools, Updated};
+use telegraft_author::{
+    BuildError, BuiltComponent, Language, MANIFEST_FILE, Manifest, NewProject, Tools, UpdateReport,
+};
 use telegraft_cli_base::{
-    failure::{Failure, Kind},
-    output::{Output, grouped, quoted},
-    shown::one_line,
+    failure::{Failure, FailureKind},
+    output::{Output, format_count, quoted},
+    safe_text::one_line,
     streams::stderr_line,
 };
 use telegraft_ports::chain;
 
 /// Interval between two frames of the spinner.
-const TURN: Duration = Duration::from_millis(100);
+const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `telegraft module new`
 #[derive(Args, Debug)]
@@ -52,7 +54,7 @@ impl BuildArgs {
     fn folder(&self) -> Result<PathBuf, Failure> {
         match telegraft_author::project_of(&self.project) {
             Some(folder) if self.project.exists() => Ok(folder),
-            _ => Err(Failure::usage(no_project(&self.project))),
+            _ => Err(Failure::usage(explain_no_project(&self.project))),
         }
     }
 }
@@ -64,22 +66,23 @@ impl BuildArgs {
 /// Fails if the name is invalid or the folder is not empty.
 pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     let folder = args.folder.clone().unwrap_or_else(|| PathBuf::from(&args.name));
-    let scaffold = telegraft_author::new(&args.name, args.language, &folder).map_err(|error| failure(error, false))?;
+    let scaffold =
+        telegraft_author::new(&args.name, args.language, &folder).map_err(|error| build_failure(error, false))?;
     if output.json {
         return output.json(&json!({
             "name": args.name, "language": args.language.as_str(), "folder": absolute(&scaffold.folder), "files": scaffold.files,
-            "next": next(&scaffold, &args.name, args.language).map(|(command, _)| command),
+            "next": next_commands(&scaffold, &args.name, args.language).map(|(command, _)| command),
         }));
     }
     output.line(&format!(
         "{}: a module in {}, {} files in {}\n",
         args.name,
-        in_words(args.language),
+        language_name(args.language),
         scaffold.files.len(),
         absolute(&scaffold.folder).display()
     ));
     output.line("next:");
-    let next = next(&scaffold, &args.name, args.language);
+    let next = next_commands(&scaffold, &args.name, args.language);
     let width = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, what) in next {
         output.line(format!("  {command:<width$}  {what}").trim_end());
@@ -101,7 +104,7 @@ pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&built_json(&built, seconds));
     }
-    output.line(&format!("{}: {} bytes, built in {seconds:.1} s", built.file.display(), grouped(built.size)));
+    output.line(&format!("{}: {} bytes, built in {seconds:.1} s", built.file.display(), format_count(built.size)));
     output.line(&format!("digest  {}", built.digest));
     output.line(&format!(
         "imports {}",
@@ -118,7 +121,7 @@ pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
 /// Fails with exit code 2 if a tool or the folder is missing, and with 1 if a tool fails.
 pub fn update(args: &BuildArgs, output: Output) -> Result<(), Failure> {
     let project = args.folder()?;
-    let Updated { written, removed, set_aside } =
+    let UpdateReport { written, removed, set_aside } =
         with_progress("updating", output, |say| telegraft_author::update(&project, say))?;
     if output.json {
         return output.json(&json!({ "written": written, "removed": removed, "set_aside": set_aside }));
@@ -136,7 +139,7 @@ pub fn update(args: &BuildArgs, output: Output) -> Result<(), Failure> {
 }
 
 /// Explains why a path is neither a module's folder nor its manifest, and what to do.
-fn no_project(path: &Path) -> String {
+fn explain_no_project(path: &Path) -> String {
     let shown = path.display();
     if !path.exists() {
         return format!(
@@ -150,7 +153,7 @@ fn no_project(path: &Path) -> String {
 }
 
 /// Builds a module and shows progress.
-pub fn build_with_progress(project: &Path, tools: &mut Tools, output: Output) -> Result<Built, Failure> {
+pub fn build_with_progress(project: &Path, tools: &mut Tools, output: Output) -> Result<BuiltComponent, Failure> {
     if !output.json && telegraft_author::has_copied_library(project) {
         let language = Manifest::load(project).map(|manifest| manifest.language);
         let lack = match language {
@@ -188,11 +191,11 @@ pub fn with_progress<T>(
     };
     let result = work(&mut show_line);
     bar.finish_and_clear();
-    result.map_err(|error| failure(error, prints_every_line))
+    result.map_err(|error| build_failure(error, prints_every_line))
 }
 
 /// A built module as JSON.
-fn built_json(built: &Built, seconds: f64) -> Value {
+fn built_json(built: &BuiltComponent, seconds: f64) -> Value {
     json!({
         "file": absolute(&built.file), "size": built.size, "digest": built.digest, "imports": built.imports,
         "exports": built.exports, "seconds": seconds,
@@ -209,12 +212,12 @@ pub fn spinner(doing: &'static str, output: Output) -> ProgressBar {
     if let Ok(style) = ProgressStyle::with_template("{spinner} {prefix}, {elapsed}  {wide_msg}") {
         bar.set_style(style);
     }
-    bar.enable_steady_tick(TURN);
+    bar.enable_steady_tick(FRAME_INTERVAL);
     bar
 }
 
 /// The commands that a user may run after creating a module, with descriptions.
-fn next(made: &Scaffolded, name: &str, language: Language) -> [(String, &'static str); 4] {
+fn next_commands(made: &NewProject, name: &str, language: Language) -> [(String, &'static str); 4] {
     let (test, what) = match language {
         Language::Rust => ("cargo test", "run the module's tests, without a cluster"),
         Language::Python => (".telegraft/venv/bin/python -m unittest", "after a build: run the module's tests"),
@@ -234,7 +237,7 @@ fn next(made: &Scaffolded, name: &str, language: Language) -> [(String, &'static
     ]
 }
 
-fn in_words(language: Language) -> &'static str {
+fn language_name(language: Language) -> &'static str {
     match language {
         Language::Rust => "Rust",
         Language::Python => "Python",
@@ -248,8 +251,8 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Converts a build error to a failure. Includes the tool's output unless it was `shown` already.
-pub fn failure(error: BuildError, shown: bool) -> Failure {
-    let kind = if error.is_usage() { Kind::Usage } else { Kind::Refused };
+pub fn build_failure(error: BuildError, shown: bool) -> Failure {
+    let kind = if error.is_usage() { FailureKind::Usage } else { FailureKind::Refused };
     match error {
         BuildError::ToolFailed { tool, status, output } => {
             let mut failure = Failure::new(kind, format!("{tool} failed ({status})"));
@@ -275,11 +278,11 @@ mod tests {
         let error =
             || BuildError::ToolFailed { tool: "cargo".into(), status: "exit 101".into(), output: "E0308".into() };
         for (shown, quoted) in [(false, true), (true, false)] {
-            let failure = failure(error(), shown);
-            assert_eq!((failure.kind, failure.message.contains("E0308")), (Kind::Refused, quoted));
+            let failure = build_failure(error(), shown);
+            assert_eq!((failure.kind, failure.message.contains("E0308")), (FailureKind::Refused, quoted));
             assert_eq!(failure.details.to_json()["output"], "E0308");
         }
-        assert_eq!(failure(BuildError::Usage("no".into()), false).kind, Kind::Usage);
+        assert_eq!(build_failure(BuildError::Usage("no".into()), false).kind, FailureKind::Usage);
     }
 
     #[test]
@@ -290,7 +293,7 @@ mod tests {
             advice: "install it".into(),
             source: Some(std::io::Error::other("no memory")),
         };
-        let failure = failure(error, false);
+        let failure = build_failure(error, false);
         assert_eq!(failure.message, "cargo is required, but it cannot be run: no memory\n  what to do: install it");
     }
 }

@@ -47,8 +47,8 @@ enum Language {
 /// Fails if there is no module or it has no service, or if the language's generator is missing.
 pub async fn run(target: &Target, args: &ClientArgs, output: Output) -> Result<(), Failure> {
     let descriptors = match &args.file {
-        Some(file) => of_file(file, output)?,
-        None => of_active(target).await?,
+        Some(file) => descriptors_of_file(file, output)?,
+        None => descriptors_of_active_module(target).await?,
     };
     let (language, library) = match args.language {
         Language::Rust => (client::Language::Rust, "the crate telegraft-client (clients/rust"),
@@ -56,7 +56,7 @@ pub async fn run(target: &Target, args: &ClientArgs, output: Output) -> Result<(
         Language::Typescript => (client::Language::Typescript, "the package @telegraft/client (clients/typescript"),
     };
     let files = client::generate(&descriptors, language, Path::new(""), &args.out)
-        .map_err(|error| author::failure(error, false))?;
+        .map_err(|error| author::build_failure(error, false))?;
     let files: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
     if output.json {
         return output.json(&json!({ "files": files }));
@@ -69,7 +69,7 @@ pub async fn run(target: &Target, args: &ClientArgs, output: Output) -> Result<(
 }
 
 /// The descriptors of a component.
-pub fn of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
+pub fn descriptors_of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let (_cache, compiler) = temporary_compiler()?;
     let bar = author::spinner("compiling", output);
@@ -78,9 +78,12 @@ pub fn of_file(file: &Path, output: Output) -> Result<Bytes, Failure> {
     Ok(inspection.map_err(|error| Failure::refused(format!("{}: {}", file.display(), chain(&error))))?.service.into())
 }
 
-async fn of_active(target: &Target) -> Result<Bytes, Failure> {
+async fn descriptors_of_active_module(target: &Target) -> Result<Bytes, Failure> {
     let connection = target.connect().await?;
     let request = connection.request(DescribeModule { machine: connection.machine.clone() });
     let described = connection.modules().describe(request).await;
-    Ok(described.map_err(|status| Failure::of_read("describing the active module", &status))?.into_inner().service)
+    Ok(described
+        .map_err(|status| Failure::from_read_status("describing the active module", &status))?
+        .into_inner()
+        .service)
 }

@@ -12,20 +12,20 @@ use telegraft_cli_base::{
     error_details::Reason,
     failure::{Failure, code_name},
     modules::digest_of,
-    output::{Output, counted, elapsed, short_digest},
-    shown::marked_lines,
+    output::{Output, counted, format_elapsed, short_digest},
+    safe_text::marked_lines,
 };
-use telegraft_deploy::effects;
+use telegraft_deploy::describe_effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
 use super::trial::{dry_run_json, request_dry_run};
-use crate::cli::many::{Done, Selection};
+use crate::cli::many::{MachineReport, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two such attempts.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Tries an activation on a copy of each machine of the prefix.
 ///
@@ -34,9 +34,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// Fails if any machine would refuse it, or cannot try it.
 pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
     // A host runs one trial at a time.
-    let selection = Selection::of(target, &target.machine).await?.at_once(1);
-    let module = Module::new(bytes, reuse);
-    let tried = selection.each("dry runs", async |connection| module.try_on(&connection).await).await;
+    let selection = Selection::resolve(target, &target.machine).await?.at_once(1);
+    let module = CandidateModule::new(bytes, reuse);
+    let tried = selection.run_each("dry runs", async |connection| module.try_on(&connection).await).await;
     if let Some(refusal) = module.refusal.take() {
         return Err(refusal);
     }
@@ -54,15 +54,15 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
         if slowest.init_runs {
             output.line(&format!(
                 "the longest init is that of {name}: writes would wait {}",
-                elapsed(wait_us(slowest).saturating_mul(1_000))
+                format_elapsed(wait_us(slowest).saturating_mul(1_000))
             ));
         }
     }
-    tried.and_then(|_, report| verdict(&report)).report(output)
+    tried.and_then(|_, report| to_machine_report(&report)).report(output)
 }
 
 /// The module that is tried.
-pub struct Module {
+pub struct CandidateModule {
     bytes: Bytes,
     digest: String,
     reuse: bool,
@@ -70,7 +70,7 @@ pub struct Module {
     refusal: RefCell<Option<Failure>>,
 }
 
-impl Module {
+impl CandidateModule {
     /// A module that no host has refused yet.
     pub fn new(bytes: Bytes, reuse: bool) -> Self {
         Self { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() }
@@ -91,8 +91,8 @@ impl Module {
                 // The host does not have the module. One of an earlier version says the same about the missing bytes.
                 Some(Reason::BadModule) if bytes.len() < self.bytes.len() => bytes = self.bytes.clone(),
                 Some(Reason::BadModule) => *self.refusal.borrow_mut() = Some(failure),
-                Some(Reason::Overloaded) if started_at.elapsed() < connection.timeout.or(PATIENCE) => {
-                    tokio::time::sleep(PAUSE).await
+                Some(Reason::Overloaded) if started_at.elapsed() < connection.timeout.or(BUSY_TIMEOUT) => {
+                    tokio::time::sleep(RETRY_PAUSE).await
                 }
                 _ => return Err(failure),
             }
@@ -102,7 +102,7 @@ impl Module {
 }
 
 /// What a machine would do. A refusal is a failure, which has the whole report for programs.
-fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
+fn to_machine_report(report: &DryRunReport) -> Result<MachineReport, Failure> {
     if !report.refused.is_empty() {
         let code = Code::from_i32(report.refused_code);
         let why = marked_lines(&report.refused);
@@ -111,5 +111,5 @@ fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
         failure.details.add("dry_run", dry_run_json(report));
         return Err(failure);
     }
-    Ok(Done::new(format!("would be activated {}", effects(report).join("\n")), dry_run_json(report)))
+    Ok(MachineReport::new(format!("would be activated {}", describe_effects(report).join("\n")), dry_run_json(report)))
 }

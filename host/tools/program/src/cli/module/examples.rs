@@ -77,8 +77,8 @@ pub struct ExampleArgs {
 pub fn write(args: &ExampleArgs, output: Output) -> Result<(), Failure> {
     let name = args.out.clone().unwrap_or_else(|| args.example.file_name());
     let bytes = args.example.bytes();
-    let not_written = |error: io::Error| files::not_written(&name, &error);
-    let file = match Destination::of(&name).map_err(not_written)? {
+    let not_written = |error: io::Error| files::write_failure(&name, &error);
+    let file = match Destination::open(&name).map_err(not_written)? {
         Destination::Stream(mut stream) => return stream.write_all(bytes).map_err(not_written),
         Destination::File(file) => file,
     };

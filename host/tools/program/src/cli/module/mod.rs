@@ -20,7 +20,7 @@ use telegraft_cli_base::{
     failure::Failure,
     files,
     modules::{info_json, list, read, upload},
-    output::{Output, counted, grouped, number, short_digest},
+    output::{Output, counted, format_count, number_cell, short_digest},
     switch::{activate, roll_back},
 };
 use telegraft_ports::chain;
@@ -127,7 +127,7 @@ pub struct ActivateArgs {
 #[derive(Args, Debug)]
 pub struct RollbackArgs {
     #[command(flatten)]
-    way: rollout::WayBack,
+    way: rollout::RollbackOptions,
     /// Digest of the module to roll back from (at least 8 digits). Refused if another module is
     /// active, so a rollback with an unknown outcome is safe to repeat
     #[arg(long, value_name = "DIGEST")]
@@ -159,9 +159,9 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                      without --dry-run",
                 ));
             }
-            let wanted = Wanted::new(&args.module)?;
+            let wanted = ModuleArgument::parse(&args.module)?;
             if args.dry_run {
-                let Wanted::File(bytes) = wanted else {
+                let ModuleArgument::File(bytes) = wanted else {
                     return Err(Failure::usage("--dry-run takes a module's file, not a digest"));
                 };
                 if many::is_prefix(&target.machine) {
@@ -172,8 +172,8 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
             }
             let connection = target.connect().await?;
             let digest = match wanted {
-                Wanted::Digest(digest) => digest,
-                Wanted::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
+                ModuleArgument::Digest(digest) => digest,
+                ModuleArgument::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
             };
             if many::is_prefix(&target.machine) {
                 return rollout::activate(target, &digest, args.reuse, &args.rollout, output).await;
@@ -206,14 +206,14 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
 
 /// A module as the command line names it: by the digest of an uploaded one, or by a file.
 #[derive(Debug)]
-pub enum Wanted {
+pub enum ModuleArgument {
     Digest(String),
     File(Bytes),
 }
 
-impl Wanted {
+impl ModuleArgument {
     /// Interprets the argument as a file if one with this name exists, otherwise as a digest.
-    pub fn new(text: &str) -> Result<Self, Failure> {
+    pub fn parse(text: &str) -> Result<Self, Failure> {
         if Path::new(text).is_file() || files::is_stream(Path::new(text)) {
             return read(Path::new(text)).map(Self::File);
         }
@@ -247,7 +247,7 @@ fn print_uploaded(uploaded: &UploadedModule, machines: &str, output: Output) -> 
         }));
     }
     let what = if uploaded.existed { "was already uploaded" } else { "uploaded" };
-    output.line(&format!("{} {} {what} ({} bytes)", uploaded.name, uploaded.version, grouped(uploaded.size)));
+    output.line(&format!("{} {} {what} ({} bytes)", uploaded.name, uploaded.version, format_count(uploaded.size)));
     output.line(&format!("digest {}", uploaded.digest));
     let flag = machine_flag(machines);
     output.line(&format!("activate it with: telegraft module activate {}{flag}", short_digest(&uploaded.digest)));
@@ -286,7 +286,7 @@ fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -
             "the data was restored to the state kept at the activation; the effects of {} since then are lost",
             counted(done.commands_lost, "write")
         ),
-        other => format!("the data: {other}; writes lost: {}", grouped(done.commands_lost)),
+        other => format!("the data: {other}; writes lost: {}", format_count(done.commands_lost)),
     });
     Ok(())
 }
@@ -314,10 +314,10 @@ fn print_list(modules: &[ModuleInfo], machine: &str, output: Output) -> Result<(
             short_digest(&module.digest).into(),
             module.name.as_str().into(),
             module.version.as_str().into(),
-            number(module.schema),
-            number(grouped(module.size)),
-            number(module.uploaded_index),
-            number(activated),
+            number_cell(module.schema),
+            number_cell(format_count(module.size)),
+            number_cell(module.uploaded_index),
+            number_cell(activated),
             module.engine.as_str().into(),
             state,
         ]);
@@ -352,7 +352,7 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
         ("name", format!("{} {}", inspection.name, inspection.version)),
         ("schema", inspection.schema.to_string()),
         ("digest", inspection.digest.to_string()),
-        ("size", format!("{} bytes", grouped(inspection.size))),
+        ("size", format!("{} bytes", format_count(inspection.size))),
         ("world", inspection.contract.world()),
         ("imports", names(&inspection.imports)),
         ("exports", names(&inspection.exports)),
@@ -385,10 +385,14 @@ mod tests {
     fn activate_takes_a_file_or_a_digest() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), b"bytes").unwrap();
-        assert!(matches!(Wanted::new(file.path().to_str().unwrap()), Ok(Wanted::File(bytes)) if bytes == "bytes"));
-        assert!(matches!(Wanted::new("BA7816BF"), Ok(Wanted::Digest(digest)) if digest == "ba7816bf"));
+        assert!(
+            matches!(ModuleArgument::parse(file.path().to_str().unwrap()), Ok(ModuleArgument::File(bytes)) if bytes == "bytes")
+        );
+        assert!(
+            matches!(ModuleArgument::parse("BA7816BF"), Ok(ModuleArgument::Digest(digest)) if digest == "ba7816bf")
+        );
         for text in ["ba7816b", "nowhere.wasm", "", "ba7816bx"] {
-            assert_eq!(Wanted::new(text).unwrap_err().kind.exit_code(), 2, "{text}");
+            assert_eq!(ModuleArgument::parse(text).unwrap_err().kind.exit_code(), 2, "{text}");
         }
     }
 }

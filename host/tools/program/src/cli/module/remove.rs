@@ -8,11 +8,11 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
-    output::{Output, counted, grouped, short_digest},
+    output::{Output, counted, format_count, short_digest},
 };
 use telegraft_proto::v1::{PruneModules, RemoveModule, RemovedModule, RemovedModules};
 
-use crate::cli::many::{self, Done};
+use crate::cli::many::{self, MachineReport};
 
 /// Default deadline of a removal. It reads every page of the removed data, and other writes wait meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,8 +51,8 @@ pub struct PruneArgs {
 pub async fn remove(target: &Target, args: &RemoveArgs, output: Output) -> Result<(), Failure> {
     let remove = async |connection: Connection| {
         let message = RemoveModule { machine: connection.machine.clone(), module: args.module.clone() };
-        let operation = Operation::within(&connection.machine, "removing the module", "module list");
-        Ok(described(
+        let operation = Operation::in_machine(&connection.machine, "removing the module", "module list");
+        Ok(describe_removal(
             &operation.run(connection.modules().remove(connection.request_within(message, TIMEOUT))).await?,
             false,
         ))
@@ -75,7 +75,7 @@ pub async fn prune(target: &Target, args: &PruneArgs, output: Output) -> Result<
             name: name.clone().unwrap_or_default(),
             dry_run: *dry_run,
         };
-        Ok(described(&prune_modules(&connection, message).await?, *dry_run))
+        Ok(describe_removal(&prune_modules(&connection, message).await?, *dry_run))
     };
     many::run_or_one(target, "pruning modules", output, prune).await
 }
@@ -90,19 +90,21 @@ pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Re
     let request = connection.request_within(message, TIMEOUT);
     if is_dry_run {
         let listed = connection.modules().prune(request).await;
-        return Ok(listed.map_err(|status| Failure::of_read("listing the unneeded modules", &status))?.into_inner());
+        return Ok(listed
+            .map_err(|status| Failure::from_read_status("listing the unneeded modules", &status))?
+            .into_inner());
     }
-    let operation = Operation::within(&connection.machine, "removing the modules", "module list");
+    let operation = Operation::in_machine(&connection.machine, "removing the modules", "module list");
     operation.run(connection.modules().prune(request)).await
 }
 
-fn described(removed: &RemovedModules, dry_run: bool) -> Done {
+fn describe_removal(removed: &RemovedModules, dry_run: bool) -> MachineReport {
     let RemovedModules { modules, rollbacks, index } = removed;
     let bytes: u64 = modules.iter().map(|module| module.size).sum();
     let mut lines = Vec::new();
     let mut objects = Vec::<Value>::new();
     for RemovedModule { digest, name, version, size } in modules {
-        lines.push(format!("{name} {version} ({}), {} bytes", short_digest(digest), grouped(*size)));
+        lines.push(format!("{name} {version} ({}), {} bytes", short_digest(digest), format_count(*size)));
         objects.push(json!({ "digest": digest, "name": name, "version": version, "size": size }));
     }
     let [removed, gave_up] = if dry_run { ["would remove", "would give up"] } else { ["removed", "gave up"] };
@@ -111,9 +113,9 @@ fn described(removed: &RemovedModules, dry_run: bool) -> Done {
     }
     lines.push(match modules.len() as u64 {
         0 => "no module to remove: all are active, needed for a rollback, or among the newest uploads".to_owned(),
-        count => format!("{removed} {}, {} bytes", counted(count, "module"), grouped(bytes)),
+        count => format!("{removed} {}, {} bytes", counted(count, "module"), format_count(bytes)),
     });
     let json =
         json!({ "modules": objects, "bytes": bytes, "rollbacks": rollbacks, "index": index, "dry_run": dry_run });
-    Done::new(lines.join("\n"), json)
+    MachineReport::new(lines.join("\n"), json)
 }

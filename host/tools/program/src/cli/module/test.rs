@@ -14,16 +14,18 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
     modules::read,
-    output::{Output, counted, grouped, quoted},
+    output::{Output, counted, format_count, quoted},
     signals::StopSignals,
 };
 use telegraft_ports::chain;
-use telegraft_scenario::{Failed, Mistake, Module, NotPassed, Played, Report, Scenario, Seeds, Tally, Wrong};
+use telegraft_scenario::{
+    FailedSeed, Mistake, Module, Report, RunError, Scenario, SeedResult, SeedRun, StepFailure, Tally,
+};
 
 /// Number of trace lines shown with a failure; a replay shows all.
-const STORY_LINES: usize = 30;
+const TRACE_LINES_SHOWN: usize = 30;
 
 /// `telegraft module test`
 #[derive(Args, Debug)]
@@ -93,7 +95,7 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
         played.story.iter().for_each(|line| output.line(line));
         output.line("");
     }
-    let Some(wrong) = played.wrong.clone() else {
+    let Some(wrong) = played.failure.clone() else {
         if output.json {
             return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string() }));
         }
@@ -105,7 +107,12 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
         return Err(mistake_failure(&Mistake::new(scenario.name(), wrong.line, message)));
     }
     let before = Report { passed: 0, tally: Tally::default(), wall: Duration::ZERO };
-    report_failed(args, &Failed { scenario: scenario.name().to_owned(), wrong, played, before }, false, output)
+    report_failed(
+        args,
+        &FailedSeed { scenario: scenario.name().to_owned(), failure: wrong, result: played, before },
+        false,
+        output,
+    )
 }
 
 /// Runs many seeds, until one fails or a signal arrives.
@@ -118,19 +125,19 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
     };
     let mut signals = StopSignals::new()?;
     let stop = Arc::new(AtomicBool::new(false));
-    let bar = bar(args.seeds, output.json);
+    let bar = seeds_bar(args.seeds, output.json);
     let thread_bar = bar.clone();
     let thread_stop = Arc::clone(&stop);
     let jobs = args.jobs;
     let first = args.first;
     let mut running = tokio::task::spawn_blocking(move || {
-        let progress = |played: &Played| {
+        let progress = |played: &SeedResult| {
             thread_bar.inc(1);
-            if played.wrong.is_some() {
+            if played.failure.is_some() {
                 thread_bar.set_message("a seed failed");
             }
         };
-        scenario.run_seeds(&Seeds { seeds: first..end, jobs, progress: &progress, stop: &thread_stop })
+        scenario.run_seeds(&SeedRun { seeds: first..end, jobs, progress: &progress, stop: &thread_stop })
     });
     let result = tokio::select! {
         result = &mut running => result,
@@ -145,17 +152,17 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
     match result {
         Ok(report) if report.passed < args.seeds => Err(Failure::refused(format!(
             "stopped by a signal after {} of {}; those passed",
-            grouped(report.passed),
+            format_count(report.passed),
             counted(args.seeds, "seed")
         ))),
         Ok(report) => report_passed(args, &report, output),
-        Err(NotPassed::Mistake(mistake)) => Err(mistake_failure(&mistake)),
-        Err(NotPassed::Failed(failed)) => report_failed(args, &failed, true, output),
+        Err(RunError::Mistake(mistake)) => Err(mistake_failure(&mistake)),
+        Err(RunError::Failed(failed)) => report_failed(args, &failed, true, output),
     }
 }
 
 /// Creates the progress bar, which is hidden without a terminal.
-fn bar(seeds: u64, json: bool) -> ProgressBar {
+fn seeds_bar(seeds: u64, json: bool) -> ProgressBar {
     let bar = ProgressBar::new(seeds);
     if json || !stderr().is_terminal() {
         bar.set_draw_target(ProgressDrawTarget::hidden());
@@ -175,13 +182,13 @@ fn mistake_failure(mistake: &Mistake) -> Failure {
     failure
 }
 
-fn seconds(tally: &Tally) -> f64 {
+fn simulated_seconds(tally: &Tally) -> f64 {
     tally.simulated_us as f64 / 1e6
 }
 
 fn tally_json(tally: &Tally) -> Value {
     json!({
-        "simulated_s": seconds(tally), "calls": tally.calls, "retries": tally.retries, "duplicates": tally.duplicates,
+        "simulated_s": simulated_seconds(tally), "calls": tally.calls, "retries": tally.retries, "duplicates": tally.duplicates,
         "entries": tally.entries, "leaders": tally.leaders, "events": tally.events,
     })
 }
@@ -198,43 +205,44 @@ fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(),
         counted(report.passed, "seed"),
         report.wall.as_secs_f64(),
         report.seeds_per_second(),
-        seconds(tally),
+        simulated_seconds(tally),
     ));
     output.line(&format!(
         "{}; requests retried: {}, of which {} reached the log again and were applied once; {}",
         counted(tally.calls, "call"),
-        grouped(tally.retries),
-        grouped(tally.duplicates),
+        format_count(tally.retries),
+        format_count(tally.duplicates),
         counted(tally.leaders, "leader change"),
     ));
-    let events: Vec<String> = tally.events.iter().map(|(name, count)| format!("{name} {}", grouped(*count))).collect();
+    let events: Vec<String> =
+        tally.events.iter().map(|(name, count)| format!("{name} {}", format_count(*count))).collect();
     output.line(&format!("events: {}", if events.is_empty() { "none".to_owned() } else { events.join(", ") }));
     output.line("after each seed, all replicas were equal, and replaying the log gave the same state");
     Ok(())
 }
 
 /// Reports a failed seed. With `story`, also prints the end of its trace.
-fn report_failed(args: &TestArgs, failed: &Failed, story: bool, output: Output) -> Result<(), Failure> {
-    let replay = replay_command(args, failed.played.seed);
-    let Wrong { line, step, what, expected, actual, .. } = &failed.wrong;
+fn report_failed(args: &TestArgs, failed: &FailedSeed, story: bool, output: Output) -> Result<(), Failure> {
+    let replay = replay_command(args, failed.result.seed);
+    let StepFailure { line, step, what, expected, actual, .. } = &failed.failure;
     if output.json {
         output.json(&json!({
-            "passed": false, "seeds": failed.before.passed, "seed": failed.played.seed, "file": failed.scenario, "line": line,
+            "passed": false, "seeds": failed.before.passed, "seed": failed.result.seed, "file": failed.scenario, "line": line,
             "step": step, "message": what, "expected": expected, "actual": actual, "replay": replay,
-            "events_digest": failed.played.digest.to_string(), "tally": tally_json(&failed.played.tally), "story": failed.played.story,
+            "events_digest": failed.result.digest.to_string(), "tally": tally_json(&failed.result.tally), "story": failed.result.story,
         }))?;
-        return Err(Failure::silent(Kind::Refused));
+        return Err(Failure::silent(FailureKind::Refused));
     }
     output.line(&format!("FAILED {failed}"));
     output.line(&format!("  replay:   {replay}"));
     if story {
-        let lines = &failed.played.story;
-        let from = lines.len().saturating_sub(STORY_LINES);
+        let lines = &failed.result.story;
+        let from = lines.len().saturating_sub(TRACE_LINES_SHOWN);
         output.line(&format!("the last {} of {} trace lines:", lines.len() - from, lines.len()));
         lines.iter().skip(from).for_each(|line| output.line(&format!("  {line}")));
         output.line(&format!("{} passed", counted(failed.before.passed, "other seed")));
     }
-    Err(Failure::silent(Kind::Refused))
+    Err(Failure::silent(FailureKind::Refused))
 }
 
 /// The shell command that replays a seed.

@@ -11,14 +11,14 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::Connection,
     descriptors::{Method, Service},
-    failure::{Failure, Kind, code_name},
+    failure::{Failure, FailureKind, code_name},
     modules::{UPLOAD_CHUNK_BYTES, info_json},
     operation::Operation,
-    output::{Output, counted, elapsed, grouped, number, short_digest},
-    shown::{Shown, marked_lines, one_line},
+    output::{Output, counted, format_count, format_elapsed, number_cell, short_digest},
+    safe_text::{SafeText, marked_lines, one_line},
     token,
 };
-use telegraft_deploy::edited;
+use telegraft_deploy::describe_edited_migration;
 use telegraft_proto::v1::{
     DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
     RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
@@ -63,7 +63,7 @@ pub async fn dry_run(connection: &Connection, bytes: Bytes, reuse: bool, output:
     } else {
         print_dry_run(&report, output);
     }
-    if report.refused.is_empty() { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
+    if report.refused.is_empty() { Ok(()) } else { Err(Failure::silent(FailureKind::Refused)) }
 }
 
 /// Has a host try a module on the connection's machine. `head` has the other parameters.
@@ -71,7 +71,7 @@ pub async fn request_dry_run(connection: &Connection, bytes: Bytes, head: TryMod
     let chunks = chunks(bytes, TryModule { machine: connection.machine.clone(), ..head });
     let request = connection.request_within(chunks, DRY_RUN_TIMEOUT);
     let report = Operation::repeatable("the dry run").wait(connection.modules().dry_run(request)).await;
-    Ok(report.map_err(|status| Failure::of_read("the dry run", &status))?.into_inner())
+    Ok(report.map_err(|status| Failure::from_read_status("the dry run", &status))?.into_inner())
 }
 
 /// Runs a rehearsal and prints how another module would have answered the newest writes. Any difference is a failure.
@@ -92,20 +92,20 @@ pub async fn rehearse(
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
     let events = connection.modules().rehearse(token::request(chunks(bytes, head))).await;
-    let events = events.map_err(|status| Failure::of_read("the rehearsal", &status))?.into_inner();
-    let bar = if output.json { ProgressBar::hidden() } else { progress() };
+    let events = events.map_err(|status| Failure::from_read_status("the rehearsal", &status))?.into_inner();
+    let bar = if output.json { ProgressBar::hidden() } else { rehearsal_bar() };
     let rehearsal = Operation::repeatable("the rehearsal")
         .with_bar(bar.clone())
         .counting("steps")
         .wait(receive(events, &bar))
         .await?;
-    let sides = Sides::of(&rehearsal);
+    let sides = ComparedModules::from_rehearsal(&rehearsal);
     if output.json {
         output.json(&rehearsal_json(&rehearsal, &sides))?;
     } else {
         print_rehearsal(&rehearsal, &sides, output);
     }
-    if is_safe(&rehearsal.report) { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
+    if is_safe(&rehearsal.report) { Ok(()) } else { Err(Failure::silent(FailureKind::Refused)) }
 }
 
 /// Splits a module into chunks. `head` has everything but the bytes, and is sent with the first chunk.
@@ -121,7 +121,7 @@ fn chunks(mut rest: Bytes, head: TryModule) -> impl Stream<Item = TryModule> + S
 }
 
 /// The events of a rehearsal that a host has sent.
-struct Received {
+struct Rehearsal {
     report: RehearsalReport,
     /// The modules that were active during the replayed writes, in order.
     modules: Vec<RehearsedModule>,
@@ -131,16 +131,17 @@ struct Received {
 
 /// A write that gets different answers from the two modules.
 struct Difference {
-    /// The position in [`Received::modules`] of the module that was active.
+    /// The position in [`Rehearsal::modules`] of the module that was active.
     module_position: usize,
     write: RehearsalDifference,
 }
 
-async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Received, Failure> {
+async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Rehearsal, Failure> {
     let mut modules = Vec::new();
     let mut differences = Vec::new();
     loop {
-        let event = events.message().await.map_err(|status| Failure::of_read("the rehearsal failed", &status))?;
+        let event =
+            events.message().await.map_err(|status| Failure::from_read_status("the rehearsal failed", &status))?;
         match event {
             Some(RehearsalEvent { event: Some(Event::Progress(RehearsalProgress { stage, done, total })) }) => {
                 bar.set_length(total);
@@ -153,7 +154,7 @@ async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Re
                 differences.push(Difference { module_position: modules.len().saturating_sub(1), write: difference });
             }
             Some(RehearsalEvent { event: Some(Event::Report(report)) }) => {
-                return Ok(Received { report, modules, differences });
+                return Ok(Rehearsal { report, modules, differences });
             }
             // An event that only a newer version knows.
             Some(RehearsalEvent { event: None }) => {}
@@ -166,7 +167,7 @@ async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Re
     }
 }
 
-fn progress() -> ProgressBar {
+fn rehearsal_bar() -> ProgressBar {
     let bar = ProgressBar::new(1);
     if let Ok(style) = ProgressStyle::with_template("{msg:22} {wide_bar} {human_pos}/{human_len} {elapsed}") {
         bar.set_style(style);
@@ -182,15 +183,15 @@ fn is_safe(report: &RehearsalReport) -> bool {
 }
 
 /// The modules on the two sides of the comparison.
-struct Sides {
+struct ComparedModules {
     /// The modules that were active: name and version, and the service if the module declares one.
     before: Vec<(String, Option<Service>)>,
     /// The service of the new module.
     after: Option<Service>,
 }
 
-impl Sides {
-    fn of(rehearsal: &Received) -> Self {
+impl ComparedModules {
+    fn from_rehearsal(rehearsal: &Rehearsal) -> Self {
         let decode = |bytes: &[u8]| if bytes.is_empty() { None } else { Service::decode(bytes).ok() };
         let before = rehearsal.modules.iter().map(|RehearsedModule { module, service }| {
             let label = module.as_ref().map(|m| format!("{} {}", m.name, m.version)).unwrap_or_default();
@@ -201,7 +202,7 @@ impl Sides {
     }
 
     /// The name of the module that was active. `None` if there were several.
-    fn only_one(&self) -> Option<&str> {
+    fn sole_original_label(&self) -> Option<&str> {
         match self.before.as_slice() {
             [(label, _)] => Some(label),
             _ => None,
@@ -216,7 +217,7 @@ impl Sides {
     /// The descriptors of a write's method on both sides.
     fn methods(&self, Difference { module_position, write }: &Difference) -> MethodPair {
         let before = self.before.get(*module_position).and_then(|(_, service)| service.as_ref());
-        MethodPair { old: method(before, &write.method), new: method(self.after.as_ref(), &write.method) }
+        MethodPair { old: find_method(before, &write.method), new: find_method(self.after.as_ref(), &write.method) }
     }
 }
 
@@ -226,7 +227,7 @@ struct MethodPair {
     new: Option<Method>,
 }
 
-fn method(service: Option<&Service>, name: &str) -> Option<Method> {
+fn find_method(service: Option<&Service>, name: &str) -> Option<Method> {
     service.and_then(|service| service.methods().find(|method| method.name == name))
 }
 
@@ -307,22 +308,22 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         output.verdict(&format!("would be refused: {code}: {}", marked_lines(&report.refused)), false)
     };
     let module = format!("{} {} ({}) ", report.name, report.version, short_digest(&report.digest));
-    output.print(&Shown::new(module).and(&verdict));
+    output.print(&SafeText::new(module).and(&verdict));
     output.line(&format!(
         "run on a copy of the state at log index {} ({} bytes); nothing was changed",
-        grouped(report.index),
-        grouped(report.database_bytes)
+        format_count(report.index),
+        format_count(report.database_bytes)
     ));
-    edited(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
+    describe_edited_migration(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
     print_activation(report, output);
     output.line("");
     output.line(&format!(
         "fuel {}, SQL steps {}, init {}; opening the state {}, compiling {}",
-        grouped(report.fuel),
-        grouped(report.sql_steps),
-        elapsed(report.init_us.saturating_mul(1_000)),
-        elapsed(report.copy_us.saturating_mul(1_000)),
-        elapsed(report.compile_us.saturating_mul(1_000)),
+        format_count(report.fuel),
+        format_count(report.sql_steps),
+        format_elapsed(report.init_us.saturating_mul(1_000)),
+        format_elapsed(report.copy_us.saturating_mul(1_000)),
+        format_elapsed(report.compile_us.saturating_mul(1_000)),
     ));
     if let Some(wait) = wait_text(report) {
         output.line(&wait);
@@ -332,7 +333,7 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
 /// Says how long writes would wait for the activation, even if it is refused. `None` for a host of an earlier release,
 /// which does not report that.
 fn wait_text(report: &DryRunReport) -> Option<String> {
-    let wait = elapsed(report.wait_us.saturating_mul(1_000));
+    let wait = format_elapsed(report.wait_us.saturating_mul(1_000));
     let advice = if report.wait_us < LONG_WAIT_US {
         ""
     } else {
@@ -380,14 +381,14 @@ fn print_activation(report: &DryRunReport, output: Output) {
         let mut table = output.table(&["table", "inserted", "updated", "deleted"]);
         for rows in &report.table_changes {
             let counts = [rows.inserted, rows.updated, rows.deleted];
-            let cells = counts.map(|count| number(grouped(count)));
+            let cells = counts.map(|count| number_cell(format_count(count)));
             table.add_row(std::iter::once(Cell::new(&rows.table)).chain(cells));
         }
         output.print_table(&table);
     }
 }
 
-fn rehearsal_json(rehearsal: &Received, sides: &Sides) -> Value {
+fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules) -> Value {
     let report = &rehearsal.report;
     let cost = |cost: &Option<RehearsalCost>| {
         let c = cost.unwrap_or_default();
@@ -434,7 +435,7 @@ fn rehearsal_json(rehearsal: &Received, sides: &Sides) -> Value {
     })
 }
 
-fn print_rehearsal(rehearsal: &Received, sides: &Sides, output: Output) {
+fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, output: Output) {
     let report = &rehearsal.report;
     let activation = report.activation.clone().unwrap_or_default();
     let print_notes = || report.notes.iter().for_each(|note| output.line(&format!("note: {note}")));
@@ -443,7 +444,7 @@ fn print_rehearsal(rehearsal: &Received, sides: &Sides, output: Output) {
         print_notes();
         return;
     }
-    let old = sides.only_one().unwrap_or("the original modules").to_owned();
+    let old = sides.sole_original_label().unwrap_or("the original modules").to_owned();
     let mut new = format!("{} {}", activation.name, activation.version);
     if new == old {
         new = format!("{new} ({})", short_digest(&activation.digest));
@@ -451,8 +452,8 @@ fn print_rehearsal(rehearsal: &Received, sides: &Sides, output: Output) {
     output.line(&format!(
         "{}, from log index {} to {}, replayed with {old} and with {new}",
         counted(report.commands, "write"),
-        grouped(report.first_index),
-        grouped(report.last_index)
+        format_count(report.first_index),
+        format_count(report.last_index)
     ));
     output.print(&verdict(report, output));
     print_notes();
@@ -461,14 +462,14 @@ fn print_rehearsal(rehearsal: &Received, sides: &Sides, output: Output) {
     print_costs(report, &old, &new, output);
 
     output.line("");
-    output.line(&format!("{new} was activated first, on the state at log index {}:", grouped(activation.index)));
+    output.line(&format!("{new} was activated first, on the state at log index {}:", format_count(activation.index)));
     print_activation(&activation, output);
 
     print_differences(rehearsal, sides, output);
 }
 
 /// Summarizes in one line whether the replies differ.
-fn verdict(report: &RehearsalReport, output: Output) -> Shown {
+fn verdict(report: &RehearsalReport, output: Output) -> SafeText {
     let text = match report.differing {
         _ if report.commands == 0 => "there was no write to compare".to_owned(),
         0 => "every write gets the same reply".to_owned(),
@@ -485,8 +486,9 @@ fn print_costs(report: &RehearsalReport, old: &str, new: &str, output: Output) {
     let mut table = output.table(&["", old, new]);
     // An increase of rejections is highlighted. Small increases of fuel and time are normal.
     let count = |name: &str, before: u64, after: u64, worse: bool| {
-        let after = if worse && after > before { output.bad(grouped(after)) } else { Cell::new(grouped(after)) };
-        vec![name.into(), number(grouped(before)), after.set_alignment(comfy_table::CellAlignment::Right)]
+        let after =
+            if worse && after > before { output.bad(format_count(after)) } else { Cell::new(format_count(after)) };
+        vec![name.into(), number_cell(format_count(before)), after.set_alignment(comfy_table::CellAlignment::Right)]
     };
     table.add_row(count("replies", before.replies, after.replies, false));
     table.add_row(count("rejections", before.rejections, after.rejections, true));
@@ -498,20 +500,21 @@ fn print_costs(report: &RehearsalReport, old: &str, new: &str, output: Output) {
     for (name, before, after) in
         [("time, total", before.time_ns, after.time_ns), ("time, longest write", before.time_ns_max, after.time_ns_max)]
     {
-        table.add_row(vec![name.into(), number(elapsed(before)), number(elapsed(after))]);
+        table.add_row(vec![name.into(), number_cell(format_elapsed(before)), number_cell(format_elapsed(after))]);
     }
     output.print_table(&table);
 }
 
 /// Prints the first differences, with the request and both answers.
-fn print_differences(rehearsal: &Received, sides: &Sides, output: Output) {
-    let Received { report, differences, .. } = rehearsal;
+fn print_differences(rehearsal: &Rehearsal, sides: &ComparedModules, output: Output) {
+    let Rehearsal { report, differences, .. } = rehearsal;
     for found in differences.iter().take(DIFFERENCES_SHOWN_MAX) {
         let MethodPair { old, new } = sides.methods(found);
         let Difference { module_position: at, write: difference } = found;
         output.line("");
-        let module = if sides.only_one().is_some() { String::new() } else { format!("  ({})", sides.label(*at)) };
-        output.line(&format!("index {}  {}{module}", grouped(difference.index), one_line(&difference.method)));
+        let module =
+            if sides.sole_original_label().is_some() { String::new() } else { format!("  ({})", sides.label(*at)) };
+        output.line(&format!("index {}  {}{module}", format_count(difference.index), one_line(&difference.method)));
         output.line(&format!("  request {}", request_text(&difference.payload, old.as_ref().or(new.as_ref()))));
         for (label, answer, method) in [("before", &difference.before, old), ("after ", &difference.after, new)] {
             let text = answer.as_ref().map(|answer| answer_text(answer, method.as_ref())).unwrap_or_default();
@@ -521,7 +524,7 @@ fn print_differences(rehearsal: &Received, sides: &Sides, output: Output) {
     let shown = differences.len().min(DIFFERENCES_SHOWN_MAX) as u64;
     if report.differing > shown {
         output.line("");
-        output.line(&format!("and {} more (--json shows up to 1,000)", grouped(report.differing - shown)));
+        output.line(&format!("and {} more (--json shows up to 1,000)", format_count(report.differing - shown)));
     }
 }
 
@@ -534,7 +537,7 @@ mod tests {
     use super::*;
 
     fn send_message() -> Option<Method> {
-        method(Service::decode(FILE_DESCRIPTOR_SET).ok().as_ref(), "chat.v1.Chat/SendMessage")
+        find_method(Service::decode(FILE_DESCRIPTOR_SET).ok().as_ref(), "chat.v1.Chat/SendMessage")
     }
 
     #[test]

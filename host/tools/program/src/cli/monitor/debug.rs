@@ -14,14 +14,14 @@ use serde_json::json;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, in_one_line},
-    files::{Destination, create, not_written},
+    files::{Destination, create, write_failure},
     output::{Output, counted, quoted},
     streams::stderr_line,
 };
 use telegraft_proto::v1::{FILE_DESCRIPTOR_SET, GetActivity, GetDiagnosis};
 use tonic::Status;
 
-use super::each_host::{EachHost, WhichHosts, briefly, list, monitor, unless_all_failed};
+use super::each_host::{EachHost, WhichHosts, first_line, list_hosts, monitor_client, unless_all_failed};
 
 /// Default time limit for a host's part.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -57,8 +57,9 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
     let time = humantime::format_rfc3339_seconds(now).to_string();
     let path = args.file.clone().unwrap_or_else(|| format!("{FOLDER}-{}.tar.gz", time.replace([':', '-'], "")).into());
     let mut each_host = EachHost::<()>::find(target, &args.which).await?;
-    let replies =
-        each_host.ask("cannot get the host's part", async |connection: &Connection, (): &()| part(connection).await);
+    let replies = each_host.call_all("cannot get the host's part", async |connection: &Connection, (): &()| {
+        fetch_host_files(connection).await
+    });
     let replies = unless_all_failed(replies.await)?;
     let mut files = Files::new();
     let mut answered = Vec::new();
@@ -70,16 +71,16 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
                 answered.push(id);
             }
             Err(failure) => {
-                stderr_line(format_args!("warning: the bundle lacks {}: {}", host.address, briefly(&failure)));
-                missing.push(json!({ "host_id": host.id, "address": host.address, "error": briefly(&failure) }));
+                stderr_line(format_args!("warning: the bundle lacks {}: {}", host.address, first_line(&failure)));
+                missing.push(json!({ "host_id": host.id, "address": host.address, "error": first_line(&failure) }));
             }
         }
     }
     let about = json!({ "time": time, "version": env!("CARGO_PKG_VERSION"), "hosts": answered, "missing": missing });
     files.insert("bundle.json".to_owned(), format!("{about:#}\n"));
-    let failed = |error| not_written(&path, &error);
+    let failed = |error| write_failure(&path, &error);
     let archive = archive(&files, now).map_err(failed)?;
-    match Destination::of(&path).map_err(failed)? {
+    match Destination::open(&path).map_err(failed)? {
         Destination::Stream(mut stream) => return stream.write_all(&archive).map_err(failed),
         // Only its owner can read it.
         Destination::File(file) => create(&file, &archive, 0o600).map_err(failed)?,
@@ -93,13 +94,13 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
 }
 
 /// The id and the files of one host.
-async fn part(connection: &Connection) -> Result<(u64, Files), Status> {
+async fn fetch_host_files(connection: &Connection) -> Result<(u64, Files), Status> {
     let diagnosis =
-        monitor(connection).diagnose(connection.request_within(GetDiagnosis {}, TIMEOUT)).await?.into_inner();
-    let activity = monitor(connection).activity(connection.request(GetActivity {})).await;
+        monitor_client(connection).diagnose(connection.request_within(GetDiagnosis {}, TIMEOUT)).await?.into_inner();
+    let activity = monitor_client(connection).activity(connection.request(GetActivity {})).await;
     let mut files: Files = diagnosis.files.into_iter().collect();
     files.insert("status.json".to_owned(), as_json("HostStatus", connection.status(false).await));
-    files.insert("hosts.json".to_owned(), as_json("HostList", list(connection).await));
+    files.insert("hosts.json".to_owned(), as_json("HostList", list_hosts(connection).await));
     files.insert("activity.json".to_owned(), as_json("HostActivity", activity.map(tonic::Response::into_inner)));
     Ok((diagnosis.host_id, files))
 }

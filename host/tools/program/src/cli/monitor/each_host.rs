@@ -7,7 +7,7 @@ use clap::Args;
 use futures::future::join_all;
 use telegraft_cli_base::{
     connect::{Connection, Target},
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
 };
 use telegraft_proto::v1::{HostList, ListHosts, cluster_client::ClusterClient, monitor_client::MonitorClient};
 use tonic::{Status, transport::Channel};
@@ -26,83 +26,84 @@ pub struct WhichHosts {
 }
 
 /// A host, and what a command remembers of it.
-pub struct Asked<T> {
+pub struct PolledHost<T> {
     /// The host's id; 0 if it was named by its address.
     pub id: u64,
     /// The host's client address.
     pub address: String,
     /// What the command remembers.
-    pub known: T,
+    pub state: T,
     connection: Option<Connection>,
 }
 
 /// The hosts that a command asks.
 pub struct EachHost<'a, T> {
     /// The hosts, in the order of their ids or of the command line.
-    pub hosts: Vec<Asked<T>>,
+    pub hosts: Vec<PolledHost<T>>,
     target: &'a Target,
     /// When the cluster was last asked for its hosts; `None` if the command line names them.
-    listed: Option<Instant>,
+    listed_at: Option<Instant>,
 }
 
 /// A client of the service `Monitor`.
-pub fn monitor(connection: &Connection) -> MonitorClient<Channel> {
+pub fn monitor_client(connection: &Connection) -> MonitorClient<Channel> {
     MonitorClient::new(connection.channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX)
 }
 
 /// Fetches the cluster's hosts, as one of them knows them.
-pub async fn list(connection: &Connection) -> Result<HostList, Status> {
+pub async fn list_hosts(connection: &Connection) -> Result<HostList, Status> {
     Ok(ClusterClient::new(connection.channel.clone()).hosts(connection.request(ListHosts {})).await?.into_inner())
 }
 
 impl<'a, T: Default> EachHost<'a, T> {
     /// Finds the hosts.
     pub async fn find(target: &'a Target, which: &WhichHosts) -> Result<Self, Failure> {
-        let mut all = Self { hosts: Vec::new(), target, listed: None };
+        let mut all = Self { hosts: Vec::new(), target, listed_at: None };
         if which.hosts.is_empty() {
-            let listed = list(&target.connect().await?).await;
-            all.set(listed.map_err(|status| Failure::of_read("cannot list the hosts", &status))?);
+            let listed = list_hosts(&target.connect().await?).await;
+            all.update_hosts(listed.map_err(|status| Failure::from_read_status("cannot list the hosts", &status))?);
         } else {
-            all.hosts = which.hosts.iter().map(|address| Asked::new(0, address.clone())).collect();
+            all.hosts = which.hosts.iter().map(|address| PolledHost::new(0, address.clone())).collect();
         }
         Ok(all)
     }
 
     /// Replaces the hosts by those of a new list. A host with the same id and address keeps its connection and its
     /// state.
-    fn set(&mut self, list: HostList) {
+    fn update_hosts(&mut self, list: HostList) {
         let mut before = std::mem::take(&mut self.hosts);
         for host in list.hosts {
             let known = before.iter().position(|old| old.id == host.host_id && old.address == host.client_address);
             self.hosts
-                .push(known.map_or_else(|| Asked::new(host.host_id, host.client_address), |at| before.remove(at)));
+                .push(known.map_or_else(|| PolledHost::new(host.host_id, host.client_address), |at| before.remove(at)));
         }
-        self.listed = Some(Instant::now());
+        self.listed_at = Some(Instant::now());
     }
 
     /// Calls all hosts at once, and returns the results in the order of [`Self::hosts`]. `doing` begins the message of
     /// a failure. A host whose call fails gets a new connection the next time.
-    pub async fn ask<R>(
+    pub async fn call_all<R>(
         &mut self,
         doing: &str,
         call: impl AsyncFn(&Connection, &T) -> Result<R, Status>,
     ) -> Vec<Result<R, Failure>> {
-        if self.listed.is_some_and(|at| at.elapsed() >= LIST_INTERVAL)
+        if self.listed_at.is_some_and(|at| at.elapsed() >= LIST_INTERVAL)
             && let Some(connection) = self.hosts.iter().find_map(|host| host.connection.as_ref())
-            && let Ok(listed) = list(connection).await
+            && let Ok(listed) = list_hosts(connection).await
         {
-            self.set(listed);
+            self.update_hosts(listed);
         }
         let target = self.target;
         let call = &call;
         join_all(self.hosts.iter_mut().map(|host| async move {
             let connection = match host.connection.take() {
                 Some(connection) => connection,
-                None => Connection::to(&host.address, target.timeout)
-                    .await
-                    .map_err(|why| Failure::new(Kind::Unreachable, format!("cannot reach {}: {why}", host.address)))?,
+                None => Connection::to(&host.address, target.timeout).await.map_err(|why| {
+                    Failure::new(FailureKind::Unreachable, format!("cannot reach {}: {why}", host.address))
+                })?,
             };
-            let reply = call(&connection, &host.known).await.map_err(|status| Failure::of_read(doing, &status))?;
+            let reply =
+                call(&connection, &host.state).await.map_err(|status| Failure::from_read_status(doing, &status))?;
             host.connection = Some(connection);
             Ok(reply)
         }))
@@ -110,9 +111,9 @@ impl<'a, T: Default> EachHost<'a, T> {
     }
 }
 
-impl<T: Default> Asked<T> {
+impl<T: Default> PolledHost<T> {
     fn new(id: u64, address: String) -> Self {
-        Self { id, address, known: T::default(), connection: None }
+        Self { id, address, state: T::default(), connection: None }
     }
 }
 
@@ -121,11 +122,12 @@ pub fn unless_all_failed<R>(replies: Vec<Result<R, Failure>>) -> Result<Vec<Resu
     if replies.iter().any(Result::is_ok) {
         return Ok(replies);
     }
-    let first = replies.into_iter().filter_map(Result::err).min_by_key(|failure| failure.kind == Kind::Unreachable);
+    let first =
+        replies.into_iter().filter_map(Result::err).min_by_key(|failure| failure.kind == FailureKind::Unreachable);
     Err(first.unwrap_or_else(|| Failure::refused("this host knows no hosts yet: try again")))
 }
 
 /// The first line of a failure's message.
-pub fn briefly(failure: &Failure) -> &str {
+pub fn first_line(failure: &Failure) -> &str {
     failure.message.lines().next().unwrap_or_default()
 }

@@ -13,7 +13,7 @@ use telegraft_cli_base::{
     failure::Failure,
     machines,
     output::{Output, counted},
-    shown::{Shown, marked_lines},
+    safe_text::{SafeText, marked_lines},
     streams::{stderr_line, stdout_line},
 };
 use telegraft_directory::MAIN_NAME;
@@ -26,10 +26,10 @@ use telegraft_proto::{
 };
 use tonic::Status;
 
-use super::each_host::{Asked, EachHost, WhichHosts, briefly, monitor, unless_all_failed};
+use super::each_host::{EachHost, PolledHost, WhichHosts, first_line, monitor_client, unless_all_failed};
 
 /// Pause between two questions for new lines.
-const INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Default time limit of a question. A host that hangs delays the lines of the others this long.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of lines in a host's reply.
@@ -66,7 +66,7 @@ pub struct LogsArgs {
 
 /// How far the lines of a host have been fetched.
 #[derive(Default)]
-struct Known {
+struct LogPosition {
     /// The position in the lines of a single machine.
     cursor: Option<LogCursor>,
     /// The position in the host's journal, which is read for a prefix.
@@ -83,10 +83,10 @@ struct Line {
 
 /// A host's new lines, and the position after them.
 #[derive(Default)]
-struct Fetched {
+struct LogBatch {
     host_id: u64,
     lines: Vec<Line>,
-    known: Known,
+    position: LogPosition,
     /// The number of lines that the host had dropped before they were fetched.
     lost: u64,
     has_more: bool,
@@ -94,30 +94,32 @@ struct Fetched {
 
 /// Prints the newest lines, and with `--follow` all later ones.
 pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(), Failure> {
-    let mut each_host = EachHost::<Known>::find(target, &args.which).await?;
+    let mut each_host = EachHost::<LogPosition>::find(target, &args.which).await?;
     // The keys of the commands' lines that were shown. `order` has the same keys, the oldest first.
     let mut shown = BTreeSet::new();
     let mut order = VecDeque::new();
     let mut is_first = true;
     let prefix = Selector(&target.machine).prefix();
     if let Some(prefix) = prefix {
-        let list = async |connection: &Connection, _: &Known| Ok(machines::all(connection, prefix).await);
-        let lists = each_host.ask("cannot list the machines", list).await.into_iter().map(|listed| listed?).collect();
+        let list = async |connection: &Connection, _: &LogPosition| Ok(machines::local_list(connection, prefix).await);
+        let lists =
+            each_host.call_all("cannot list the machines", list).await.into_iter().map(|listed| listed?).collect();
         // Machines may be created while it follows.
         if unless_all_failed(lists)?.iter().flatten().all(Vec::is_empty) && !args.follow {
             return Err(Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`")));
         }
     }
-    let ask = async |connection: &Connection, position: &Known| match prefix {
-        Some(_) => of_prefix(connection, &target.machine, position.journal).await,
-        None => of_machine(connection, &target.machine, position.cursor).await,
+    let ask = async |connection: &Connection, position: &LogPosition| match prefix {
+        Some(_) => fetch_prefix_lines(connection, &target.machine, position.journal).await,
+        None => fetch_machine_lines(connection, &target.machine, position.cursor).await,
     };
     loop {
-        let replies = each_host.ask("cannot get the lines", &ask).await;
+        let replies = each_host.call_all("cannot get the lines", &ask).await;
         let replies = if is_first { unless_all_failed(replies)? } else { replies };
         let has_more = replies.iter().flatten().any(|reply| reply.has_more);
-        let mut lines =
-            in_order(each_host.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| take_in(host, reply)).collect());
+        let mut lines = sort_lines(
+            each_host.hosts.iter_mut().zip(replies).flat_map(|(host, reply)| accept_reply(host, reply)).collect(),
+        );
         lines.retain(|Line { machine, logged, .. }| {
             if args.every_replica || logged.source() != Source::Command {
                 return true;
@@ -140,31 +142,40 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
         }
         is_first = false;
         if !has_more {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-async fn of_machine(connection: &Connection, machine: &str, cursor: Option<LogCursor>) -> Result<Fetched, Status> {
+async fn fetch_machine_lines(
+    connection: &Connection,
+    machine: &str,
+    cursor: Option<LogCursor>,
+) -> Result<LogBatch, Status> {
     // The first request also asks for the maximum, although fewer lines are shown. Otherwise an old line that a slower
     // host returns later would be taken for a new one.
     let request = GetLogs { machine: machine.to_owned(), cursor, limit: LINES_MAX };
     let LogLines { host_id, lines, cursor, lost } =
-        monitor(connection).logs(connection.request_within(request, TIMEOUT)).await?.into_inner();
+        monitor_client(connection).logs(connection.request_within(request, TIMEOUT)).await?.into_inner();
     let has_more = lines.len() == LINES_MAX as usize;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     let lines = lines.into_iter().map(|logged| Line { host: host_id, machine: machine.to_owned(), logged }).collect();
-    Ok(Fetched { host_id, lines, known: Known { cursor, ..Known::default() }, lost, has_more })
+    Ok(LogBatch { host_id, lines, position: LogPosition { cursor, ..LogPosition::default() }, lost, has_more })
 }
 
 /// Reads a host's journal, which wakes no machine.
-async fn of_prefix(connection: &Connection, prefix: &str, journal: Option<JournalCursor>) -> Result<Fetched, Status> {
-    let mut batch = Fetched { known: Known { journal, ..Known::default() }, ..Fetched::default() };
+async fn fetch_prefix_lines(
+    connection: &Connection,
+    prefix: &str,
+    journal: Option<JournalCursor>,
+) -> Result<LogBatch, Status> {
+    let mut batch = LogBatch { position: LogPosition { journal, ..LogPosition::default() }, ..LogBatch::default() };
     for _ in 0..PAGES_MAX {
-        let request = GetJournal { cursor: batch.known.journal, machines: vec![prefix.to_owned()], only_errors: false };
-        let page = monitor(connection).journal(connection.request_within(request, TIMEOUT)).await?.into_inner();
+        let request =
+            GetJournal { cursor: batch.position.journal, machines: vec![prefix.to_owned()], only_errors: false };
+        let page = monitor_client(connection).journal(connection.request_within(request, TIMEOUT)).await?.into_inner();
         batch.host_id = page.host_id;
-        batch.known.journal = page.cursor;
+        batch.position.journal = page.cursor;
         batch.has_more = page.more;
         batch.lost += page.lost;
         for JournalItem { machine, item, .. } in page.items {
@@ -184,7 +195,7 @@ async fn of_prefix(connection: &Connection, prefix: &str, journal: Option<Journa
 
 /// Sorts lines. Those of one machine are in the order of its log, whatever the hosts' clocks say. Times only decide how
 /// the lines of different machines are interleaved.
-fn in_order(mut lines: Vec<Line>) -> Vec<Line> {
+fn sort_lines(mut lines: Vec<Line>) -> Vec<Line> {
     // A read comes after the command whose state it has read.
     lines.sort_by_cached_key(|Line { machine, logged, .. }| {
         let is_command = logged.source() == Source::Command;
@@ -204,25 +215,25 @@ fn in_order(mut lines: Vec<Line>) -> Vec<Line> {
 }
 
 /// Records a host's new position, and returns the lines of its reply. Warns on stderr of lines that are missing.
-fn take_in(host: &mut Asked<Known>, reply: Result<Fetched, Failure>) -> Vec<Line> {
-    let was_down = std::mem::replace(&mut host.known.is_down, reply.is_err());
-    let Fetched { host_id, lines, known, lost, .. } = match reply {
+fn accept_reply(host: &mut PolledHost<LogPosition>, reply: Result<LogBatch, Failure>) -> Vec<Line> {
+    let was_down = std::mem::replace(&mut host.state.is_down, reply.is_err());
+    let LogBatch { host_id, lines, position: known, lost, .. } = match reply {
         Ok(reply) => reply,
         Err(failure) => {
             if !was_down {
-                stderr_line(format_args!("warning: no lines from {}: {}", host.address, briefly(&failure)));
+                stderr_line(format_args!("warning: no lines from {}: {}", host.address, first_line(&failure)));
             }
             return Vec::new();
         }
     };
-    host.known = known;
+    host.state = known;
     // A host without a replica passes on the reply of another one, which is asked anyway.
     if host.id != 0 && host.id != host_id {
         return Vec::new();
     }
     if lost > 0 {
         // A journal counts the dropped lines of all machines, not only those of the prefix.
-        let bound = if host.known.journal.is_some() { "up to " } else { "" };
+        let bound = if host.state.journal.is_some() { "up to " } else { "" };
         let lost = counted(lost, "line");
         stderr_line(format_args!("warning: host {host_id} has dropped {bound}{lost} before they were fetched"));
     }
@@ -236,7 +247,7 @@ pub fn time_text(time_us: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
 }
 
-fn format_line(Line { host, machine, logged: line }: &Line, is_of_many: bool, output: Output) -> Shown {
+fn format_line(Line { host, machine, logged: line }: &Line, is_of_many: bool, output: Output) -> SafeText {
     let time = time_text(line.time_us);
     let source = match line.source() {
         Source::Command => "command",
@@ -250,13 +261,13 @@ fn format_line(Line { host, machine, logged: line }: &Line, is_of_many: bool, ou
             "time": time, "level": level, "host_id": host, "source": source, "index": index, "module": module, "text": text,
             "machine": machine,
         });
-        return Shown::new(line);
+        return SafeText::new(line);
     }
     let level = format!("{:<5}", level.to_uppercase());
     let level =
-        if matches!(&*line.level, "warn" | "error") { output.verdict(&level, false) } else { Shown::new(level) };
+        if matches!(&*line.level, "warn" | "error") { output.verdict(&level, false) } else { SafeText::new(level) };
     let place = if line.source() == Source::Read { "read at" } else { "index" };
     let machine = if is_of_many { format!(" {machine} ") } else { String::new() };
     let rest = format!("{machine} host {host}  {place} {index}  {}", marked_lines(text));
-    Shown::new(format_args!("{time} ")).and(&level).and(&Shown::new(rest))
+    SafeText::new(format_args!("{time} ")).and(&level).and(&SafeText::new(rest))
 }

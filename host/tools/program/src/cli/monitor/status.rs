@@ -15,10 +15,10 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target, Timeout},
-    failure::{Failure, Kind, in_one_line},
+    failure::{Failure, FailureKind, in_one_line},
     modules::info_json,
     operation::Operation,
-    output::{Output, grouped, number, short_digest},
+    output::{Output, format_count, number_cell, short_digest},
     secure,
 };
 use telegraft_directory::MAIN_NAME;
@@ -33,10 +33,10 @@ const OTHERS_NAMED: usize = 3;
 
 /// The runbook for every reason for which a machine halts. This command adds it, because some reasons are stored in the
 /// machine's state and name no runbook.
-const HALTED: &str = "docs/operating/repair/halted-machine.md";
+const HALTED_RUNBOOK: &str = "docs/operating/repair/halted-machine.md";
 
 /// How a host begins to say that its disk does not answer.
-const STALLED: &str = "the disk has stalled";
+const STALLED_DISK_TEXT: &str = "the disk has stalled";
 
 /// How long the hosts are asked again while all problems may pass by themselves. For example, a machine that was
 /// created a moment ago still lacks voters.
@@ -72,28 +72,31 @@ pub struct StatusArgs {
 
 /// The reply from one address, or why there is none.
 #[derive(Debug)]
-struct Seen {
+struct HostReply {
     address: String,
-    /// The host's machines are sorted by [`order`], so that they can be searched.
+    /// The host's machines are sorted by [`machine_sort_key`], so that they can be searched.
     answer: Result<HostStatus, String>,
 }
 
-impl Seen {
+impl HostReply {
     /// The host's id, and its status of a machine.
     fn machine(&self, name: &str) -> Option<(u64, &MachineStatus)> {
         let status = self.answer.as_ref().ok()?;
-        let at = status.machines.binary_search_by(|machine| order(&machine.machine).cmp(&order(name))).ok()?;
+        let at = status
+            .machines
+            .binary_search_by(|machine| machine_sort_key(&machine.machine).cmp(&machine_sort_key(name)))
+            .ok()?;
         Some((status.host_id, &status.machines[at]))
     }
 }
 
 /// The replies of the hosts that have answered.
-fn answers(replies: &[Seen]) -> Vec<&HostStatus> {
+fn answers(replies: &[HostReply]) -> Vec<&HostStatus> {
     replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).collect()
 }
 
 /// The order of machines: `main` first, then by name.
-fn order(name: &str) -> (bool, &str) {
+fn machine_sort_key(name: &str) -> (bool, &str) {
     (name != MAIN_NAME, name)
 }
 
@@ -107,8 +110,8 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     let started_at = Instant::now();
     let (mut replies, mut verdict) = loop {
         let replies = ask_all(target, args).await?;
-        let verdict = Verdict::of(&replies, machine);
-        let may_all_pass = verdict.troubles.len() <= verdict.passing;
+        let verdict = Verdict::from_replies(&replies, machine);
+        let may_all_pass = verdict.troubles.len() <= verdict.transient_troubles;
         if verdict.exit.is_none() || !may_all_pass || started_at.elapsed() >= SETTLE_TIME {
             break (replies, verdict);
         }
@@ -117,10 +120,10 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     if args.digest {
         let digest_calls = join_all(replies.iter_mut().map(|one| add_digests(one, target)));
         let failures = Operation::repeatable("computing the digests").wait(digest_calls).await;
-        verdict = Verdict::of(&replies, machine);
+        verdict = Verdict::from_replies(&replies, machine);
         for failure in failures.into_iter().filter_map(Result::err) {
             verdict.troubles.push(failure);
-            verdict.exit = Some(Kind::Refused);
+            verdict.exit = Some(FailureKind::Refused);
         }
     }
     if output.json {
@@ -138,17 +141,17 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
 }
 
 /// Asks the given hosts, then the hosts that these know, and so on until no new host turns up.
-async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failure> {
+async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<HostReply>, Failure> {
     let Target { hosts, timeout, .. } = target;
     let named = if args.hosts.is_empty() { hosts } else { &args.hosts };
     let mut answered_hosts: BTreeMap<u64, String> = BTreeMap::new();
     let mut asked_addresses: BTreeSet<String> = BTreeSet::new();
-    let mut replies: Vec<Seen> = Vec::new();
+    let mut replies: Vec<HostReply> = Vec::new();
     let mut waiting: Vec<String> = named.to_vec();
     let mut denial = None;
     while !waiting.is_empty() {
         waiting.retain(|address| asked_addresses.insert(address.clone()));
-        for (reply, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout))).await {
+        for (reply, denied) in join_all(waiting.drain(..).map(|address| ask_host(address, *timeout))).await {
             denial = denial.or(denied);
             if let Ok(status) = &reply.answer {
                 // A host that is known by two addresses, such as an alias and the one it listens on, appears once in
@@ -183,26 +186,28 @@ async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failur
 }
 
 /// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
-async fn ask(address: String, timeout: Timeout) -> (Seen, Option<Failure>) {
+async fn ask_host(address: String, timeout: Timeout) -> (HostReply, Option<Failure>) {
     let answer = match Connection::to(&address, timeout).await {
-        Err(why) => return (Seen { address, answer: Err(why) }, None),
-        Ok(connection) => connection.status(false).await.map(in_order),
+        Err(why) => return (HostReply { address, answer: Err(why) }, None),
+        Ok(connection) => connection.status(false).await.map(with_sorted_machines),
     };
     let denied =
         answer.as_ref().err().filter(|status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied));
-    let denied = denied.map(|status| Failure::of_read("the status was refused", status));
-    (Seen { address, answer: answer.map_err(|status| in_one_line(&status)) }, denied)
+    let denied = denied.map(|status| Failure::from_read_status("the status was refused", status));
+    (HostReply { address, answer: answer.map_err(|status| in_one_line(&status)) }, denied)
 }
 
 /// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
-async fn add_digests(reply: &mut Seen, target: &Target) -> Result<(), String> {
+async fn add_digests(reply: &mut HostReply, target: &Target) -> Result<(), String> {
     let Ok(status) = &mut reply.answer else { return Ok(()) };
     if text_says_disk_has_stalled(status) {
-        return Err(format!("host {} was not asked for its digests: {STALLED}", status.host_id));
+        return Err(format!("host {} was not asked for its digests: {STALLED_DISK_TEXT}", status.host_id));
     }
     let id = status.host_id;
-    let answer = Connection::lasting(&reply.address, target)?.status(true).await;
-    *status = in_order(answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?);
+    let answer = Connection::reconnecting(&reply.address, target)?.status(true).await;
+    *status = with_sorted_machines(
+        answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?,
+    );
     Ok(())
 }
 
@@ -210,11 +215,11 @@ async fn add_digests(reply: &mut Seen, target: &Target) -> Result<(), String> {
 /// problems only as sentences.
 fn text_says_disk_has_stalled(status: &HostStatus) -> bool {
     let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
-    problems.any(|problem| problem.starts_with(STALLED))
+    problems.any(|problem| problem.starts_with(STALLED_DISK_TEXT))
 }
 
-fn in_order(mut status: HostStatus) -> HostStatus {
-    status.machines.sort_by(|one, other| order(&one.machine).cmp(&order(&other.machine)));
+fn with_sorted_machines(mut status: HostStatus) -> HostStatus {
+    status.machines.sort_by(|one, other| machine_sort_key(&one.machine).cmp(&machine_sort_key(&other.machine)));
     status
 }
 
@@ -224,7 +229,7 @@ struct Verdict {
     /// Descriptions of the problems.
     troubles: Vec<String>,
     /// How many of the problems may pass by themselves, such as a member that is still joining.
-    passing: usize,
+    transient_troubles: usize,
     /// The cluster's hosts by their addresses, according to the host that knows the cluster best.
     listed: BTreeMap<String, ListedHost>,
     /// The hosts that run, but that this command cannot reach because it calls the cluster by a public name.
@@ -232,7 +237,7 @@ struct Verdict {
     /// Descriptions of what an operator should know, although it is not a problem by itself.
     notes: Vec<String>,
     /// The kind of failure; `None` if there is no problem.
-    exit: Option<Kind>,
+    exit: Option<FailureKind>,
     /// The name of the machine that is shown.
     machine: String,
     /// The machine's leader in the newest term.
@@ -250,25 +255,25 @@ struct ListedHost {
 }
 
 impl Verdict {
-    fn of(replies: &[Seen], machine: &str) -> Self {
+    fn from_replies(replies: &[HostReply], machine: &str) -> Self {
         let mut verdict = Self::default();
-        verdict.look_at_hosts(replies);
-        verdict.look_at_machine(replies, machine);
-        verdict.look_at_others(replies);
-        verdict.look_at_warnings_of_others(replies);
-        verdict.look_at_switches(replies);
+        verdict.check_hosts(replies);
+        verdict.check_machine(replies, machine);
+        verdict.check_other_machines(replies);
+        verdict.note_warnings_of_other_machines(replies);
+        verdict.check_test_switches(replies);
         verdict.exit = if replies.iter().all(|one| one.answer.is_err()) {
-            Some(Kind::Unreachable)
+            Some(FailureKind::Unreachable)
         } else if verdict.troubles.is_empty() {
             None
         } else {
-            Some(Kind::Refused)
+            Some(FailureKind::Refused)
         };
         verdict
     }
 
     /// Finds the problems of the hosts themselves: those that cannot be reached, wait, or lack a link to another host.
-    fn look_at_hosts(&mut self, replies: &[Seen]) {
+    fn check_hosts(&mut self, replies: &[HostReply]) {
         let members = replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).filter(|status| status.host_id > 0);
         let clusters: BTreeMap<&str, &str> = members.map(|reply| (&*reply.cluster_id, &*reply.cluster)).collect();
         if clusters.len() > 1 {
@@ -305,7 +310,7 @@ impl Verdict {
                 Ok(status) if !status.waiting.is_empty() => {
                     self.troubles.push(format!("{}: {}", reply.address, status.waiting));
                     // Right after `cluster init`, the other hosts still say that there is no cluster.
-                    self.passing += usize::from(!clusters.is_empty());
+                    self.transient_troubles += usize::from(!clusters.is_empty());
                 }
                 Ok(status) => {
                     let alarms = status.alarms.iter().map(|alarm| format!("host {}: {alarm}", status.host_id));
@@ -313,12 +318,12 @@ impl Verdict {
                 }
             }
         }
-        self.add_passing(members::missing_hosts(&answers));
-        self.add_passing(Vec::from_iter(members::failed_link(&answers)));
+        self.add_transient(members::missing_hosts(&answers));
+        self.add_transient(Vec::from_iter(members::failed_link(&answers)));
     }
 
     /// Names each switch for tests once, with its hosts.
-    fn look_at_switches(&mut self, replies: &[Seen]) {
+    fn check_test_switches(&mut self, replies: &[HostReply]) {
         let mut hosts: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
         for status in answers(replies) {
             for switch in &status.test_switches {
@@ -332,17 +337,17 @@ impl Verdict {
         }
     }
 
-    fn add_passing(&mut self, troubles: Vec<String>) {
-        self.passing += troubles.len();
+    fn add_transient(&mut self, troubles: Vec<String>) {
+        self.transient_troubles += troubles.len();
         self.troubles.extend(troubles);
     }
 
     /// Makes `name` the machine that is shown, finds its leader and its replicas, and collects its problems.
-    fn look_at_machine(&mut self, replies: &[Seen], name: &str) {
+    fn check_machine(&mut self, replies: &[HostReply], name: &str) {
         name.clone_into(&mut self.machine);
         let machines: Vec<(u64, &MachineStatus)> = replies.iter().filter_map(|reply| reply.machine(name)).collect();
         if machines.is_empty() {
-            if names(replies).next().is_some() {
+            if machine_names(replies).next().is_some() {
                 self.troubles.push(format!("no host that answers runs a machine {name}: see `telegraft machine list` for the names, and their hosts"));
             }
             return;
@@ -356,13 +361,13 @@ impl Verdict {
         let leads = |machine: &MachineStatus| machine.term == newest_term && machine.role() == Role::Leader;
         self.leader = machines.iter().find(|(_, machine)| leads(machine)).map(|(id, _)| *id);
         if self.leader.is_none() {
-            self.look_for_unreachable_leader(&machines, newest_term);
+            self.find_unreachable_leader(&machines, newest_term);
         }
         self.compare_digests(&machines);
         self.compare_effects(&machines);
-        self.add_passing(members::missing_votes(&answers(replies), &machines));
+        self.add_transient(members::missing_votes(&answers(replies), &machines));
         if let Some(leader) = self.leader {
-            self.add_passing(members::without_leader(&answers(replies), &machines, leader));
+            self.add_transient(members::without_leader(&answers(replies), &machines, leader));
         }
         if machines.iter().all(|(_, machine)| machine.voters.len() == 2) {
             self.notes.push(format!("{name} has only two voters: it stops if one of them does"));
@@ -390,7 +395,7 @@ impl Verdict {
 
     /// For a machine of which no answering host leads in the newest `term`: looks for a leader that other hosts are
     /// connected to, and that only this command cannot reach. Without one, records that there is no leader.
-    fn look_for_unreachable_leader(&mut self, machines: &[(u64, &MachineStatus)], term: u64) {
+    fn find_unreachable_leader(&mut self, machines: &[(u64, &MachineStatus)], term: u64) {
         let followed = |machine: &MachineStatus| {
             let is_connected = machine.peers.iter().any(|peer| peer.host_id == machine.leader_id && peer.connected);
             (machine.term == term && is_connected).then_some(machine.leader_id)
@@ -410,15 +415,15 @@ impl Verdict {
     }
 
     /// Checks all machines except the one that is shown, and names those with problems in a single sentence.
-    fn look_at_others(&mut self, replies: &[Seen]) {
+    fn check_other_machines(&mut self, replies: &[HostReply]) {
         // The one sentence about these machines counts as transient only if all of their problems are.
         let mut may_pass = true;
         let mut others = Vec::new();
         let mut leaderless = Vec::new();
-        for name in names(replies).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
+        for name in machine_names(replies).filter(|name| *name != self.machine).collect::<BTreeSet<&str>>() {
             let mut other = Self::default();
-            other.look_at_machine(replies, name);
-            may_pass &= other.troubles.len() == other.passing;
+            other.check_machine(replies, name);
+            may_pass &= other.troubles.len() == other.transient_troubles;
             // A problem that the shown machine has too, such as a stalled disk, is reported already.
             if other.troubles.iter().any(|trouble| !self.troubles.contains(trouble)) {
                 others.push(name);
@@ -426,18 +431,21 @@ impl Verdict {
             }
         }
         let Some(first) = others.first() else { return };
-        let named = first_of(&others);
+        let named = abbreviate_machines(&others);
         self.troubles.push(format!("other machines have problems: {named}; see `telegraft status --machine {first}`"));
-        self.passing += usize::from(may_pass);
+        self.transient_troubles += usize::from(may_pass);
         if !leaderless.is_empty() {
-            self.notes.push(format!("these machines have no leader, so their writes wait: {}", first_of(&leaderless)));
+            self.notes.push(format!(
+                "these machines have no leader, so their writes wait: {}",
+                abbreviate_machines(&leaderless)
+            ));
         }
         // One reason for each is enough to act on.
         for name in others.iter().take(OTHERS_NAMED) {
             let replicas = || replies.iter().filter_map(|reply| reply.machine(name));
             let halted = replicas().find(|(_, replica)| !replica.halted.is_empty() && !replica.changes_engine);
-            let halted =
-                halted.map(|(id, machine)| format!("host {id} has halted {name} ({HALTED}): {}", machine.halted));
+            let halted = halted
+                .map(|(id, machine)| format!("host {id} has halted {name} ({HALTED_RUNBOOK}): {}", machine.halted));
             let mut own_trouble = replicas()
                 .flat_map(|(id, replica)| replica.troubles.iter().map(move |why| format!("host {id}: {why}")));
             let own_trouble = own_trouble
@@ -448,7 +456,7 @@ impl Verdict {
     }
 
     /// Shows the warnings of the first other machines that have any, such as stuck calls and failing webhooks.
-    fn look_at_warnings_of_others(&mut self, replies: &[Seen]) {
+    fn note_warnings_of_other_machines(&mut self, replies: &[HostReply]) {
         let mut warned: BTreeMap<&str, BTreeMap<&str, u64>> = BTreeMap::new();
         for status in answers(replies) {
             for machine in status.machines.iter().filter(|machine| machine.machine != self.machine) {
@@ -462,7 +470,10 @@ impl Verdict {
         }
         let further: Vec<&str> = warned.into_keys().skip(OTHERS_NAMED).collect();
         if !further.is_empty() {
-            self.notes.push(format!("further machines have warnings: {}; --json has them all", first_of(&further)));
+            self.notes.push(format!(
+                "further machines have warnings: {}; --json has them all",
+                abbreviate_machines(&further)
+            ));
         }
     }
 
@@ -478,7 +489,7 @@ impl Verdict {
             ));
         }
         if digests.len() > 1 {
-            let indexes: Vec<String> = digests.keys().map(|index| grouped(*index)).collect();
+            let indexes: Vec<String> = digests.keys().map(|index| format_count(*index)).collect();
             self.notes.push(format!(
                 "digests at different log indexes (here {}) always differ and are not compared: repeat the command \
                  while there are no writes",
@@ -496,7 +507,7 @@ impl Verdict {
                 // The host's text advises an upgrade, which does not help if the hosts have different processors.
                 self.notes.extend((processors(machines).len() < 2).then(|| format!("host {id}: {}", machine.halted)));
             } else if !machine.halted.is_empty() {
-                self.troubles.push(format!("host {id} has halted its machine ({HALTED}): {}", machine.halted));
+                self.troubles.push(format!("host {id} has halted its machine ({HALTED_RUNBOOK}): {}", machine.halted));
             } else if !machine.effect_digest.is_empty() {
                 effects.entry(machine.applied_index).or_default().insert(&machine.effect_digest);
             }
@@ -506,7 +517,7 @@ impl Verdict {
         let is_upgrading = machines.iter().any(|(_, machine)| machine.changes_engine);
         if is_upgrading && machines.iter().all(|(_, machine)| !machine.halted.is_empty()) {
             self.notes.truncate(notes_before);
-            self.troubles.push(stalled_upgrade(machines));
+            self.troubles.push(describe_stalled_upgrade(machines));
         }
         for (index, _) in effects.iter().filter(|(_, effects)| effects.len() > 1) {
             self.troubles.push(format!(
@@ -518,7 +529,7 @@ impl Verdict {
 }
 
 /// The first of these machines, and the number of the others.
-fn first_of(names: &[&str]) -> String {
+fn abbreviate_machines(names: &[&str]) -> String {
     let named = names[..names.len().min(OTHERS_NAMED)].join(", ");
     match names.len().saturating_sub(OTHERS_NAMED) {
         0 => named,
@@ -537,7 +548,7 @@ fn processor_from_engine_name(engine: &str) -> Option<&str> {
 }
 
 /// What to do about a machine that no host serves during a change of engines.
-fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
+fn describe_stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
     let name = machines.first().map_or(MAIN_NAME, |(_, machine)| &machine.machine);
     // The replica that has applied most decides. One that is behind may not have applied the report that shows a
     // difference, or the report that settles it.
@@ -560,12 +571,12 @@ fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
     };
     format!(
         "no host serves the machine: its hosts are moving to another engine, which takes seconds, or longer for much data. If \
-         this lasts, {advice}; see {HALTED}"
+         this lasts, {advice}; see {HALTED_RUNBOOK}"
     )
 }
 
 /// The names of all machines, repeated for each host that runs them.
-fn names(replies: &[Seen]) -> impl Iterator<Item = &str> {
+fn machine_names(replies: &[HostReply]) -> impl Iterator<Item = &str> {
     replies
         .iter()
         .filter_map(|one| one.answer.as_ref().ok())
@@ -583,17 +594,17 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
-fn print(replies: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
+fn print(replies: &[HostReply], verdict: &Verdict, digest: bool, output: Output) {
     let mut headings =
         vec!["host", "client address", "role", "term", "commit", "applied", "lag", "verified", "module", "state"];
     if digest {
         headings.insert(9, "digest");
     }
     let mut table = output.table(&headings);
-    let mut rows: Vec<&Seen> = replies.iter().collect();
+    let mut rows: Vec<&HostReply> = replies.iter().collect();
     rows.sort_by_key(|reply| reply.answer.as_ref().map_or(u64::MAX, |status| status.host_id));
     for reply in rows {
-        let mut row = row(reply, verdict, output);
+        let mut row = host_row(reply, verdict, output);
         if digest {
             let text =
                 reply.machine(&verdict.machine).map(|(_, machine)| short_digest(&machine.digest)).unwrap_or_default();
@@ -602,7 +613,7 @@ fn print(replies: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
         table.add_row(row);
     }
     output.print_table(&table);
-    let counts = counts(replies);
+    let counts = describe_machine_counts(replies);
     if !verdict.troubles.is_empty() || !verdict.notes.is_empty() || counts.is_some() {
         output.line("");
     }
@@ -616,27 +627,32 @@ fn print(replies: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
 }
 
 /// The number of machines, and how many each host has and leads. `None` if there is only one machine.
-fn counts(replies: &[Seen]) -> Option<String> {
-    let machines = names(replies).collect::<BTreeSet<_>>().len() as u64;
+fn describe_machine_counts(replies: &[HostReply]) -> Option<String> {
+    let machines = machine_names(replies).collect::<BTreeSet<_>>().len() as u64;
     let of_host = |status: &HostStatus| {
         let led = status.machines.iter().filter(|machine| machine.role() == Role::Leader).count() as u64;
         (
             status.host_id,
-            format!("host {} leads {} of {}", status.host_id, grouped(led), grouped(status.machines.len() as u64)),
+            format!(
+                "host {} leads {} of {}",
+                status.host_id,
+                format_count(led),
+                format_count(status.machines.len() as u64)
+            ),
         )
     };
     let members = replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).filter(|status| status.host_id > 0);
     let hosts: Vec<String> = members.map(of_host).collect::<BTreeMap<_, _>>().into_values().collect();
-    (machines > 1).then(|| format!("{} machines: {}", grouped(machines), hosts.join(", ")))
+    (machines > 1).then(|| format!("{} machines: {}", format_count(machines), hosts.join(", ")))
 }
 
-fn row(reply: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
+fn host_row(reply: &HostReply, verdict: &Verdict, output: Output) -> Vec<Cell> {
     let empty = || Cell::new("");
     let status = match &reply.answer {
         Err(_) => {
             let listed = verdict.listed.get(&reply.address);
             let mut row =
-                vec![listed.map_or_else(|| Cell::new("?"), |host| number(host.id)), Cell::new(&reply.address)];
+                vec![listed.map_or_else(|| Cell::new("?"), |host| number_cell(host.id)), Cell::new(&reply.address)];
             row.extend((0..7).map(|_| empty()));
             row.push(match listed {
                 Some(host) if host.is_drained => Cell::new("drained"),
@@ -648,7 +664,7 @@ fn row(reply: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
         Ok(status) => status,
     };
     let Some((_, machine)) = reply.machine(&verdict.machine) else {
-        let mut row = vec![number(status.host_id), Cell::new(&status.client_address)];
+        let mut row = vec![number_cell(status.host_id), Cell::new(&status.client_address)];
         row.extend((0..7).map(|_| empty()));
         row.push(match status.host_id {
             0 => output.bad("not a member"),
@@ -664,14 +680,14 @@ fn row(reply: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
         |module| format!("{} {} ({})", module.name, module.version, short_digest(&module.digest)),
     );
     vec![
-        number(status.host_id),
+        number_cell(status.host_id),
         Cell::new(&status.client_address),
         if machine.role() == Role::Leader { output.good(role) } else { Cell::new(role) },
-        number(machine.term),
-        number(machine.commit_index),
-        number(machine.applied_index),
-        if lag > LAG_NOTABLE { output.bad(grouped(lag)) } else { number(lag) },
-        number(machine.verified_index),
+        number_cell(machine.term),
+        number_cell(machine.commit_index),
+        number_cell(machine.applied_index),
+        if lag > LAG_NOTABLE { output.bad(format_count(lag)) } else { number_cell(lag) },
+        number_cell(machine.verified_index),
         Cell::new(module),
         if machine.changes_engine {
             Cell::new("waits for upgrade")
@@ -689,7 +705,7 @@ fn row(reply: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
     ]
 }
 
-fn as_json(replies: &[Seen], verdict: &Verdict) -> Value {
+fn as_json(replies: &[HostReply], verdict: &Verdict) -> Value {
     let mut commits: BTreeMap<&str, u64> = BTreeMap::new();
     for machine in replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).flat_map(|status| &status.machines) {
         let commit = commits.entry(&machine.machine).or_default();

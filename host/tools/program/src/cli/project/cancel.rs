@@ -5,21 +5,21 @@ use telegraft_cli_base::{
     failure::Failure,
     operation::Operation,
     output::Output,
-    shown::one_line,
+    safe_text::one_line,
 };
-use telegraft_deploy::{owed_machines, some_of};
+use telegraft_deploy::{list_names, owed_machines};
 use telegraft_proto::v1::{CancelRevision, Revision, revision_progress::State};
 
 use super::{
     advice::ClusterFlags,
-    revisions::{Revisions, progress_of},
+    revisions::{RevisionClient, progress_of},
     status,
 };
 use crate::cli::rollout;
 
 /// Cancels the newest revision of a project. If that has been canceled already, gives the same account again.
 pub async fn run(target: &Target, name: &str, flags: &ClusterFlags, output: Output) -> Result<(), Failure> {
-    let revisions = Revisions::of(target, name).await?;
+    let revisions = RevisionClient::connect(target, name).await?;
     let newest = revisions.list().await?.revisions.into_iter().next();
     let newest = newest.ok_or_else(|| Failure::refused(format!("the cluster has no project {name}")))?;
     let host = revisions.host();
@@ -31,7 +31,7 @@ pub async fn run(target: &Target, name: &str, flags: &ClusterFlags, output: Outp
     if progress_of(&canceled).state() == State::Done {
         print_given_up(&canceled, flags, output);
     } else {
-        print_account(host, &canceled, flags, output).await;
+        print_cancellation(host, &canceled, flags, output).await;
     }
     Ok(())
 }
@@ -42,12 +42,12 @@ fn print_given_up(revision: &Revision, flags: &ClusterFlags, output: Output) {
     output.line(&format!(
         "revision {} stays deployed, but no longer tries to reach {}",
         revision.number,
-        some_of(&names)
+        list_names(&names)
     ));
     output.line(&flags.add_to("the next `telegraft deploy` includes all machines again"));
 }
 
-async fn print_account(host: &Connection, revision: &Revision, flags: &ClusterFlags, output: Output) {
+async fn print_cancellation(host: &Connection, revision: &Revision, flags: &ClusterFlags, output: Output) {
     let progress = progress_of(revision);
     output.line(&format!(
         "revision {} is canceled, after {} of {} steps",
@@ -64,7 +64,7 @@ async fn print_account(host: &Connection, revision: &Revision, flags: &ClusterFl
     if progress.rollout > 0
         && let Ok(rollout) = rollout::watch::get(host, progress.rollout, true).await
     {
-        rollout::shown::print_lines(&rollout, &|text| output.line(&flags.add_to(text)));
+        rollout::display::print_lines(&rollout, &|text| output.line(&flags.add_to(text)));
     }
     output.line(&flags.add_to("`telegraft deploy --status` shows what is left, and where a rollback would lead"));
 }

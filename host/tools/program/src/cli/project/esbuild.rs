@@ -15,10 +15,10 @@ use telegraft_cli_base::{failure::Failure, files, modules::digest_of};
 /// The file in which esbuild has listed the inputs and outputs of the last successful build.
 const METAFILE: &str = ".telegraft/esbuild.json";
 /// The file with the digests of that build's outputs.
-const RECORD: &str = ".telegraft/page.json";
+const OUTPUT_DIGESTS_FILE: &str = ".telegraft/page.json";
 
 /// The command with the flag that makes it write its lists. `None` if it may do more than to run esbuild.
-pub fn listing(command: &str) -> Option<String> {
+pub fn with_metafile_flag(command: &str) -> Option<String> {
     let command = command.trim();
     let has_any = |flags: [&str; 2]| flags.iter().any(|flag| command.contains(flag));
     let is_plain = command.trim_start_matches("npx ").starts_with("esbuild ")
@@ -29,7 +29,7 @@ pub fn listing(command: &str) -> Option<String> {
 }
 
 /// The names in one list of the metafile, `inputs` or `outputs`. `None` if the file cannot be read.
-fn listed(project: &Path, list: &str) -> Option<Vec<String>> {
+fn read_metafile_list(project: &Path, list: &str) -> Option<Vec<String>> {
     let lists: Value = serde_json::from_slice(&fs::read(project.join(METAFILE)).ok()?).ok()?;
     Some(lists.get(list)?.as_object()?.keys().cloned().collect())
 }
@@ -38,10 +38,10 @@ fn listed(project: &Path, list: &str) -> Option<Vec<String>> {
 /// find more.
 pub fn read_by(project: &Path, command: &str) -> Option<Vec<PathBuf>> {
     let may_read_unlisted_files = command.contains(['*', '?', '[']) || command.contains("--tsconfig=");
-    if listing(command).is_none() || may_read_unlisted_files {
+    if with_metafile_flag(command).is_none() || may_read_unlisted_files {
         return None;
     }
-    let names = listed(project, "inputs")?;
+    let names = read_metafile_list(project, "inputs")?;
     let sources = names.iter().filter(|name| !name.contains("node_modules/"));
     // A name may end with the query or the attributes of its import.
     let bare =
@@ -53,11 +53,12 @@ pub fn read_by(project: &Path, command: &str) -> Option<Vec<PathBuf>> {
 /// After a build: removes the files in the page's `folder` that the build before has written and this one has not. A
 /// file stays if it was edited since, or if this build has read it.
 pub fn remove_outdated(project: &Path, folder: &Path) -> Result<(), Failure> {
-    let (Some(written), Ok(folder)) = (listed(project, "outputs"), project.join(folder).canonicalize()) else {
+    let (Some(written), Ok(folder)) = (read_metafile_list(project, "outputs"), project.join(folder).canonicalize())
+    else {
         return Ok(());
     };
-    let record = project.join(RECORD);
-    let read = listed(project, "inputs").unwrap_or_default();
+    let record = project.join(OUTPUT_DIGESTS_FILE);
+    let read = read_metafile_list(project, "inputs").unwrap_or_default();
     let earlier: BTreeMap<String, String> =
         serde_json::from_slice(&fs::read(&record).unwrap_or_default()).unwrap_or_default();
     let digest = |name: &str| fs::read(project.join(name)).ok().map(|bytes| digest_of(&bytes));
@@ -67,10 +68,10 @@ pub fn remove_outdated(project: &Path, folder: &Path) -> Result<(), Failure> {
         let file = project.join(&name);
         let is_outdated = !now.contains_key(&name) && !read.contains(&name) && digest(&name) == Some(noted);
         if is_outdated && file.canonicalize().is_ok_and(|real| real.starts_with(&folder)) {
-            fs::remove_file(&file).map_err(|error| files::not_written(&file, &error))?;
+            fs::remove_file(&file).map_err(|error| files::write_failure(&file, &error))?;
         }
     }
-    fs::write(&record, json!(now).to_string()).map_err(|error| files::not_written(&record, &error))
+    fs::write(&record, json!(now).to_string()).map_err(|error| files::write_failure(&record, &error))
 }
 
 #[cfg(test)]
@@ -79,9 +80,9 @@ mod tests {
 
     #[test]
     fn only_a_single_call_gets_the_flag() {
-        assert!(listing("npx esbuild a.ts --outdir=dist\n").is_some());
+        assert!(with_metafile_flag("npx esbuild a.ts --outdir=dist\n").is_some());
         for command in ["esbuild a.ts --outdir=d && cp b d", "esbuild a.ts --outdir=d --metafile=m", "vite build"] {
-            assert_eq!(listing(command), None);
+            assert_eq!(with_metafile_flag(command), None);
         }
     }
 

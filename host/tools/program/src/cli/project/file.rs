@@ -5,17 +5,17 @@ use std::path::Path;
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
-use telegraft_cli_base::{connect::port_of, failure::Failure, files, shown::one_line, streams::stderr_line};
+use telegraft_cli_base::{connect::port_of, failure::Failure, files, safe_text::one_line, streams::stderr_line};
 use telegraft_config::settings::parse_duration;
-use telegraft_deploy::file::{Built, FileError, ProjectFile, Rules, Wanted};
+use telegraft_deploy::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::route::{REQUEST, RESPONSE};
 use telegraft_server_outside::{addresses::Network, destinations};
 
-static RULES: Rules = Rules {
+static RULES: ExternalRules = ExternalRules {
     module_keys: &MODULE_KEYS,
     name: check_name,
-    pattern: destinations::normal,
-    covers: |pattern, url| url.parse().is_ok_and(|url| destinations::Pattern::of(pattern).matches(&url)),
+    pattern: destinations::normalize,
+    covers: |pattern, url| url.parse().is_ok_and(|url| destinations::Pattern::split(pattern).matches(&url)),
     network: |text| text.parse::<Network>().map(|network| network.to_string()).map_err(str::to_owned),
     duration: parse_duration,
     is_loopback: |url| url.parse().is_ok_and(|url| destinations::is_loopback(&url)),
@@ -23,7 +23,7 @@ static RULES: Rules = Rules {
 
 /// Whether a folder has a file that describes more than a module. That may have errors.
 pub fn is_application(folder: &Path) -> bool {
-    let text = files::text(&folder.join(MANIFEST_FILE)).unwrap_or_default();
+    let text = files::read_text(&folder.join(MANIFEST_FILE)).unwrap_or_default();
     let begins = |line: &str, key: &str| {
         line.trim_start_matches([' ', '\t', '['])
             .strip_prefix(key)
@@ -42,12 +42,12 @@ pub fn load(project: &Path, environment: Option<&str>) -> Result<ProjectFile, Fa
         ))
     };
     let folder = project_of(project).filter(|folder| folder.join(MANIFEST_FILE).exists()).ok_or_else(missing)?;
-    let text = files::text(&folder.join(MANIFEST_FILE))?;
-    ProjectFile::parse(folder, text, environment, &RULES).map_err(mistake)
+    let text = files::read_text(&folder.join(MANIFEST_FILE))?;
+    ProjectFile::parse(folder, text, environment, &RULES).map_err(file_error_failure)
 }
 
 /// The failure for a mistake in the file.
-pub fn mistake(FileError { place, why }: FileError) -> Failure {
+pub fn file_error_failure(FileError { place, why }: FileError) -> Failure {
     let Some((file, line)) = place else { return Failure::usage(why) };
     let mut failure = Failure::usage(format!("{}:{line}: {}", file.display(), one_line(&why)));
     failure.details.add("file", file.to_string_lossy());
@@ -57,27 +57,29 @@ pub fn mistake(FileError { place, why }: FileError) -> Failure {
 
 /// Checks all that needs neither a cluster nor built modules, and warns of probable mistakes.
 pub fn check(file: &ProjectFile) -> Result<(), Failure> {
-    file.check().map_err(mistake)?;
+    file.check().map_err(file_error_failure)?;
     for warning in file.warnings() {
-        stderr_line(format_args!("warning: {}", mistake(warning).message));
+        stderr_line(format_args!("warning: {}", file_error_failure(warning).message));
     }
     let mut modules = file.machines.values().filter_map(|machines| machines.module.as_ref());
     let Some(missing) = modules.find(|module| !file.folder.join(module.get_ref()).exists()) else { return Ok(()) };
     let why = format!("{} does not exist: name a module's folder, or a .wasm file", missing.get_ref().display());
-    Err(mistake(file.error(missing.span(), why)))
+    Err(file_error_failure(file.error(missing.span(), why)))
 }
 
 /// The addresses of the cluster that the file names.
 pub fn hosts(file: &ProjectFile) -> Result<Vec<String>, Failure> {
     let checked = |host: &toml::Spanned<String>| {
-        port_of(host.get_ref()).map(|_| host.get_ref().clone()).map_err(|why| mistake(file.error(host.span(), why)))
+        port_of(host.get_ref())
+            .map(|_| host.get_ref().clone())
+            .map_err(|why| file_error_failure(file.error(host.span(), why)))
     };
     file.hosts.iter().map(checked).collect()
 }
 
 /// What a deployment submits, with the variables of this process.
-pub fn wanted(file: &ProjectFile, built: Built, for_dev: bool) -> Result<Wanted, Failure> {
-    file.wanted(built, for_dev, |name| std::env::var(name).ok()).map_err(mistake)
+pub fn desired_state(file: &ProjectFile, built: BuildOutput, for_dev: bool) -> Result<DeploymentInput, Failure> {
+    file.deployment_input(built, for_dev, |name| std::env::var(name).ok()).map_err(file_error_failure)
 }
 
 /// The full name of the method that answers a route, among a module's descriptors. `name` may lack its package or its

@@ -14,11 +14,11 @@
 pub mod advice;
 pub mod build;
 mod cancel;
+pub mod display;
 pub mod esbuild;
 pub mod file;
 pub mod page;
 mod revisions;
-pub mod shown;
 mod status;
 pub mod submit;
 
@@ -35,20 +35,20 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_deploy::{
-    file::{Built, ProjectFile},
-    some_of,
+    file::{BuildOutput, ProjectFile},
+    list_names,
 };
-use telegraft_deployer::Files;
+use telegraft_deployer::DeploymentFiles;
 use telegraft_directory::ClusterFeature;
 use telegraft_proto::v1::{DeployProject, GetIdentity};
 
 use self::{
     advice::ClusterFlags,
     build::Builder,
-    revisions::Revisions,
-    submit::{Submitted, feature_level, needs_upgrade},
+    revisions::RevisionClient,
+    submit::{SubmittedDeployment, feature_level, needs_upgrade},
 };
-use super::{lifecycle::confirmed, module::author};
+use super::{lifecycle::ask_to_confirm, module::author};
 
 /// `telegraft new`
 #[derive(Args, Debug)]
@@ -137,7 +137,7 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
         Starter::Polls => telegraft_author::new_application(&args.name, &folder),
         Starter::Teams => telegraft_author::new_teams(&args.name, &folder),
     };
-    let made = made.map_err(|error| author::failure(error, false))?;
+    let made = made.map_err(|error| author::build_failure(error, false))?;
     let next = [format!("cd {}", quoted(&folder)), "telegraft dev".to_owned()];
     let folder = std::path::absolute(&folder).unwrap_or(folder);
     if output.json {
@@ -195,10 +195,10 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         list_unreachable: true,
         ..DeployProject::default()
     };
-    let mut files = Files::default();
+    let mut files = DeploymentFiles::default();
     if args.revision.is_some() {
         // The revision has its modules and its page already. Only the hidden values, such as secrets, are sent again.
-        request.values = file::wanted(&file, Built::default(), false)?.values;
+        request.values = file::desired_state(&file, BuildOutput::default(), false)?.values;
     } else if !args.rollback {
         let can_ask_user = !output.json && std::io::stdin().is_terminal();
         if has_revisions && !args.change_environment && !args.dry_run && can_ask_user {
@@ -214,7 +214,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         request.refuse_breaking_changes = !args.allow_breaking_changes && derives_a_service(&file);
     }
     let (submitted, steps) =
-        until_done(&target, request, files, has_revisions, &flags, output).await.map_err(with_cluster_flags)?;
+        submit_and_follow(&target, request, files, has_revisions, &flags, output).await.map_err(with_cluster_flags)?;
     report(&file.name, args, &submitted, steps, output)
 }
 
@@ -277,7 +277,7 @@ fn build_only(file: &ProjectFile, output: Output) -> Result<(), Failure> {
 /// If the cluster has another environment of the project, asks at the terminal whether to replace it. Returns true if
 /// the user agrees, and false if there is no other environment. Fails if the user declines.
 async fn confirm_environment(target: &Target, request: &DeployProject) -> Result<bool, Failure> {
-    let newest = Revisions::of(target, &request.project).await?.list().await?.revisions.into_iter().next();
+    let newest = RevisionClient::connect(target, &request.project).await?.list().await?.revisions.into_iter().next();
     let Some(has) = newest.and_then(|newest| newest.environment).filter(|has| *has != request.environment) else {
         return Ok(false);
     };
@@ -287,21 +287,21 @@ async fn confirm_environment(target: &Target, request: &DeployProject) -> Result
         "This cluster has {} as deployed {has}. Deploying it {gets} replaces that, on the same data.\nType `yes`",
         request.project
     );
-    if confirmed(&question, "yes") {
+    if ask_to_confirm(&question, "yes") {
         return Ok(true);
     }
     Err(Failure::refused("nothing was changed: type `yes`, or give --change-environment"))
 }
 
 /// Submits a deployment, prints its plan, and waits for its end or a signal. Also returns the number of its steps.
-async fn until_done(
+async fn submit_and_follow(
     target: &Target,
     request: DeployProject,
-    files: Files,
+    files: DeploymentFiles,
     has_revisions: bool,
     flags: &ClusterFlags,
     output: Output,
-) -> Result<(Submitted, u64), Failure> {
+) -> Result<(SubmittedDeployment, u64), Failure> {
     let mut signals = StopSignals::without_hangup()?;
     let is_dry_run = request.dry_run;
     let stopped = |consequence: &str| Failure::refused(format!("stopped by a signal; {consequence}"));
@@ -318,10 +318,10 @@ async fn until_done(
     };
     submitted.plan.notes.iter_mut().for_each(|note| *note = flags.add_to(note));
     if !output.json {
-        shown::print(&submitted.plan, output);
+        display::print(&submitted.plan, output);
     }
     let mut steps = submitted.plan.steps.len() as u64;
-    let if_interrupted = submitted.if_left();
+    let if_interrupted = submitted.interruption_note();
     if !is_dry_run {
         steps = tokio::select! {
             steps = submitted.finish(flags, output) => steps?,
@@ -331,9 +331,15 @@ async fn until_done(
     Ok((submitted, steps))
 }
 
-fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, output: Output) -> Result<(), Failure> {
+fn report(
+    name: &str,
+    args: &DeployArgs,
+    submitted: &SubmittedDeployment,
+    steps: u64,
+    output: Output,
+) -> Result<(), Failure> {
     if output.json {
-        let mut shown = shown::to_json(submitted);
+        let mut shown = display::to_json(submitted);
         shown["dry_run"] = args.dry_run.into();
         if args.dry_run && submitted.is_new {
             shown["revision"] = serde_json::Value::Null;
@@ -348,7 +354,7 @@ fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, outp
     output.line(&match (steps, args.dry_run) {
         (_, false) if !submitted.owed.is_empty() => format!(
             "{name} is {verb} except for {}, after {}. The cluster does the rest by itself when it can",
-            some_of(&submitted.owed),
+            list_names(&submitted.owed),
             counted(steps, "step")
         ),
         (0, _) => format!("{name} is up to date"),
@@ -356,7 +362,7 @@ fn report(name: &str, args: &DeployArgs, submitted: &Submitted, steps: u64, outp
         (_, false) => format!("{name} is {verb}, after {}", counted(steps, "step")),
     });
     if !args.dry_run {
-        for url in shown::urls(submitted) {
+        for url in display::urls(submitted) {
             output.line(&format!("it is at {url}"));
         }
     }

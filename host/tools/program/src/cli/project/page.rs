@@ -13,13 +13,13 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_author::{MANIFEST_FILE, tool};
-use telegraft_cli_base::{failure::Failure, files, output::Output, shown::one_line, streams::stderr_line};
+use telegraft_cli_base::{failure::Failure, files, output::Output, safe_text::one_line, streams::stderr_line};
 use telegraft_deploy::file::{Page, ProjectFile};
 use telegraft_proto::{Selector, v1};
 use telegraft_site::page;
 
-use super::{esbuild, file::mistake};
-use crate::cli::{many::some_of, module::author::with_progress};
+use super::{esbuild, file::file_error_failure};
+use crate::cli::{many::abbreviate_names, module::author::with_progress};
 
 /// The times of files come from a coarse clock, which lags by less than this.
 const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
@@ -29,9 +29,9 @@ const FILE_CLOCK_LAG: Duration = Duration::from_millis(20);
 pub struct PageBuilder {
     /// The port of a development server. With one, the page is not built, and the hosts get a page that redirects
     /// there.
-    pub served_at: Option<u16>,
+    pub dev_server_port: Option<u16>,
     /// When the command `build` last ran.
-    pub ran: Option<Range<SystemTime>>,
+    pub last_build_time: Option<Range<SystemTime>>,
 }
 
 impl PageBuilder {
@@ -39,8 +39,8 @@ impl PageBuilder {
     pub fn build(&mut self, file: &ProjectFile, for_dev: bool, output: Output) -> Result<Option<Bytes>, Failure> {
         let Some(spanned) = &file.page else { return Ok(None) };
         let Page { folder, build, check, fallback, .. } = spanned.get_ref();
-        if let Some(port) = self.served_at {
-            return Ok(Some(leading_to(port, fallback.as_deref())));
+        if let Some(port) = self.dev_server_port {
+            return Ok(Some(redirect_page(port, fallback.as_deref())));
         }
         let run = |doing: &'static str, name: &str, script: &str| {
             with_progress(doing, output, |say| {
@@ -49,11 +49,11 @@ impl PageBuilder {
         };
         if let Some(build) = build {
             let started_at = SystemTime::now() - FILE_CLOCK_LAG;
-            let listing = esbuild::listing(build);
+            let listing = esbuild::with_metafile_flag(build);
             let built = run("building the page", "the page's build", listing.as_deref().unwrap_or(build));
-            self.ran = Some(started_at..SystemTime::now());
+            self.last_build_time = Some(started_at..SystemTime::now());
             built?;
-            if listing.is_some() && is_apart(&file.folder, folder) {
+            if listing.is_some() && is_own_folder(&file.folder, folder) {
                 esbuild::remove_outdated(&file.folder, folder)?;
             }
             if !for_dev && !output.json {
@@ -63,7 +63,7 @@ impl PageBuilder {
         if !for_dev && let Some(check) = check {
             run("checking the page", "the page's check", check)?;
         }
-        read(file, spanned).map(Some)
+        read_page(file, spanned).map(Some)
     }
 }
 
@@ -81,7 +81,7 @@ pub fn shell(project: &Path, script: &str) -> Command {
 
 /// Whether a page's folder, which need not exist, is a folder of its own: it neither is a project nor contains this
 /// one.
-fn is_apart(project: &Path, folder: &Path) -> bool {
+fn is_own_folder(project: &Path, folder: &Path) -> bool {
     let root = project.join(folder);
     let project = project.canonicalize().unwrap_or_default();
     !root.join(MANIFEST_FILE).exists() && !root.canonicalize().is_ok_and(|real| project.starts_with(real))
@@ -102,13 +102,13 @@ fn warn_of_leftovers(project: &Path, folder: &Path, build_start: SystemTime) {
     if !old.is_empty() {
         stderr_line(format_args!(
             "warning: the page has {}, which this build has not written and a fresh clone may lack: let `build` remove its earlier output",
-            one_line(&some_of(old.iter().copied()))
+            one_line(&abbreviate_names(old.iter().copied()))
         ));
     }
 }
 
 /// A page that sends the browser to the same address at another port.
-fn leading_to(port: u16, fallback: Option<&str>) -> Bytes {
+fn redirect_page(port: u16, fallback: Option<&str>) -> Bytes {
     let html = Bytes::from(format!(
         "<!doctype html><title>telegraft dev</title><link rel=icon href=data:,><p>Vite serves this page at port {port}.</p>\
          <script>location.replace(Object.assign(new URL(location), {{ port: {port} }}))</script>\n"
@@ -122,13 +122,13 @@ fn encode(files: BTreeMap<String, Bytes>) -> Bytes {
 }
 
 /// Reads and encodes the files of a page's folder. Hidden files are left out, except for `.well-known`.
-fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Failure> {
+fn read_page(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Failure> {
     let folder = &spanned.get_ref().folder;
-    let page_error = |why: String| mistake(file.error(spanned.span(), why));
+    let page_error = |why: String| file_error_failure(file.error(spanned.span(), why));
     let root = file.folder.join(folder);
     root.canonicalize()
         .map_err(|error| page_error(format!("the page's `folder`, {}, cannot be read: {error}", folder.display())))?;
-    if !root.is_dir() || !is_apart(&file.folder, folder) {
+    if !root.is_dir() || !is_own_folder(&file.folder, folder) {
         return Err(page_error(format!(
             "the page's `folder`, {}, must be a folder of its own: all of its files become public",
             folder.display()
@@ -138,10 +138,10 @@ fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Fail
     let mut page_files = BTreeMap::new();
     let mut bytes = 0;
     while let Some(folder) = unread_folders.pop() {
-        for entry in fs::read_dir(&folder).map_err(|error| files::not_read(&folder, &error))? {
+        for entry in fs::read_dir(&folder).map_err(|error| files::read_failure(&folder, &error))? {
             let (path, metadata) = entry
                 .and_then(|entry| Ok((entry.path(), entry.metadata()?)))
-                .map_err(|error| files::not_read(&folder, &error))?;
+                .map_err(|error| files::read_failure(&folder, &error))?;
             let name = path
                 .strip_prefix(&root)
                 .ok()
@@ -168,7 +168,7 @@ fn read(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes, Fail
                     "a page has at most {most} files and {size} MiB: large files belong in object storage"
                 )));
             }
-            page_files.insert(name.to_owned(), Bytes::from(files::bytes(&path)?));
+            page_files.insert(name.to_owned(), Bytes::from(files::read_bytes(&path)?));
         }
     }
     check_named_files(file, spanned, &page_files)?;
@@ -187,16 +187,16 @@ fn check_named_files(
     if let Some(fallback) = fallback
         && !page_files.contains_key(fallback)
     {
-        return Err(mistake(file.error(page.span(), format!("{lacks} {fallback}"))));
+        return Err(file_error_failure(file.error(page.span(), format!("{lacks} {fallback}"))));
     }
     if page_files.is_empty() {
-        return Err(mistake(file.error(page.span(), format!("{lacks} at all"))));
+        return Err(file_error_failure(file.error(page.span(), format!("{lacks} at all"))));
     }
     for key in headers.keys() {
         let files = key.get_ref().as_str();
         if !page_files.keys().any(|path| Selector(files.strip_prefix('/').unwrap_or(files)).covers(path)) {
             let why = format!("{lacks} {files:?}: `headers` are for files, such as \"/index.html\" or \"/*\"");
-            return Err(mistake(file.error(key.span(), why)));
+            return Err(file_error_failure(file.error(key.span(), why)));
         }
     }
     Ok(())

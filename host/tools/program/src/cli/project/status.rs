@@ -5,8 +5,8 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
-    output::{Output, time},
-    shown::{marked_lines, one_line},
+    output::{Output, format_time},
+    safe_text::{marked_lines, one_line},
 };
 use telegraft_deploy::machines_left_behind;
 use telegraft_proto::v1::{
@@ -15,11 +15,11 @@ use telegraft_proto::v1::{
 
 use super::{
     advice::ClusterFlags,
-    revisions::{Revisions, progress_of, why_of},
-    shown,
+    display,
+    revisions::{RevisionClient, describe_why, progress_of},
     submit::CHECKS_TIMEOUT,
 };
-use crate::cli::rollout::shown::key;
+use crate::cli::rollout::display::json_enum_name;
 
 /// Maximum number of the differences of each revision in a list for people.
 const DIFFERENCES_SHOWN_MAX: usize = 8;
@@ -32,7 +32,7 @@ pub async fn run(
     flags: &ClusterFlags,
     output: Output,
 ) -> Result<(), Failure> {
-    let revisions = Revisions::of(target, name).await?;
+    let revisions = RevisionClient::connect(target, name).await?;
     let mut list = revisions.list().await?;
     let absent = || Failure::refused(format!("the cluster has no project {name}: `telegraft deploy` puts it there"));
     let newest = list.revisions.first().cloned().ok_or_else(absent)?;
@@ -57,12 +57,12 @@ pub async fn run(
         }
     }
     let compares = only.is_none() && progress_of(&newest).state() != State::Running;
-    let drift = if compares { drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
+    let drift = if compares { fetch_drift(revisions.host(), name).await.map(Some) } else { Ok(None) };
     // The revisions are printed even if a machine does not answer.
     let drift_plan = drift.as_ref().ok().and_then(Option::as_ref);
     if output.json {
         let drift_plan = drift_plan.map(|plan| {
-            let mut shown = shown::plan_json(plan);
+            let mut shown = display::plan_json(plan);
             shown["obstacles"] = plan.obstacles.clone().into();
             shown
         });
@@ -80,11 +80,11 @@ pub async fn run(
     drift.map(drop)
 }
 
-async fn drift(host: &Connection, name: &str) -> Result<DeployPlan, Failure> {
+async fn fetch_drift(host: &Connection, name: &str) -> Result<DeployPlan, Failure> {
     let doing = "comparing the cluster with the newest revision";
     let request = host.request_within(GetDrift { project: name.to_owned() }, CHECKS_TIMEOUT);
     let compared = Operation::repeatable(doing).wait(host.projects().drift(request)).await;
-    Ok(compared.map_err(|status| Failure::of_read(doing, &status))?.into_inner())
+    Ok(compared.map_err(|status| Failure::from_read_status(doing, &status))?.into_inner())
 }
 
 fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: Output) {
@@ -95,7 +95,7 @@ fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: 
         let command = flags.add_to(&format!("`telegraft deploy --revision {number}`"));
         format!("\nthe cluster differs from revision {number}; {command} would do this:")
     });
-    shown::print(&plan, output);
+    display::print(&plan, output);
     plan.obstacles.iter().for_each(|obstacle| output.line(&format!("obstacle: {obstacle}")));
 }
 
@@ -111,7 +111,7 @@ fn print(revision: &Revision, list: &RevisionList, lines_max: usize, flags: &Clu
     }];
     parts.extend((!revision.environment().is_empty()).then(|| format!("environment {}", revision.environment())));
     parts.extend((!author.is_empty()).then(|| format!("by {author}")));
-    parts.extend((revision.submitted_us > 0).then(|| time(revision.submitted_us)));
+    parts.extend((revision.submitted_us > 0).then(|| format_time(revision.submitted_us)));
     let mut marks = vec![state_name(&progress)];
     marks.extend((*number == list.served).then(|| "served".to_owned()));
     marks.extend((*number == list.rollback_to).then(|| "target of --rollback".to_owned()));
@@ -125,7 +125,7 @@ fn print(revision: &Revision, list: &RevisionList, lines_max: usize, flags: &Clu
         output.line(&format!("  {} of {} steps were made{place}", progress.steps_done, progress.steps));
         print_made(&progress, lines_max, output);
         if !progress.why.is_empty() {
-            output.line(&format!("  {}", marked_lines(&flags.add_to(&why_of(&progress)))));
+            output.line(&format!("  {}", marked_lines(&flags.add_to(&describe_why(&progress)))));
         }
         if progress.rollout > 0 {
             output.line(&flags.add_to(&format!("  `telegraft rollout show {}` lists its machines", progress.rollout)));
@@ -166,7 +166,7 @@ fn state_name(progress: &RevisionProgress) -> String {
     if progress.canceled && progress.state() == State::Failed {
         "canceled".to_owned()
     } else {
-        key(progress.state().as_str_name())
+        json_enum_name(progress.state().as_str_name())
     }
 }
 
@@ -177,10 +177,10 @@ fn owed_json(progress: &RevisionProgress) -> Vec<Value> {
 /// A revision for programs.
 pub fn to_json(revision: &Revision) -> Value {
     let progress = progress_of(revision);
-    let deployment = shown::deployment_of(revision).cloned().unwrap_or_default();
+    let deployment = display::deployment_of(revision).cloned().unwrap_or_default();
     let modules: Map<_, _> = deployment.modules.into_iter().map(|one| (one.machines, one.digest.into())).collect();
     json!({
-        "revision": revision.number, "kind": key(revision.kind().as_str_name()), "origin": unless_zero(revision.origin),
+        "revision": revision.number, "kind": json_enum_name(revision.kind().as_str_name()), "origin": unless_zero(revision.origin),
         "environment": revision.environment, "author": revision.author, "submitted_us": revision.submitted_us,
         "modules": modules, "page": deployment.page, "differences": revision.differences,
         "state": state_name(&progress), "steps_done": progress.steps_done, "steps": progress.steps,

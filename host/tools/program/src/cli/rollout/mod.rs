@@ -1,7 +1,7 @@
 //! `telegraft rollout`, and the rollouts that `module activate` and `module rollback` start for a prefix. The cluster
 //! carries them out: `watch` only follows one, and `display` prints it.
 
-pub mod shown;
+pub mod display;
 pub mod watch;
 
 use std::{
@@ -16,7 +16,7 @@ use telegraft_cli_base::{
     failure::Failure,
     operation::Operation,
     output::Output,
-    shown::Shown,
+    safe_text::SafeText,
 };
 use telegraft_directory::{prefix_covers, prefixes_overlap};
 use telegraft_proto::{
@@ -63,7 +63,7 @@ pub enum RolloutCommand {
         /// The rollout's number
         number: u64,
         #[command(flatten)]
-        way: WayBack,
+        way: RollbackOptions,
     },
     /// End a rollout, and leave its machines as they are
     Cancel {
@@ -91,7 +91,7 @@ pub struct Options {
 
 /// How machines are rolled back.
 #[derive(Args, Debug)]
-pub struct WayBack {
+pub struct RollbackOptions {
     /// Restore the state kept at the activation; everything written since is lost. For data that
     /// cannot be migrated back
     #[arg(long)]
@@ -104,7 +104,7 @@ pub struct WayBack {
     pub detach: bool,
 }
 
-impl WayBack {
+impl RollbackOptions {
     /// Ensures that a loss of data can be confirmed: on the terminal, or in advance with `--yes`.
     pub fn check(&self, output: Output) -> Result<(), Failure> {
         let can_be_asked = !output.json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
@@ -130,7 +130,7 @@ impl WayBack {
         );
         let input = std::io::stdin();
         let mut prompt = std::io::stderr();
-        let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", Shown::new(what));
+        let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", SafeText::new(what));
         let _ = prompt.flush();
         let mut answer = String::new();
         let _ = input.lock().read_line(&mut answer);
@@ -157,21 +157,25 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
         RolloutCommand::List => {
             let all = list(&connection).await?;
             if output.json {
-                return output.json(&json!({ "rollouts": all.iter().map(shown::summary_json).collect::<Vec<_>>() }));
+                return output.json(&json!({ "rollouts": all.iter().map(display::summary_json).collect::<Vec<_>>() }));
             }
-            shown::print_list(&all, output);
+            display::print_list(&all, output);
             Ok(())
         }
-        RolloutCommand::Show { number } => shown::print(&find(&connection, *number).await?, output),
+        RolloutCommand::Show { number } => display::print(&find(&connection, *number).await?, output),
         RolloutCommand::Watch { number } => {
             let rollout = find(&connection, *number).await?;
-            conclude(&watch::until_over(target, rollout).await?, &[State::Done, State::RolledBack], output)
+            print_final_state(
+                &watch::wait_until_ended(target, rollout).await?,
+                &[State::Done, State::RolledBack],
+                output,
+            )
         }
         RolloutCommand::Pause { number } => {
-            shown::print(&change("pausing the rollout", request_for(number, Change::Pause)).await?, output)
+            display::print(&change("pausing the rollout", request_for(number, Change::Pause)).await?, output)
         }
         RolloutCommand::Cancel { number } => {
-            shown::print(&change("canceling the rollout", request_for(number, Change::Cancel)).await?, output)
+            display::print(&change("canceling the rollout", request_for(number, Change::Cancel)).await?, output)
         }
         RolloutCommand::Resume { number, max_failures, detach } => {
             let request = ChangeRollout { max_failures: *max_failures, ..request_for(number, Change::Resume) };
@@ -216,7 +220,12 @@ pub async fn activate(
 
 /// Rolls back the machines of the target's prefix, from the module with the digest `from` if there is one. Prints the
 /// report.
-pub async fn revert(target: &Target, from: Option<&str>, options: &WayBack, output: Output) -> Result<(), Failure> {
+pub async fn revert(
+    target: &Target,
+    from: Option<&str>,
+    options: &RollbackOptions,
+    output: Output,
+) -> Result<(), Failure> {
     let connection = target.connect().await?;
     options.confirm(&format!("the data of each machine of {}", target.machine), "its module")?;
     let revert = RevertMachines {
@@ -239,25 +248,26 @@ async fn follow(
     output: Output,
 ) -> Result<(), Failure> {
     if detaches {
-        return shown::print(&rollout, output);
+        return display::print(&rollout, output);
     }
-    conclude(&watch::until_over(target, rollout).await?, goals, output)
+    print_final_state(&watch::wait_until_ended(target, rollout).await?, goals, output)
 }
 
 /// Prints a rollout that no longer runs. Fails unless its state is one of `goals`, and it has left nothing behind.
-fn conclude(rollout: &Rollout, goals: &[State], output: Output) -> Result<(), Failure> {
-    shown::print(rollout, output)?;
-    if goals.contains(&rollout.state()) && !shown::has_left_some(rollout) {
+fn print_final_state(rollout: &Rollout, goals: &[State], output: Output) -> Result<(), Failure> {
+    display::print(rollout, output)?;
+    if goals.contains(&rollout.state()) && !display::has_leftovers(rollout) {
         Ok(())
     } else {
-        Err(shown::failure(rollout))
+        Err(display::rollout_failure(rollout))
     }
 }
 
 /// The rollouts for the connection's machine or prefix, or all if it has none. The newest comes first.
 async fn list(connection: &Connection) -> Result<Vec<Rollout>, Failure> {
     let listed = connection.rollouts().list(connection.request(ListRollouts {})).await;
-    let mut all = listed.map_err(|status| Failure::of_read("listing the rollouts", &status))?.into_inner().rollouts;
+    let mut all =
+        listed.map_err(|status| Failure::from_read_status("listing the rollouts", &status))?.into_inner().rollouts;
     all.retain(|rollout| match &*connection.machine {
         "" => true,
         prefix if Selector(prefix).is_prefix() => prefixes_overlap(&rollout.machines, prefix),
@@ -270,7 +280,9 @@ async fn list(connection: &Connection) -> Result<Vec<Rollout>, Failure> {
 async fn find(connection: &Connection, number: Option<u64>) -> Result<Rollout, Failure> {
     let number = match number {
         Some(number) => number,
-        None => list(connection).await?.first().ok_or_else(|| Failure::refused(shown::NONE))?.number,
+        None => list(connection).await?.first().ok_or_else(|| Failure::refused(display::NO_ROLLOUTS_TEXT))?.number,
     };
-    watch::get(connection, number, true).await.map_err(|status| Failure::of_read("reading the rollout", &status))
+    watch::get(connection, number, true)
+        .await
+        .map_err(|status| Failure::from_read_status("reading the rollout", &status))
 }

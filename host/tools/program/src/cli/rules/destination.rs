@@ -66,8 +66,10 @@ pub async fn run(target: &Target, command: &DestinationCommand, output: Output) 
 
 async fn list(connection: &Connection, machines: String, output: Output) -> Result<(), Failure> {
     let listed = connection.destinations().list(connection.request(ListDestinations { machines })).await;
-    let listed =
-        listed.map_err(|status| Failure::of_read("getting the destinations", &status))?.into_inner().destinations;
+    let listed = listed
+        .map_err(|status| Failure::from_read_status("getting the destinations", &status))?
+        .into_inner()
+        .destinations;
     if output.json {
         return output.json(&json!({ "destinations": listed.iter().map(to_json).collect::<Vec<_>>() }));
     }

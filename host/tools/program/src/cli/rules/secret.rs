@@ -25,7 +25,7 @@ use crate::cli::access::time_text;
 /// Maximum size of a value that is sent, in bytes. The host would not read a much larger request, nor say why.
 const VALUE_BYTES_MAX: usize = 8 << 10;
 /// Default time limit for encrypting all secrets again, which takes one entry for each.
-const REENCRYPT_TIME: Duration = Duration::from_mins(10);
+const REENCRYPT_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// `telegraft secret`
 #[derive(Subcommand, Debug)]
@@ -106,7 +106,7 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
             let new = NewSecret {
                 machines,
                 name: name.clone(),
-                value: value(file)?,
+                value: read_secret_value(file)?,
                 destinations: destinations.clone(),
                 scheme: scheme.scheme(),
                 for_routes: *for_routes,
@@ -136,14 +136,14 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
         }
         SecretCommand::List => {
             let listed = secrets.list(connection.request(ListSecrets { machines: target.machine.clone() })).await;
-            let listed = listed.map_err(|status| Failure::of_read("getting the secrets", &status))?;
+            let listed = listed.map_err(|status| Failure::from_read_status("getting the secrets", &status))?;
             return print_list(&listed.into_inner().secrets, output);
         }
         SecretCommand::Reencrypt if !target.machine.is_empty() => {
             return Err(Failure::usage("`secret reencrypt` is for the secrets of all machines: leave --machine out"));
         }
         SecretCommand::Reencrypt => {
-            let request = connection.request_within(ReencryptSecrets {}, REENCRYPT_TIME);
+            let request = connection.request_within(ReencryptSecrets {}, REENCRYPT_TIMEOUT);
             let changed =
                 Operation::repeatable("encrypting the secrets").run(secrets.reencrypt(request)).await?.secrets;
             let message =
@@ -166,11 +166,11 @@ fn overlap_text(old_expires_us: u64) -> String {
 }
 
 /// Reads a value, without the end of its line.
-fn value(file: &Path) -> Result<String, Failure> {
+fn read_secret_value(file: &Path) -> Result<String, Failure> {
     if input::is_dash(file) && io::stdin().is_terminal() {
         return Err(Failure::usage("a terminal would show the value: give it by a pipe, or with --file"));
     }
-    let value = files::text(file)?.trim().to_owned();
+    let value = files::read_text(file)?.trim().to_owned();
     if value.is_empty() || value.len() > VALUE_BYTES_MAX {
         let message =
             format!("{} has no secret: it is empty, or longer than {VALUE_BYTES_MAX} bytes", input::name(file));

@@ -18,7 +18,7 @@ use tonic::Code;
 
 use super::connect;
 use crate::cli::{
-    many::{self, Done, Selection},
+    many::{self, MachineReport, Selection},
     sql::printable,
 };
 
@@ -26,7 +26,7 @@ use crate::cli::{
 const AT_ONCE: usize = 32;
 /// Default time limit for each of them. It is long, because the machines of a large prefix get a change one after the
 /// other.
-const WAIT_TIME: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `telegraft setting`
 #[derive(Subcommand, Debug)]
@@ -74,7 +74,7 @@ pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> R
                 client.get(connection.request(GetSettings { machine: machines })).await
             };
             let SettingList { settings, index } =
-                listed.map_err(|status| Failure::of_read("getting the settings", &status))?.into_inner();
+                listed.map_err(|status| Failure::from_read_status("getting the settings", &status))?.into_inner();
             return print(&settings, if is_prefix { json!({}) } else { json!({ "index": index }) }, output);
         }
     };
@@ -83,7 +83,8 @@ pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> R
         let request = connection.request(ChangePrefixSettings { machines: machines.clone(), set, unset });
         let ChangedPrefixSettings { settings, machines: names, version } =
             operation.run(client.change_of_prefix(request)).await?;
-        return until_taken(Selection::named(connection, &machines, names), &settings, version, output).await;
+        return wait_until_applied(Selection::from_names(connection, &machines, names), &settings, version, output)
+            .await;
     }
     let request = connection.request(ChangeSettings { machine: machines.clone(), set, unset });
     let SettingList { settings, index } = operation.run(client.change(request)).await?;
@@ -94,26 +95,31 @@ pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> R
 }
 
 /// Waits until machines have taken a change of their prefix, after which it has these `settings`, and reports that.
-async fn until_taken(selection: Selection, settings: &[Setting], version: u64, output: Output) -> Result<(), Failure> {
+async fn wait_until_applied(
+    selection: Selection,
+    settings: &[Setting],
+    version: u64,
+    output: Output,
+) -> Result<(), Failure> {
     let wait = async |connection: Connection| {
         let request =
-            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIME);
+            connection.request_within(AwaitSettings { machine: connection.machine.clone(), version }, WAIT_TIMEOUT);
         match connection.settings().wait(request).await {
-            Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
+            Ok(_) => Ok(MachineReport::new("has the change", json!({ "gone": false }))),
             Err(status) if status.code() == Code::NotFound => {
-                Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
+                Ok(MachineReport::new("was dropped or renamed", json!({ "gone": true })))
             }
-            Err(status) => Err(Failure::of_read("waiting for the change", &status)),
+            Err(status) => Err(Failure::from_read_status("waiting for the change", &status)),
         }
     };
     let selection = selection.at_once(AT_ONCE);
-    let outcomes = selection.each("changing the settings", wait).await;
+    let outcomes = selection.run_each("changing the settings", wait).await;
     if !output.json {
         output.line(&format!("the settings of {}, also for its future machines", selection.selector));
         print(settings, Value::Null, output)?;
     }
     outcomes.report_with(json!({ "settings": as_json(settings) }), output).map_err(|failure| {
-        failure.after("the prefix has the change, and these machines take it as soon as they can. Run the command again to wait for that")
+        failure.with_note("the prefix has the change, and these machines take it as soon as they can. Run the command again to wait for that")
     })
 }
 

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes};
 use telegraft_ports::{Code, Outcome, Rejection};
 
-use super::{Pair, Remembered, State, parts};
+use super::{State, StoredReply, StoredValue, code_and_text};
 
 const MAGIC: &[u8] = b"TGPLAIN1";
 
 impl State {
     pub(super) fn encode(&self) -> Bytes {
-        let mut out = Vec::with_capacity(64 * (1 + self.pairs.len() + self.remembered.len()));
+        let mut out = Vec::with_capacity(64 * (1 + self.pairs.len() + self.stored_replies.len()));
         out.put_slice(MAGIC);
         out.put_u64_le(self.applied);
         out.put_u64_le(self.pairs.len() as u64);
@@ -24,13 +24,13 @@ impl State {
             out.put_u64_le(pair.version);
             put_bytes(&mut out, &pair.value);
         }
-        out.put_u64_le(self.remembered.len() as u64);
-        for reply in &self.remembered {
-            out.put_u64_le(reply.at);
+        out.put_u64_le(self.stored_replies.len() as u64);
+        for reply in &self.stored_replies {
+            out.put_u64_le(reply.index);
             put_bytes(&mut out, reply.client.as_bytes());
             out.put_u64_le(reply.request);
-            out.put_u64_le(reply.call);
-            let (code, text) = parts(&reply.outcome);
+            out.put_u64_le(reply.call_hash);
+            let (code, text) = code_and_text(&reply.outcome);
             out.put_u64_le(code);
             put_bytes(&mut out, &text);
         }
@@ -49,7 +49,7 @@ impl State {
         for _ in 0..data.try_get_u64_le().ok()? {
             let key = get_text(&mut data)?;
             let version = data.try_get_u64_le().ok()?;
-            let pair = Pair::new(&key, version, get_bytes(&mut data)?);
+            let pair = StoredValue::new(&key, version, get_bytes(&mut data)?);
             state.digest = state.digest.wrapping_add(pair.hash);
             state.pairs.insert(key, pair);
         }
@@ -58,9 +58,9 @@ impl State {
             let client: Arc<str> = Arc::from(get_text(&mut data)?);
             let request = data.try_get_u64_le().ok()?;
             let call = data.try_get_u64_le().ok()?;
-            let remembered = Remembered::new(at, Arc::clone(&client), request, call, get_outcome(&mut data)?);
+            let remembered = StoredReply::new(at, Arc::clone(&client), request, call, get_outcome(&mut data)?);
             state.digest = state.digest.wrapping_add(remembered.hash);
-            state.remembered.push_back(remembered);
+            state.stored_replies.push_back(remembered);
             state.by_request.insert((client, request), at);
         }
         let digest = data.try_get_u64_le().ok()?;

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use telegraft_proto::v1::import_rows::OnConflict;
-use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Options, Quoting};
+use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Options, QuotingRules};
 
 /// The options for CSV and JSON Lines.
 #[derive(Args, Clone, Debug, Default, PartialEq)]
@@ -149,7 +149,7 @@ impl RowsArgs {
                 Some(EncodingName::MacRoman) => Encoding::MacRoman,
             },
             delimiter: self.delimiter,
-            quoting: self.quoting.map(|name| Quoting {
+            quoting: self.quoting.map(|name| QuotingRules {
                 has_quotes: matches!(name, QuotingName::Csv | QuotingName::Both),
                 has_escapes: matches!(name, QuotingName::Backslash | QuotingName::Both),
             }),

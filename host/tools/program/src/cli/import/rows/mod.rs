@@ -24,10 +24,10 @@ use telegraft_cli_base::{
     failure::{Failure, in_one_line},
     files,
     output::{Output, counted},
-    shown::one_line,
+    safe_text::one_line,
     signals::StopSignals,
 };
-use telegraft_ports::{cut, input};
+use telegraft_ports::{input, truncate_text};
 use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows, Orphans};
 use telegraft_rows::ReadError;
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -35,19 +35,19 @@ use tonic::Code;
 
 pub use self::args::RowsArgs;
 use self::{
-    report::{Checked, LISTED_MAX, Report, of_input},
-    sender::{Reached, Sender, Stop},
-    source::Source,
+    report::{DryRunTally, ImportReporter, LISTED_MAX, input_failure},
+    sender::{BatchSender, ConfirmedProgress, StopReason},
+    source::RowSource,
 };
 use crate::cli::call::to_hex;
 
 /// Maximum length of an id that is made from a file's name, in bytes.
 const ID_BYTES_MAX: usize = 256;
 /// How long an interrupted import waits for the answer to its last batch.
-const LAST_ANSWER_TIME: Duration = Duration::from_secs(2);
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for checking the foreign keys at the end, unless `--timeout` sets another.
-const CHECK_TIME: Duration = Duration::from_secs(60);
+const ORPHAN_CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Imports the rows of a file, or only checks them.
 ///
@@ -79,20 +79,20 @@ async fn import(
     let OpenImport { mut source, id, table } = open(&connection, file, args, bar).await?;
     let before = table.mark.clone().unwrap_or_default();
     let places = source.places();
-    let report = Report { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
-    let mut reached = Reached { mark: before.clone(), ..Reached::default() };
+    let report = ImportReporter { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
+    let mut reached = ConfirmedProgress { mark: before.clone(), ..ConfirmedProgress::default() };
     if before.position > 0 {
         bar.set_message("looking for the rows of an earlier run");
         let skipped;
-        (skipped, source) = blocking(move || (source.skip(&before), source)).await?;
-        let line = skipped.map_err(|error| report.stopped(Stop::Input(error), &reached))?;
-        reached.line = line.ok_or_else(|| report.changed())?;
+        (skipped, source) = run_blocking(move || (source.skip_imported(&before), source)).await?;
+        let line = skipped.map_err(|error| report.stop_failure(StopReason::Input(error), &reached))?;
+        reached.line = line.ok_or_else(|| report.changed_file_failure())?;
     }
     if is_dry_run {
         bar.set_message("checking");
-        let (checked, notes) = blocking(move || (check(&mut source), source.notes())).await?;
+        let (checked, notes) = run_blocking(move || (check_rows(&mut source), source.notes())).await?;
         bar.finish_and_clear();
-        return report.checked(&checked.map_err(|error| of_input(file, &error))?, &notes);
+        return report.print_dry_run(&checked.map_err(|error| input_failure(file, &error))?, &notes);
     }
     let request = ImportRows {
         machine: target.machine.clone(),
@@ -104,19 +104,19 @@ async fn import(
         allow_orphans: args.allow_orphans,
         ..ImportRows::default()
     };
-    let mut sender = Sender { target, connection, table, places, request, reached };
+    let mut sender = BatchSender { target, connection, table, places, request, reached };
     let sent = send_all(source, &mut sender, bar).await;
     bar.finish_and_clear();
-    let mut notes = sent.map_err(|stop| report.stopped(stop, &sender.reached))?;
+    let mut notes = sent.map_err(|stop| report.stop_failure(stop, &sender.reached))?;
     if args.allow_orphans {
-        notes.extend(orphans(&sender.connection, &sender.table.table).await);
+        notes.extend(describe_orphans(&sender.connection, &sender.table.table).await);
     }
-    report.done(&sender.reached, &notes)
+    report.print_result(&sender.reached, &notes)
 }
 
 /// After an import with `--allow-orphans`: notes about the rows whose foreign keys refer to no row, in the table and in
 /// the tables that refer to it.
-async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
+async fn describe_orphans(connection: &Connection, table: &str) -> Vec<String> {
     let request = GetImport {
         machine: connection.machine.clone(),
         table: table.to_owned(),
@@ -130,7 +130,7 @@ async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
             "in {table}, a foreign key refers to rows of {parent} that do not exist (rows: {rows}): import or repair them"
         )
     };
-    match connection.data().progress(connection.request_within(request, CHECK_TIME)).await {
+    match connection.data().progress(connection.request_within(request, ORPHAN_CHECK_TIMEOUT)).await {
         Ok(answer) => answer.into_inner().orphans.into_iter().map(describe).collect(),
         Err(status) => {
             vec![format!("the foreign keys could not be checked, so repeat this command: {}", in_one_line(&status))]
@@ -140,7 +140,7 @@ async fn orphans(connection: &Connection, table: &str) -> Vec<String> {
 
 /// An import whose file is open.
 struct OpenImport {
-    source: Source,
+    source: RowSource,
     /// The name under which the machine keeps the import's mark.
     id: String,
     /// The table's columns and limits, and the import's mark.
@@ -156,8 +156,8 @@ async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &Progr
         Failure::usage("name the table that gets the rows with --table; a SQLite file cannot come through a pipe")
     })?;
     let file_name = file.file_name().unwrap_or_default().to_string_lossy();
-    let mut id = args.id.clone().unwrap_or_else(|| cut(&file_name, ID_BYTES_MAX).to_owned());
-    let mut table = progress(connection, &name, &id).await.map_err(|failure| {
+    let mut id = args.id.clone().unwrap_or_else(|| truncate_text(&file_name, ID_BYTES_MAX).to_owned());
+    let mut table = fetch_progress(connection, &name, &id).await.map_err(|failure| {
         let note = match args.table {
             None if failure.details.is_table_missing => {
                 "without --table, the table has the name of the file. An import of rows creates no table"
@@ -166,7 +166,7 @@ async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &Progr
             _ if failure.has_code(Code::NotFound) => "only the import of a SQLite file creates a machine",
             _ => return failure,
         };
-        failure.after(note).with_default_machine(&connection.machine)
+        failure.with_note(note).with_default_machine_note(&connection.machine)
     })?;
     if let Some(column) = args.options().unknown_column(&source::columns(&table)) {
         return Err(Failure::usage(format!("the table {} has no column {column:?}", table.table)));
@@ -175,7 +175,7 @@ async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &Progr
     let own_args = args.clone();
     let own_table = table.clone();
     let own_bar = bar.clone();
-    let opened = blocking(move || {
+    let opened = run_blocking(move || {
         let from = input::open(&path)?;
         let bytes = from.metadata().ok().filter(|found| found.is_file()).map(|found| found.len());
         if let Some(bytes) = bytes {
@@ -184,19 +184,21 @@ async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &Progr
         let template =
             if bytes.is_some() { "{wide_bar} {percent}%, {eta} left: {msg}" } else { "{spinner} {bytes}: {msg}" };
         own_bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| own_bar.style()));
-        Source::open(own_bar.wrap_read(from), &path, own_table, &own_args).map(|mut source| (source.peek(), source))
+        RowSource::open(own_bar.wrap_read(from), &path, own_table, &own_args)
+            .map(|mut source| (source.peek_chain(), source))
     });
-    let (first, source) = opened.await?.map_err(|error| of_input(file, &error).after("nothing was imported now"))?;
+    let (first, source) =
+        opened.await?.map_err(|error| input_failure(file, &error).with_note("nothing was imported now"))?;
     if is_stream && args.id.is_none() {
         // A pipe has no name, so its id is made from the digest of its first row. The mark of that id is fetched only
         // now.
         id = format!("pipe {}", to_hex(&first.unwrap_or_default()[..8]));
-        table.mark = progress(connection, &name, &id).await?.mark;
+        table.mark = fetch_progress(connection, &name, &id).await?.mark;
     }
     Ok(OpenImport { source, id, table })
 }
 
-async fn progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
+async fn fetch_progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
     let request = GetImport {
         machine: connection.machine.clone(),
         table: table.to_owned(),
@@ -204,19 +206,19 @@ async fn progress(connection: &Connection, table: &str, id: &str) -> Result<Impo
         with_orphans: false,
     };
     let answer = connection.data().progress(connection.request(request)).await;
-    Ok(answer.map_err(|status| Failure::of_read("the import", &status))?.into_inner())
+    Ok(answer.map_err(|status| Failure::from_read_status("the import", &status))?.into_inner())
 }
 
 /// Reads on another thread, so that this one keeps the connection alive and sees signals.
-async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
     Ok(spawn_blocking(read).await.map_err(anyhow::Error::from)?)
 }
 
 /// For a dry run: reads the rest of a file, and counts its good and its bad rows.
-fn check(source: &mut Source) -> Result<Checked, ReadError> {
-    let mut checked = Checked::default();
+fn check_rows(source: &mut RowSource) -> Result<DryRunTally, ReadError> {
+    let mut checked = DryRunTally::default();
     loop {
-        match source.batch() {
+        match source.next_batch() {
             Ok(rows) if rows.is_empty() => return Ok(checked),
             Ok(rows) => checked.good += rows.len() as u64,
             Err(ReadError::Bad(bad)) => {
@@ -231,19 +233,23 @@ fn check(source: &mut Source) -> Result<Checked, ReadError> {
 /// Sends the rest of a file. Another thread reads the next batch meanwhile. Returns the reader's notes.
 ///
 /// After a signal no further batch is sent, but the one under way gets some time, so that the report knows its outcome.
-async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar) -> Result<Vec<String>, Stop> {
-    let mut signals = StopSignals::without_hangup().map_err(Stop::Other)?;
+async fn send_all(
+    mut source: RowSource,
+    sender: &mut BatchSender<'_>,
+    bar: &ProgressBar,
+) -> Result<Vec<String>, StopReason> {
+    let mut signals = StopSignals::without_hangup().map_err(StopReason::Other)?;
     let is_interrupted = Cell::new(false);
     let (batch_sender, mut batches) = mpsc::channel(1);
     let reading = spawn_blocking(move || {
         loop {
-            let batch = source.batch()?;
+            let batch = source.next_batch()?;
             if batch.is_empty() || batch_sender.blocking_send(batch).is_err() {
                 return Ok(source.notes());
             }
         }
     });
-    let interrupted = || Stop::Other(Failure::refused("interrupted"));
+    let interrupted = || StopReason::Other(Failure::refused("interrupted"));
     let sending = async {
         while let Some(batch) = batches.recv().await {
             if is_interrupted.get() {
@@ -252,12 +258,12 @@ async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar
             sender.send(&batch).await?;
             bar.set_message(counted(sender.reached.mark.position, "row"));
         }
-        reading.await.map_err(|error| Stop::Other(anyhow::Error::from(error).into()))?.map_err(Stop::Input)
+        reading.await.map_err(|error| StopReason::Other(anyhow::Error::from(error).into()))?.map_err(StopReason::Input)
     };
     let gave_up = async {
         signals.wait().await;
         is_interrupted.set(true);
-        tokio::time::sleep(LAST_ANSWER_TIME).await;
+        tokio::time::sleep(LAST_ANSWER_TIMEOUT).await;
     };
     tokio::select! {
         sent = sending => sent,

@@ -6,21 +6,21 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     failure::Failure,
     files,
-    output::{Output, counted, grouped, time},
+    output::{Output, counted, format_count, format_time},
     streams::stderr_line,
 };
 use telegraft_ports::input;
 use telegraft_proto::v1::ImportMark;
 use telegraft_rows::{BadInput, ReadError};
 
-use super::sender::{Reached, Stop};
+use super::sender::{ConfirmedProgress, StopReason};
 
 /// Maximum number of bad rows that a dry run lists.
 pub const LISTED_MAX: usize = 20;
 
 /// What a dry run has found in the rows that are not imported yet.
 #[derive(Default)]
-pub struct Checked {
+pub struct DryRunTally {
     pub good: u64,
     pub bad: u64,
     /// The first bad rows.
@@ -28,7 +28,7 @@ pub struct Checked {
 }
 
 /// An import, as it was when this command began.
-pub struct Report<'a> {
+pub struct ImportReporter<'a> {
     pub file: &'a Path,
     pub table: String,
     pub id: String,
@@ -37,9 +37,9 @@ pub struct Report<'a> {
 }
 
 /// The failure of a file that cannot be read, or has a bad header or row.
-pub fn of_input(file: &Path, error: &ReadError) -> Failure {
+pub fn input_failure(file: &Path, error: &ReadError) -> Failure {
     match error {
-        ReadError::Io(error) => files::not_read(file, error),
+        ReadError::Io(error) => files::read_failure(file, error),
         ReadError::Bad(bad) => {
             let mut failure = Failure::usage(format!("{}, {bad}\n  what to do: {}", input::name(file), bad.advice));
             failure.details.add("bad_row", as_json(bad));
@@ -62,7 +62,7 @@ struct RowCounts {
     before: u64,
 }
 
-impl Report<'_> {
+impl ImportReporter<'_> {
     /// Compares the present `mark` with that from before this command.
     fn counts(&self, mark: &ImportMark) -> RowCounts {
         RowCounts {
@@ -72,7 +72,7 @@ impl Report<'_> {
         }
     }
 
-    fn as_json(&self, Reached { mark, line, unsure }: &Reached) -> Value {
+    fn as_json(&self, ConfirmedProgress { mark, line, unsure }: &ConfirmedProgress) -> Value {
         let RowCounts { read, changed, before } = self.counts(mark);
         json!({
             "table": self.table, "id": self.id, "rows": changed, "skipped": read.saturating_sub(changed), "rows_before": before,
@@ -81,18 +81,18 @@ impl Report<'_> {
     }
 
     /// Prints the result of a complete import.
-    pub fn done(&self, reached: &Reached, notes: &[String]) -> Result<(), Failure> {
+    pub fn print_result(&self, reached: &ConfirmedProgress, notes: &[String]) -> Result<(), Failure> {
         let RowCounts { read, changed, before } = self.counts(&reached.mark);
         let table = &self.table;
         let mut text = format!("imported {} into {table}", counted(changed, "row"));
         if read > changed {
-            text += &format!(", and skipped {}", grouped(read - changed));
+            text += &format!(", and skipped {}", format_count(read - changed));
         }
         if before > 0 && read > 0 {
-            text += &format!(", after the {} of an earlier run", grouped(before));
+            text += &format!(", after the {} of an earlier run", format_count(before));
         } else if before > 0 {
             let rows = counted(before, "row");
-            let when = time(self.before.time_us);
+            let when = format_time(self.before.time_us);
             text += &format!(
                 ": the import of this file, with {rows}, has ended at {when}. To repeat it, give another --id"
             );
@@ -111,36 +111,36 @@ impl Report<'_> {
     }
 
     /// The failure of an import that has ended early.
-    pub fn stopped(&self, stop: Stop, reached: &Reached) -> Failure {
-        let Reached { mark, line, unsure } = reached;
+    pub fn stop_failure(&self, stop: StopReason, reached: &ConfirmedProgress) -> Failure {
+        let ConfirmedProgress { mark, line, unsure } = reached;
         let mut done = match mark.position {
             0 => "no row is imported".to_owned(),
             1 => format!("the first row is imported into {}", self.table),
-            rows => format!("the first {} rows are imported into {}", grouped(rows), self.table),
+            rows => format!("the first {} rows are imported into {}", format_count(rows), self.table),
         };
         if *line > 0 {
             done += &format!(", up to the one in line {line}");
         }
         if mark.position > mark.changed {
-            done += &format!(", but for {} that it has skipped", grouped(mark.position - mark.changed));
+            done += &format!(", but for {} that it has skipped", format_count(mark.position - mark.changed));
         }
         if *unsure > 0 {
-            done += &format!("; the outcome of the next {} is not known", grouped(*unsure));
+            done += &format!("; the outcome of the next {} is not known", format_count(*unsure));
         }
         let failure = match stop {
-            Stop::Input(error) => of_input(self.file, &error),
-            Stop::Other(failure) => failure,
+            StopReason::Input(error) => input_failure(self.file, &error),
+            StopReason::Other(failure) => failure,
         };
         let mut failure =
-            failure.after(&format!("{done}. The same command continues from there, and adds no row twice"));
+            failure.with_note(&format!("{done}. The same command continues from there, and adds no row twice"));
         failure.details.add("imported", self.as_json(reached));
         failure
     }
 
     /// The failure of a file whose first rows are not those that were imported.
-    pub fn changed(&self) -> Failure {
+    pub fn changed_file_failure(&self) -> Failure {
         let rows = counted(self.before.position, "row");
-        let when = time(self.before.time_us);
+        let when = format_time(self.before.time_us);
         Failure::refused(format!(
             "{} does not begin with the {rows} that the import {:?} has put into {} until {when}: the file or the options have \
              changed, so nothing was imported now\n  what to do: to continue that import, undo the change. To import all rows \
@@ -152,7 +152,11 @@ impl Report<'_> {
     }
 
     /// Prints the result of a dry run, and fails if it has found bad rows.
-    pub fn checked(&self, Checked { good, bad, listed }: &Checked, notes: &[String]) -> Result<(), Failure> {
+    pub fn print_dry_run(
+        &self,
+        DryRunTally { good, bad, listed }: &DryRunTally,
+        notes: &[String],
+    ) -> Result<(), Failure> {
         let table = &self.table;
         let before = self.before.position;
         let mut lines = Vec::new();
@@ -163,7 +167,7 @@ impl Report<'_> {
             }
         }
         let earlier =
-            if before > 0 { format!(", after the {} of an earlier run", grouped(before)) } else { String::new() };
+            if before > 0 { format!(", after the {} of an earlier run", format_count(before)) } else { String::new() };
         lines.push(format!(
             "{} can be read for {table}{earlier}. Nothing was imported, so keys and CHECK constraints are not checked",
             counted(*good, "row")

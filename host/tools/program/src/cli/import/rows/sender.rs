@@ -15,15 +15,15 @@ use telegraft_proto::v1::{BadRow, ImportMark, ImportProgress, ImportRows, Import
 use telegraft_rows::{BadInput, ReadError};
 use tonic::{Code, Status};
 
-use super::source::Numbered;
+use super::source::NumberedRow;
 
 /// Deadline of a batch, and the time for which it is sent again, unless `--timeout` sets another.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a batch is sent again.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why an import ends before its file does.
-pub enum Stop {
+pub enum StopReason {
     /// A row is bad, or the file cannot be read.
     Input(ReadError),
     Other(Failure),
@@ -31,7 +31,7 @@ pub enum Stop {
 
 /// How far an import has come.
 #[derive(Clone, Debug, Default)]
-pub struct Reached {
+pub struct ConfirmedProgress {
     pub mark: ImportMark,
     /// The line of the last imported row; 0 if it is not known.
     pub line: u64,
@@ -40,7 +40,7 @@ pub struct Reached {
 }
 
 /// The connection of one import.
-pub struct Sender<'a> {
+pub struct BatchSender<'a> {
     pub target: &'a Target,
     pub connection: Connection,
     pub table: ImportProgress,
@@ -48,22 +48,22 @@ pub struct Sender<'a> {
     pub places: Vec<Option<usize>>,
     /// What all batches have in common.
     pub request: ImportRows,
-    pub reached: Reached,
+    pub reached: ConfirmedProgress,
 }
 
-impl Sender<'_> {
+impl BatchSender<'_> {
     /// Imports rows, up to the first that the machine refuses.
     ///
     /// A batch is applied as a whole or not at all. So if the machine refuses one, a shorter beginning of it is sent,
     /// until all rows before the bad one are imported and the bad one is the first.
-    pub async fn send(&mut self, mut rows: &[Numbered]) -> Result<(), Stop> {
+    pub async fn send(&mut self, mut rows: &[NumberedRow]) -> Result<(), StopReason> {
         let mut count = rows.len();
         while let Some(last) = rows.get(..count.min(rows.len())).and_then(<[_]>::last) {
             count = count.min(rows.len());
-            let request = self.request(&rows[..count], last).map_err(Stop::Other)?;
-            match self.insist(&request, count as u64).await {
+            let request = self.request(&rows[..count], last).map_err(StopReason::Other)?;
+            match self.send_with_retries(&request, count as u64).await {
                 Ok(ImportedRows { bad_row: Some(bad), .. }) if bad.row == 0 || count == 1 => {
-                    return Err(Stop::Input(ReadError::Bad(self.refused(&rows[0], bad))));
+                    return Err(StopReason::Input(ReadError::Bad(self.describe_bad_row(&rows[0], bad))));
                 }
                 Ok(ImportedRows { bad_row: Some(bad), .. }) => count = (bad.row as usize).min(count - 1),
                 // The mark shows that the batch is imported, either by this attempt or by an earlier one without an
@@ -71,20 +71,20 @@ impl Sender<'_> {
                 Ok(ImportedRows { mark: Some(mark), .. })
                     if mark.position == last.number && mark.state[..] == last.chain =>
                 {
-                    self.reached = Reached { mark, line: last.line, unsure: 0 };
+                    self.reached = ConfirmedProgress { mark, line: last.line, unsure: 0 };
                     rows = &rows[count..];
                 }
                 Ok(ImportedRows { mark, .. }) => {
-                    self.reached = Reached { mark: mark.unwrap_or_default(), line: 0, unsure: 0 };
+                    self.reached = ConfirmedProgress { mark: mark.unwrap_or_default(), line: 0, unsure: 0 };
                     let message = "the import is not where this command has left it: another command runs it too, or the \
                                    machine was restored or rolled back";
-                    return Err(Stop::Other(Failure::refused(message)));
+                    return Err(StopReason::Other(Failure::refused(message)));
                 }
                 // A rejection for a deferred foreign key or for a limit names no row, so the row is found by bisection.
                 Err(status) if was_rejected(&status) && count > 1 => count /= 2,
                 Err(status) => {
                     let doing = format!("importing from line {} on", rows[0].line);
-                    return Err(Stop::Other(Failure::of_read(&doing, &status)));
+                    return Err(StopReason::Other(Failure::from_read_status(&doing, &status)));
                 }
             }
         }
@@ -93,7 +93,7 @@ impl Sender<'_> {
 
     /// The request for a batch, whose final row is `last`. Its values form a table with all columns that any of the
     /// rows names. A row may lack some of these columns, and the request lists the positions of such gaps.
-    fn request(&self, rows: &[Numbered], last: &Numbered) -> Result<ImportRows, Failure> {
+    fn request(&self, rows: &[NumberedRow], last: &NumberedRow) -> Result<ImportRows, Failure> {
         let named: BTreeSet<usize> =
             rows.iter().flat_map(|row| row.columns.iter().chain(&row.cleared)).copied().collect();
         let mut columns: Vec<usize> = named.into_iter().collect();
@@ -137,7 +137,7 @@ impl Sender<'_> {
 
     /// Sends a batch with this many `rows` until a host answers it. The batch names the mark that it follows, so it is
     /// never applied twice.
-    async fn insist(&mut self, request: &ImportRows, rows: u64) -> Result<ImportedRows, Status> {
+    async fn send_with_retries(&mut self, request: &ImportRows, rows: u64) -> Result<ImportedRows, Status> {
         let started_at = Instant::now();
         let mut is_unsure = false;
         loop {
@@ -159,7 +159,7 @@ impl Sender<'_> {
             if !may_succeed || started_at.elapsed() > self.target.timeout.or(TIMEOUT) {
                 return Err(status);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
             // The hosts after this one come first.
             let mut target = self.target.clone();
             let current = target.hosts.iter().position(|address| *address == self.connection.address);
@@ -171,7 +171,7 @@ impl Sender<'_> {
     }
 
     /// The problem of a row that the machine has refused.
-    fn refused(&self, row: &Numbered, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
+    fn describe_bad_row(&self, row: &NumberedRow, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
         let all = || row.columns.iter().map(|index| (*index, &self.table.columns[*index]));
         let constraint = Constraint::from_sqlite_text(&message);
         // SQLite does not name the columns of a foreign key, so all columns that have one are named.

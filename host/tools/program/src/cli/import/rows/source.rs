@@ -9,7 +9,7 @@ use std::{
 
 use prost::{Message as _, length_delimiter_len};
 use ring::digest::{Context, SHA256};
-use telegraft_cli_base::output::grouped;
+use telegraft_cli_base::output::format_count;
 use telegraft_proto::v1::{ImportMark, ImportProgress, SqlValue, TableColumn, sql_value::Value as Sql};
 use telegraft_rows::{BadInput, Column, Format, Kind, ReadError, Reader, Value};
 
@@ -26,7 +26,7 @@ const GAP_BYTES: usize = 6;
 
 /// A row with its place in the file.
 #[derive(Debug)]
-pub struct Numbered {
+pub struct NumberedRow {
     /// Its number among the rows, from 1.
     pub number: u64,
     pub line: u64,
@@ -46,7 +46,7 @@ pub struct Numbered {
 pub fn columns(table: &ImportProgress) -> Vec<Column> {
     let column = |column: &TableColumn| Column {
         name: column.name.clone(),
-        kind: Kind::of(&column.r#type),
+        kind: Kind::from_declared_type(&column.r#type),
         // In a STRICT table, ANY converts nothing.
         declared: if table.strict && column.r#type.eq_ignore_ascii_case("ANY") {
             String::new()
@@ -61,7 +61,7 @@ pub fn columns(table: &ImportProgress) -> Vec<Column> {
 }
 
 /// Reads a file. All methods may block.
-pub struct Source {
+pub struct RowSource {
     reader: Reader<Box<dyn Read + Send>>,
     table: ImportProgress,
     /// The number of the last row that was read.
@@ -69,10 +69,10 @@ pub struct Source {
     /// The digest of all rows up to that one.
     last_chain: [u8; 32],
     /// The next row or error, if it was read but not returned yet.
-    ahead: Option<Result<Numbered, ReadError>>,
+    ahead: Option<Result<NumberedRow, ReadError>>,
 }
 
-impl Source {
+impl RowSource {
     /// Reads the beginning of `from`, which is the file at `path`.
     pub fn open(
         from: impl Read + Send + 'static,
@@ -81,7 +81,7 @@ impl Source {
         args: &RowsArgs,
     ) -> Result<Self, ReadError> {
         let mut from = BufReader::new(from);
-        let format = format(path, from.fill_buf()?)?;
+        let format = detect_format(path, from.fill_buf()?)?;
         let from: Box<dyn Read + Send> = Box::new(from);
         let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
         Ok(Self { reader, table, last_number: 0, last_chain: [0; 32], ahead: None })
@@ -89,7 +89,7 @@ impl Source {
 
     /// For each of the table's columns, its place in a record of CSV.
     pub fn places(&self) -> Vec<Option<usize>> {
-        let place = |index| self.reader.filled().iter().find(|filled| filled.column == index)?.place;
+        let place = |index| self.reader.filled_columns().iter().find(|filled| filled.column == index)?.place;
         (0..self.table.columns.len()).map(place).collect()
     }
 
@@ -99,14 +99,14 @@ impl Source {
     }
 
     /// The chain of the next row, which stays to be read; `None` if there is none, or it is bad.
-    pub fn peek(&mut self) -> Option<[u8; 32]> {
+    pub fn peek_chain(&mut self) -> Option<[u8; 32]> {
         self.ahead = self.next().transpose();
         Some(self.ahead.as_ref()?.as_ref().ok()?.chain)
     }
 
     /// Reads the rows that an import has sent before. Returns the line of the last one; `None` if the file has other
     /// rows.
-    pub fn skip(&mut self, mark: &ImportMark) -> Result<Option<u64>, ReadError> {
+    pub fn skip_imported(&mut self, mark: &ImportMark) -> Result<Option<u64>, ReadError> {
         while let Some(row) = self.next()? {
             if row.number == mark.position {
                 return Ok((row.chain[..] == mark.state[..]).then_some(row.line));
@@ -116,7 +116,7 @@ impl Source {
     }
 
     /// The next rows; none at the end. An error comes after all rows before it.
-    pub fn batch(&mut self) -> Result<Vec<Numbered>, ReadError> {
+    pub fn next_batch(&mut self) -> Result<Vec<NumberedRow>, ReadError> {
         let bytes_max = BATCH_BYTES_MAX.min(self.table.request_bytes_max as usize);
         let Some(first) = self.next()? else { return Ok(Vec::new()) };
         let mut bytes = first.bytes;
@@ -137,7 +137,7 @@ impl Source {
     }
 
     /// Reads the next row, and extends the chain of digests by the names of its columns and its values.
-    fn next(&mut self) -> Result<Option<Numbered>, ReadError> {
+    fn next(&mut self) -> Result<Option<NumberedRow>, ReadError> {
         if let Some(ahead) = self.ahead.take() {
             return ahead.map(Some);
         }
@@ -148,9 +148,9 @@ impl Source {
         let mut values = Vec::with_capacity(count);
         let mut cleared = Vec::new();
         let mut bytes = count * GAP_BYTES;
-        for (place, (filled, value)) in self.reader.filled().iter().zip(row.values).enumerate() {
+        for (place, (filled, value)) in self.reader.filled_columns().iter().zip(row.values).enumerate() {
             cleared.extend(row.cleared.binary_search(&place).is_ok().then_some(filled.column));
-            let value = value.map(message);
+            let value = value.map(to_sql_value);
             if let Some(value) = &value {
                 prost::encoding::string::encode(1, &self.table.columns[filled.column].name, &mut digested);
                 prost::encoding::message::encode(2, value, &mut digested);
@@ -167,7 +167,7 @@ impl Source {
         digest.update(&digested);
         self.last_number += 1;
         self.last_chain.copy_from_slice(digest.finish().as_ref());
-        let row = Numbered {
+        let row = NumberedRow {
             number: self.last_number,
             line: row.line,
             chain: self.last_chain,
@@ -176,15 +176,16 @@ impl Source {
             cleared,
             bytes,
         };
-        self.check(&row).map(|()| Some(row))
+        self.check_size(&row).map(|()| Some(row))
     }
 
     /// Refuses a row that cannot be sent or stored, and names its longest value.
-    fn check(&self, row: &Numbered) -> Result<(), ReadError> {
+    fn check_size(&self, row: &NumberedRow) -> Result<(), ReadError> {
         let ImportProgress { request_bytes_max, value_bytes_max, .. } = self.table;
         let longest = row.values.iter().zip(&row.columns).max_by_key(|(value, _)| value.encoded_len());
-        let too_long =
-            |max| format!("the row has {} bytes, and at most {} fit", grouped(row.bytes as u64), grouped(max));
+        let too_long = |max| {
+            format!("the row has {} bytes, and at most {} fit", format_count(row.bytes as u64), format_count(max))
+        };
         let (problem, advice) = match longest.map(|(value, _)| value.encoded_len() as u64) {
             None => return Ok(()),
             Some(bytes) if bytes > value_bytes_max => {
@@ -203,7 +204,7 @@ impl Source {
 }
 
 /// The format of a file with this name and this beginning.
-fn format(path: &Path, head: &[u8]) -> io::Result<Format> {
+fn detect_format(path: &Path, head: &[u8]) -> io::Result<Format> {
     if head.starts_with(b"SQLite format 3\0") {
         return Err(io::Error::other("it is a SQLite file, which cannot come through a pipe: give its name"));
     }
@@ -217,7 +218,7 @@ fn format(path: &Path, head: &[u8]) -> io::Result<Format> {
     })
 }
 
-fn message(value: Value) -> SqlValue {
+fn to_sql_value(value: Value) -> SqlValue {
     let value = match value {
         Value::Null => None,
         Value::Integer(integer) => Some(Sql::Integer(integer)),

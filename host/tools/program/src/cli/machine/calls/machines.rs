@@ -9,7 +9,7 @@ use telegraft_cli_base::{
     failure::Failure,
     machines,
     operation::Operation,
-    output::{Output, counted, grouped, number, time},
+    output::{Output, counted, format_count, format_time, number_cell},
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::{
@@ -17,11 +17,11 @@ use telegraft_proto::{
     v1::{CallList, ChangedCalls, ListCalls, ReleaseCalls, calls_client::CallsClient},
 };
 
-use super::shown::totals_json;
+use super::display::totals_json;
 use crate::cli::{
-    held::{BEFORE_RELEASE, Groups},
-    lifecycle::confirmed,
-    many::{Done, Outcomes, Selection, is_prefix, some_of},
+    held::{BEFORE_RELEASE, GroupRanges},
+    lifecycle::ask_to_confirm,
+    many::{MachineReport, Outcomes, Selection, abbreviate_names, is_prefix},
 };
 
 /// Default time limit of a release, which reads all pending calls.
@@ -30,19 +30,19 @@ const RELEASE_TIMEOUT: Duration = Duration::from_mins(1);
 const STAYS_HELD: &str = "stays held, as it was when it was saved: release it by name, or add --held-before";
 
 /// Asks each machine for its totals.
-async fn survey(selection: &Selection) -> Outcomes<CallList> {
+async fn fetch_totals(selection: &Selection) -> Outcomes<CallList> {
     let ask = async |connection: Connection| {
         let request =
             connection.request(ListCalls { machine: connection.machine.clone(), limit: 1, ..ListCalls::default() });
         let list = CallsClient::new(connection.channel.clone()).list(request).await;
-        Ok(list.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner())
+        Ok(list.map_err(|status| Failure::from_read_status("listing the calls", &status))?.into_inner())
     };
-    selection.each("listing the calls", ask).await
+    selection.run_each("listing the calls", ask).await
 }
 
 /// Lists the machines of a prefix that have calls, or are held.
 pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), Failure> {
-    let outcomes = survey(&Selection::of(target, pattern).await?).await;
+    let outcomes = fetch_totals(&Selection::resolve(target, pattern).await?).await;
     let notable: Vec<_> =
         outcomes.done.iter().filter(|(_, list)| list.held || list.pending + list.handling + list.parked > 0).collect();
     if output.json {
@@ -55,10 +55,10 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
         for (name, list) in &notable {
             table.add_row([
                 Cell::new(name),
-                number(grouped(list.pending)),
-                Cell::new(if list.pending == 0 { String::new() } else { time(list.oldest_us) }),
-                number(grouped(list.handling)),
-                number(grouped(list.parked)),
+                number_cell(format_count(list.pending)),
+                Cell::new(if list.pending == 0 { String::new() } else { format_time(list.oldest_us) }),
+                number_cell(format_count(list.handling)),
+                number_cell(format_count(list.parked)),
                 if list.held {
                     output.bad(if list.held_before { "held before" } else { "held" })
                 } else {
@@ -68,7 +68,7 @@ pub async fn list(target: &Target, pattern: &str, output: Output) -> Result<(), 
         }
         output.print_table(&table);
     }
-    outcomes.conclude()
+    outcomes.into_result()
 }
 
 /// Which machines a release is for.
@@ -76,7 +76,7 @@ pub struct ReleaseScope<'a> {
     /// The name of a machine, or a prefix.
     pub pattern: &'a str,
     /// If given, only the machines with these groups are released.
-    pub groups: Option<&'a Groups>,
+    pub groups: Option<&'a GroupRanges>,
     /// Whether a prefix also releases the machines that were already held when they were saved, such as clones.
     pub includes_held_before: bool,
 }
@@ -91,10 +91,10 @@ impl ReleaseScope<'_> {
 /// Releases the held machines of a scope. A machine that fails does not stop the others.
 pub async fn release(target: &Target, scope: ReleaseScope<'_>, yes: bool, output: Output) -> Result<(), Failure> {
     let ReleaseScope { pattern, groups, .. } = scope;
-    let mut selection = Selection::of(target, pattern).await?;
+    let mut selection = Selection::resolve(target, pattern).await?;
     // This linearizable list also makes the host catch up. Otherwise the host might look at the machine that a restore
     // has just replaced, which is not held.
-    let listed = machines::selected(&selection.connection, Selector(pattern).stem()).await?;
+    let listed = machines::freshest_list(&selection.connection, Selector(pattern).stem()).await?;
     if let Some(groups) = groups {
         let in_groups = listed.into_iter().filter(|machine| groups.contains(machine.group));
         let names: BTreeSet<_> = in_groups.map(|machine| machine.name).collect();
@@ -103,8 +103,8 @@ pub async fn release(target: &Target, scope: ReleaseScope<'_>, yes: bool, output
     // The release of `main` also ends the cluster's hold on new machines, so it is needed even if `main` itself is not
     // held.
     let ends_cluster_hold = selection.names.iter().any(|name| name == MAIN_NAME)
-        && machines::standing(&selection.connection).await?.holds_new_machines;
-    let mut totals = survey(&selection).await;
+        && machines::cluster_facts(&selection.connection).await?.holds_new_machines;
+    let mut totals = fetch_totals(&selection).await;
     let held = totals.done.iter().filter(|(name, list)| list.held || (ends_cluster_hold && name == MAIN_NAME));
     let held: Vec<_> = held.filter(|(_, list)| !scope.leaves_held(list)).collect();
     selection.names = held.iter().map(|(name, _)| name.clone()).collect();
@@ -117,13 +117,13 @@ pub async fn release(target: &Target, scope: ReleaseScope<'_>, yes: bool, output
         let mut client = CallsClient::new(connection.channel.clone());
         Operation::repeatable("releasing the machine").run(client.release(request)).await
     };
-    let mut answers = selection.each("releasing", &release_one).await.by_name();
+    let mut answers = selection.run_each("releasing", &release_one).await.by_name();
     if ends_cluster_hold && is_prefix(pattern) && groups.is_none() {
         // Machines that were created while this command ran are held too.
         let late = created_since(target, pattern, &totals).await?;
         let late_held = late.done.iter().filter(|(_, list)| list.held && !scope.leaves_held(list));
         selection.names = late_held.map(|(name, _)| name.clone()).collect();
-        answers.extend(selection.each("releasing", &release_one).await.by_name());
+        answers.extend(selection.run_each("releasing", &release_one).await.by_name());
         totals.done.extend(late.done);
         totals.failed.extend(late.failed);
     }
@@ -154,7 +154,7 @@ fn report_release(
                 None if still_held.contains(name) => STAYS_HELD,
                 None => "not held",
             };
-            Ok(Done::new(text, json!({ "released": reply.is_some() })))
+            Ok(MachineReport::new(text, json!({ "released": reply.is_some() })))
         });
         return reports.report_with(summary, output);
     }
@@ -183,19 +183,19 @@ async fn created_since(
 ) -> Result<Outcomes<CallList>, Failure> {
     let known = surveyed.done.iter().map(|(name, _)| name).chain(surveyed.failed.iter().map(|(name, _)| name));
     let known = known.collect::<BTreeSet<_>>();
-    let mut selection = Selection::of(target, pattern).await?;
+    let mut selection = Selection::resolve(target, pattern).await?;
     selection.names.retain(|name| !known.contains(name));
-    Ok(survey(&selection).await)
+    Ok(fetch_totals(&selection).await)
 }
 
 /// Has the user confirm the release of these machines, which have this many pending calls.
 fn confirm(held: &[String], pending: u64) -> Result<(), Failure> {
-    let names = some_of(held.iter().map(String::as_str));
+    let names = abbreviate_names(held.iter().map(String::as_str));
     let pending = counted(pending, "pending call");
     let question = format!(
         "This lets these machines fire their held alarms, and send their webhooks and their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
     );
-    if confirmed(&question, "release") {
+    if ask_to_confirm(&question, "release") {
         Ok(())
     } else {
         Err(Failure::refused(format!("nothing was released: type `release`, or give --yes. Held are: {names}")))

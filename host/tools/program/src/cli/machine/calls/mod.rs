@@ -1,8 +1,8 @@
-//! `telegraft machine calls`: lists the calls that a machine's module has made, and retries or cancels them. `shown`
+//! `telegraft machine calls`: lists the calls that a machine's module has made, and retries or cancels them. `display`
 //! prints them, and `machines` sums up and releases those of many machines.
 
+mod display;
 mod machines;
-mod shown;
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::{Value, json};
@@ -16,15 +16,15 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, CallState, ChangeCalls, ListCalls, calls_client::CallsClient};
 
 use crate::cli::{
-    held::{Groups, Held},
-    lifecycle::confirmed,
-    many::{self, Done, is_prefix},
+    held::{GroupRanges, HeldMachines},
+    lifecycle::ask_to_confirm,
+    many::{self, MachineReport, is_prefix},
 };
 
 /// Maximum number of calls that one request changes.
 const CHANGED_MAX: u64 = 1_000;
 /// Maximum number of calls that one request lists.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 /// Maximum size of such a page, in bytes. A call may have more than 100 KiB in it.
 const PAGE_BYTES_MAX: usize = 256 << 20;
 
@@ -73,7 +73,7 @@ enum Action {
         yes: bool,
         /// Only the machines with these Raft groups, such as 4-9,12. A restore prints those that it has created
         #[arg(long, value_name = "N-N,…")]
-        groups: Option<Groups>,
+        groups: Option<GroupRanges>,
         /// Also those machines of a prefix that were already held when they were saved, such as clones
         #[arg(long)]
         held_before: bool,
@@ -103,7 +103,7 @@ struct Which {
     parked: bool,
 }
 
-fn state(pending: bool, parked: bool) -> CallState {
+fn state_filter(pending: bool, parked: bool) -> CallState {
     match (pending, parked) {
         (true, _) => CallState::Pending,
         (_, true) => CallState::Parked,
@@ -138,13 +138,16 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
         ))),
         None => {
             let destination = args.destination.clone().unwrap_or_default();
-            let filter =
-                ListCalls { state: state(args.pending, args.parked).into(), destination, ..ListCalls::default() };
-            shown::list(&list(&target.connect().await?, filter, args.limit).await?, name, output)
+            let filter = ListCalls {
+                state: state_filter(args.pending, args.parked).into(),
+                destination,
+                ..ListCalls::default()
+            };
+            display::print_list(&list(&target.connect().await?, filter, args.limit).await?, name, output)
         }
         Some(Action::Show { id }) => {
             let list = list(&target.connect().await?, ListCalls { id: *id, ..ListCalls::default() }, 1).await?;
-            shown::one(list.calls.first().ok_or_else(|| no_call(name, *id))?, &list, name, output)
+            display::print_call(list.calls.first().ok_or_else(|| no_such_call_failure(name, *id))?, &list, name, output)
         }
         Some(Action::Retry(selection)) => change(target, name, selection, false, output).await,
         Some(Action::Cancel { selection, yes }) => {
@@ -154,7 +157,7 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
             } else {
                 format!("This permanently removes all parked results{of} in {name}.\nType `cancel`")
             };
-            if selection.which.id.is_none() && !yes && !confirmed(&question, "cancel") {
+            if selection.which.id.is_none() && !yes && !ask_to_confirm(&question, "cancel") {
                 return Err(Failure::refused("no call was canceled: type `cancel`, or give --yes"));
             }
             change(target, name, selection, true, output).await
@@ -162,7 +165,7 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
     }
 }
 
-fn no_call(machine: &str, id: u64) -> Failure {
+fn no_such_call_failure(machine: &str, id: u64) -> Failure {
     Failure::refused(format!(
         "{machine} has no call {id}, or that call is done: see `telegraft machine calls --machine {machine}`"
     ))
@@ -176,9 +179,10 @@ async fn list(connection: &Connection, filter: ListCalls, limit: u32) -> Result<
         let missing = limit.saturating_sub(u32::try_from(list.calls.len()).unwrap_or(u32::MAX));
         let machine = connection.machine.clone();
         let page_token = list.next_page_token;
-        let request = connection.request(ListCalls { machine, limit: missing.min(PAGE), page_token, ..filter.clone() });
+        let request =
+            connection.request(ListCalls { machine, limit: missing.min(PAGE_SIZE), page_token, ..filter.clone() });
         let page = client.list(request).await;
-        let mut page = page.map_err(|status| Failure::of_read("listing the calls", &status))?.into_inner();
+        let mut page = page.map_err(|status| Failure::from_read_status("listing the calls", &status))?.into_inner();
         list.calls.append(&mut page.calls);
         list = CallList { calls: list.calls, lacks_attempts: list.lacks_attempts || page.lacks_attempts, ..page };
         if list.next_page_token.is_empty() || list.calls.len() >= limit as usize {
@@ -188,7 +192,7 @@ async fn list(connection: &Connection, filter: ListCalls, limit: u32) -> Result<
 }
 
 /// What has become of the calls of one machine.
-struct Changed {
+struct ChangeSummary {
     /// The number of calls that were retried or canceled.
     changed: u64,
     /// The log index of the last change.
@@ -199,7 +203,7 @@ struct Changed {
     in_flight: bool,
 }
 
-impl Changed {
+impl ChangeSummary {
     fn to_json(&self) -> Value {
         json!({ "changed": self.changed, "index": self.index, "held": self.held, "in_flight": self.in_flight })
     }
@@ -211,25 +215,29 @@ impl Which {
     }
 
     /// What to say if there is no such call.
-    fn none(&self) -> String {
+    fn none_text(&self) -> String {
         format!("no such {} is {}", self.noun(), if self.parked { "parked" } else { "pending" })
     }
 }
 
 /// Cancels or retries the selected calls of one machine, with as many requests as that takes.
-async fn change_in(connection: &Connection, selection: &Selection, cancel: bool) -> Result<Changed, Failure> {
+async fn change_in_machine(
+    connection: &Connection,
+    selection: &Selection,
+    cancel: bool,
+) -> Result<ChangeSummary, Failure> {
     let Which { id, pending, parked } = &selection.which;
     let change = ChangeCalls {
         machine: connection.machine.clone(),
         id: id.unwrap_or(0),
-        state: state(*pending, *parked).into(),
+        state: state_filter(*pending, *parked).into(),
         destination: selection.destination.clone().unwrap_or_default(),
     };
     let before = list(connection, ListCalls { id: change.id, ..ListCalls::default() }, 1).await?;
     let in_flight = id.is_some() && before.calls.iter().any(|listed| listed.in_flight);
     let doing = if cancel { "canceling calls" } else { "retrying calls" };
     let noun = selection.which.noun();
-    let operation = Operation::within(&connection.machine, doing, "machine calls");
+    let operation = Operation::in_machine(&connection.machine, doing, "machine calls");
     let mut client = CallsClient::new(connection.channel.clone());
     let mut changed = 0;
     let index = loop {
@@ -241,7 +249,7 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
         };
         let reply = match reply {
             Err(failure) if changed > 0 => {
-                return Err(failure.after(&format!("{} were changed before", counted(changed, noun))));
+                return Err(failure.with_note(&format!("{} were changed before", counted(changed, noun))));
             }
             reply => reply?,
         };
@@ -253,16 +261,16 @@ async fn change_in(connection: &Connection, selection: &Selection, cancel: bool)
             break reply.index;
         }
     };
-    Ok(Changed { changed, index, held: before.held, in_flight })
+    Ok(ChangeSummary { changed, index, held: before.held, in_flight })
 }
 
-async fn retry_among_many(connection: &Connection, selection: &Selection) -> Result<Done, Failure> {
-    let done = change_in(connection, selection, false).await?;
+async fn retry_among_many(connection: &Connection, selection: &Selection) -> Result<MachineReport, Failure> {
+    let done = change_in_machine(connection, selection, false).await?;
     let text = match done.changed {
-        0 => selection.which.none(),
+        0 => selection.which.none_text(),
         changed => format!("made {} due now", counted(changed, selection.which.noun())),
     };
-    Ok(Done::new(if done.held { format!("{text}; held until it is released") } else { text }, done.to_json()))
+    Ok(MachineReport::new(if done.held { format!("{text}; held until it is released") } else { text }, done.to_json()))
 }
 
 async fn change(
@@ -272,18 +280,18 @@ async fn change(
     cancel: bool,
     output: Output,
 ) -> Result<(), Failure> {
-    let done = change_in(&target.connect().await?, selection, cancel).await?;
-    let Changed { changed, index, held, in_flight } = &done;
+    let done = change_in_machine(&target.connect().await?, selection, cancel).await?;
+    let ChangeSummary { changed, index, held, in_flight } = &done;
     let which = &selection.which;
     if let (0, Some(id)) = (changed, which.id) {
-        return Err(no_call(name, id));
+        return Err(no_such_call_failure(name, id));
     }
     if output.json {
         return output.json(&done.to_json());
     }
     let calls = counted(*changed, which.noun());
     output.line(&match (changed, cancel, which.id) {
-        (0, ..) => which.none(),
+        (0, ..) => which.none_text(),
         (_, true, _) => format!("canceled {calls} at log index {index}"),
         (.., Some(id)) if *in_flight => {
             format!("call {id} is in flight, so it has no pause to end: that attempt goes on")
@@ -292,7 +300,7 @@ async fn change(
         _ => format!("made {calls} due now at log index {index}"),
     });
     if *held && !cancel {
-        Held::One(name).print(output);
+        HeldMachines::One(name).print(output);
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 use telegraft_cli_base::{
     connect::{Connection, Target},
-    failure::{Failure, Kind},
+    failure::{Failure, FailureKind},
     output::Output,
 };
 
@@ -11,7 +11,7 @@ use telegraft_cli_base::{
 pub async fn run(target: &Target, addresses: &[String], leaving: Option<u64>, output: Output) -> Result<(), Failure> {
     let connection = Connection::to_any(addresses, target.timeout).await?;
     let answer = connection.stop_check(leaving.unwrap_or(0)).await;
-    let Some(check) = answer.map_err(|status| Failure::of_read("the check has failed", &status))? else {
+    let Some(check) = answer.map_err(|status| Failure::from_read_status("the check has failed", &status))? else {
         return Err(Failure::refused(
             "this host runs an older version, which has no such check: name an upgraded host with --host, or use `telegraft status`",
         ));
@@ -32,5 +32,5 @@ pub async fn run(target: &Target, addresses: &[String], leaving: Option<u64>, ou
             output.line(&format!("note: {note}"));
         }
     }
-    if check.may_stop { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
+    if check.may_stop { Ok(()) } else { Err(Failure::silent(FailureKind::Refused)) }
 }

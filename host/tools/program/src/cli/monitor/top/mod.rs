@@ -23,7 +23,7 @@ use self::{
     screen::{Key, Screen},
     view::{Order, View},
 };
-use super::each_host::{EachHost, WhichHosts, briefly, monitor, unless_all_failed};
+use super::each_host::{EachHost, WhichHosts, first_line, monitor_client, unless_all_failed};
 
 /// Default time limit of a question. A host that hangs delays the table this long.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,10 +69,10 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
         return Err(Failure::usage("--interval must be at least 100ms"));
     }
     let mut hosts = Hosts::find(target, &args.which).await?;
-    let replies = unless_all_failed(ask(&mut hosts).await)?;
-    let mut view = take_in(&mut hosts, replies);
+    let replies = unless_all_failed(fetch_activity(&mut hosts).await)?;
+    let mut view = build_view(&mut hosts, replies);
     if args.once || output.json || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-        view = next(&mut hosts, args.interval).await;
+        view = poll_after(&mut hosts, args.interval).await;
         view.sort(args.sort);
         if output.json {
             return output.json(&json!(view));
@@ -85,7 +85,7 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
     let failed = |error| Failure::refused(format!("cannot use the terminal: {error}"));
     let mut screen = Screen::enter().map_err(failed)?;
     loop {
-        let mut next_view = std::pin::pin!(next(&mut hosts, args.interval));
+        let mut next_view = std::pin::pin!(poll_after(&mut hosts, args.interval));
         view = loop {
             view.sort(order);
             let keys = format!("sorted by {order}   e entries  r reads  b busy  l lag  d data  n name   q quit");
@@ -95,7 +95,7 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
                 () = signals.wait() => return Ok(()),
                 key = screen.key() => match key {
                     Key::Quit => return Ok(()),
-                    Key::Letter(letter) => order = Order::of_key(letter).unwrap_or(order),
+                    Key::Letter(letter) => order = Order::from_key(letter).unwrap_or(order),
                     Key::Other => {}
                 },
             }
@@ -103,28 +103,28 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
     }
 }
 
-async fn next(all: &mut Hosts<'_>, interval: Duration) -> View {
+async fn poll_after(all: &mut Hosts<'_>, interval: Duration) -> View {
     tokio::time::sleep(interval).await;
-    let replies = ask(all).await;
-    take_in(all, replies)
+    let replies = fetch_activity(all).await;
+    build_view(all, replies)
 }
 
-async fn ask(all: &mut Hosts<'_>) -> Vec<Result<HostActivity, Failure>> {
+async fn fetch_activity(all: &mut Hosts<'_>) -> Vec<Result<HostActivity, Failure>> {
     let ask = async |connection: &Connection, _: &Option<HostActivity>| {
-        Ok(monitor(connection).activity(connection.request_within(GetActivity {}, TIMEOUT)).await?.into_inner())
+        Ok(monitor_client(connection).activity(connection.request_within(GetActivity {}, TIMEOUT)).await?.into_inner())
     };
-    all.ask("cannot get the host's activity", ask).await
+    all.call_all("cannot get the host's activity", ask).await
 }
 
 /// Builds the view from the hosts' replies, and keeps each reply for the rates of the next view.
-fn take_in(all: &mut Hosts<'_>, replies: Vec<Result<HostActivity, Failure>>) -> View {
+fn build_view(all: &mut Hosts<'_>, replies: Vec<Result<HostActivity, Failure>>) -> View {
     let mut view = View::default();
     for (host, reply) in all.hosts.iter_mut().zip(replies) {
         match &reply {
-            Ok(now) => view.add(&host.address, host.known.as_ref(), now),
-            Err(failure) => view.add_silent(host.id, &host.address, briefly(failure)),
+            Ok(now) => view.add(&host.address, host.state.as_ref(), now),
+            Err(failure) => view.add_unreachable(host.id, &host.address, first_line(failure)),
         }
-        host.known = reply.ok();
+        host.state = reply.ok();
     }
     view
 }

@@ -10,7 +10,7 @@ use crossterm::{
     style::Print,
     terminal::{self, Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
 };
-use telegraft_cli_base::shown::Shown;
+use telegraft_cli_base::safe_text::SafeText;
 use tokio::sync::mpsc;
 
 /// Number of rows of a terminal that does not tell its size.
@@ -44,7 +44,7 @@ impl Screen {
     }
 
     /// Shows as many lines of `text` as fit above the `footer`.
-    pub fn show(&mut self, text: &Shown, footer: &str) -> io::Result<()> {
+    pub fn show(&mut self, text: &SafeText, footer: &str) -> io::Result<()> {
         let rows = terminal::size().ok().map(|(_, rows)| rows).filter(|rows| *rows > 0).unwrap_or(ROWS_DEFAULT);
         // One write, so that the screen does not flicker.
         let mut frame = Vec::new();

@@ -6,8 +6,8 @@ use clap::ValueEnum;
 use comfy_table::Cell;
 use serde::Serialize;
 use telegraft_cli_base::{
-    output::{Output, grouped, number},
-    shown::Shown,
+    output::{Output, format_count, number_cell},
+    safe_text::SafeText,
 };
 use telegraft_proto::v1::{HostActivity, MachineActivity};
 
@@ -24,7 +24,7 @@ pub enum Order {
 
 impl Order {
     /// The order whose name begins with this letter.
-    pub fn of_key(letter: char) -> Option<Self> {
+    pub fn from_key(letter: char) -> Option<Self> {
         Self::value_variants().iter().copied().find(|order| order.to_string().starts_with(letter))
     }
 }
@@ -82,7 +82,7 @@ pub struct View {
 
 impl View {
     /// Adds a host that does not answer.
-    pub fn add_silent(&mut self, host_id: u64, address: &str, why: &str) {
+    pub fn add_unreachable(&mut self, host_id: u64, address: &str, why: &str) {
         self.hosts.push(HostRow {
             host_id,
             address: address.to_owned(),
@@ -135,7 +135,7 @@ impl View {
             row.apply_lag = row.apply_lag.max(machine.apply_lag);
             row.quiescent &= machine.quiescent;
             if !machine.failed_check.is_empty() {
-                row.problems.push(format!("{} on host {}", problem(&machine.failed_check), now.host_id));
+                row.problems.push(format!("{} on host {}", describe_failed_check(&machine.failed_check), now.host_id));
             }
         }
     }
@@ -154,7 +154,7 @@ impl View {
     }
 
     /// Both tables.
-    pub fn text(&self, output: Output) -> Shown {
+    pub fn text(&self, output: Output) -> SafeText {
         let mut hosts = output.table(&[
             "host",
             "address",
@@ -183,7 +183,7 @@ impl View {
             "state",
         ]);
         machines.add_rows(self.machines.iter().map(|row| row.cells(output)));
-        Shown::table(&hosts).and(&Shown::new("\n\n")).and(&Shown::table(&machines))
+        SafeText::table(&hosts).and(&SafeText::new("\n\n")).and(&SafeText::table(&machines))
     }
 }
 
@@ -193,16 +193,16 @@ impl HostRow {
             format!("{:.0}%", self.cpu_percent),
             size(self.resident_bytes),
             size(self.disk_free_bytes),
-            grouped(self.connections),
+            format_count(self.connections),
             per_second(self.writes_per_second),
             per_second(self.reads_per_second),
             per_second(self.failed_per_second),
             self.fsync_ms.map_or_else(|| "-".to_owned(), |time| format!("{time:.1} ms")),
             format!("{}/{}", self.leading, self.machines),
         ];
-        let values = values.map(|value| number(if self.reachable { &value } else { "-" }));
+        let values = values.map(|value| number_cell(if self.reachable { &value } else { "-" }));
         let state = if self.problem.is_empty() { output.good("ready") } else { output.bad(&self.problem) };
-        [id(self.host_id), Cell::new(&self.address)].into_iter().chain(values).chain([state]).collect()
+        [host_id_cell(self.host_id), Cell::new(&self.address)].into_iter().chain(values).chain([state]).collect()
     }
 }
 
@@ -212,13 +212,13 @@ impl MachineRow {
         vec![
             Cell::new(&self.name),
             Cell::new(if self.module.is_empty() { "-" } else { &self.module }),
-            id(self.leader_id),
-            number(per_second(self.entries_per_second)),
-            number(per_second(self.reads_per_second)),
-            number(format!("{:.0}%", self.busy_percent)),
-            number(grouped(self.apply_lag)),
-            number(size(self.database_bytes)),
-            number(usage.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))),
+            host_id_cell(self.leader_id),
+            number_cell(per_second(self.entries_per_second)),
+            number_cell(per_second(self.reads_per_second)),
+            number_cell(format!("{:.0}%", self.busy_percent)),
+            number_cell(format_count(self.apply_lag)),
+            number_cell(size(self.database_bytes)),
+            number_cell(usage.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))),
             if self.problems.is_empty() {
                 output.good(if self.quiescent { "quiescent" } else { "ready" })
             } else {
@@ -229,7 +229,7 @@ impl MachineRow {
 }
 
 /// What the failure of a check of `/readyz` means.
-fn problem(check: &str) -> &str {
+fn describe_failed_check(check: &str) -> &str {
     match check {
         "running" => "halted",
         "log" => "log in doubt",
@@ -240,12 +240,12 @@ fn problem(check: &str) -> &str {
     }
 }
 
-fn id(id: u64) -> Cell {
-    if id == 0 { number("-") } else { number(id) }
+fn host_id_cell(id: u64) -> Cell {
+    if id == 0 { number_cell("-") } else { number_cell(id) }
 }
 
 fn per_second(rate: f64) -> String {
-    if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { grouped(rate.round() as u64) }
+    if rate > 0.0 && rate < 10.0 { format!("{rate:.1}") } else { format_count(rate.round() as u64) }
 }
 
 fn size(bytes: u64) -> String {

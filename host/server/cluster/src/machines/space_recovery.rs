@@ -1,0 +1,136 @@
+//! Finds the replicas that have halted for lack of disk space, and have enough now. `follow` starts them again.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_raft::Index;
+use telegraft_server_base::process::{periodic, simulated::SimulatedConditions};
+use tokio::task::spawn_blocking;
+
+use super::{Machine, Machines};
+
+/// Interval at which to look for such replicas.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The longest pause between two attempts at the same entry.
+const PAUSE_MAX: Duration = Duration::from_secs(300);
+/// The pause ends early when the free space has grown by an eighth.
+const GROWTH_DIVISOR: u64 = 8;
+
+/// By group, the newest attempt to continue.
+static ATTEMPTS: Mutex<BTreeMap<u64, Attempt>> = Mutex::new(BTreeMap::new());
+
+/// A replica that waits for disk space.
+struct WaitingReplica {
+    group: u64,
+    needed_bytes: u64,
+    applied: Index,
+}
+
+/// A start of a replica that seemed to have room. It may fail nevertheless, for example because of a quota, or because
+/// SQLite's temporary files are on another disk.
+#[derive(Clone, Copy)]
+struct Attempt {
+    applied: Index,
+    free_bytes: u64,
+    at: Instant,
+    /// The time before the next attempt, if nothing changes.
+    pause: Duration,
+}
+
+impl Attempt {
+    /// The attempt that follows `last`. If the replica is still at the same entry, and the free space has hardly grown,
+    /// the attempt would probably fail again: then it is `None` until the pause of `last` is over, and has a pause
+    /// twice as long.
+    fn next(last: Option<&Attempt>, applied: Index, free_bytes: u64, now: Instant) -> Option<Attempt> {
+        let mut attempt = Attempt { applied, free_bytes, at: now, pause: INTERVAL };
+        if let Some(last) = last
+            && last.applied == applied
+            && free_bytes.saturating_sub(last.free_bytes) <= last.free_bytes / GROWTH_DIVISOR
+        {
+            if now < last.at + last.pause {
+                return None;
+            }
+            attempt.pause = (last.pause * 2).min(PAUSE_MAX);
+        }
+        Some(attempt)
+    }
+}
+
+/// The free space for a machine's folder, in bytes.
+pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
+    SimulatedConditions::now().free_bytes.map_or_else(|| telegraft_ports::free_bytes(folder), Ok)
+}
+
+impl Machines {
+    /// Waits until halted replicas have the space that they need, and returns their groups.
+    pub(super) async fn until_space_is_available(self: Arc<Self>) -> Vec<u64> {
+        let waiting_replica = |machine: &Arc<Machine>| {
+            // A replica that is also damaged must not begin again with its data.
+            if machine.group.status.is_halted_by_host() {
+                return None;
+            }
+            let needed_bytes = machine.reader.needed_bytes()?;
+            Some(WaitingReplica { group: machine.group.id, needed_bytes, applied: machine.reader.applied_index() })
+        };
+        loop {
+            periodic::wait(self.scan_interval(INTERVAL)).await;
+            let waiting: Vec<_> = self.all().iter().filter_map(waiting_replica).collect();
+            let machines = self.clone();
+            if !waiting.is_empty()
+                && let Ok(groups) = spawn_blocking(move || machines.groups_that_fit(waiting)).await
+                && !groups.is_empty()
+            {
+                return groups;
+            }
+        }
+    }
+
+    /// The groups whose needs fit on the disk together, beginning with the smallest.
+    fn groups_that_fit(&self, mut waiting: Vec<WaitingReplica>) -> Vec<u64> {
+        waiting.sort_unstable_by_key(|replica| (replica.needed_bytes, replica.group));
+        let now = Instant::now();
+        let mut attempts = ATTEMPTS.lock();
+        attempts.retain(|_, attempt| now < attempt.at + 2 * PAUSE_MAX);
+        let mut promised_bytes = 0_u64;
+        let mut groups = Vec::new();
+        for replica in waiting {
+            let free = free_bytes(&self.machine_folder(replica.group)).unwrap_or(0);
+            if free >= promised_bytes.saturating_add(replica.needed_bytes)
+                && let Some(attempt) = Attempt::next(attempts.get(&replica.group), replica.applied, free, now)
+            {
+                attempts.insert(replica.group, attempt);
+                promised_bytes += replica.needed_bytes;
+                groups.push(replica.group);
+            }
+        }
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_that_change_nothing_become_rare_until_there_is_more_room_or_progress() {
+        let begun = Instant::now();
+        let mut last = Attempt::next(None, 7, 800, begun).unwrap();
+        let mut seconds_of_attempts = Vec::new();
+        for second in 1..1_000 {
+            if let Some(attempt) = Attempt::next(Some(&last), 7, 800, begun + Duration::from_secs(second)) {
+                seconds_of_attempts.push(second);
+                last = attempt;
+            }
+        }
+        assert_eq!(seconds_of_attempts, [2, 6, 14, 30, 62, 126, 254, 510, 810]);
+        assert!(Attempt::next(Some(&last), 7, 900, last.at).is_none());
+        assert!(Attempt::next(Some(&last), 7, 901, last.at).is_some());
+        assert!(Attempt::next(Some(&last), 8, 800, last.at).is_some());
+    }
+}

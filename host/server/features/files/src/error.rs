@@ -1,0 +1,42 @@
+//! Why a transfer has failed, in words for its user.
+
+use telegraft_ports::sizes::format_size;
+use telegraft_server_base::refusal::Refusal;
+
+/// The failure of an upload or a download.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    /// The cluster has refused a step.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// The link has no valid proof.
+    #[error("this link has expired, or is not valid: load the page again")]
+    BadLink,
+    /// The file is deleted, or its machine is dropped.
+    #[error("the project no longer has this file")]
+    Gone,
+    /// Other transfers hold the memory.
+    #[error("this host is busy with other files: try again")]
+    Busy,
+    /// Has what could not be done, such as `read`.
+    #[error(
+        "the file cannot be {0}, because its bucket or folder has failed: try again later. `telegraft status` says why"
+    )]
+    Storage(&'static str),
+    /// The body ended early.
+    #[error("the upload broke off: send the file again")]
+    BrokeOff,
+    /// The body came too slowly.
+    #[error("the upload has taken too long: send the file again")]
+    TooSlow,
+    /// Has the quota and its used part, in bytes.
+    #[error(
+        "the file exceeds the quota of {quota}, of which {1} bytes are used. Interrupted and unattached uploads may count \
+         until they expire (`attach_within`): try again after that, before you delete any file",
+        quota = format_size(*.0)
+    )]
+    OverQuota(u64, u64),
+    /// The machine has too many uploads that wait.
+    #[error("too many uploads are not attached: try again later")]
+    TooMany,
+}

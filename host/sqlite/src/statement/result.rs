@@ -1,0 +1,81 @@
+//! Decides the result of a statement that has run.
+
+use rusqlite::Error as SqlError;
+use telegraft_ports::Cause;
+
+use super::{
+    classify::classify,
+    context::StatementContext,
+    ddl::DdlTableSizes,
+    prepare::StatementKind,
+    run::{StateBeforeRun, StepResult},
+};
+use crate::{
+    cost::keys::KEY_BYTES_MAX,
+    errors::{SqlEnd, end_call},
+    value::StoreError,
+};
+
+/// The number of rows that the statement changed, or why its result does not count. `resized` are the tables that it
+/// creates, drops or alters, if it is DDL.
+pub(super) fn decide_result(
+    context: &mut StatementContext<'_>,
+    kind: StatementKind,
+    stepped: StepResult,
+    before: &StateBeforeRun,
+    resized: Option<DdlTableSizes>,
+) -> Result<u64, SqlEnd> {
+    if let Some(exceeded) = stepped.exceeded {
+        // What the statement has noted depends on where it has ended, so it is discarded, and not left for the next
+        // statement.
+        let _ =
+            (context.policy.took_rowid_max(), context.policy.effects().take_long_key(), context.policy.take_denied());
+        return Err(context.memory_exceeded(exceeded));
+    }
+    if context.policy.took_rowid_max() {
+        return Err(end_call(Cause::RowIdMax));
+    }
+    if let Some(key) = context.policy.effects().take_long_key() {
+        return Err(end_call(Cause::KeyTooLong(key)));
+    }
+    if context.policy.call.meter.is_exhausted() {
+        return Err(context.steps_exceeded());
+    }
+    if let Some(error) = stepped.error {
+        return Err(failure(context, kind, before, error));
+    }
+    if let Some(resized) = resized {
+        resized.account(context)?;
+    }
+    if context.policy.effects().exceeds_data_limit() {
+        return Err(context.data_exceeded());
+    }
+    context.check_steps()?;
+    stepped.sink_result?;
+    // Statements that count no rows (DDL, REINDEX) leave SQLite's count of the previous statement.
+    let counted = !kind.ddl && context.conn.total_changes() != before.changes;
+    Ok(if counted { context.conn.changes() } else { 0 })
+}
+
+/// Converts SQLite's error into the statement's result. If SQLite has rolled back the statement, also undoes the growth
+/// of the data.
+fn failure(context: &StatementContext<'_>, kind: StatementKind, before: &StateBeforeRun, error: SqlError) -> SqlEnd {
+    let end = match classify(context, error) {
+        SqlEnd::Guest(StoreError::TooLarge(_)) if kind.makes_index => SqlEnd::Guest(StoreError::TooLarge(format!(
+            "a key of the index, or a value that it is made from, has more than {KEY_BYTES_MAX} bytes"
+        ))),
+        end => end,
+    };
+    // The hook does not see whether SQLite has rolled back the statement, so SQLite's counts of changes must tell. If
+    // the total has not moved, the statement was undone. If only triggers have changed rows, this is unknown, and the
+    // larger size counts.
+    let effects = context.policy.effects();
+    let is_undone = context.conn.total_changes() == before.changes;
+    effects.unlist(&before.effects, is_undone);
+    if is_undone {
+        effects.set_growth_bytes(before.growth_bytes);
+    } else if context.conn.changes() == 0 {
+        effects.set_growth_bytes(before.growth_bytes.max(effects.growth_bytes()));
+    }
+    end
+}
