@@ -4,8 +4,8 @@
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use telegraft_backup::names::{SegmentFile, StoredBackup};
 use telegraft_machine::{EntryEvents, Position, Subscription};
+use telegraft_object_store::names::{SegmentFile, StoredBackup};
 use telegraft_proto::{internal::StoredEvents, v1::TopicSelection};
 use telegraft_server::webhook_urls;
 

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, time::SystemTime};
 
 use futures::{StreamExt as _, stream};
-use telegraft_backup::Content;
 use telegraft_machine::{Ledger, inspect_backup, origin_id, origin_in_same_cluster, read_backup};
+use telegraft_object_store::Content;
 use telegraft_wasm::Compiler;
 
 use crate::{

@@ -5,9 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use telegraft_backup::{Content, Location, Reader, shared::open_backup};
 use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_machine::{ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup, is_cluster_backup};
+use telegraft_object_store::{Content, Location, Reader, shared::open_backup};
 use telegraft_ports::input;
 use telegraft_proto::internal::ClusterRecords;
 use tempfile::NamedTempFile;

@@ -10,12 +10,12 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
-use telegraft_backup::{
+use telegraft_machine::{BadBackup, inspect_backup};
+use telegraft_object_store::{
     Location,
     names::{SegmentFile, StoredBackup, archive_location, last_reachable_index, machine_of_location, segments_after},
     shared::open_backup,
 };
-use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
 
 /// The last time that can be printed, at the end of the year 9999, in microseconds since the Unix epoch.

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
-use telegraft_backup::{
+use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
+use telegraft_object_store::{
     Content,
     names::{SegmentFile, StoredBackup, archive_location, last_reachable_index},
     shared::{open_backup, read_module},
 };
-use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
 use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;

@@ -9,17 +9,17 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use telegraft_backup::{
+use telegraft_directory::{
+    machine_name_mistake, project_of,
+    records::{self, RECORDS_BYTES_MAX},
+    tenures,
+};
+use telegraft_object_store::{
     ListedFile, Location,
     names::{
         RECORDS_FOLDER, RecordsFile, StoredBackup, archive_location, machine_location, machine_of_location,
         module_file, records_location, segments_after,
     },
-};
-use telegraft_directory::{
-    machine_name_mistake, project_of,
-    records::{self, RECORDS_BYTES_MAX},
-    tenures,
 };
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 

@@ -7,7 +7,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
 };
 
-use telegraft_backup::Content;
+use telegraft_object_store::Content;
 use telegraft_ports::chain;
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;

@@ -1,8 +1,18 @@
-//! Keeps the filters of `telemetry.log_level` working that name a module of the release 9eb2c300, whose server was one
-//! crate. A filter selects the targets that begin with it, so `telegraft_server` alone still selects all of the
-//! server's crates.
+//! Keeps the filters of `telemetry.log_level` working that name a source module as an earlier release did.
+//!
+//! A log line's target is the path of its module, so moving a module changes what a filter selects. A module that logs
+//! therefore needs a row in [`RENAMED_TARGETS`] when it is renamed.
+//!
+//! The server of the release 9eb2c300 was one crate. A filter selects the targets that begin with it, so
+//! `telegraft_server` alone still selects all of the server's crates.
 
-/// What the log targets of that release begin with.
+/// The targets of the release 0.5.0 that have other names now, and those names.
+const RENAMED_TARGETS: &[(&str, &str)] = &[
+    ("telegraft_backup::patience", "telegraft_object_store::retry"),
+    ("telegraft_server_cluster::snapshots::check", "telegraft_server_cluster::snapshots::scrubber"),
+];
+
+/// What the log targets of the release 9eb2c300 begin with.
 const RELEASED_PREFIX: &str = "telegraft_server::";
 /// What the log targets of the crates begin with into which that server was split.
 const PRESENT_PREFIX: &str = "telegraft_server_";
@@ -54,11 +64,37 @@ const MOVED_MODULES: &[(&str, &str)] = &[
 /// Adds directives to a filter, so that each module that it names by its released path gets the same level at its
 /// present one.
 pub fn with_present_targets(filter: &str) -> String {
-    let directives: Vec<(&str, &str)> = filter
+    with_renamed_targets(&with_split_server_targets(filter))
+}
+
+/// The targets of a filter with their levels. A level without a target has the empty one, which selects everything.
+fn parse_directives(filter: &str) -> Vec<(&str, &str)> {
+    filter
         .split(',')
         .map(|part| part.split_once('=').unwrap_or(("", part)))
         .map(|(target, level)| (target.trim(), level.trim()))
-        .collect();
+        .collect()
+}
+
+/// Adds the directives for [`RENAMED_TARGETS`].
+fn with_renamed_targets(filter: &str) -> String {
+    let directives = parse_directives(filter);
+    let mut extended = filter.to_owned();
+    for (released, present) in RENAMED_TARGETS {
+        let covering =
+            directives.iter().filter(|(target, _)| released.starts_with(target) || present.starts_with(target));
+        if let Some((target, level)) = covering.max_by_key(|(target, _)| target.len())
+            && !present.starts_with(target)
+        {
+            extended += &format!(",{present}={level}");
+        }
+    }
+    extended
+}
+
+/// Adds the directives for [`MOVED_MODULES`].
+fn with_split_server_targets(filter: &str) -> String {
+    let directives = parse_directives(filter);
     // The filter's parser takes a space for a part of a target.
     let mut extended: String = filter.split_whitespace().collect();
     if !directives.iter().any(|(target, _)| target.starts_with(RELEASED_PREFIX)) {
@@ -114,6 +150,23 @@ mod tests {
             ("info,telegraft_server_cluster=debug,telegraft_server::api=warn", [false, true, true]),
         ] {
             assert_eq!([streams, follow, restores].map(|present| has_debug(filter, present)), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn a_renamed_module_keeps_the_level_of_its_released_name() {
+        let retry = "telegraft_object_store::retry";
+        let scrubber = "telegraft_server_cluster::snapshots::scrubber";
+        for (filter, target, expected) in [
+            ("info,telegraft_backup=debug", retry, true),
+            ("debug,telegraft_backup::patience=off", retry, false),
+            ("telegraft_backup=debug,telegraft_object_store=off", retry, false),
+            ("info,telegraft_server_cluster::snapshots::check=debug", scrubber, true),
+            ("debug,telegraft_server_cluster::snapshots::check=warn", scrubber, false),
+            ("info,telegraft_server_cluster::snapshots::take=debug", scrubber, false),
+        ] {
+            let targets: Targets = with_present_targets(filter).parse().unwrap();
+            assert_eq!(targets.would_enable(target, &Level::DEBUG), expected, "{filter}");
         }
     }
 

@@ -22,8 +22,8 @@ const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 /// enabled.
 const ASYNC_CRATES: &[&str] = &[
     "telegraft-config",
-    "telegraft-backup",
-    "telegraft-deployer",
+    "telegraft-object-store",
+    "telegraft-reconciler",
     "telegraft-restore",
     "telegraft-program",
     "telegraft-bench",

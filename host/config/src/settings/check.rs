@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use telegraft_backup::Location;
+use telegraft_object_store::Location;
 use telegraft_ports::limits::{Limits, MODULE_BYTES_MAX};
 
 use super::{DiskSettings, ReadKind, Settings, format_duration, format_size};

@@ -9,7 +9,7 @@
 //! | `kept-N.db` | the states that are kept for rollbacks |
 //! | `modules/DIGEST.wasm` | the uploaded modules |
 //!
-//! Format 2 is a recipe for such an archive, which `telegraft-backup` writes and follows.
+//! Format 2 is a recipe for such an archive, which `telegraft-object-store` writes and follows.
 
 use std::{
     collections::BTreeMap,

@@ -8,7 +8,6 @@ use futures::{
     stream::{self, BoxStream},
 };
 use prost::Message as _;
-use telegraft_deployer::ClusterApi;
 use telegraft_directory::{ClusterFeature, check_machines};
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -18,6 +17,7 @@ use telegraft_proto::{
         PagePart, Project, ProjectList, Revision, RevisionList, UploadedPage, projects_server::Projects,
     },
 };
+use telegraft_reconciler::ClusterApi;
 use telegraft_server_base::{admission::memory::Account, refusal::Refusal};
 use telegraft_server_cluster::activations::changes::{repair_stored_module, store_in_directory};
 use telegraft_server_deployments::{OwnApi, cancellation, reports, submission::Submission};

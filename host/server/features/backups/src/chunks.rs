@@ -1,7 +1,7 @@
 //! Gives a rebuild the chunks that it lacks, from the machine's scheduled backups.
 
 use futures::future::BoxFuture;
-use telegraft_backup::shared::ChunkReader;
+use telegraft_object_store::shared::ChunkReader;
 use telegraft_ports::chain;
 use telegraft_server_cluster::machines::chunk_search::{ChunkSearch, ChunkSource};
 

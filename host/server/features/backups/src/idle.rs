@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_backup::shared::Dependencies;
+use telegraft_object_store::shared::Dependencies;
 use telegraft_ports::Digest;
 use telegraft_server_member::host::state::HostState;
 

@@ -1,4 +1,4 @@
-//! Backups and archives of logs that the host writes by itself, or sends to clients. `telegraft-backup` has their
+//! Backups and archives of logs that the host writes by itself, or sends to clients. `telegraft-object-store` has their
 //! locations.
 //!
 //! | module | owns |

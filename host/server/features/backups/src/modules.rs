@@ -10,7 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_backup::{
+use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
+use telegraft_object_store::{
     ListedFile, Location,
     names::{
         ModuleUse, RECORDS_FOLDER, RecordsFile, StoredBackup, cluster_of_origin, module_file, module_of_file,
@@ -18,7 +19,6 @@ use telegraft_backup::{
     },
     shared::Dependencies,
 };
-use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_ports::{Digest, chain};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_member::host::state::HostState;

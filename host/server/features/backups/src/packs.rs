@@ -14,7 +14,7 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use telegraft_backup::{
+use telegraft_object_store::{
     ListedFile, Location,
     names::{PACK_SUFFIX, packs_location},
     shared::{Dependencies, Pack, Recipe},

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
-use telegraft_backup::{
+use telegraft_object_store::{
     ListedFile, Location,
     names::{ModuleUse, SegmentFile, StoredBackup, archive_location, machine_location},
 };

@@ -7,14 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_backup::{
-    ListedFile, Location,
-    names::{RecordsFile, module_file, records_location},
-};
 use telegraft_directory::{
     ClusterFeature, State,
     records::{self, RECORDS_BYTES_MAX},
     tenures,
+};
+use telegraft_object_store::{
+    ListedFile, Location,
+    names::{RecordsFile, module_file, records_location},
 };
 use telegraft_ports::chain;
 use telegraft_proto::internal::ClusterRecords;

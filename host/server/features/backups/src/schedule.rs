@@ -10,8 +10,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_backup::{Draft, Location, names::StoredBackup};
 use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_object_store::{Draft, Location, names::StoredBackup};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_cluster::machines::Machines;

@@ -2,12 +2,12 @@
 //! release has written, so that keeps whole files until the operator says otherwise. A file in the location records the
 //! decision.
 
-use telegraft_backup::{
+use telegraft_directory::ClusterFeature;
+use telegraft_object_store::{
     Location,
     names::{StoredBackup, records_location},
     shared::has_recipe,
 };
-use telegraft_directory::ClusterFeature;
 use telegraft_server_member::host::state::HostState;
 
 use crate::{place::put_file, state::Backups};

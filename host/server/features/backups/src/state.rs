@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use telegraft_backup::Location;
 use telegraft_config::settings::Settings;
+use telegraft_object_store::Location;
 use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_outside::keys::KeyFile;
 use tokio::sync::OnceCell;

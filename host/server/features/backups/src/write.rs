@@ -8,11 +8,11 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use telegraft_backup::{
+use telegraft_machine::read_backup;
+use telegraft_object_store::{
     Draft, Location,
     shared::{BackupContent, Packer, Recipe, SharedFile},
 };
-use telegraft_machine::read_backup;
 use telegraft_ports::{Digest, chain};
 use telegraft_raft::Index;
 use telegraft_server_cluster::machines::Machines;

@@ -2,9 +2,9 @@
 //! driver nor any of its machines.
 
 use prost::Message as _;
-use telegraft_deploy::machines_of;
 use telegraft_directory::{ClusterFeature, Permission};
 use telegraft_ports::truncate_text;
+use telegraft_project::machines_of;
 use telegraft_proto::{
     internal::{ReportRevision, directory_command::Body},
     v1::{CancelRevision, Revision, RevisionProgress, revision_progress::State},

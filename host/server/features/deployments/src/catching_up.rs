@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::{FutureExt as _, future::join_all};
 use prost::Message as _;
-use telegraft_deploy::owed_machines;
-use telegraft_deployer::{CatchUpError, ClusterApi};
 use telegraft_directory::OWED_REASON_BYTES_MAX;
 use telegraft_ports::truncate_text;
+use telegraft_project::owed_machines;
 use telegraft_proto::{
     internal::{ReportRevision, RevisionFence, directory_command::Body},
     v1::{Revision, RevisionProgress},
 };
+use telegraft_reconciler::{CatchUpError, ClusterApi};
 use telegraft_server_access::who::Who;
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 use tokio::{

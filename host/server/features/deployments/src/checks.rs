@@ -2,9 +2,9 @@
 //! and room: the steps are tried on a copy of its state.
 
 use prost::Message as _;
-use telegraft_deploy::{Change, Plan, Step};
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_ports::truncate_text;
+use telegraft_project::{Change, Plan, Step};
 use telegraft_proto::{
     Selector,
     internal::{

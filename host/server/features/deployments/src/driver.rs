@@ -9,15 +9,15 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
-use telegraft_deploy::{Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
-use telegraft_deployer::{ClusterApi, Driver, reconcile};
 use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::truncate_text;
+use telegraft_project::{Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
 use telegraft_proto::{
     Selector,
     internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
     v1::{HiddenValue, OwedMachine, Revision, RevisionProgress, Rollout, revision_progress},
 };
+use telegraft_reconciler::{ClusterApi, Driver, reconcile};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};

@@ -6,15 +6,15 @@
 
 use std::sync::Arc;
 
-use telegraft_deploy::{ObservedCluster, machines_of};
-use telegraft_deployer::ClusterApi;
 use telegraft_directory::State;
 use telegraft_ports::Digest;
+use telegraft_project::{ObservedCluster, machines_of};
 use telegraft_proto::{
     Selector,
     internal::{ChangeRules, Rule, RuleKind},
     v1::{HiddenValue, Revision, hidden_value::Kind},
 };
+use telegraft_reconciler::ClusterApi;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{calling::refusals, host::state::HostState};
 use telegraft_server_outside::keys::{Keys, missing_key_message};

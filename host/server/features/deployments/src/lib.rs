@@ -1,5 +1,5 @@
 //! The revisions of projects (docs/modules/projects.md). Any host checks a new one and has the directory store it, and
-//! the directory's leader deploys it. Both call this host's own API through `telegraft-deployer`. This crate keeps no
+//! the directory's leader deploys it. Both call this host's own API through `telegraft-reconciler`. This crate keeps no
 //! state that a new leader would need.
 //!
 //! | file | owns |

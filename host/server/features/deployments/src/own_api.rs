@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use telegraft_deployer::ClusterApi;
+use telegraft_reconciler::ClusterApi;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_outside::keys::KeyFile;

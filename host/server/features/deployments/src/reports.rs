@@ -2,16 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_deploy::{differences, list_names, machines_left_behind, machines_of, owed_machines, rollback_target};
-use telegraft_deployer::Observation;
 use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::truncate_text;
+use telegraft_project::{differences, list_names, machines_left_behind, machines_of, owed_machines, rollback_target};
 use telegraft_proto::{
     internal::RuleKind,
     v1::{
         DeployPlan, ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State as RevisionState,
     },
 };
+use telegraft_reconciler::Observation;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
@@ -107,7 +107,7 @@ pub async fn drift(
         observed.deferred.insert(name);
     }
     let observed = hasher.add_hashes(observed, requester.host, newest);
-    let plan = block_in_place(|| telegraft_deploy::drift(newest, &history, &observed));
+    let plan = block_in_place(|| telegraft_project::drift(newest, &history, &observed));
     Ok(DeployPlan { revision: Some(for_reply(newest.clone())), ..plan.to_api() })
 }
 

@@ -3,15 +3,15 @@
 //! and the observations check `inspect`.
 
 use prost::Message as _;
-use telegraft_deploy::{Change, ObservedCluster, Plan, PlannedRevision, draft, machines_of, plan_submission};
-use telegraft_deployer::Observation;
 use telegraft_directory::{ClusterFeature, Permission, State};
 use telegraft_ports::Rejection;
+use telegraft_project::{Change, ObservedCluster, Plan, PlannedRevision, draft, machines_of, plan_submission};
 use telegraft_proto::{
     Selector,
     internal::{AccessKind, SubmitRevision, directory_command::Body},
     v1::{DeployPlan, DeployProject, HiddenValue, Project, Revision, SetTemplate, StartRollout},
 };
+use telegraft_reconciler::Observation;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{activations::cluster, machines::Machines, requester::Requester};
 use telegraft_server_member::{calling::refusals, host::state::HostState};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use telegraft_backup::Location;
+use telegraft_object_store::Location;
 use telegraft_site::files::FileId;
 
 use crate::storage::{list_names, put, split_origin, with_step_timeout};

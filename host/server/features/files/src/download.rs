@@ -13,7 +13,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use http::{Method, Response, request::Parts};
-use telegraft_backup::{Chunks, Location, streams};
+use telegraft_object_store::{Chunks, Location, streams};
 use telegraft_proto::{
     Selector,
     internal::{FileRow, file_task::Task},

@@ -12,8 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
-use telegraft_backup::{Location, streams::is_missing};
 use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_object_store::{Location, streams::is_missing};
 use telegraft_proto::{
     internal::{
         BackupSpan, FileRow, FileTask, ForgetFiles, HostState, MachineRecord, change_files::Change, file_task::Task,

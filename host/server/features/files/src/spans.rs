@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use telegraft_backup::{
+use telegraft_object_store::{
     Location,
     names::{RECORDS_FOLDER, StoredBackup, archive_location, machine_of_location, segments_after},
 };

@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_backup::streams::PART_BYTES;
+use telegraft_object_store::streams::PART_BYTES;
 use telegraft_ports::{
     chain,
     memory::{HOST, Holder},

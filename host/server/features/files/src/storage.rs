@@ -12,11 +12,11 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::TryStreamExt as _;
-use telegraft_backup::{
+use telegraft_config::settings::TEST_USERS_FILE;
+use telegraft_object_store::{
     BucketAccess, Location,
     streams::{self, Writer},
 };
-use telegraft_config::settings::TEST_USERS_FILE;
 use telegraft_ports::anchor;
 use telegraft_proto::{
     internal::RuleKind,

@@ -10,7 +10,7 @@ use anyhow::ensure;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use ring::digest::{Context, SHA256};
-use telegraft_backup::{
+use telegraft_object_store::{
     Location,
     streams::{PART_BYTES, Writer},
 };

@@ -302,7 +302,7 @@ pub fn run(version: &'static str) -> ExitCode {
     let output = Output::new(global.json);
     if output.json {
         keep_stderr_for_json();
-        telegraft_backup::silence_retry_reports();
+        telegraft_object_store::silence_retry_reports();
     }
     if command.has_target()
         && let Err(failure) = global.prepare(&matches)

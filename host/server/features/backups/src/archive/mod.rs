@@ -14,11 +14,11 @@ use std::{
 
 use anyhow::{anyhow, ensure};
 use futures::StreamExt as _;
-use telegraft_backup::{
+use telegraft_machine::{HistoryEvent, Segment};
+use telegraft_object_store::{
     Location,
     names::{ModuleUse, SegmentFile, last_reachable_index, segments_after},
 };
-use telegraft_machine::{HistoryEvent, Segment};
 use telegraft_ports::chain;
 use telegraft_raft::Index;
 use telegraft_server_cluster::machines::{Machine, Machines};

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{anyhow, bail, ensure};
 use futures::StreamExt as _;
-use telegraft_backup::names::{last_reachable_index, segments_after};
+use telegraft_object_store::names::{last_reachable_index, segments_after};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as NameChange};
 use telegraft_raft::Index;

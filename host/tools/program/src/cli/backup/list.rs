@@ -4,12 +4,12 @@ use std::path::Path;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
-use telegraft_backup::names::StoredBackup;
 use telegraft_cli_base::{
     failure::Failure,
     output::{Output, counted},
 };
 use telegraft_directory::records::counts;
+use telegraft_object_store::names::StoredBackup;
 use telegraft_proto::internal::Tenure;
 use telegraft_restore::{
     points::{LogPosition, MachineArchive, format_time},

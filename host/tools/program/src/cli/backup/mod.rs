@@ -33,7 +33,6 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use telegraft_backup::names::machine_of_location;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
@@ -44,6 +43,7 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_machine::origin_id;
+use telegraft_object_store::names::machine_of_location;
 use telegraft_ports::{chain, input};
 use telegraft_proto::{Selector, v1::MachineInfo};
 use telegraft_restore::{

@@ -8,7 +8,6 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use telegraft_backup::Content;
 use telegraft_cli_base::{
     connect::Connection,
     failure::Failure,
@@ -19,6 +18,7 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{Exchanges, Ledger, inspect_backup, origin_id};
+use telegraft_object_store::Content;
 use telegraft_proto::v1::{ListCalls, calls_client::CallsClient};
 use telegraft_restore::{
     alignment::{self, Alignment, Progress, ShortenedMachine, timeline_of_backup},

@@ -7,8 +7,8 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft_backup::Content;
 use telegraft_cli_base::{connect::Connection, failure::Failure, operation::Operation};
+use telegraft_object_store::Content;
 use telegraft_proto::v1::{DropMachine, GetLimits, MachineInfo, RestoreMachine};
 use telegraft_restore::{
     points::LogPosition,

@@ -8,7 +8,6 @@ use std::{
 
 use clap::ValueEnum;
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft_backup::Draft;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     error_details::Reason,
@@ -20,6 +19,7 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_machine::inspect_backup;
+use telegraft_object_store::Draft;
 use telegraft_proto::{Selector, v1::BackupMachine};
 use telegraft_restore::{
     compression::Compression,

@@ -18,12 +18,12 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_config::settings::TEST_USERS_FILE;
-use telegraft_deploy::file::{DEV, DeploymentInput, ProjectFile};
-use telegraft_deployer::DeploymentFiles;
+use telegraft_project::file::{DEV, DeploymentInput, ProjectFile};
 use telegraft_proto::{
     Selector,
     v1::{DeployPlan, DeployProject, DeployedModule},
 };
+use telegraft_reconciler::DeploymentFiles;
 
 use super::{
     build_inputs::BuildInputs,

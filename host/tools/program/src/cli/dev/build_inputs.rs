@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use telegraft_author::{Language, MANIFEST_FILE, Manifest, Sources, read_by};
-use telegraft_deploy::file::ProjectFile;
+use telegraft_project::file::ProjectFile;
 
 use crate::cli::project::{build::generated_folders, esbuild};
 

@@ -33,7 +33,7 @@ use telegraft_cli_base::{
     streams::stderr_line,
     token,
 };
-use telegraft_deploy::file::{DEV, ProjectFile};
+use telegraft_project::file::{DEV, ProjectFile};
 use telegraft_proto::v1::ModuleInfo;
 
 use self::{

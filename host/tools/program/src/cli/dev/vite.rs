@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::json;
 use telegraft_cli_base::{failure::Failure, files};
-use telegraft_deploy::file::ProjectFile;
+use telegraft_project::file::ProjectFile;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::{Child, Command},

@@ -306,7 +306,7 @@ impl Watcher {
         if let Some(running) = active_module(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
             // A failed dry run is ignored: if the module is refused, its activation says why.
             let tried = dry_runs::CandidateModule::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_deploy::describe_edited_migration) {
+            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_project::describe_edited_migration) {
                 for machine in machines::local_list(connection, "").await? {
                     let has_it = active_module(&connection.to_machine(&machine.name))
                         .await?

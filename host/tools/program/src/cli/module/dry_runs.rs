@@ -15,7 +15,7 @@ use telegraft_cli_base::{
     output::{Output, counted, format_elapsed, short_digest},
     safe_text::marked_lines,
 };
-use telegraft_deploy::describe_effects;
+use telegraft_project::describe_effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 

@@ -18,7 +18,7 @@ use telegraft_cli_base::{
     safe_text::{SafeText, marked_lines, one_line},
     token,
 };
-use telegraft_deploy::describe_edited_migration;
+use telegraft_project::describe_edited_migration;
 use telegraft_proto::v1::{
     DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
     RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,

@@ -14,9 +14,9 @@ use telegraft_cli_base::{
     output::Output,
     streams::stderr_line,
 };
-use telegraft_deploy::file::{BuildOutput, DeploymentInput, ProjectFile};
-use telegraft_deployer::DeploymentFiles;
+use telegraft_project::file::{BuildOutput, DeploymentInput, ProjectFile};
 use telegraft_proto::v1::WantedModule;
+use telegraft_reconciler::DeploymentFiles;
 
 use super::{
     file::{check, desired_state, file_error_failure, route_method, upload_method},

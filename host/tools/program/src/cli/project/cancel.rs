@@ -7,7 +7,7 @@ use telegraft_cli_base::{
     output::Output,
     safe_text::one_line,
 };
-use telegraft_deploy::{list_names, owed_machines};
+use telegraft_project::{list_names, owed_machines};
 use telegraft_proto::v1::{CancelRevision, Revision, revision_progress::State};
 
 use super::{

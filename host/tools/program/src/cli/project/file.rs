@@ -1,4 +1,4 @@
-//! Reads a project's `telegraft.toml`, and makes the checks of it that need other files. `telegraft_deploy::file` has
+//! Reads a project's `telegraft.toml`, and makes the checks of it that need other files. `telegraft_project::file` has
 //! its rules.
 
 use std::path::Path;
@@ -7,7 +7,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
 use telegraft_cli_base::{connect::port_of, failure::Failure, files, safe_text::one_line, streams::stderr_line};
 use telegraft_config::settings::parse_duration;
-use telegraft_deploy::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
+use telegraft_project::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::route::{REQUEST, RESPONSE};
 use telegraft_server_outside::{addresses::Network, destinations};
 

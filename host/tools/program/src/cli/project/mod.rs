@@ -34,13 +34,13 @@ use telegraft_cli_base::{
     signals::StopSignals,
     streams::stderr_line,
 };
-use telegraft_deploy::{
+use telegraft_directory::ClusterFeature;
+use telegraft_project::{
     file::{BuildOutput, ProjectFile},
     list_names,
 };
-use telegraft_deployer::DeploymentFiles;
-use telegraft_directory::ClusterFeature;
 use telegraft_proto::v1::{DeployProject, GetIdentity};
+use telegraft_reconciler::DeploymentFiles;
 
 use self::{
     advice::ClusterFlags,

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_author::{MANIFEST_FILE, tool};
 use telegraft_cli_base::{failure::Failure, files, output::Output, safe_text::one_line, streams::stderr_line};
-use telegraft_deploy::file::{Page, ProjectFile};
+use telegraft_project::file::{Page, ProjectFile};
 use telegraft_proto::{Selector, v1};
 use telegraft_site::page;
 

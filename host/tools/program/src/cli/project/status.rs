@@ -8,7 +8,7 @@ use telegraft_cli_base::{
     output::{Output, format_time},
     safe_text::{marked_lines, one_line},
 };
-use telegraft_deploy::machines_left_behind;
+use telegraft_project::machines_left_behind;
 use telegraft_proto::v1::{
     DeployPlan, GetDrift, Revision, RevisionList, RevisionProgress, revision::Kind, revision_progress::State,
 };

@@ -16,7 +16,6 @@ use telegraft_cli_base::{
     safe_text::{marked_lines, one_line},
     token,
 };
-use telegraft_deployer::{ClusterApi, DeploymentFiles, DirectDeployment};
 use telegraft_directory::ClusterFeature;
 use telegraft_proto::{
     Selector,
@@ -25,6 +24,7 @@ use telegraft_proto::{
         revision_progress::State,
     },
 };
+use telegraft_reconciler::{ClusterApi, DeploymentFiles, DirectDeployment};
 use telegraft_site::delivery::sets_retry_match;
 use tonic::{Code, Status};
 

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use telegraft_deploy::{
+use telegraft_directory::recorded_revisions;
+use telegraft_project::{
     Change, ObservedCluster, Plan, PlannedRevision, Step, draft, machines_of, no_downgrade_message, plan,
     plan_submission,
 };
-use telegraft_directory::recorded_revisions;
 use telegraft_proto::{
     Selector,
     v1::{

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use telegraft_deploy::Plan;
+use telegraft_project::Plan;
 use telegraft_proto::v1::{DryRunReport, TryModule, modules_client::ModulesClient};
 use tonic::Status;
 

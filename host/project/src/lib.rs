@@ -1,5 +1,5 @@
 //! A project's file, and the planning of its deployments (docs/modules/projects.md), without any I/O or clock.
-//! `host/deployer` observes a cluster and carries out the steps.
+//! `host/reconciler` observes a cluster and carries out the steps.
 //!
 //! [`draft`] and [`plan_submission()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each
 //! step follows from the cluster's state, so the plan after an interruption has just the rest, and an empty one means

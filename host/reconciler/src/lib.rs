@@ -1,4 +1,4 @@
-//! Brings a cluster to a revision of a project. `telegraft-deploy` decides what to do. This crate observes the cluster
+//! Brings a cluster to a revision of a project. `telegraft-project` decides what to do. This crate observes the cluster
 //! and carries out the steps. It uses only the public API, so each step is forwarded, checked and audited like an
 //! operator's call.
 //!

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
 use rand::{RngExt as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
+use telegraft_project::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::v1::WantedModule;
 
 /// The values that keys take. `M` is each of [`ENTRIES`]. A table needs its keys with `!`.

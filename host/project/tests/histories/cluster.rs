@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use telegraft_deploy::{Change, ObservedCluster, Step, file::visible_url};
 use telegraft_directory::ClusterFeature;
 use telegraft_ports::limit_names::LIMITS;
+use telegraft_project::{Change, ObservedCluster, Step, file::visible_url};
 use telegraft_proto::v1::{
     AccessEntry, Deployment, Destination, DryRunReport, Limits, ModuleInfo, Project, Rollout, Secret, SetTemplate,
     Setting, Template, TryModule, Webhook, access_entry, hidden_value::Kind as Hidden, rollout,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::{Change, DraftError, PlannedRevision, Step, draft, drift, machines_of, plan, plan_submission};
+use telegraft_project::{Change, DraftError, PlannedRevision, Step, draft, drift, machines_of, plan, plan_submission};
 use telegraft_proto::v1::{self, DeployProject, RevisionProgress, revision_progress::State as Progress};
 
 use crate::{

@@ -1,6 +1,6 @@
 //! Histories that chance seldom plays, or that the model cannot tell apart.
 
-use telegraft_deploy::{ObservedCluster, Plan, PlannedRevision, draft, drift, plan, plan_submission};
+use telegraft_project::{ObservedCluster, Plan, PlannedRevision, draft, drift, plan, plan_submission};
 use telegraft_proto::v1::{
     DeployProject, Revision, RevisionProgress, Rollout, revision::Kind, revision_progress::State, rollout,
 };

@@ -3,7 +3,7 @@
 use std::{cell::Cell, fs, io::Write as _};
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
-use telegraft_backup::{
+use telegraft_object_store::{
     Location,
     shared::{Packer, Recipe, SharedFile, open_backup},
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use telegraft_deploy::Change;
+use telegraft_project::Change;
 use telegraft_proto::{
     Selector,
     v1::{

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, stream};
-use telegraft_deploy::{ObservedCluster, ObservedMachine};
+use telegraft_project::{ObservedCluster, ObservedMachine};
 use telegraft_proto::{
     Selector,
     v1::{

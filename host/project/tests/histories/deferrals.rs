@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_deploy::{
+use telegraft_project::{
     Change, Plan, PlannedRevision, Step, catch_up, draft, machines_of, owed_machines, plan, plan_submission,
 };
 use telegraft_proto::v1::{

@@ -1,7 +1,7 @@
 //! Brings one machine to a revision that has deferred it. The machine first gets the dry runs that the revision's
 //! submission could not make.
 
-use telegraft_deploy::{Change, catch_up};
+use telegraft_project::{Change, catch_up};
 use telegraft_proto::v1::{DeployProject, Revision};
 use tonic::Status;
 

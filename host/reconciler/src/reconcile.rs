@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_deploy::{ObservedCluster, Plan, Step};
+use telegraft_project::{ObservedCluster, Plan, Step};
 use telegraft_proto::v1::{
     GetRollout, Project, RevisionProgress, Rollout, revision_progress::State, rollout, rollouts_client::RolloutsClient,
 };
@@ -223,7 +223,7 @@ mod tests {
         sync::atomic::{AtomicUsize, Ordering::Relaxed},
     };
 
-    use telegraft_deploy::Change;
+    use telegraft_project::Change;
 
     use super::*;
 

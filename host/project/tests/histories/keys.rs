@@ -9,7 +9,7 @@ use serde::{
         value::{BorrowedStrDeserializer, Error, MapDeserializer, SeqDeserializer},
     },
 };
-use telegraft_deploy::file::{Destination, Keys};
+use telegraft_project::file::{Destination, Keys};
 
 // An untagged enum hides its fields from a deserializer. With a new one, this does not compile: give it values in
 // `author.rs`.
