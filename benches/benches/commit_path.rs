@@ -1,8 +1,7 @@
 //! Measures the parts of a write's cost: the log's synced write, and the machine's apply with a fresh instance per
 //! entry and with a reused one, each with and without the effect digest, for several batch sizes and numbers of chats.
-//! Also a whole write of one client on three nodes, without a network, and the floors under a message, under writes to many
-//! machines, and under their creation.
-//! Compare only rows of one run; absolute numbers depend on the computer.
+//! Also a whole write of one client on three nodes, without a network, and the floors under a message, under writes to
+//! many machines, and under their creation. Compare only rows of one run; absolute numbers depend on the computer.
 
 mod chat;
 mod nodes;
@@ -81,8 +80,8 @@ fn apply(criterion: &mut Criterion) {
     }
 }
 
-/// Measures batches of the size that a busy host has, with writes to many chats: each batch in a transaction of its own, as
-/// between reads, and in one that stays open.
+/// Measures batches of the size that a busy host has, with writes to many chats: each batch in a transaction of its
+/// own, as between reads, and in one that stays open.
 fn apply_to_chats(criterion: &mut Criterion) {
     const BATCH: u64 = 25;
     let ways: [(_, Apply); 2] =
@@ -98,8 +97,9 @@ fn apply_to_chats(criterion: &mut Criterion) {
     }
 }
 
-/// Measures the least that a host can spend on applying the writes of 64 clients to so many machines. The clients' writes to one
-/// machine are one batch. Only full transactions are committed, so 1,000 machines never commit, which a host must do.
+/// Measures the least that a host can spend on applying the writes of 64 clients to so many machines. The clients'
+/// writes to one machine are one batch. Only full transactions are committed, so 1,000 machines never commit, which a
+/// host must do.
 fn apply_to_machines(criterion: &mut Criterion) {
     const CLIENTS: u64 = 64;
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit of open files");
@@ -139,8 +139,8 @@ fn send(bencher: &mut Bencher<'_>, chat: &RefCell<Chat>, batch: u64, apply: Appl
     );
 }
 
-/// Measures a write of one client from its proposal to its answer. On a follower, a thread passes it to the leader and returns
-/// the answer, as a host does. `make bench-etcd` measures both over gRPC.
+/// Measures a write of one client from its proposal to its answer. On a follower, a thread passes it to the leader and
+/// returns the answer, as a host does. `make bench-etcd` measures both over gRPC.
 fn one_client(criterion: &mut Criterion) {
     let message = Chat::new(false, nodes::CHATS).messages(1).remove(0).data;
     let mut group = criterion.benchmark_group("one_client");
@@ -172,8 +172,8 @@ fn plain_tables(chat: &Chat) -> String {
     format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; BEGIN; {tables}; COMMIT")
 }
 
-/// Measures the least that storing a message can cost a host: plain SQLite inserts only its row, into one of so many chats, and
-/// commits and copies its WAL as rarely as a machine does, without waiting for the disk.
+/// Measures the least that storing a message can cost a host: plain SQLite inserts only its row, into one of so many
+/// chats, and commits and copies its WAL as rarely as a machine does, without waiting for the disk.
 fn message_floor(criterion: &mut Criterion) {
     const ROWS_PER_COMMIT: i64 = 4_600;
     const SETTINGS: &str = "PRAGMA cache_size = -65536; PRAGMA wal_autocheckpoint = 8000; PRAGMA synchronous = OFF";
@@ -199,8 +199,9 @@ fn message_floor(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Measures the least that creating a machine with three replicas can cost: plain SQLite creates three databases with the chat's
-/// tables, and closes them. Several are created at a time, so that all cores work while others wait for the disk.
+/// Measures the least that creating a machine with three replicas can cost: plain SQLite creates three databases with
+/// the chat's tables, and closes them. Several are created at a time, so that all cores work while others wait for the
+/// disk.
 fn create_floor(criterion: &mut Criterion) {
     const MACHINES: u64 = 8;
     let chat = Chat::new(false, 1);

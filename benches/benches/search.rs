@@ -1,5 +1,5 @@
-//! Compares a text index with FTS5 in plain SQLite, on 100,000 messages: the time of searches, which must find the same rows, and the
-//! time of a write. Run it with `cargo bench --workspace --bench search`.
+//! Compares a text index with FTS5 in plain SQLite, on 100,000 messages: the time of searches, which must find the same
+//! rows, and the time of a write. Run it with `cargo bench --workspace --bench search`.
 
 use std::{
     error::Error,

@@ -1,5 +1,5 @@
-//! Measures whether the order of a turn's inputs matters: as they arrived, peers' messages first, or completed work first,
-//! as on a host. Prints a table of medians. Compare only rows of one run.
+//! Measures whether the order of a turn's inputs matters: as they arrived, peers' messages first, or completed work
+//! first, as on a host. Prints a table of medians. Compare only rows of one run.
 
 mod chat;
 mod nodes;

@@ -17,8 +17,8 @@ pub const ORIGIN_METADATA: &str = "telegraft-origin";
 /// The gRPC metadata key of a reply that has a warning for people, in UTF-8.
 pub const WARNING_METADATA: &str = "telegraft-warning-bin";
 
-/// The method with which a module's `apply` is called when an alarm fires. The command is a [`v1::Alarm`]. Clients cannot
-/// call it.
+/// The method with which a module's `apply` is called when an alarm fires. The command is a [`v1::Alarm`]. Clients
+/// cannot call it.
 pub const ON_ALARM: &str = "on-alarm";
 
 /// The method with which a module's `apply` is called when one of its calls has ended. The command is a
@@ -66,7 +66,8 @@ pub mod internal {
 }
 
 impl internal::command::Body {
-    /// Whether this is a write, an alarm or a result. These run the module's `apply`; all other commands operate the machine.
+    /// Whether this is a write, an alarm or a result. These run the module's `apply`; all other commands operate the
+    /// machine.
     #[must_use]
     pub fn is_for_module(&self) -> bool {
         matches!(
@@ -75,7 +76,8 @@ impl internal::command::Body {
         )
     }
 
-    /// Whether this changes the machine's data like a write: it is for the module, has an operator's SQL, or begins an upload.
+    /// Whether this changes the machine's data like a write: it is for the module, has an operator's SQL, or begins an
+    /// upload.
     #[must_use]
     pub fn is_of_data(&self) -> bool {
         self.is_for_module() || matches!(self, Self::RunSql(_)) || self.reserves_file()

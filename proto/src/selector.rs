@@ -17,7 +17,8 @@ impl<'t> Selector<'t> {
         self.prefix().is_some()
     }
 
-    /// The name, or the prefix without any `*` at its end. Unlike [`prefix`](Self::prefix), it hides that `a**` is malformed.
+    /// The name, or the prefix without any `*` at its end. Unlike [`prefix`](Self::prefix), it hides that `a**` is
+    /// malformed.
     #[must_use]
     pub fn stem(self) -> &'t str {
         self.0.trim_end_matches('*')

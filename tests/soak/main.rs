@@ -1,5 +1,6 @@
-//! `soak`: a benchmark of the budget of memory (docs/operating/sizing.md). On three hosts of 512 MiB, it times the writes to one
-//! machine, alone and beside all [`loads`]. It fails if a host ends or exceeds its budget, or if that machine stops answering.
+//! `soak`: a benchmark of the budget of memory (docs/operating/sizing.md). On three hosts of 512 MiB, it times the
+//! writes to one machine, alone and beside all [`loads`]. It fails if a host ends or exceeds its budget, or if that
+//! machine stops answering.
 
 #![forbid(unsafe_code)]
 
@@ -71,7 +72,8 @@ async fn main() -> Result<()> {
 /// The most memory that each host has had so far.
 struct Peaks {
     processes: Vec<u32>,
-    /// What the system cannot take back, in MiB: a container's limit ends a process for this. Only samples show its peak.
+    /// What the system cannot take back, in MiB: a container's limit ends a process for this. Only samples show its
+    /// peak.
     anonymous: Arc<[AtomicU64; 3]>,
 }
 

@@ -97,8 +97,8 @@ pub fn set_clocks_ahead(cluster: &Cluster, seconds: u64) -> Result<()> {
     cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.set_clock(seconds.try_into()?))
 }
 
-/// Sets the clocks ahead by one pause after the other, until a machine's first alarm, which always fails, is parked. Returns the
-/// times for which the attempts were planned, by the number of failures before them.
+/// Sets the clocks ahead by one pause after the other, until a machine's first alarm, which always fails, is parked.
+/// Returns the times for which the attempts were planned, by the number of failures before them.
 ///
 /// # Errors
 ///

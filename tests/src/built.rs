@@ -1,4 +1,5 @@
-//! Finds the program and the libraries that tests run. Cargo does not build them with a test program, so they may be stale.
+//! Finds the program and the libraries that tests run. Cargo does not build them with a test program, so they may be
+//! stale.
 
 use std::{
     env, fs,
@@ -30,11 +31,13 @@ pub(crate) fn library(name: &str) -> Result<PathBuf> {
     find(&format!("examples/lib{name}.so"))
 }
 
-/// The path of a file that cargo has built. Tests run from target/debug/deps, the demo and the campaigns from target/debug.
+/// The path of a file that cargo has built. Tests run from target/debug/deps, the demo and the campaigns from
+/// target/debug.
 ///
 /// # Errors
 ///
-/// If it is missing. In a test run also if it is stale, unless `TELEGRAFT_BIN` is set, as `make test` does after its build.
+/// If it is missing. In a test run also if it is stale, unless `TELEGRAFT_BIN` is set, as `make test` does after its
+/// build.
 pub fn find(name: &str) -> Result<PathBuf> {
     let own = env::current_exe().context("getting the path of the running executable")?;
     let found = own.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|file| file.is_file());

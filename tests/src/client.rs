@@ -210,8 +210,8 @@ impl Session {
     }
 }
 
-/// Has a write applied once, beginning at `hosts[first]`. The client sets its expiry, and its session if it has none. An attempt
-/// may take all of `within`.
+/// Has a write applied once, beginning at `hosts[first]`. The client sets its expiry, and its session if it has none.
+/// An attempt may take all of `within`.
 ///
 /// # Errors
 ///
@@ -225,7 +225,8 @@ pub async fn write(hosts: &[HostClient], first: usize, call: WriteCall, within: 
     Ok(client.write_bytes(&call.method, call.payload, id).await?)
 }
 
-/// Names for a client's hosts. They are not addresses, so the client does not go to the leader, and the hosts have to forward.
+/// Names for a client's hosts. They are not addresses, so the client does not go to the leader, and the hosts have to
+/// forward.
 fn names(caller: &str, hosts: &[HostClient]) -> Vec<String> {
     hosts.iter().map(|host| format!("{caller} at {}", host.address)).collect()
 }

@@ -193,13 +193,14 @@ impl HostProcess {
         Ok(())
     }
 
-    /// Limits how many files and connections the process may have open, from its next start on. Its soft limit is a quarter of that.
+    /// Limits how many files and connections the process may have open, from its next start on. Its soft limit is a
+    /// quarter of that.
     pub fn limit_open_files(&mut self, max: u32) {
         self.open_files = Some(max);
     }
 
-    /// Simulates conditions, in TOML: `free_bytes = 0` is a full disk. Takes effect within a second, but the first time only at
-    /// the next start. docs/internals/testing.md lists the conditions.
+    /// Simulates conditions, in TOML: `free_bytes = 0` is a full disk. Takes effect within a second, but the first time
+    /// only at the next start. docs/internals/testing.md lists the conditions.
     ///
     /// # Errors
     ///
@@ -215,8 +216,8 @@ impl HostProcess {
         self.folder.join("conditions.toml")
     }
 
-    /// The system under the host, whose clock, disk and memory a test can make fail. The first call takes effect only at the next
-    /// start.
+    /// The system under the host, whose clock, disk and memory a test can make fail. The first call takes effect only
+    /// at the next start.
     ///
     /// # Errors
     ///
@@ -267,8 +268,8 @@ impl HostProcess {
         Ok(OpenOptions::new().append(true).open(self.log_file())?.write_all(format!("TEST: {text}\n").as_bytes())?)
     }
 
-    /// Gives the host another version, from its next start on: an engine whose name ends with `engine`. With an empty text,
-    /// it gets its first version back.
+    /// Gives the host another version, from its next start on: an engine whose name ends with `engine`. With an empty
+    /// text, it gets its first version back.
     pub fn upgrade_to(&mut self, engine: &str) {
         self.engine = (!engine.is_empty()).then(|| engine.to_owned());
     }
@@ -440,8 +441,8 @@ impl HostProcess {
         Ok(())
     }
 
-    /// Reads the host's output so far. That of a running host may lack lines about what it has already answered, because a
-    /// thread of its own writes them: expect those with [`HostProcess::until_logged`].
+    /// Reads the host's output so far. That of a running host may lack lines about what it has already answered,
+    /// because a thread of its own writes them: expect those with [`HostProcess::until_logged`].
     ///
     /// # Errors
     ///

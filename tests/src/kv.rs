@@ -1,5 +1,5 @@
-//! The load of the module `kv` that the campaign of faults and the simulator of whole hosts share: what clients send to a machine
-//! by its name, the record of what they saw, and its check. Each runner sends the calls in its own way.
+//! The load of the module `kv` that the campaign of faults and the simulator of whole hosts share: what clients send to
+//! a machine by its name, the record of what they saw, and its check. Each runner sends the calls in its own way.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},

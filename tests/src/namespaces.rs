@@ -1,9 +1,9 @@
-//! A real network between hosts that tests can cut: each host has a network namespace and an address of its own, and this
-//! process's namespace routes between them. A cut drops packets without a word, so TCP's retransmissions and timeouts take part,
-//! which the proxies of [`network`](crate::network) hide.
+//! A real network between hosts that tests can cut: each host has a network namespace and an address of its own, and
+//! this process's namespace routes between them. A cut drops packets without a word, so TCP's retransmissions and
+//! timeouts take part, which the proxies of [`network`](crate::network) hide.
 //!
-//! This process must have a private namespace ([`rerun_privately`]), so that the computer's own network is never changed. That
-//! needs root, `unshare` and `nsenter` (util-linux), and `ip` (iproute2).
+//! This process must have a private namespace ([`rerun_privately`]), so that the computer's own network is never
+//! changed. That needs root, `unshare` and `nsenter` (util-linux), and `ip` (iproute2).
 
 use std::{
     env, fs,
@@ -35,8 +35,8 @@ const TRIAL: &str = "nsenter --net=/proc/self/ns/net ip link add name one type v
 /// The priority of the routing rules that are cuts.
 const CUTS: u32 = 100;
 
-/// Replaces this process by the same program in a private network namespace, if that is allowed. Returns whether this process is
-/// such a one.
+/// Replaces this process by the same program in a private network namespace, if that is allowed. Returns whether this
+/// process is such a one.
 pub fn rerun_privately() -> bool {
     if env::var_os(IS_PRIVATE).is_some() {
         return true;

@@ -172,7 +172,8 @@ struct Link {
 }
 
 impl Link {
-    /// The host that has opened the connection. Finding it takes milliseconds, in which other connections must continue.
+    /// The host that has opened the connection. Finding it takes milliseconds, in which other connections must
+    /// continue.
     async fn caller(&self) -> Result<u64> {
         let wires = self.wires.clone();
         let (caller, proxy) = self.ends;

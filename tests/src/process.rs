@@ -22,8 +22,8 @@ pub fn set_variable(name: &'static str, value: impl Into<String>) {
     VARIABLES.with_borrow_mut(|variables| variables.push((name, value.into())));
 }
 
-/// Gives a command the environment for a test: without the variables of this process that could change the settings under
-/// test, and with those of [`set_variable`].
+/// Gives a command the environment for a test: without the variables of this process that could change the settings
+/// under test, and with those of [`set_variable`].
 pub fn prepare(command: &mut Command) {
     let changes = |name: &str| name.starts_with("TELEGRAFT_") || name.starts_with("AWS_");
     for (name, _) in env::vars_os().filter(|(name, _)| changes(&name.to_string_lossy())) {

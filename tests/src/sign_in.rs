@@ -74,7 +74,8 @@ impl Provider {
         format!("providers.{name} = {{ issuer = '{}', client_id = 'public', allow = ['*'] }}\n", self.url)
     }
 
-    /// Lets a user consent at a URL. The `claims` replace those of a valid ID token. Returns the callback's path and query.
+    /// Lets a user consent at a URL. The `claims` replace those of a valid ID token. Returns the callback's path and
+    /// query.
     pub fn consent(&self, url: &str, claims: Value) -> Result<String> {
         let asked = form(url.split_once('?').context("no query")?.1.as_bytes());
         let mut all = json!({"iss": self.url, "aud": asked["client_id"], "nonce": asked["nonce"], "exp": u32::MAX});

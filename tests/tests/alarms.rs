@@ -1,5 +1,5 @@
-//! Whole-cluster tests of alarms (docs/modules/alarms.md). Alarms are set minutes ahead, and the hosts' clocks are moved, so that a test
-//! decides when they are due, however slow the computer is.
+//! Whole-cluster tests of alarms (docs/modules/alarms.md). Alarms are set minutes ahead, and the hosts' clocks are
+//! moved, so that a test decides when they are due, however slow the computer is.
 
 use std::time::Duration;
 

@@ -13,7 +13,8 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-/// Number of orders before the migration. The last one makes the second backfill fail, so it cannot end before the test allows it.
+/// Number of orders before the migration. The last one makes the second backfill fail, so it cannot end before the test
+/// allows it.
 const ORDERS: i64 = 30_000;
 
 /// The messages of tests/modules/orders.

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of the calls that modules make (docs/modules/calls.md), with the module `teller` and an HTTP server on
-//! loopback.
+//! Whole-cluster tests of the calls that modules make (docs/modules/calls.md), with the module `teller` and an HTTP
+//! server on loopback.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -224,7 +224,8 @@ async fn a_restored_machine_is_held_and_repeats_nothing(tellers: &Tellers) -> Re
     Ok(())
 }
 
-/// The successor of a dropped sender numbers its calls from 1 again, and the receiver must not take them for repetitions.
+/// The successor of a dropped sender numbers its calls from 1 again, and the receiver must not take them for
+/// repetitions.
 async fn a_sender_is_renamed_and_dropped(tellers: &Tellers) -> Result<()> {
     let credit = async |from: &str| {
         let done = tellers.write(from, "Transfer", &transfer("till", 1)).await?;

@@ -1,6 +1,6 @@
-//! Whole-cluster tests of the chat's subscription, as any gRPC client uses it: a conversation in which a host is killed,
-//! everything else that members do meanwhile, and messages that expire and reminders,
-//! which another leader must fire.
+//! Whole-cluster tests of the chat's subscription, as any gRPC client uses it: a conversation in which a host is
+//! killed, everything else that members do meanwhile, and messages that expire and reminders, which another leader must
+//! fire.
 
 use anyhow::{Context, Result, bail, ensure};
 use telegraft_proto::chat::{

@@ -285,7 +285,8 @@ async fn a_cluster_is_run_by_hand_from_upload_to_message() -> Result<()> {
     cluster.passed()
 }
 
-/// Runs `telegraft bench` for a second with this module, and returns its JSON lines. Checks that it leaves only its report.
+/// Runs `telegraft bench` for a second with this module, and returns its JSON lines. Checks that it leaves only its
+/// report.
 async fn bench(module: &[u8], arguments: &str) -> Result<Vec<Value>> {
     let folder = tempfile::tempdir()?;
     let [file, data, report] = ["m.wasm", "data", "r.html"].map(|name| folder.path().join(name).display().to_string());

@@ -72,8 +72,8 @@ pub fn mount(disk: &Path, path: &Path, hidden: &Path) -> Result<()> {
     Ok(fs::rename(disk, path)?)
 }
 
-/// Mounts a disk over the data folder of [`HOST`], which runs. The host is paused meanwhile, so that it cannot see the moment between
-/// the two renames, which a real mount does not have.
+/// Mounts a disk over the data folder of [`HOST`], which runs. The host is paused meanwhile, so that it cannot see the
+/// moment between the two renames, which a real mount does not have.
 fn mount_under_host(cluster: &mut Cluster, disk: &Path, hidden: &Path) -> Result<()> {
     let host = cluster.host_mut(HOST)?;
     host.pause()?;
@@ -289,8 +289,8 @@ async fn a_host_stops_and_leaves_the_mount_point_empty_when_any_of_its_disks_is_
     cluster.passed()
 }
 
-/// A link to itself gives an error that does not stop the host, and it makes every use of the configured path fail. So this shows
-/// what the host does before it notices a mount.
+/// A link to itself gives an error that does not stop the host, and it makes every use of the configured path fail. So
+/// this shows what the host does before it notices a mount.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_host_needs_none_of_the_paths_to_its_folders() -> Result<()> {
     let mut cluster = Cluster::start().await?;
@@ -432,7 +432,8 @@ async fn a_host_rebuilds_its_databases_without_their_disk_and_catches_up_when_th
     cluster.passed()
 }
 
-/// Starts two hosts, and lets [`HOST`] and a fourth one join, whose settings name neither their ids nor the other hosts.
+/// Starts two hosts, and lets [`HOST`] and a fourth one join, whose settings name neither their ids nor the other
+/// hosts.
 async fn start_with_joined_hosts() -> Result<Cluster> {
     let mut cluster = Cluster::start_with(Plan { hosts: 2, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::KV).await?;

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of disks that become full: clients' writes are refused in time, everything else continues, and no
-//! host stops.
+//! Whole-cluster tests of disks that become full: clients' writes are refused in time, everything else continues, and
+//! no host stops.
 
 use std::{os::unix::fs::FileExt as _, time::Duration};
 
@@ -17,7 +17,8 @@ use telegraft_tests::{
 };
 use tonic::Code;
 
-/// Free disk space in MiB, relative to the settings of these clusters: `disk.free_alarm` is 2 GiB and `disk.free_min` 1 GiB.
+/// Free disk space in MiB, relative to the settings of these clusters: `disk.free_alarm` is 2 GiB and `disk.free_min` 1
+/// GiB.
 const ENOUGH: u64 = 50_000;
 const LOW: u64 = 1_500;
 const FULL: u64 = 600;
@@ -183,7 +184,8 @@ const RESERVE_BYTES: u64 = FREE_MIN_BYTES / 4;
 /// A statement that needs 24 MiB: the 12 of the table `t` in the write-ahead log, and again in the database.
 const COPY_ALL: &str = "CREATE TABLE copied AS SELECT * FROM t";
 
-/// Starts three hosts whose disks can be given a size. The machine `main` has 12 MiB and a snapshot, and `other` is empty.
+/// Starts three hosts whose disks can be given a size. The machine `main` has 12 MiB and a snapshot, and `other` is
+/// empty.
 async fn cluster_with_data() -> Result<Cluster> {
     let tables = Plan::default().tables + "[disk]\nfree_alarm = \"256MiB\"\nfree_min = \"256MiB\"\n";
     let mut cluster = Cluster::prepare(Plan { tables, ..Plan::default() }).await?;

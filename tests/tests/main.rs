@@ -1,5 +1,5 @@
-//! The test program `cluster`: tests of the real `telegraft` program, most of them with whole clusters. They are one program, because
-//! each further one would compile the harness's generic code again, and be linked.
+//! The test program `cluster`: tests of the real `telegraft` program, most of them with whole clusters. They are one
+//! program, because each further one would compile the harness's generic code again, and be linked.
 
 mod access;
 mod alarms;

@@ -1,4 +1,5 @@
-//! Whole-cluster tests of machines that have replicas only on some hosts: every host serves them, and their replicas move.
+//! Whole-cluster tests of machines that have replicas only on some hosts: every host serves them, and their replicas
+//! move.
 
 use std::{
     collections::BTreeSet,
@@ -289,8 +290,8 @@ async fn new_hosts_get_their_share_of_the_machines() -> Result<()> {
     cluster.passed()
 }
 
-/// Starts three hosts with the machine `large`, whose so many `values` of 64 KiB take six seconds to move. Adds a fourth host, and
-/// returns its id.
+/// Starts three hosts with the machine `large`, whose so many `values` of 64 KiB take six seconds to move. Adds a
+/// fourth host, and returns its id.
 async fn before_a_slow_move(values: u32) -> Result<(Cluster, u64)> {
     let tables = format!("[machine]\nmove_rate_max = \"{}KiB\"\n", values * 64 / 6);
     let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
@@ -310,8 +311,8 @@ async fn before_a_slow_move(values: u32) -> Result<(Cluster, u64)> {
     Ok((cluster, id))
 }
 
-/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Checks whether the new
-/// host gets a snapshot.
+/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Checks
+/// whether the new host gets a snapshot.
 async fn move_slowly(values: u32, by_snapshot: bool) -> Result<()> {
     let (cluster, id) = before_a_slow_move(values).await?;
     let begun = Instant::now();

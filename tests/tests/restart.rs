@@ -178,7 +178,8 @@ async fn a_host_with_a_damaged_log_reports_it_and_is_replaced_once_when_that_is_
     cluster.passed()
 }
 
-/// Lets all hosts lose power between a write to their logs and its sync, after an acknowledged write of the key `kept-ROUND`.
+/// Lets all hosts lose power between a write to their logs and its sync, after an acknowledged write of the key
+/// `kept-ROUND`.
 async fn tear_logs(cluster: &mut Cluster, round: u64) -> Result<()> {
     let put = |key: String| {
         let payload = PutRequest { key, value: vec![7; 50_000].into() }.encode_to_vec().into();

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of compacted logs: snapshots bring a host up to date that was down, that is new, or that is killed
-//! again and again meanwhile.
+//! Whole-cluster tests of compacted logs: snapshots bring a host up to date that was down, that is new, or that is
+//! killed again and again meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -136,7 +136,8 @@ async fn a_host_whose_entries_are_compacted_catches_up_with_a_snapshot() -> Resu
     cluster.passed()
 }
 
-/// Only a WAL checkpoint between the two snapshots makes the machine durable before its log is compacted up to the first.
+/// Only a WAL checkpoint between the two snapshots makes the machine durable before its log is compacted up to the
+/// first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_machine_survives_a_power_loss_just_after_its_log_is_compacted() -> Result<()> {
     // More than the 16,288 pages at which the writer waits for a WAL checkpoint.
@@ -320,8 +321,8 @@ async fn removed_modules_leave_the_disks_and_new_hosts_get_the_others() -> Resul
     ensure!(stored_modules(&cluster, id)? == [chat.clone()], "{:?}", stored_modules(&cluster, id)?);
     ensure!(metric(&cluster, id, "telegraft_directory_first_index").await? > ENTRIES);
 
-    // A file that is lost is fetched from another host, and a damaged one is not sent. Without its compiled modules, the host
-    // cannot start its machines before that.
+    // A file that is lost is fetched from another host, and a damaged one is not sent. Without its compiled modules,
+    // the host cannot start its machines before that.
     cluster.kill(2)?;
     std::fs::remove_file(modules_folder(&cluster, 2)?.join(&chat))?;
     std::fs::remove_dir_all(cluster.host(2)?.data_dir().join("modules"))?;

@@ -1,4 +1,5 @@
-//! Whole-cluster tests of states that share chunks: work follows the change, no write waits for a kept state, and damage is mended.
+//! Whole-cluster tests of states that share chunks: work follows the change, no write waits for a kept state, and
+//! damage is mended.
 
 use std::{fs, os::unix::fs::FileExt as _, path::PathBuf, sync::atomic::Ordering::Relaxed};
 

@@ -1,5 +1,6 @@
-//! Whole-cluster tests that kill a host in the middle of each command that changes the cluster: before and after each sync of its
-//! log and of its directory, one after the other. The command is repeated until it succeeds, and no acknowledged write is lost.
+//! Whole-cluster tests that kill a host in the middle of each command that changes the cluster: before and after each
+//! sync of its log and of its directory, one after the other. The command is repeated until it succeeds, and no
+//! acknowledged write is lost.
 //!
 //! All steps take many minutes, so by default only the first one of each command is tried; `make test-steps` tries all.
 
@@ -42,8 +43,8 @@ fn tries_all() -> bool {
     std::env::var_os("TELEGRAFT_TEST_ALL_STEPS").is_some()
 }
 
-/// The kills that are tried, and at how many syncs each at most. A host that joins syncs on and on while it catches up, and each
-/// attempt leaves more for the next one to catch up with.
+/// The kills that are tried, and at how many syncs each at most. A host that joins syncs on and on while it catches up,
+/// and each attempt leaves more for the next one to catch up with.
 fn kills(files: &[FileKind]) -> (Vec<Failpoint>, u32) {
     let at = |file: &FileKind| {
         [Failure::KillAfter, Failure::KillBefore].map(|failure| Failpoint { file: *file, call: Call::Sync, failure })
@@ -238,7 +239,8 @@ async fn each_command_survives_a_kill_of_the_host_that_gets_it_at_each_of_its_st
     try_steps(OPERATOR, if tries_all() { &verbs } else { &[Create] }).await
 }
 
-/// Of four hosts, three have the machine `orders`. Removing one of these copies its replica to the fourth, which is killed.
+/// Of four hosts, three have the machine `orders`. Removing one of these copies its replica to the fourth, which is
+/// killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_survives_a_kill_of_its_receiver_at_each_of_its_steps() -> Result<()> {
     let mut cluster = start_on_simulated_disks(3).await?;

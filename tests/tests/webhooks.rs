@@ -63,8 +63,8 @@ impl Seen {
     }
 }
 
-/// An HTTP server that answers all requests with one status, which the test changes. With 429, it asks for a pause of ten
-/// minutes. A body above its limit gets the status that is its path, such as `/413`, or else a closed connection.
+/// An HTTP server that answers all requests with one status, which the test changes. With 429, it asks for a pause of
+/// ten minutes. A body above its limit gets the status that is its path, such as `/413`, or else a closed connection.
 #[derive(Clone)]
 pub struct Endpoint {
     pub url: String,
@@ -117,7 +117,8 @@ impl Endpoint {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until it has accepted so many events at a path. Like a real endpoint, it drops those that are not after the newest.
+    /// Waits until it has accepted so many events at a path. Like a real endpoint, it drops those that are not after
+    /// the newest.
     pub async fn events(&self, path: &str, count: usize) -> Result<Vec<Value>> {
         until(&format!("{count} events at {path}"), 2 * PATIENCE, async || {
             let mut events = Vec::new();

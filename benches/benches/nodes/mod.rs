@@ -1,5 +1,5 @@
-//! Three real nodes in this process, each with threads for its turns, its log (RocksDB, synced) and its machine (the chat).
-//! Channels are their network.
+//! Three real nodes in this process, each with threads for its turns, its log (RocksDB, synced) and its machine (the
+//! chat). Channels are their network.
 
 use std::{
     sync::mpsc::{Receiver, Sender, channel},

@@ -1,5 +1,6 @@
-//! The directory's own commands on clusters that are too large to run: what each change of the hosts costs in time and in moved
-//! replicas and leaders, and what the records cost in memory. An argument is one size, as `HOSTS,MACHINES,ZONES`.
+//! The directory's own commands on clusters that are too large to run: what each change of the hosts costs in time and
+//! in moved replicas and leaders, and what the records cost in memory. An argument is one size, as
+//! `HOSTS,MACHINES,ZONES`.
 
 mod leaders;
 

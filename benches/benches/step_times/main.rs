@@ -5,8 +5,8 @@
 //!
 //! Every statement runs until it has used [`STEPS`]. Those whose names begin with `compile` run repeatedly, because
 //! compiling is most of their work. "s with defaults" is the time that a whole call would take with a machine's default
-//! limit. The next two columns are the same for simpler limits ([`plain`]): one that counts SQLite's steps alone, and one
-//! that also counts the pages that they read. The last column is how the statement ended.
+//! limit. The next two columns are the same for simpler limits ([`plain`]): one that counts SQLite's steps alone, and
+//! one that also counts the pages that they read. The last column is how the statement ended.
 
 mod plain;
 

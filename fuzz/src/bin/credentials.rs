@@ -1,5 +1,5 @@
-//! What proves who a caller is, or who made a module: JWK sets, JWTs, grants, and the signatures of modules. An input is read
-//! as each of them, and as the claims of a JWT whose signature is right.
+//! What proves who a caller is, or who made a module: JWK sets, JWTs, grants, and the signatures of modules. An input
+//! is read as each of them, and as the claims of a JWT whose signature is right.
 #![no_main]
 
 use std::sync::LazyLock;

@@ -1,5 +1,6 @@
-//! Uploads and links. An input is read as lines: a path with its query, a type, a range, and the start of a file. Whatever they
-//! are, a download stays within its file, keeps its headers, and cannot run. It is also read as a project's encoded `[files]`.
+//! Uploads and links. An input is read as lines: a path with its query, a type, a range, and the start of a file.
+//! Whatever they are, a download stays within its file, keeps its headers, and cannot run. It is also read as a
+//! project's encoded `[files]`.
 #![no_main]
 
 use http::{Request, header};

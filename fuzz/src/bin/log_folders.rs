@@ -75,8 +75,8 @@ impl<'a> Arbitrary<'a> for Record {
     }
 }
 
-/// Writes in RocksDB's format. The head of `host/log/src/rocks/records.rs` describes the records of the file. The content of
-/// each is a batch: a sequence number, a count, and for each record its type, column family, key and value.
+/// Writes in RocksDB's format. The head of `host/log/src/rocks/records.rs` describes the records of the file. The
+/// content of each is a batch: a sequence number, a count, and for each record its type, column family, key and value.
 fn write_ahead_file(writes: &[Vec<Record>]) -> Vec<u8> {
     let mut file = Vec::new();
     let mut sequence = 100_u64;

@@ -1,5 +1,5 @@
-//! HTTP requests to the client port of a real host in this process: Connect with POST and GET, gRPC-Web, their frames and
-//! compressions, JSON, tokens, and the headers of browsers and traces. The host has no cluster, so nothing changes.
+//! HTTP requests to the client port of a real host in this process: Connect with POST and GET, gRPC-Web, their frames
+//! and compressions, JSON, tokens, and the headers of browsers and traces. The host has no cluster, so nothing changes.
 //!
 //! An input is a request's head with line feeds, an empty line, and its body.
 #![no_main]

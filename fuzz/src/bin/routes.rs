@@ -1,5 +1,5 @@
-//! Routes and pages. An input is read as lines: a route's path, its machine, a request's target, and a header. It is also read as a
-//! module's response, and as an encoded page.
+//! Routes and pages. An input is read as lines: a route's path, its machine, a request's target, and a header. It is
+//! also read as a module's response, and as an encoded page.
 #![no_main]
 
 use bytes::Bytes;

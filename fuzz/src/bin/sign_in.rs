@@ -1,5 +1,5 @@
-//! What browsers and identity providers send during a sign-in. An input is read as a provider's JSON, and as the lines of a request:
-//! its target, its cookies and its origin. It is also read as a project's encoded rules.
+//! What browsers and identity providers send during a sign-in. An input is read as a provider's JSON, and as the lines
+//! of a request: its target, its cookies and its origin. It is also read as a project's encoded rules.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

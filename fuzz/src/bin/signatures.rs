@@ -1,5 +1,5 @@
-//! The signatures of webhooks. An input is read as lines: a signature's header, a time, an id, and the body. No input may pass without
-//! the secret, and one that is signed with it must pass only unchanged.
+//! The signatures of webhooks. An input is read as lines: a signature's header, a time, an id, and the body. No input
+//! may pass without the secret, and one that is signed with it must pass only unchanged.
 #![no_main]
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};

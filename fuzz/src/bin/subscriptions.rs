@@ -1,5 +1,6 @@
-//! What subscribers and webhooks name: positions, topics and URLs; and the topics that a module selects, with its events. Also
-//! the names of the files in an archive. The first line of an input is read as each text, and the rest as the messages.
+//! What subscribers and webhooks name: positions, topics and URLs; and the topics that a module selects, with its
+//! events. Also the names of the files in an archive. The first line of an input is read as each text, and the rest as
+//! the messages.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -54,8 +54,8 @@ impl MemoryStore {
         })
     }
 
-    /// Sets `sql_steps`, `decode_rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not have the
-    /// default.
+    /// Sets `sql_steps`, `decode_rows`, `result_bytes`, `value_bytes` or `database_bytes`, for machines that do not
+    /// have the default.
     ///
     /// # Errors
     ///

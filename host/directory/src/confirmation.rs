@@ -1,9 +1,9 @@
 //! Controls how other crates read the records that grant access: tokens, grants, roles, signers, destinations and
 //! secrets.
 //!
-//! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading [`AccessRecords`]
-//! and [`Rules`] requires a [`Confirmation`]. Without one, a host can only find out whether it needs one, notice
-//! changes, and list records for operators.
+//! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading
+//! [`AccessRecords`] and [`Rules`] requires a [`Confirmation`]. Without one, a host can only find out whether it needs
+//! one, notice changes, and list records for operators.
 
 use telegraft_proto::internal::{AccessKind, AccessRecord, Login, Rule, RuleKind};
 use telegraft_raft::Index;

@@ -68,8 +68,8 @@
 //!
 //! # Sessions
 //!
-//! The answer to a request with a client id is kept for [`SESSION_ENTRIES`] entries, and returned again if the same client
-//! repeats the request.
+//! The answer to a request with a client id is kept for [`SESSION_ENTRIES`] entries, and returned again if the same
+//! client repeats the request.
 //!
 //! # Events and alarms
 //!

@@ -1,17 +1,17 @@
 //! Quiescence: the nodes of an idle group ignore ticks, so that the group costs nothing. This module decides when a
 //! node becomes quiescent, and what wakes it.
 //!
-//! The leader of an idle group announces quiescence in its last heartbeat ([`QUIESCE_CONTEXT`]). From then on it ignores ticks,
-//! and so does each follower that has the same log and waits for nothing. Every input that may need ticks wakes a node:
-//! a request, a message that is not a response to a heartbeat, a peer that cannot be reached.
+//! The leader of an idle group announces quiescence in its last heartbeat ([`QUIESCE_CONTEXT`]). From then on it
+//! ignores ticks, and so does each follower that has the same log and waits for nothing. Every input that may need
+//! ticks wakes a node: a request, a message that is not a response to a heartbeat, a peer that cannot be reached.
 //!
 //! Safety does not depend on quiescence. Ticks only make a node ask again, campaign or step down, and a voter that
 //! ignores them refuses its vote for longer (see `lease.rs`). A node that is awake while the others are quiescent,
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
 //! A node that does not vote, or has not learned of its promotion, never campaigns. It asks the voters to wake up
-//! instead ([`WAKE_CONTEXT`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries,
-//! unless the runner has promised to wake it ([`Node::excuse_learners`](crate::Node::excuse_learners)).
+//! instead ([`WAKE_CONTEXT`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks
+//! entries, unless the runner has promised to wake it ([`Node::excuse_learners`](crate::Node::excuse_learners)).
 
 use telegraft_raft::{
     Index, Message, MessageKind, NodeId, PeerProgress, Term,

@@ -213,8 +213,8 @@ impl Location {
         self.list_children_where(Path::is_dir).await
     }
 
-    /// Like [`Self::list_children`], but includes entries that cannot be examined now, such as a link to a disk that is not
-    /// mounted.
+    /// Like [`Self::list_children`], but includes entries that cannot be examined now, such as a link to a disk that is
+    /// not mounted.
     ///
     /// # Errors
     ///
@@ -297,8 +297,8 @@ impl Location {
         Ok(draft)
     }
 
-    /// Like [`Location::begin_draft`], for a file that other hosts need not wait for. In a bucket, no marker announces the
-    /// draft, so a small file takes only one request.
+    /// Like [`Location::begin_draft`], for a file that other hosts need not wait for. In a bucket, no marker announces
+    /// the draft, so a small file takes only one request.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
 //! A project's file, and the planning of its deployments (docs/modules/projects.md), without any I/O or clock.
 //! `host/reconciler` observes a cluster and carries out the steps.
 //!
-//! [`draft`] and [`plan_submission()`] turn a request into a revision. [`plan()`] compares a revision with the cluster. Each
-//! step follows from the cluster's state, so the plan after an interruption has just the rest, and an empty one means
-//! success. A *history* is the revisions that the cluster keeps of a project, the newest first.
+//! [`draft`] and [`plan_submission()`] turn a request into a revision. [`plan()`] compares a revision with the cluster.
+//! Each step follows from the cluster's state, so the plan after an interruption has just the rest, and an empty one
+//! means success. A *history* is the revisions that the cluster keeps of a project, the newest first.
 //!
 //! A revision may *defer* machines. Its plans then leave them out, and [`catch_up`] plans for each of them afterward.
 //!

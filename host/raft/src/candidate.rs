@@ -156,8 +156,8 @@ impl<S: Storage> Raft<S> {
         Message { commit, reject_hint: self.log.term(commit).unwrap_or(0), ..message }
     }
 
-    /// Uses the commit index that [`Self::with_commit_hint`] has added to a vote request or to a refusal. If this log has
-    /// that entry, and a configuration change up to it is not applied yet, the entry is committed here too, and a
+    /// Uses the commit index that [`Self::with_commit_hint`] has added to a vote request or to a refusal. If this log
+    /// has that entry, and a configuration change up to it is not applied yet, the entry is committed here too, and a
     /// candidate gives up its campaign. Returns whether that has happened.
     pub(crate) fn commit_hinted_conf_change(&mut self, message: &Message) -> bool {
         let commits_conf_change = self.role != Role::Leader

@@ -24,7 +24,8 @@ pub enum MessageKind {
     Vote,
     /// The response to `Vote`. `reject` is set if the vote is refused.
     VoteResponse,
-    /// Like `Vote`, for the next `term`, which the sender has not entered yet. A granted response repeats its `context`.
+    /// Like `Vote`, for the next `term`, which the sender has not entered yet. A granted response repeats its
+    /// `context`.
     PreVote,
     /// The response to `PreVote`. `term` is the requested term if the vote is granted, otherwise the voter's own.
     PreVoteResponse,

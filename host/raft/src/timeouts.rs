@@ -77,11 +77,13 @@ impl QuorumGrace {
     }
 }
 
-/// Numbers the periods in which a node misses its leader, so that a pre-vote counts only in the period that asked for it.
+/// Numbers the periods in which a node misses its leader, so that a pre-vote counts only in the period that asked for
+/// it.
 ///
-/// On a slow link, one lost packet delays the heartbeats beyond the election timeout. The voters then grant a pre-vote, and their
-/// answers arrive long after the leader was heard again. If those counted in the next such gap, leaders would keep being deposed.
-/// Since they do not, a leader must be silent for a whole round trip, which delays nothing on a fast link.
+/// On a slow link, one lost packet delays the heartbeats beyond the election timeout. The voters then grant a pre-vote,
+/// and their answers arrive long after the leader was heard again. If those counted in the next such gap, leaders would
+/// keep being deposed. Since they do not, a leader must be silent for a whole round trip, which delays nothing on a
+/// fast link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SilencePeriod(u32);
 

@@ -1,5 +1,5 @@
-//! Aligns the machines of a plan: lets each end at a consistent cut of the calls between them. [`ConsistentCut`] decides where
-//! that is; this file replays the machines to get their timelines.
+//! Aligns the machines of a plan: lets each end at a consistent cut of the calls between them. [`ConsistentCut`]
+//! decides where that is; this file replays the machines to get their timelines.
 
 use std::{collections::BTreeMap, time::SystemTime};
 

@@ -19,7 +19,8 @@
 //!
 //! Without commits, [`Checkpointer::shrink`] has a thread copy the pages, and then empties the WAL's file.
 //!
-//! If no thread can be had, the writer goes on to finishing at [`CheckpointSizes::max`], and so copies all pages itself.
+//! If no thread can be had, the writer goes on to finishing at [`CheckpointSizes::max`], and so copies all pages
+//! itself.
 //!
 //! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite
 //! syncs the database file before that. The writer runs a checkpoint only after it has joined the thread, so it never

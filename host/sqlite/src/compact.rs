@@ -63,7 +63,8 @@ struct Definition {
     sql: Option<String>,
 }
 
-/// Copies the newest commit of the database at `from` to the file `to`, as [`BackgroundWork`] work, while others may write.
+/// Copies the newest commit of the database at `from` to the file `to`, as [`BackgroundWork`] work, while others may
+/// write.
 ///
 /// # Errors
 ///

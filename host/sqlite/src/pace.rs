@@ -1,10 +1,10 @@
 //! Spreads the disk writes of a WAL checkpoint over time. A sync of all its pages at once would fill the disk's queue,
-//! and the syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`PacedConnection`] puts a
-//! layer over the database file of one connection (<https://www.sqlite.org/c3ref/io_methods.html>), which syncs in
-//! steps and pauses.
+//! and the syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so [`PacedConnection`]
+//! puts a layer over the database file of one connection (<https://www.sqlite.org/c3ref/io_methods.html>), which syncs
+//! in steps and pauses.
 //!
-//! Unlike [`BackgroundWork`](crate::background::BackgroundWork) work, this keeps its I/O priority, because a writer may come to
-//! wait for it.
+//! Unlike [`BackgroundWork`](crate::background::BackgroundWork) work, this keeps its I/O priority, because a writer may
+//! come to wait for it.
 
 #![allow(
     unsafe_code,

@@ -119,8 +119,8 @@ fn try_write(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd
     try_in_transaction(writer, bound, |writer| writer.execute(sql, &[]))
 }
 
-/// Like [`try_write`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its call
-/// needs that reach from the start.
+/// Like [`try_write`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its
+/// call needs that reach from the start.
 fn try_write_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
     try_in_transaction(writer, bound, |writer| {
         writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));

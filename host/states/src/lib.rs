@@ -2,8 +2,8 @@
 //! machine share. So taking one costs what has changed since the last. Snapshots, kept states, transfers and backups
 //! are built on this.
 //!
-//! Whatever has the bytes of a database is an [`Image`]: a state, a [`PinnedCommit`] commit of the live file, or a [`FileImage`]
-//! file. SQLite can [open](Opened) each of them without a copy.
+//! Whatever has the bytes of a database is an [`Image`]: a state, a [`PinnedCommit`] commit of the live file, or a
+//! [`FileImage`] file. SQLite can [open](Opened) each of them without a copy.
 //!
 //! | module | what it is |
 //! |---|---|

@@ -1,10 +1,10 @@
 //! Guests: runs WebAssembly components that compute the same on every replica, and call SQL.
 //!
 //! A module arrives as bytes. The [`Compiler`] checks it ([`Compiler::inspect`]), compiles it, and returns a
-//! [`PreparedModule`] module. From that the caller creates a [`Guest`], an instance with its own memory, lends it a database,
-//! and asks it to apply a write or to answer a read ([`Guest::ask`]). A call is limited in fuel (instructions, not
-//! time), memory and bytes. It ends with a reply, with a rejection, which is a result like a reply, or with a fault of
-//! this host.
+//! [`PreparedModule`] module. From that the caller creates a [`Guest`], an instance with its own memory, lends it a
+//! database, and asks it to apply a write or to answer a read ([`Guest::ask`]). A call is limited in fuel
+//! (instructions, not time), memory and bytes. It ends with a reply, with a rejection, which is a result like a reply,
+//! or with a fault of this host.
 //!
 //! ```text
 //! let compiler = Compiler::new(CompilerOptions::new(folder))?;

@@ -88,8 +88,8 @@ pub(crate) struct CallLog {
     overflow: Option<Box<GuestLocation>>,
     /// The newest error among the lines over the maximum, which is probably the exception that ends the call.
     held_error: Option<String>,
-    /// `None` until the guest is told why its call ends ([`CallLog::expect_error`]). From then on, whether it has logged
-    /// an error.
+    /// `None` until the guest is told why its call ends ([`CallLog::expect_error`]). From then on, whether it has
+    /// logged an error.
     has_logged_error: Option<bool>,
 }
 

@@ -1,5 +1,5 @@
-//! A server of S3-compatible object storage on loopback, for tests: that of the crate `s3s`, which checks signatures. It keeps
-//! the objects of a bucket in a folder, in which a test can look.
+//! A server of S3-compatible object storage on loopback, for tests: that of the crate `s3s`, which checks signatures.
+//! It keeps the objects of a bucket in a folder, in which a test can look.
 
 #![forbid(unsafe_code)]
 

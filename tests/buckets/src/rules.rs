@@ -1,5 +1,5 @@
-//! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, and a limit of one
-//! write a second to a key.
+//! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, and a limit
+//! of one write a second to a key.
 
 use std::{
     collections::BTreeMap,

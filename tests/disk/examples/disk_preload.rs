@@ -1,9 +1,9 @@
 //! The library for `LD_PRELOAD`. It replaces the C library's functions with which RocksDB, SQLite and Rust's standard
-//! library change files or measure free space, and lets the [`Disk`] record and judge the calls in the host's data folder.
-//! Its own calls pass.
+//! library change files or measure free space, and lets the [`Disk`] record and judge the calls in the host's data
+//! folder. Its own calls pass.
 //!
-//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that it
-//! replaces on 64-bit Linux, and makes the same system call.
+//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that
+//! it replaces on 64-bit Linux, and makes the same system call.
 
 #![cfg(target_os = "linux")]
 
@@ -110,7 +110,8 @@ fn carry_out(verdict: Verdict, call: impl FnOnce() -> io::Result<Answer>) -> io:
     Ok(answer)
 }
 
-/// Waits while the disk is slow or stalled for this call. Other threads go on, and under lockstep the time is simulated.
+/// Waits while the disk is slow or stalled for this call. Other threads go on, and under lockstep the time is
+/// simulated.
 fn wait(disk: &Disk, call: Call, path: &Path) -> io::Result<()> {
     let mut waited = Duration::ZERO;
     loop {
@@ -237,7 +238,8 @@ fn describe_space(path: &Path, description: &mut libc::statvfs) -> io::Result<()
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statvfs(path: *const c_char, description: *mut libc::statvfs) -> c_int {
-    // SAFETY: the caller's path is a C string, and its place is valid. On 64-bit Linux, `statvfs64` is the same function.
+    // SAFETY: the caller's path is a C string, and its place is valid. On 64-bit Linux, `statvfs64` is the same
+    // function.
     unsafe {
         if libc::statvfs64(path, description.cast()) != 0 {
             return -1;

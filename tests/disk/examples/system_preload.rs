@@ -1,8 +1,8 @@
-//! The library for `LD_PRELOAD` that gives a host the [`System`](telegraft_disk::System) that a test orders. It replaces the C
-//! library's functions for the clock, for SQLite's reads and writes, and for memory.
+//! The library for `LD_PRELOAD` that gives a host the [`System`](telegraft_disk::System) that a test orders. It
+//! replaces the C library's functions for the clock, for SQLite's reads and writes, and for memory.
 //!
-//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that it
-//! replaces on 64-bit Linux with glibc.
+//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that
+//! it replaces on 64-bit Linux with glibc.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 

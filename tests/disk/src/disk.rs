@@ -85,8 +85,9 @@ impl Disk {
         files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
     }
 
-    /// Makes each sync, or each write, take `time` longer. This applies to the files whose paths within the data folder contain
-    /// `only`: `""` for all, `"log/"` for the log, `"machine.db"` for machines' databases. The host may be running.
+    /// Makes each sync, or each write, take `time` longer. This applies to the files whose paths within the data folder
+    /// contain `only`: `""` for all, `"log/"` for the log, `"machine.db"` for machines' databases. The host may be
+    /// running.
     pub fn slow(&self, call: Call, time: Duration, only: &str) -> io::Result<()> {
         let new = self.state.join("delay.new");
         fs::write(&new, format!("{} {only}", u64::try_from(time.as_millis()).unwrap_or(u64::MAX)))?;
@@ -174,7 +175,8 @@ impl Disk {
     /// Drops unsynced changes; what remains is durable. The host must not be running.
     pub fn lose_power(&self, loss: Loss, rng: &mut Rng) -> io::Result<()> {
         for (_, path) in self.files()? {
-            // What one file loses must not depend on the length of another one, such as RocksDB's own log with its process ids.
+            // What one file loses must not depend on the length of another one, such as RocksDB's own log with its
+            // process ids.
             self.unsynced(&path.metadata()?)?.lose(&path, loss, &mut rng.fork())?;
         }
         Ok(())

@@ -1,7 +1,8 @@
-//! A disk that fails, stalls, fills up and loses power under a real host, whose program stays as it is shipped. The host loads
-//! `examples/disk_preload.rs` with `LD_PRELOAD`, which passes its changes of files to a [`Disk`]. A test has a [`Disk`]
-//! of the same data folder: it sets a [`Failpoint`], and after the host's end it may drop what was not synced. The two
-//! share only files, in a folder beside the data folder, so that nothing is forgotten when the host is killed.
+//! A disk that fails, stalls, fills up and loses power under a real host, whose program stays as it is shipped. The
+//! host loads `examples/disk_preload.rs` with `LD_PRELOAD`, which passes its changes of files to a [`Disk`]. A test has
+//! a [`Disk`] of the same data folder: it sets a [`Failpoint`], and after the host's end it may drop what was not
+//! synced. The two share only files, in a folder beside the data folder, so that nothing is forgotten when the host is
+//! killed.
 //!
 //! docs/internals/testing.md says what is modeled, and what is not.
 //!

@@ -1,5 +1,5 @@
-//! What a test orders of the system under a host: its clock, a disk that does not answer, and a lack of disk space or memory.
-//! The host loads `examples/system_preload.rs`, which maps the same file, so an order takes effect at once.
+//! What a test orders of the system under a host: its clock, a disk that does not answer, and a lack of disk space or
+//! memory. The host loads `examples/system_preload.rs`, which maps the same file, so an order takes effect at once.
 //!
 //! The file has one number for each [`Slot`], of 8 bytes in the computer's own order.
 

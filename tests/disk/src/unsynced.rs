@@ -6,8 +6,8 @@
 //! record   is_truncation | the file's length before | offset | end of the change | the old bytes between the two
 //! ```
 //!
-//! The head has positions in the sequence of all records that the file ever had: of the record that follows the head, of
-//! the first unsynced one, and of the next one. The old bytes end where the file did.
+//! The head has positions in the sequence of all records that the file ever had: of the record that follows the head,
+//! of the first unsynced one, and of the next one. The old bytes end where the file did.
 
 use std::{
     collections::BTreeMap,
@@ -43,8 +43,8 @@ pub enum Loss {
     /// The file has a length that it had since its last sync, or ends with any sector of a write. Each sector that was
     /// overwritten has any of the contents that it had since then, regardless of the others.
     Part,
-    /// The file has its newest length. Each sector has any of the contents that it had since the last sync, regardless of the
-    /// others, with zeros in place of what was not appended yet.
+    /// The file has its newest length. Each sector has any of the contents that it had since the last sync, regardless
+    /// of the others, with zeros in place of what was not appended yet.
     Sectors,
 }
 

@@ -1,7 +1,8 @@
-//! Runs a program and all that it starts in lockstep: one thread at a time, in simulated time, from one seed. The programs stay
-//! as they are shipped. They load `examples/lockstep_preload` with `LD_PRELOAD`, which replaces the C library's clocks, random
-//! bytes, waits and TCP sockets. A thread runs until it waits, and the [`Schedule`], which all processes share through a mapped
-//! file, then chooses the next one. When none can run, the clock jumps to the next deadline.
+//! Runs a program and all that it starts in lockstep: one thread at a time, in simulated time, from one seed. The
+//! programs stay as they are shipped. They load `examples/lockstep_preload` with `LD_PRELOAD`, which replaces the C
+//! library's clocks, random bytes, waits and TCP sockets. A thread runs until it waits, and the [`Schedule`], which all
+//! processes share through a mapped file, then chooses the next one. When none can run, the clock jumps to the next
+//! deadline.
 //!
 //! docs/internals/whole-hosts.md says what is modeled, and what is not.
 
@@ -27,8 +28,8 @@ pub const ADDRESS_VARIABLE: &str = "LOCKSTEP_ADDRESS";
 /// The variable with the milliseconds by which a process's wall clock is ahead.
 pub const CLOCK_VARIABLE: &str = "LOCKSTEP_CLOCK_AHEAD_MS";
 
-/// The size of the shared file: a [`Schedule`], for each thread the word on which it waits for its turn, and one that says
-/// which process has the turn.
+/// The size of the shared file: a [`Schedule`], for each thread the word on which it waits for its turn, and one that
+/// says which process has the turn.
 pub const FILE_BYTES: usize = size_of::<Schedule>() + (THREADS_MAX + 2) * size_of::<u32>();
 
 /// One run, as seen from outside.

@@ -1,5 +1,5 @@
-//! Decides which thread runs next, and owns the simulated clock and the random numbers. It is plain data, valid when it is all
-//! zeros, so that processes can share it.
+//! Decides which thread runs next, and owns the simulated clock and the random numbers. It is plain data, valid when it
+//! is all zeros, so that processes can share it.
 
 use fastrand::Rng;
 
@@ -174,7 +174,8 @@ impl Schedule {
         self.threads_of(process).filter(|thread| thread.waits_for_input).for_each(Thread::wake);
     }
 
-    /// Gives the turn to a random one of the threads that can run soonest, and returns its place. `None` if all wait forever.
+    /// Gives the turn to a random one of the threads that can run soonest, and returns its place. `None` if all wait
+    /// forever.
     pub fn next_turn(&mut self) -> Option<usize> {
         let mut soonest = u64::MAX;
         let mut count = 0;

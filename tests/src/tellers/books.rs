@@ -1,5 +1,5 @@
-//! What must hold when all calls have ended: the total is the same, each call has one result that tells the truth, the calls of
-//! a name were applied in their order, and the server has seen each request with one key of its own.
+//! What must hold when all calls have ended: the total is the same, each call has one result that tells the truth, the
+//! calls of a name were applied in their order, and the server has seen each request with one key of its own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,8 @@ use super::server::{Keys, call_name};
 pub const TELLERS: usize = 3;
 /// The machines begin with the first of these names. The very first always has the same machine.
 pub const NAMES: [&str; TELLERS + 1] = ["teller/a", "teller/b", "teller/c", "teller/d"];
-/// The difference between the machines' first balances. It is far more than they transfer, so a balance tells the machine.
+/// The difference between the machines' first balances. It is far more than they transfer, so a balance tells the
+/// machine.
 const OPENING_STEP: i64 = 1 << 40;
 
 /// The first balance of a machine.
@@ -213,7 +214,8 @@ impl Books {
 mod tests {
     use super::*;
 
-    /// The second machine has made two transfers of 5 to the first one, one to a name without a machine, and two requests.
+    /// The second machine has made two transfers of 5 to the first one, one to a name without a machine, and two
+    /// requests.
     fn books() -> Books {
         let credit = |call, index| {
             let reply = CreditReply { balance: 5, index, ..CreditReply::default() };

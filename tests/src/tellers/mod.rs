@@ -1,6 +1,6 @@
-//! A load of calls for the campaign of faults and the simulator of whole hosts: three machines with the module `teller` transfer
-//! money to each other, and call an HTTP server. One keeps its name. The other two are renamed among three names, so a name that
-//! is called may have no machine, or another one than before.
+//! A load of calls for the campaign of faults and the simulator of whole hosts: three machines with the module `teller`
+//! transfer money to each other, and call an HTTP server. One keeps its name. The other two are renamed among three
+//! names, so a name that is called may have no machine, or another one than before.
 //!
 //! | file | owns |
 //! |---|---|
@@ -64,8 +64,8 @@ pub fn has_calls(program: &Path) -> Result<bool> {
     Ok(help.with_context(|| format!("running {}", program.display()))?.status.success())
 }
 
-/// Two renames, from a name to a name. The first leaves a name without a machine, and the second gives it another one. `exists`
-/// says whether a name has a machine.
+/// Two renames, from a name to a name. The first leaves a name without a machine, and the second gives it another one.
+/// `exists` says whether a name has a machine.
 pub fn renames(exists: impl Fn(&str) -> bool, rng: &mut Rng) -> [(&'static str, &'static str); 2] {
     let [_, mut changing @ ..] = NAMES;
     rng.shuffle(&mut changing);
@@ -113,7 +113,8 @@ impl Tellers {
         commands.into_iter().map(|command| command.into_iter().map(str::to_owned).collect()).collect()
     }
 
-    /// Gives each machine its money, and starts a client for each name, which pauses for up to `pause_max` after each write.
+    /// Gives each machine its money, and starts a client for each name, which pauses for up to `pause_max` after each
+    /// write.
     ///
     /// # Errors
     ///

@@ -26,7 +26,8 @@ const DELAY_MS_MAX: u32 = 200;
 /// The keys with which each call has arrived, by its [name](call_name).
 pub type Keys = BTreeMap<String, BTreeSet<String>>;
 
-/// The name of a call, from the label of its write, which is its body, and from its number. The server responds with it.
+/// The name of a call, from the label of its write, which is its body, and from its number. The server responds with
+/// it.
 pub fn call_name(label: &str, call: u64) -> String {
     format!("{label}, call {call}")
 }

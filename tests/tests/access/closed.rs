@@ -37,8 +37,8 @@ pub fn refused(ran: &Ran, words: &[&str]) -> Result<()> {
 }
 
 impl Closed {
-    /// Starts hosts with further settings of `[access]`, and creates their cluster. `FOLDER` in the settings stands for the
-    /// folder with `files`.
+    /// Starts hosts with further settings of `[access]`, and creates their cluster. `FOLDER` in the settings stands for
+    /// the folder with `files`.
     pub async fn start(hosts: u64, settings: &str, files: &[(&str, &str)]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         for (name, text) in files.iter().chain(&[("admin.token", ADMIN)]) {

@@ -67,7 +67,8 @@ impl Logins {
         .await
     }
 
-    /// Waits until `status` and the metrics say that the issuer of users fails with these words; without any, that it does not.
+    /// Waits until `status` and the metrics say that the issuer of users fails with these words; without any, that it
+    /// does not.
     async fn until_reported(&self, words: &str) -> Result<()> {
         let value = u8::from(!words.is_empty());
         let metric = format!("telegraft_issuer_failing{{issuer=\"{}\",audience=\"shop\"}} {value}", self.users);

@@ -1,5 +1,5 @@
-//! Templates, and the machines that first writes create (docs/operating/templates.md). One cluster serves all checks. The
-//! machines of `t/*` have one replica, so two of three hosts must forward a first write.
+//! Templates, and the machines that first writes create (docs/operating/templates.md). One cluster serves all checks.
+//! The machines of `t/*` have one replica, so two of three hosts must forward a first write.
 
 use std::fs;
 

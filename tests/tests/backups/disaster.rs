@@ -163,7 +163,8 @@ fn names(machines: &Value) -> Vec<&str> {
     machines.as_array().into_iter().flatten().filter_map(|machine| machine["name"].as_str()).collect()
 }
 
-/// Checks who gets the records, and that a cluster's own backup brings back no revoked token and overwrites nothing unasked.
+/// Checks who gets the records, and that a cluster's own backup brings back no revoked token and overwrites nothing
+/// unasked.
 async fn check_files(site: &Site, cluster: &Cluster) -> Result<()> {
     let by_role =
         "export TELEGRAFT_TOKEN=$(telegraft token create saver --role backup); telegraft backup plain.tar --json";

@@ -1,5 +1,5 @@
-//! Orderly ends: before a replica is removed or its host stops, the rest of its log is archived, or someone is told. Also
-//! a location of backups that hangs.
+//! Orderly ends: before a replica is removed or its host stops, the rest of its log is archived, or someone is told.
+//! Also a location of backups that hangs.
 
 use std::{
     fs,
@@ -16,7 +16,8 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-/// A cluster with the key-value store whose hosts write their first backups soon, and hardly ever a segment by themselves.
+/// A cluster with the key-value store whose hosts write their first backups soon, and hardly ever a segment by
+/// themselves.
 async fn start(hosts: u64, folder: &Path, machines: &[(&str, &str)]) -> Result<Cluster> {
     let tables = format!("[backups]\nfolder = {folder:?}\ninterval = \"2s\"\nkept = 1000\nlog_interval = \"1 day\"\n");
     let mut cluster = Cluster::start_with(Plan { hosts, tables, ..Plan::default() }).await?;

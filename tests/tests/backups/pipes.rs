@@ -154,7 +154,8 @@ async fn a_backup_without_a_machine_that_came_too_late_is_written_and_fails() ->
     let arguments = ["--host".to_owned(), host.address().to_string(), "backup".to_owned(), "-".to_owned()];
     let backup = tokio::spawn(async move { telegraft_with(&arguments, writer.into(), Stdio::piped()).await });
     let mut file = Vec::new();
-    // In each round, the command waits within a machine that is larger than a pipe's buffer, while the next one is created.
+    // In each round, the command waits within a machine that is larger than a pipe's buffer, while the next one is
+    // created.
     for round in 1..=3 {
         while !file.ends_with(format!("machines/{round}.tar").as_bytes()) {
             let mut byte = [0];

@@ -13,7 +13,8 @@ use telegraft_tests::{
 
 use super::site::Site;
 
-/// Deploys a version of the module and of the page, with routes that are public or not. Returns when the backups have it.
+/// Deploys a version of the module and of the page, with routes that are public or not. Returns when the backups have
+/// it.
 async fn deploy(site: &Site, cluster: &Cluster, version: u8, routes: &[(&str, bool)]) -> Result<()> {
     let mut file =
         "name = 'desk'\ndomains = ['desk.test']\npage.folder = 'page'\nmachines.main.module = 'm.wasm'\n".to_owned();

@@ -1,4 +1,5 @@
-//! A copy disturbs nobody, a restore is one moment, and it takes nothing back. The simulator of whole hosts checks the same under faults.
+//! A copy disturbs nobody, a restore is one moment, and it takes nothing back. The simulator of whole hosts checks the
+//! same under faults.
 
 use std::{
     collections::BTreeSet,
@@ -181,7 +182,8 @@ async fn a_restore_that_continues_several_backups_later_finds_the_moment_of_its_
         .await
     };
     add_backups(3).await?;
-    // This is how a failure leaves the cluster: `bank/a` is restored, and `bank/c` has since had a call of its predecessor.
+    // This is how a failure leaves the cluster: `bank/a` is restored, and `bank/c` has since had a call of its
+    // predecessor.
     site.sh(&cluster, &format!("telegraft backup a.tar --machine bank/a; {}", transfer("a", "c", 3))).await?;
     money(&site, &cluster).await?;
     site.sh(&cluster, "telegraft restore a.tar --into bank/a --replace --yes").await?;

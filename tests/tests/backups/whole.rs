@@ -165,7 +165,8 @@ async fn a_backup_has_the_machines_that_exist_at_its_end() -> Result<()> {
     for name in ["a", "b", "x", "y"] {
         run(host, &["machine", "create", name]).await?;
     }
-    // The command waits within `main`, which is larger than a pipe's buffer: it has saved `a` and `b`, but not `x` and `y`.
+    // The command waits within `main`, which is larger than a pipe's buffer: it has saved `a` and `b`, but not `x` and
+    // `y`.
     let (mut reader, writer) = std::io::pipe()?;
     let arguments = ["--host".to_owned(), host.address().to_string(), "backup".to_owned(), "-".to_owned()];
     let backup = tokio::spawn(async move { telegraft_with(&arguments, writer.into(), Stdio::piped()).await });

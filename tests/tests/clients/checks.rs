@@ -143,7 +143,8 @@ async fn writes_go_to_the_leader(driver: &Driver, cluster: &mut Cluster) -> Resu
         hosts.sort_by_key(|host| *host == leader);
         let answer = driver.put(&json!({ "hosts": hosts, "stream": false, "name": "writer" }), "leader").await?;
         ensure!(answer["version"].is_u64() && answer["host"] == leader, "{answer}");
-        // Each call has a new client of the machine, made from one that is at a follower. A read does not look for the leader.
+        // Each call has a new client of the machine, made from one that is at a follower. A read does not look for the
+        // leader.
         let parent = json!({ "hosts": hosts, "stream": false, "name": "parent" });
         for put in [true, false] {
             let answer = driver.call(json!({ "client": parent, "anew": "main", "key": "leader", "put": put })).await?;

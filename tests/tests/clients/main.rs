@@ -1,6 +1,6 @@
 //! Tests the client libraries in `clients/` against real clusters, with the stubs of `telegraft module client` and the
-//! examples of their READMEs. Installs them as users do, so it needs python3 with venv, node and npm, and their packages
-//! from the network.
+//! examples of their READMEs. Installs them as users do, so it needs python3 with venv, node and npm, and their
+//! packages from the network.
 
 mod beacon;
 mod checks;
@@ -81,7 +81,8 @@ impl Project {
         Ok(printed)
     }
 
-    /// Commits these files of the working tree to a repository of their own, and returns its URL as pip and npm take it.
+    /// Commits these files of the working tree to a repository of their own, and returns its URL as pip and npm take
+    /// it.
     async fn publish(&self, paths: &[&str]) -> Result<String> {
         let origin = self.path("origin").display().to_string();
         let tree = in_repository("").display().to_string();
@@ -93,7 +94,8 @@ impl Project {
         Ok(format!("git+file://{origin}"))
     }
 
-    /// Generates the stubs of the active module, of a module with every form of message and name, and of one with a subscription.
+    /// Generates the stubs of the active module, of a module with every form of message and name, and of one with a
+    /// subscription.
     async fn generate(&self, cluster: &Cluster, language: &str, out: &str) -> Result<()> {
         let telegraft = host::binary()?;
         let host = cluster.client(1)?.address().to_string();

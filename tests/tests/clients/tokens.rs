@@ -1,5 +1,5 @@
-//! What every client library must do with a function for fresh tokens. The function of these checks fails if it is called once too
-//! often.
+//! What every client library must do with a function for fresh tokens. The function of these checks fails if it is
+//! called once too often.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of damaged and lost data: a host rebuilds the data of its machine from a snapshot and the log, or from
-//! another host, and never answers from damaged data.
+//! Whole-cluster tests of damaged and lost data: a host rebuilds the data of its machine from a snapshot and the log,
+//! or from another host, and never answers from damaged data.
 
 mod chunks;
 mod kept;
@@ -252,8 +252,8 @@ async fn a_host_continues_if_a_damaged_table_of_its_log_cannot_be_merged() -> Re
     for value in &values {
         put(&cluster, "main", value).await?;
     }
-    // Tables overlap only if they have entries of both machines. A new log has no check after its start, so only a merge finds
-    // the damage.
+    // Tables overlap only if they have entries of both machines. A new log has no check after its start, so only a
+    // merge finds the damage.
     let mut is_flipped = false;
     let filler = vec![0; 65_000];
     for round in 0.. {

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// One stopped host with a compacted log, and a value that both snapshots share. Returns parts of it that lie in different chunks.
+/// One stopped host with a compacted log, and a value that both snapshots share. Returns parts of it that lie in
+/// different chunks.
 async fn with_shared_value() -> Result<(Cluster, [Vec<u8>; 2])> {
     let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.start_all().await?;

@@ -1,4 +1,5 @@
-//! Subscriptions at the host that the client is connected to: permissions, machines on other hosts, Connect and gRPC-Web.
+//! Subscriptions at the host that the client is connected to: permissions, machines on other hosts, Connect and
+//! gRPC-Web.
 
 use std::{fs, net::SocketAddr};
 

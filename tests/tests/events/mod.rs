@@ -1,6 +1,6 @@
-//! Whole-cluster tests of subscriptions. Here: what a subscriber gets, and the command line. `resume` has hosts that fail,
-//! `origins` restores and recoveries, `bounds` the window and slow subscribers, and `edge` permissions, hosts without a replica, Connect and gRPC-Web.
-//! `live` has live reads, and the checks that modules ask for.
+//! Whole-cluster tests of subscriptions. Here: what a subscriber gets, and the command line. `resume` has hosts that
+//! fail, `origins` restores and recoveries, `bounds` the window and slow subscribers, and `edge` permissions, hosts
+//! without a replica, Connect and gRPC-Web. `live` has live reads, and the checks that modules ask for.
 
 mod beacon;
 mod bounds;

@@ -11,8 +11,8 @@ use tonic::Code;
 
 use super::beacon::*;
 
-/// Checks that all kinds of subscribers are refused after `stale`, although the log has passed it. Returns a position that is
-/// accepted.
+/// Checks that all kinds of subscribers are refused after `stale`, although the log has passed it. Returns a position
+/// that is accepted.
 async fn refuses(cluster: &Cluster, stale: &str) -> Result<String> {
     let host = cluster.client(1)?;
     let (index, old) = stale.split_once('@').context("no origin")?;

@@ -21,7 +21,8 @@ use super::beacon::*;
 /// Number of writes during which a host is killed. Each has two events.
 const WRITES: usize = 60;
 
-/// Collects all events, at one host after the other. It also moves on after every seventh event. `count` is their number so far.
+/// Collects all events, at one host after the other. It also moves on after every seventh event. `count` is their
+/// number so far.
 async fn collect(hosts: Vec<HostClient>, first: usize, after: u64, count: &Sender<usize>) -> Vec<Event> {
     let mut all = Vec::new();
     let mut after = after.to_string();

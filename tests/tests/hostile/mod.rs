@@ -117,7 +117,8 @@ fn share_compiled_modules(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Gives each host its own cache again. A host that starts removes the unfinished files in it, which could be another host's.
+/// Gives each host its own cache again. A host that starts removes the unfinished files in it, which could be another
+/// host's.
 fn separate_compiled_modules(cluster: &Cluster) -> Result<()> {
     for id in [2, 3] {
         let cache = cluster.host(id)?.data_dir().join(CACHE);

@@ -65,7 +65,8 @@ impl Orders {
         self.cluster.ids().into_iter().find(|id| !self.voters.contains(id)).context("all hosts have the machine")
     }
 
-    /// Restarts a host with a file in place of the machine's folder, and waits until the two other replicas take writes.
+    /// Restarts a host with a file in place of the machine's folder, and waits until the two other replicas take
+    /// writes.
     async fn break_replica(&mut self, id: u64) -> Result<()> {
         self.cluster.kill(id)?;
         let folder = self.cluster.host(id)?.data_dir().join(format!("machines/{}", self.group));

@@ -1,4 +1,5 @@
-//! What routine deployments cost: they leave a bounded amount behind, do not read the data, and are refused without disk space.
+//! What routine deployments cost: they leave a bounded amount behind, do not read the data, and are refused without
+//! disk space.
 
 use super::*;
 
@@ -200,7 +201,8 @@ async fn neither_new_code_nor_the_digest_of_another_machine_reads_the_data() -> 
         let text = fs::read_to_string(&counters)?;
         Ok(text.lines().filter_map(|line| line.split_once("char: ")?.1.parse::<u64>().ok()).sum())
     };
-    // A WAL checkpoint copies the rows at the disk's pace, during any number of attempts. Only a further commit completes it.
+    // A WAL checkpoint copies the rows at the disk's pace, during any number of attempts. Only a further commit
+    // completes it.
     let mut attempts = Vec::new();
     while attempts.last().is_none_or(|bytes: &u64| *bytes >= MEGABYTES * 50_000) {
         ensure!(attempts.len() < 250, "bytes read and written: {attempts:?}");

@@ -11,7 +11,8 @@ async fn put(host: &HostClient, key: &str) -> Result<u64> {
     Ok(host.write(call, PATIENCE).await?.index)
 }
 
-/// Checks that a host whose replica has halted gets its answers from another one. Its own has a wrong version of the key.
+/// Checks that a host whose replica has halted gets its answers from another one. Its own has a wrong version of the
+/// key.
 async fn check_forwards_reads(host: &HostClient) -> Result<()> {
     let request = GetRequest { key: "a".to_owned() };
     let right_reply = KvClient::new(host.channel()).get(request.clone()).await?.into_inner();
@@ -265,8 +266,8 @@ async fn an_idle_cluster_makes_one_comparison_and_then_writes_nothing() -> Resul
     let idle_index = idle(&mut cluster).await?;
     let verified: Vec<u64> = cluster.machines().await?.values().map(|machine| machine.verified_index).collect();
     ensure!(verified.iter().all(|index| *index > 0 && *index <= idle_index), "{verified:?}");
-    // One write causes one comparison. If digests take longer than this short interval, that is a checkpoint, and a report of
-    // each host.
+    // One write causes one comparison. If digests take longer than this short interval, that is a checkpoint, and a
+    // report of each host.
     let index = write(cluster.client(2)?, RUN, "INSERT INTO t(v) VALUES ('y')").await?.index;
     let idle_index = until("the comparison", PATIENCE, async || {
         for machine in cluster.machines().await?.values() {

@@ -1,5 +1,5 @@
-//! The guarantees for a machine's name: no call by an old name reaches it, no name stays sealed, and a restored machine takes
-//! writes only when it has its copies.
+//! The guarantees for a machine's name: no call by an old name reaches it, no name stays sealed, and a restored machine
+//! takes writes only when it has its copies.
 
 use std::time::Duration;
 

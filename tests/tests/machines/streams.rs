@@ -1,5 +1,5 @@
-//! Tests `ClientStream`: the order and the failures of its calls, back-pressure, machines that change or are on other hosts,
-//! and the ways in which it ends.
+//! Tests `ClientStream`: the order and the failures of its calls, back-pressure, machines that change or are on other
+//! hosts, and the ways in which it ends.
 
 use telegraft_proto::{kv::GetReply, v1::stream_call::Call};
 use telegraft_tests::stream::{self, CallStream};

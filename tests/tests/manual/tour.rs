@@ -1,7 +1,7 @@
 //! Runs the commands of the README and of the start page in an empty folder, as a reader types them.
 //!
-//! Each line of a block `sh` is a command. A block `text` has lines that the last command prints, with `…` for any text.
-//! Only the ports differ from the page, and `PID` stands for the leader's process.
+//! Each line of a block `sh` is a command. A block `text` has lines that the last command prints, with `…` for any
+//! text. Only the ports differ from the page, and `PID` stands for the leader's process.
 
 use std::{
     env, fs,

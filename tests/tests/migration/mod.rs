@@ -1,4 +1,5 @@
-//! Data folders that the release 21d23c1 wrote: they are migrated with all of their data, and are then an ordinary cluster.
+//! Data folders that the release 21d23c1 wrote: they are migrated with all of their data, and are then an ordinary
+//! cluster.
 
 mod old;
 mod trouble;

@@ -1,9 +1,10 @@
 //! The data folders of `tests/releases/21d23c1`, and the comparison with what that release had answered.
 //!
-//! That release wrote them, and they are never regenerated. Each cluster ran the chat and `kv` in turns, with sessions, rejected
-//! writes, changed limits and kept states; a third host was killed early. `NAME.tar.zst` has each `host-N/host.toml` and
-//! `host-N/data`, without compiled modules and RocksDB's text logs. `stopped` hosts ended by SIGTERM, the others by SIGKILL.
-//! After a `power-loss`, the databases are older copies, because that release synced its log, but not each commit.
+//! That release wrote them, and they are never regenerated. Each cluster ran the chat and `kv` in turns, with sessions,
+//! rejected writes, changed limits and kept states; a third host was killed early. `NAME.tar.zst` has each
+//! `host-N/host.toml` and `host-N/data`, without compiled modules and RocksDB's text logs. `stopped` hosts ended by
+//! SIGTERM, the others by SIGKILL. After a `power-loss`, the databases are older copies, because that release synced
+//! its log, but not each commit.
 
 use std::{
     fs::{self, File},

@@ -1,5 +1,5 @@
-//! The alert rules and the dashboard's queries, in a real Prometheus that scrapes a real cluster. `make alerts-check` runs
-//! these tests, because they need the programs `prometheus` and `promtool`.
+//! The alert rules and the dashboard's queries, in a real Prometheus that scrapes a real cluster. `make alerts-check`
+//! runs these tests, because they need the programs `prometheus` and `promtool`.
 
 use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
 

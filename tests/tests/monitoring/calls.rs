@@ -1,4 +1,5 @@
-//! What operators see of modules' calls that wait, and how they release, retry and cancel them (docs/operating/outgoing-calls.md).
+//! What operators see of modules' calls that wait, and how they release, retry and cancel them
+//! (docs/operating/outgoing-calls.md).
 
 use serde_json::json;
 use telegraft_tests::{alarms::set_clocks_ahead, command::Ran};

@@ -1,5 +1,5 @@
-//! Tests what operators see of a cluster (docs/operating/monitoring.md): health, metrics, logs, the commands that show them, traces,
-//! and the files in deploy/monitoring.
+//! Tests what operators see of a cluster (docs/operating/monitoring.md): health, metrics, logs, the commands that show
+//! them, traces, and the files in deploy/monitoring.
 
 mod alerts;
 mod calls;

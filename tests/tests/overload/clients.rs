@@ -191,7 +191,8 @@ async fn a_client_that_neither_reads_nor_finishes_loses_its_calls_and_its_connec
         for _ in 0..200 {
             calls.push(deaf.call(GET, kind, &body, true).await?);
         }
-        // Translations that were under way together may take the connection so far above its bound that it ends at once.
+        // Translations that were under way together may take the connection so far above its bound that it ends at
+        // once.
         if kind == "application/grpc" {
             until_refused(&cluster, 1, "connection_memory", without_room + 1).await?;
             ensure!(metric(&cluster, 1, "waiting_bytes").await? <= 5 << 20);
@@ -208,7 +209,8 @@ async fn a_client_that_neither_reads_nor_finishes_loses_its_calls_and_its_connec
     cluster.passed()
 }
 
-/// Ignores the host's settings, and begins calls that never end. Waits until those after the `allowed` ones are refused.
+/// Ignores the host's settings, and begins calls that never end. Waits until those after the `allowed` ones are
+/// refused.
 async fn open_streams(address: SocketAddr, allowed: u32, further: u32) -> Result<TcpStream> {
     // Numbers of RFC 9113.
     const HEADERS: u8 = 1;

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of the bounds in docs/operating/overload.md: hostile clients, hostile peers, too much load, and stopping in
-//! spite of it.
+//! Whole-cluster tests of the bounds in docs/operating/overload.md: hostile clients, hostile peers, too much load, and
+//! stopping in spite of it.
 
 mod clients;
 mod load;

@@ -1,5 +1,5 @@
-//! A system that fails under single calls: a disk that does not answer, and a lack of disk space or memory. The host's own
-//! calls of the C library fail (`tests/disk`).
+//! A system that fails under single calls: a disk that does not answer, and a lack of disk space or memory. The host's
+//! own calls of the C library fail (`tests/disk`).
 
 use anyhow::{Context, Result, ensure};
 use telegraft_disk::Slot;

@@ -270,7 +270,8 @@ async fn a_canceled_revision_names_its_changes_and_makes_way_for_a_rollback() ->
     let status = desk.run("deploy FOLDER --status").await?;
     assert_eq!(listed(&status), ["3 rollback done", "2 deployment canceled", "1 deployment done"]);
 
-    // The directory has the new number already, so no step is left for it. The revision must wait for the replicas nevertheless.
+    // The directory has the new number already, so no step is left for it. The revision must wait for the replicas
+    // nevertheless.
     let unblock = async {
         until("the wait for the replicas", 2 * PATIENCE, async || {
             let status = desk.run("deploy FOLDER --status --revision 4").await?;

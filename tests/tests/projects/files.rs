@@ -1,4 +1,5 @@
-//! Uploads, links and the removal of files, with an S3 server. The machine has one replica, so two hosts ask another one.
+//! Uploads, links and the removal of files, with an S3 server. The machine has one replica, so two hosts ask another
+//! one.
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 

@@ -67,7 +67,8 @@ async fn methods_come_first(desk: &Desk) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a withdrawn script stays so, and that another ends with its revision. The cluster has five, and serves D after B.
+/// Checks that a withdrawn script stays so, and that another ends with its revision. The cluster has five, and serves D
+/// after B.
 async fn earlier_scripts_end(desk: &Desk) -> Result<()> {
     desk.run("backup FOLDER/all.tar").await?;
     fs::write(desk.0.file("page/assets/B.js"), "")?;

@@ -52,7 +52,8 @@ async fn deploy(desk: &Desk, project: &str) -> Result<()> {
     desk.deploy("").await.map(drop)
 }
 
-/// Sends a signed body, and its `id` in the headers too. Returns the status, and the module's count of its writes or the refusal.
+/// Sends a signed body, and its `id` in the headers too. Returns the status, and the module's count of its writes or
+/// the refusal.
 async fn post(desk: &Desk, path: &str, body: &Value) -> Result<String> {
     let id = body["id"].as_str().unwrap_or("none");
     let text = body.to_string();

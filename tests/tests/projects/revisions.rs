@@ -76,8 +76,8 @@ pub(super) async fn sql(desk: &Desk, host: u64, arguments: &[&str]) -> Result<Va
     at(desk.0.cluster.client(host)?, &[&["sql", "--json", token.as_str()], arguments].concat()).await?.json()
 }
 
-/// Creates the first machine after `main`, with one replica. Returns its host, and the files that keep the other hosts from
-/// starting it. A revision that gives it more replicas waits until these are removed.
+/// Creates the first machine after `main`, with one replica. Returns its host, and the files that keep the other hosts
+/// from starting it. A revision that gives it more replicas waits until these are removed.
 pub(super) async fn create_blocked(desk: &Desk, name: &str) -> Result<(u64, Vec<PathBuf>)> {
     desk.run(&format!("machine create {name} --replicas 1")).await?;
     let only = desk.0.host_of(name).await?;

@@ -1,4 +1,5 @@
-//! Planned stops: the steps of one host's stop, a rolling restart behind a real load balancer, and the check whether a host may stop.
+//! Planned stops: the steps of one host's stop, a rolling restart behind a real load balancer, and the check whether a
+//! host may stop.
 
 mod balancer;
 mod check;

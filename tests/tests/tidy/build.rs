@@ -1,5 +1,5 @@
-//! Checks that the settings which keep builds short leave out no test, and forget no crate, and that all packages have one
-//! version.
+//! Checks that the settings which keep builds short leave out no test, and forget no crate, and that all packages have
+//! one version.
 
 use std::{collections::BTreeSet, fs, path::Path};
 

@@ -36,7 +36,8 @@ struct Source {
 }
 
 impl Crate {
-    /// Reads the crate in `folder`, which is relative to the repository's root. Begins with its library and its programs.
+    /// Reads the crate in `folder`, which is relative to the repository's root. Begins with its library and its
+    /// programs.
     fn read(folder: &Path) -> Result<Self> {
         let mut uses = BTreeMap::new();
         let programs = fs::read_dir(root().join(folder).join("src/bin")).into_iter().flatten().flatten();

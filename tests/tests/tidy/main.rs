@@ -1,5 +1,5 @@
-//! Checks of the code's structure that the compiler does not make: each file says what it owns, files and folders do not
-//! import each other in cycles, and only the host knows the async runtime. Needs no cluster.
+//! Checks of the code's structure that the compiler does not make: each file says what it owns, files and folders do
+//! not import each other in cycles, and only the host knows the async runtime. Needs no cluster.
 
 mod build;
 mod excerpts;
@@ -18,8 +18,8 @@ use self::tree::{bare, ensure_none, files, packages, rust_files};
 /// The only dependencies that the consensus core may have: small crates with data types.
 const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 
-/// Crates that may use gRPC and the async runtime, besides the server's. `telegraft-proto` has only types, unless its feature with tonic is
-/// enabled.
+/// Crates that may use gRPC and the async runtime, besides the server's. `telegraft-proto` has only types, unless its
+/// feature with tonic is enabled.
 const ASYNC_CRATES: &[&str] = &[
     "telegraft-config",
     "telegraft-object-store",

@@ -1,4 +1,5 @@
-//! Certificates that the cluster orders from Pebble, the test CA of Let's Encrypt. It and its DNS server run on loopback.
+//! Certificates that the cluster orders from Pebble, the test CA of Let's Encrypt. It and its DNS server run on
+//! loopback.
 
 use std::{
     env,

@@ -1,4 +1,5 @@
-//! Disks that are missing or swapped, on hosts whose certificates prove who they are (docs/operating/repair/wrong-disk.md).
+//! Disks that are missing or swapped, on hosts whose certificates prove who they are
+//! (docs/operating/repair/wrong-disk.md).
 
 use std::fs;
 

@@ -89,7 +89,8 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
     }
     refused(speak(cluster, of_host(3)?, 9).await?, "is that of host 3")?;
 
-    // Host 3 tries to take over the record of host 2, and to get a second vote. What it says about its name does not count.
+    // Host 3 tries to take over the record of host 2, and to get a second vote. What it says about its name does not
+    // count.
     let stolen = identity(cluster, 2)?["folder_id"].as_str().context("no folder")?.to_owned();
     let of_host_2 = cluster.host(2)?.addresses().peer.to_string();
     let elsewhere = "127.0.0.1:2".to_owned();
@@ -120,8 +121,9 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
 const INTRODUCTION: &str = "/telegraft.internal.v1.Peer/Condition";
 const RAFT: &str = "/telegraft.internal.v1.Peer/Raft";
 
-/// Answers connections at the peer address of host 3, which is down, with the certificate of `host-{of}`, until `enough`
-/// holds. Returns the path of the first call on each connection, or `None` where the caller closed it without a call.
+/// Answers connections at the peer address of host 3, which is down, with the certificate of `host-{of}`, until
+/// `enough` holds. Returns the path of the first call on each connection, or `None` where the caller closed it without
+/// a call.
 async fn calls_to_host_3(
     site: &Site,
     of: u64,

@@ -1,4 +1,5 @@
-//! Uses what a release has left in its cluster `desk`: two deployments of a project, a route's receipts, and a text index.
+//! Uses what a release has left in its cluster `desk`: two deployments of a project, a route's receipts, and a text
+//! index.
 
 use std::{fs, path::Path};
 
@@ -57,7 +58,8 @@ async fn check(release: &Release, host: &HostClient) -> Result<()> {
     at(host, &["--json", "deploy", &project, "--rollback"]).await?.json()?;
     visit(host, &reported["deployments"][0]).await?;
     check_moved_route(host, &project, &reported["deployments"][0]).await?;
-    // Both webhooks were delivered again, and have added no row. Send no new one: that removes receipts older than 30 days.
+    // Both webhooks were delivered again, and have added no row. Send no new one: that removes receipts older than 30
+    // days.
     compare(host, "front", &reported["front"]).await?;
 
     compare(host, "main", &reported["main"]).await?;

@@ -1,5 +1,5 @@
-//! Whole-cluster tests of upgrades to a version with another engine, one host at a time, as docs/operating/upgrade.md describes
-//! them, and of what the releases have stored and offered.
+//! Whole-cluster tests of upgrades to a version with another engine, one host at a time, as docs/operating/upgrade.md
+//! describes them, and of what the releases have stored and offered.
 
 mod builds;
 mod deployed;
@@ -124,8 +124,8 @@ impl Load {
     }
 }
 
-/// Sends a message without a session. Tries again on the next host only if the message was certainly not applied. Returns
-/// false if it may have been.
+/// Sends a message without a session. Tries again on the next host only if the message was certainly not applied.
+/// Returns false if it may have been.
 async fn send_once(hosts: &[HostClient], first: usize, alice: &Member, content: &str) -> Result<bool> {
     let call = WriteCall {
         method: chat::SEND_MESSAGE.to_owned(),

@@ -1,5 +1,5 @@
-//! Uses what a release has left in its cluster `papers`: snapshots and backups that share chunks, two revisions of a project,
-//! logins, and an uploaded file.
+//! Uses what a release has left in its cluster `papers`: snapshots and backups that share chunks, two revisions of a
+//! project, logins, and an uploaded file.
 
 use std::{fs, path::Path, time::SystemTime};
 
@@ -28,7 +28,8 @@ fn text<'v>(value: &'v Value, key: &str) -> Result<&'v str> {
     value[key].as_str().with_context(|| format!("no {key} in {value}"))
 }
 
-/// Prepares the host with its clock at the time of the recording. A login lasts for 90 days at most, and these files for longer.
+/// Prepares the host with its clock at the time of the recording. A login lasts for 90 days at most, and these files
+/// for longer.
 async fn prepare(release: &Release) -> Result<Cluster> {
     let cluster = Cluster::prepare(release.plan("papers")?).await?;
     let recorded_s = release.reported["papers"]["time_s"].as_i64().context("no time")?;
@@ -117,7 +118,8 @@ async fn logins_a_file_revisions_and_a_kept_list_of_chunks_go_on() -> Result<()>
     Ok(())
 }
 
-/// A rebuild begins with the oldest snapshot, and only the release's engine could apply the writes that follow that one.
+/// A rebuild begins with the oldest snapshot, and only the release's engine could apply the writes that follow that
+/// one.
 fn keep_newest_snapshot(snapshots: &Path) -> Result<()> {
     let mut indexes = Vec::new();
     for entry in fs::read_dir(snapshots)? {

@@ -1,5 +1,5 @@
-//! Opens the files that the program of each release has written, and compares what this program reports about them with what
-//! that one did. `tests/releases/store.py` makes the files and the reports.
+//! Opens the files that the program of each release has written, and compares what this program reports about them with
+//! what that one did. `tests/releases/store.py` makes the files and the reports.
 
 use std::{
     fs,
@@ -291,7 +291,8 @@ async fn archives_are_replayed_as_far_as_their_digests_agree() -> Result<()> {
         let point = |name: &str, number: usize| &release.reported[name]["points"][number];
         let backup = ask(host, "", &["backup", "inspect", &release.path("machine.tar")]).await?;
         let is_another_engine = backup["engine"].as_str().context("no engine")? != cluster.machine(1).await?.engine;
-        // Checkpoints confirm the points of three hosts. Of one host, a later backup confirms the first, and nothing the second.
+        // Checkpoints confirm the points of three hosts. Of one host, a later backup confirms the first, and nothing
+        // the second.
         for (name, number) in [("three", 0), ("three", 1), ("one", 0), ("one", 1)] {
             let into = format!("{name}-{number}");
             let ran = release.restore(name, host, &point(name, number)["index"], &into).await?;

@@ -1,4 +1,5 @@
-//! Continues the work that a release has left unfinished in its cluster `tenants`, and updates its projects. `stored` opens the files.
+//! Continues the work that a release has left unfinished in its cluster `tenants`, and updates its projects. `stored`
+//! opens the files.
 
 use std::{fs, path::Path};
 
@@ -39,7 +40,8 @@ async fn take_call(call: &Value) -> Result<()> {
     Ok(socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?)
 }
 
-/// Releases all machines. Checks that both pending calls are made once, and that a write creates a machine from the template.
+/// Releases all machines. Checks that both pending calls are made once, and that a write creates a machine from the
+/// template.
 async fn finish(host: &HostClient, reported: &Value) -> Result<()> {
     compare(host, "", &reported["records"]).await?;
     compare(host, "main", &reported["main"]).await?;

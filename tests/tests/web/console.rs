@@ -1,5 +1,5 @@
-//! What a host does for the console: its files, its origins, and the methods that only it calls. `make test-console` runs
-//! the console itself.
+//! What a host does for the console: its files, its origins, and the methods that only it calls. `make test-console`
+//! runs the console itself.
 
 use std::{fs, path::Path};
 
@@ -28,7 +28,8 @@ fn number(value: &Value) -> u64 {
 #[test]
 fn the_bundle_was_made_from_these_sources() -> Result<()> {
     let console = Path::new(env!("CARGO_MANIFEST_DIR")).join("../console");
-    // Each line has the SHA-256 of a file that went into the bundle. A new file gets in only by a change of one of these.
+    // Each line has the SHA-256 of a file that went into the bundle. A new file gets in only by a change of one of
+    // these.
     let recorded = fs::read_to_string(console.join("dist/sources.sha256"))?;
     ensure!(recorded.contains("src/main.tsx"), "{recorded}");
     for line in recorded.lines() {

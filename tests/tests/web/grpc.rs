@@ -1,5 +1,5 @@
-//! What gRPC clients expect besides calls: compression, both versions of reflection, clear errors, answers to their probes,
-//! and notice before the host stops.
+//! What gRPC clients expect besides calls: compression, both versions of reflection, clear errors, answers to their
+//! probes, and notice before the host stops.
 
 use anyhow::{Context, Result, bail, ensure};
 use http::Version;

@@ -1,4 +1,5 @@
-//! Calls, errors and subscriptions pass through a real nginx, and a host keeps idle connections for as long as it is told.
+//! Calls, errors and subscriptions pass through a real nginx, and a host keeps idle connections for as long as it is
+//! told.
 
 use std::{
     env, fs,

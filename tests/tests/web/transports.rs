@@ -33,7 +33,8 @@ const SETUP: &str = "
     server { listen 8400 http2; location / { grpc_pass 10.0.0.1:7400; } }
     server { listen 8480; location / { proxy_pass http://10.0.0.1:7400; } }";
 
-/// What a browser may add to a handshake. It must neither replace a page's token, nor compress what the page cannot decode.
+/// What a browser may add to a handshake. It must neither replace a page's token, nor compress what the page cannot
+/// decode.
 const OF_BROWSER: &str = "Accept-Encoding: gzip, zstd\r\nAuthorization: Basic YTpi\r\n";
 
 type Header<'a> = (&'static str, &'a str);

@@ -1,4 +1,5 @@
-//! An HTTP client that sends exactly what a test says, over HTTP/1.1 or HTTP/2, and the pieces of the protocols' messages.
+//! An HTTP client that sends exactly what a test says, over HTTP/1.1 or HTTP/2, and the pieces of the protocols'
+//! messages.
 
 use std::{
     io::{Read as _, Write as _},

@@ -1,4 +1,5 @@
-//! Runs many worlds, each in a process and a folder of its own, and reports them. This code is outside of the simulation.
+//! Runs many worlds, each in a process and a folder of its own, and reports them. This code is outside of the
+//! simulation.
 
 use std::{
     fs::{self, File},
@@ -125,7 +126,8 @@ impl Campaign<'_> {
         Ok(fs::rename(folder.join("host-1/data").join(COMPILED), self.folder.join(COMPILED))?)
     }
 
-    /// Runs one world after the other on one core. The turn passes faster there, and hosts see the same computer everywhere.
+    /// Runs one world after the other on one core. The turn passes faster there, and hosts see the same computer
+    /// everywhere.
     fn work(&self, core: usize) -> Result<()> {
         let mut only = CpuSet::new();
         only.set(core)?;

@@ -1,5 +1,5 @@
-//! `sim-hosts`: the simulator of whole hosts. Each seed is a *world*: a cluster of the real program with its clients, its operator
-//! and its faults, all in [lockstep](telegraft_lockstep). docs/internals/whole-hosts.md describes it.
+//! `sim-hosts`: the simulator of whole hosts. Each seed is a *world*: a cluster of the real program with its clients,
+//! its operator and its faults, all in [lockstep](telegraft_lockstep). docs/internals/whole-hosts.md describes it.
 //!
 //! | file | owns |
 //! |---|---|

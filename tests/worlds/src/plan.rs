@@ -178,7 +178,8 @@ pub enum Operation {
     /// Changes a row of one replica before its machine's last write, and rebuilds it when it has halted and
     /// its host has forwarded calls
     Differ,
-    /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the cluster
+    /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the
+    /// cluster
     CloseRoute,
     /// Does nothing while a certificate is due, and its CA works, hangs or limits its rate; may copy the cluster
     Certify,

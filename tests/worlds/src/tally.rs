@@ -1,4 +1,5 @@
-//! What the worlds of a campaign have met, from their journals. A campaign that never reaches a feature says nothing about it.
+//! What the worlds of a campaign have met, from their journals. A campaign that never reaches a feature says nothing
+//! about it.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 

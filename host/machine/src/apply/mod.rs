@@ -9,8 +9,8 @@
 //! [`reuse::audit`].
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
-//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open_run`]), within the limits of
-//! the [`policy`]. Short reads run in it, [`between`] entries.
+//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open_run`]), within the limits
+//! of the [`policy`]. Short reads run in it, [`between`] entries.
 
 mod alarms;
 pub(crate) mod between;

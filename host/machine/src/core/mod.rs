@@ -326,14 +326,14 @@ impl Core {
         self.notifications.events.push(Arc::new(events));
     }
 
-    /// Has [`Core::notify_listeners`] leave out the entries up to `index`. Subscribers then look for them in the database, and
-    /// learn there that they have left the window.
+    /// Has [`Core::notify_listeners`] leave out the entries up to `index`. Subscribers then look for them in the
+    /// database, and learn there that they have left the window.
     pub(crate) fn announce_gap(&mut self, index: Index) {
         self.notifications.gap = index;
     }
 
-    /// Queues a change of calls for [`Core::notify_listeners`]. Call this only when the entry's savepoint can no longer be undone,
-    /// because the queue forgets changes only with a whole transaction.
+    /// Queues a change of calls for [`Core::notify_listeners`]. Call this only when the entry's savepoint can no longer
+    /// be undone, because the queue forgets changes only with a whole transaction.
     pub(crate) fn announce_call(&mut self, batch: &Batch, change: CallChange) {
         self.notifications.calls.push((batch.meta().applied, change));
     }

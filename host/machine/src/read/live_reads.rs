@@ -187,8 +187,8 @@ impl MachineReader {
 }
 
 impl LiveReads {
-    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever [`Self::index_for_next_turn`] may have
-    /// changed.
+    /// Begins to listen to a machine. `wake` is called, also on the applying thread, whenever
+    /// [`Self::index_for_next_turn`] may have changed.
     pub fn new(reader: MachineReader, wake: impl Fn(LiveLane) + Send + Sync + 'static) -> Arc<Self> {
         let heard =
             [true, false].map(|is_listening| Mutex::new(PendingChanges { is_listening, ..PendingChanges::default() }));
@@ -349,8 +349,8 @@ impl LiveReads {
         });
         drop(turn_guard);
         self.needs_tidy.store(true, Relaxed);
-        // The caller of a canceled turn may be gone, and `index_for_next_turn` has not looked at the changes while the turn ran. So
-        // the lane is woken again.
+        // The caller of a canceled turn may be gone, and `index_for_next_turn` has not looked at the changes while the
+        // turn ran. So the lane is woken again.
         if cancellation.is_canceled() {
             (self.wake)(lane);
         }
@@ -437,8 +437,8 @@ impl LiveReads {
     }
 
     /// Finds the results that differ from those that a client has, and runs the reads for which no valid result is
-    /// cached. `reads` are as in `Client::key_read_by`. `None` if a read is no longer in the table, because the client has
-    /// left the lane.
+    /// cached. `reads` are as in `Client::key_read_by`. `None` if a read is no longer in the table, because the client
+    /// has left the lane.
     fn changed_results(
         &self,
         moment: &mut ReadSession<'_>,

@@ -1,5 +1,5 @@
-//! The one policy for repeating what a machine sends. [`RetryState`] decides after each attempt of a module's HTTP call or
-//! of a webhook's request. Calls of other machines never end by a failure, so they need only its [`RetryPauses`].
+//! The one policy for repeating what a machine sends. [`RetryState`] decides after each attempt of a module's HTTP call
+//! or of a webhook's request. Calls of other machines never end by a failure, so they need only its [`RetryPauses`].
 
 use telegraft_proto::v1::OutgoingRequest;
 

@@ -543,8 +543,8 @@ pub fn bootstrap_from_backup(
     Ok(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, folder.join(&file.name)))).collect())
 }
 
-/// Replaces the origin of the newest release by `mark`, in a state that [`bootstrap_from_backup`] has prepared. The next release
-/// replaces the mark.
+/// Replaces the origin of the newest release by `mark`, in a state that [`bootstrap_from_backup`] has prepared. The
+/// next release replaces the mark.
 ///
 /// # Errors
 ///

@@ -8,7 +8,8 @@
 //! | `info` | a [`SnapshotInfo`]: written last and removed first, so a snapshot without it is incomplete |
 //!
 //! That description names the files as [another host gets them](super::arrival): all states together are one, a
-//! [`Bundle`]. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`] ([`encode_snapshot_info`]).
+//! [`Bundle`]. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`]
+//! ([`encode_snapshot_info`]).
 
 use std::{
     fs::{self, File},

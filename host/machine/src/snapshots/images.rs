@@ -38,9 +38,9 @@ impl MachineImages {
         MachineImages::from_pinned(live, live.connections().pin()?)
     }
 
-    /// Like [`MachineImages::pinned`], for long work. First stores what has changed since the last state, as a snapshot does,
-    /// so the WAL does not grow, and replacing the database does no harm. Below feature level 12, it is the same as
-    /// `pinned`.
+    /// Like [`MachineImages::pinned`], for long work. First stores what has changed since the last state, as a snapshot
+    /// does, so the WAL does not grow, and replacing the database does no harm. Below feature level 12, it is the same
+    /// as `pinned`.
     ///
     /// # Errors
     ///

@@ -133,8 +133,8 @@ impl Connections {
         alone
     }
 
-    /// Like [`Self::lock_out_readers`], but asks no read to end, and ends no pin. Returns `None` if the running reads take
-    /// longer than `timeout`, or if a commit is pinned.
+    /// Like [`Self::lock_out_readers`], but asks no read to end, and ends no pin. Returns `None` if the running reads
+    /// take longer than `timeout`, or if a commit is pinned.
     pub(crate) fn try_lock_out_readers(&self, timeout: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
         let guard = self.gate.try_write_for(timeout)?;
         if self.keeper.has_pins() {

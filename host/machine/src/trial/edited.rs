@@ -1,8 +1,8 @@
 //! Finds a migration that was edited after it ran. A machine never runs a migration again, so it would silently differ
 //! from a new one.
 //!
-//! A module does not tell its migrations apart, in any language. So `trace_init` runs on empty databases: the active module
-//! and then the candidate must run the same statements as the candidate alone.
+//! A module does not tell its migrations apart, in any language. So `trace_init` runs on empty databases: the active
+//! module and then the candidate must run the same statements as the candidate alone.
 
 use std::{cell::Cell, path::Path};
 
@@ -77,11 +77,11 @@ impl MigrationComparison<'_> {
         }))
     }
 
-    /// The number of the migration that has the statement at `place`, among `all` statements of the module's `trace_init`
-    /// from nothing.
+    /// The number of the migration that has the statement at `place`, among `all` statements of the module's
+    /// `trace_init` from nothing.
     ///
-    /// A migration's first statement is found by running `trace_init` from the version before it on an empty database. That
-    /// works even if the statement then fails for lack of its tables.
+    /// A migration's first statement is found by running `trace_init` from the version before it on an empty database.
+    /// That works even if the statement then fails for lack of its tables.
     fn migration_of(&self, module: &PreparedModule, all: &Statements, place: usize) -> Result<u32, TrialError> {
         let mut number = 1;
         let mut after = 0;

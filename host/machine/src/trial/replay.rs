@@ -149,7 +149,8 @@ impl SideBySide {
         let now_since = self.old.core().committed().meta.activated;
         for (((entry, body), before), after) in entries.iter().zip(bodies).zip(old).zip(new) {
             if entry.index == now_since && now_since != active_since {
-                // `entry_for_candidate` has counted this entry as left out, but a change of the module is reported separately.
+                // `entry_for_candidate` has counted this entry as left out, but a change of the module is reported
+                // separately.
                 self.left_out -= 1;
                 switch =
                     Some(ModuleSwitch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });

@@ -116,8 +116,9 @@ pub(super) fn first_undamaged(
     }
 }
 
-/// The possible starts among the entries `range`, as in [`ReplayWindow::starts`]; empty if there is no write at all. Searches
-/// backward, until it has found `wanted` writes. `since` is the index at which the active module was activated.
+/// The possible starts among the entries `range`, as in [`ReplayWindow::starts`]; empty if there is no write at all.
+/// Searches backward, until it has found `wanted` writes. `since` is the index at which the active module was
+/// activated.
 fn find_starts(
     log: &dyn Storage,
     wanted: u64,

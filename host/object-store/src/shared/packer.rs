@@ -212,8 +212,8 @@ impl Write for Packer<'_> {
 /// position of its pack in `packs`.
 ///
 /// This is the compaction of packs. A chunk that is left out is stored again in a new pack, so that its old pack can be
-/// removed eventually. Within the allowance of [`REPACKED_ONE_IN`], the chunks of the emptiest packs are left out first,
-/// and then those of the smallest.
+/// removed eventually. Within the allowance of [`REPACKED_ONE_IN`], the chunks of the emptiest packs are left out
+/// first, and then those of the smallest.
 fn chunks_to_reuse<'a>(mut chunks: Vec<(&'a Chunk, u32)>, packs: &[Pack]) -> Vec<(&'a Chunk, u32)> {
     let mut needed_bytes = vec![0_u64; packs.len()];
     for (chunk, pack) in &chunks {

@@ -99,9 +99,9 @@ impl Planner<'_> {
 
     /// Tells the user that a hidden value stays in the cluster although the file may have another one.
     ///
-    /// `differs` is as from [`Self::hash_differs`]. `variable_changed` is whether the file names another variable for the
-    /// value than when it was last deployed. The author then expects the value to change, so a different value is an
-    /// obstacle. `command` is the command that changes the value.
+    /// `differs` is as from [`Self::hash_differs`]. `variable_changed` is whether the file names another variable for
+    /// the value than when it was last deployed. The author then expects the value to change, so a different value is
+    /// an obstacle. `command` is the command that changes the value.
     fn report_kept_value(&mut self, what: &str, differs: Option<bool>, variable_changed: bool, command: &str) {
         let (list, why) = match (differs, variable_changed && self.judges_edits()) {
             (Some(true), true) => (&mut self.plan.obstacles, "has another value than its new variable"),

@@ -36,7 +36,8 @@ use crate::{
     steps::{Change, Step},
 };
 
-/// What is left to do for a revision that is stored. `values` are the hidden values of [`PlannedRevision`](crate::PlannedRevision).
+/// What is left to do for a revision that is stored. `values` are the hidden values of
+/// [`PlannedRevision`](crate::PlannedRevision).
 #[must_use]
 pub fn plan(revision: &Revision, history: &[Revision], observed: &ObservedCluster, values: &[HiddenValue]) -> Plan {
     make_plan(Planner::new(Purpose::Progress, revision, history, observed, values))

@@ -89,8 +89,8 @@ impl FetchedKeys {
         self.state.borrow().keys.clone()
     }
 
-    /// Requests a fetch if no key fits a JWT, and waits up to [`FETCH_WAIT_MAX`] for the key. If the rate limit puts that
-    /// fetch beyond this time, waits only for the fetch that is already running, if any.
+    /// Requests a fetch if no key fits a JWT, and waits up to [`FETCH_WAIT_MAX`] for the key. If the rate limit puts
+    /// that fetch beyond this time, waits only for the fetch that is already running, if any.
     pub async fn fetch_if_key_unknown(&self, jwt: &UnverifiedJwt) {
         if !self.keys().lack_key_for(jwt) {
             return;

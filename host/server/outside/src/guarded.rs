@@ -80,7 +80,8 @@ pub struct AllowedRequest {
 /// A header of a request, or a parameter of its query, whose value may end in a secret.
 struct SecretSlot {
     name: HeaderName,
-    /// The text before the secret, such as `Bearer `. For [`QUERY_PSEUDO_HEADER`], it is the parameter's name, such as `key=`.
+    /// The text before the secret, such as `Bearer `. For [`QUERY_PSEUDO_HEADER`], it is the parameter's name, such as
+    /// `key=`.
     prefix: String,
 }
 
@@ -115,7 +116,8 @@ impl AllowedRequest {
         Self { attempt, redaction: Redaction::default(), oauth_clients: Vec::new() }
     }
 
-    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within_budget`] for `reserve_memory`.
+    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within_budget`] for
+    /// `reserve_memory`.
     ///
     /// If the server answers 401 to a cached access token, the request is sent once more, with a new token.
     pub(crate) async fn send<F: Future<Output = ()>>(

@@ -1,6 +1,6 @@
 //! The one sender of what machines send by HTTP: the calls of modules, and webhooks. It limits the requests of all
-//! machines of this host, and reports how an attempt has ended. [`RetryState`](telegraft_machine::RetryState) decides what
-//! follows.
+//! machines of this host, and reports how an attempt has ended. [`RetryState`](telegraft_machine::RetryState) decides
+//! what follows.
 
 use std::{
     collections::HashMap,

@@ -63,8 +63,8 @@ impl BlockedLeaderDetector {
         !self.stepping_down.is_empty()
     }
 
-    /// Steps down in each group that has waited too long for a commit. Call it after each [`CHECK_INTERVAL`] of the groups'
-    /// time, with the groups that are awake.
+    /// Steps down in each group that has waited too long for a commit. Call it after each [`CHECK_INTERVAL`] of the
+    /// groups' time, with the groups that are awake.
     pub fn check<'g>(&mut self, host: &HostState, awake: impl Iterator<Item = &'g Arc<GroupState>>) {
         self.continue_stepping_down(host);
         let awaits_commit = |group: &&Arc<GroupState>| {

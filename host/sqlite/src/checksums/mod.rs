@@ -12,8 +12,8 @@
 //! The layer is the default of the process, so that no connection can write a page without its checksum. Pages in the
 //! write-ahead log are checked by `wal`. Neither results nor charges depend on the layout of pages.
 //!
-//! The layer also reports the writes to a [`WatchedFile`] file, refuses those for which that has no [room](crate::Room),
-//! and reads the holes of an overlay from its image.
+//! The layer also reports the writes to a [`WatchedFile`] file, refuses those for which that has no
+//! [room](crate::Room), and reads the holes of an overlay from its image.
 
 #![allow(
     unsafe_code,

@@ -1,5 +1,5 @@
-//! Reports the growth of a writer's temporary files to the [`SpaceGuard`] of its database. They hold sorts, temporary tables,
-//! and the old pages with which an entry can be undone, so they can be as large as the data.
+//! Reports the growth of a writer's temporary files to the [`SpaceGuard`] of its database. They hold sorts, temporary
+//! tables, and the old pages with which an entry can be undone, so they can be as large as the data.
 
 use std::{
     ffi::{CStr, OsStr, c_int, c_void},

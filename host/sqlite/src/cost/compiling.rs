@@ -170,7 +170,8 @@ impl Definitions {
         &self.views_and_triggers
     }
 
-    /// The cost of compiling a statement, in steps, in addition to its text ([`text_steps`]); `None` if it is too complex.
+    /// The cost of compiling a statement, in steps, in addition to its text ([`text_steps`]); `None` if it is too
+    /// complex.
     pub(crate) fn steps(&mut self, sql: &str) -> Option<u64> {
         if let Some(cached) = self.cached_costs.get(sql) {
             return Some(*cached);

@@ -2,9 +2,10 @@
 //! or a CTE to each place that names it, and the expression of a column, an alias or a window to each place that names
 //! that. So a text grows with each level: thirty levels of `x + x AS x` make a billion names.
 //!
-//! [`measure_text`] goes through a text as SQLite does, each SELECT with the names that it can use, and adds up the copies. It
-//! does not know the whole grammar, only where the parts of a SELECT begin. If the meaning of a name is unclear, it
-//! counts the longest expression that the name could stand for, so the sum may be too high, but not too low.
+//! [`measure_text`] goes through a text as SQLite does, each SELECT with the names that it can use, and adds up the
+//! copies. It does not know the whole grammar, only where the parts of a SELECT begin. If the meaning of a name is
+//! unclear, it counts the longest expression that the name could stand for, so the sum may be too high, but not too
+//! low.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -175,8 +176,8 @@ impl Relation {
 /// Tables and views, by their names in lower case.
 pub(super) type Schema = BTreeMap<String, Arc<Relation>>;
 
-/// Measures a text. The work does not include the text's own bytes. It is [`Work::TOO_COMPLEX`] if the text is too complex
-/// to measure.
+/// Measures a text. The work does not include the text's own bytes. It is [`Work::TOO_COMPLEX`] if the text is too
+/// complex to measure.
 pub(super) fn measure_text(sql: &str, schema: &Schema) -> Relation {
     let too_complex = Relation { work: Work::TOO_COMPLEX, ..Relation::default() };
     let Some(parts) = Part::parse(sql) else { return too_complex };

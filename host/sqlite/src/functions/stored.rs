@@ -39,8 +39,8 @@ pub(super) fn register(conn: &Connection, name: &str, arguments: i32, function: 
     let name = CString::new(name)?;
     let flags = ffi::SQLITE_UTF8 | ffi::SQLITE_INNOCUOUS | ffi::SQLITE_DETERMINISTIC;
     let data = Box::into_raw(Box::new(function)).cast();
-    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to `drop_function`
-    // once.
+    // SAFETY: the connection is open. SQLite owns `data` from here on, also if this fails, and passes it to
+    // `drop_function` once.
     let code = unsafe {
         ffi::sqlite3_create_function_v2(
             conn.handle(),

@@ -38,8 +38,8 @@ const TABLE_FUNCTIONS: &[&str] = &["json_each", "json_tree", "jsonb_each", "json
 /// that are joined by UNION, which views multiply.
 const AUTHORIZER_CALLS_MAX: u64 = 5_000;
 
-/// Why a statement is refused that exceeds [`AUTHORIZER_CALLS_MAX`], or that is too long after SQLite has expanded its views
-/// and triggers ([`crate::cost::compiling`]).
+/// Why a statement is refused that exceeds [`AUTHORIZER_CALLS_MAX`], or that is too long after SQLite has expanded its
+/// views and triggers ([`crate::cost::compiling`]).
 pub(crate) const TOO_COMPLEX: &str =
     "the statement is too complex: with the views and triggers in it, it has too many parts";
 

@@ -111,8 +111,8 @@ impl Store {
         Some(commit.changed_bytes(file)? + (differing * CHUNK_BYTES) as u64)
     }
 
-    /// How many bytes [`Store::take_exclusively`] would have to store, before their compression. Reads what may have changed, and
-    /// remembers what has not.
+    /// How many bytes [`Store::take_exclusively`] would have to store, before their compression. Reads what may have
+    /// changed, and remembers what has not.
     ///
     /// # Errors
     ///

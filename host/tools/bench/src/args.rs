@@ -46,7 +46,8 @@ pub enum Scenario {
     Starved,
     /// Subscribers of events: their memory, the time from a write to many, and their cost for other writes
     Subscribers,
-    /// Live reads: their memory, the time from a write to its last reader beside that of events, and their cost for writes
+    /// Live reads: their memory, the time from a write to its last reader beside that of events, and their cost for
+    /// writes
     Live,
     /// Writes at a fixed rate while a large database is snapshotted, and while it is not
     Snapshot,
@@ -100,15 +101,16 @@ pub struct BenchArgs {
     /// Activate the module with reuse: one guest instance for many entries
     #[arg(long, requires = "module")]
     pub(crate) reuse: bool,
-    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own cluster;
-    /// restart: 1,000,000]
+    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own
+    /// cluster; restart: 1,000,000]
     #[arg(long, value_name = "N")]
     preload: Option<u32>,
     /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; overload: 256; stream: 1024]
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join, rollout: 300; scale: 50,150; ramp: 0,130]
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join, rollout:
+    /// 300; scale: 50,150; ramp: 0,130]
     #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
     rate: Vec<u32>,
     /// The hosts that get the calls
@@ -123,7 +125,8 @@ pub struct BenchArgs {
     /// Duration of a run [default: 10; ramp: 20; many, calls, rollout: 4; starved: 120; subscribers, live: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp, many, join, rollout and starved: 0; subscribers, live, calls: 1]
+    /// Duration of the load before a run [default: 2; ramp, many, join, rollout and starved: 0; subscribers, live,
+    /// calls: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -163,7 +166,8 @@ pub struct BenchArgs {
     /// The module that the scenario rollout activates [default: --module with another digest, so without a migration]
     #[arg(long, value_name = "FILE")]
     pub(crate) next: Option<PathBuf>,
-    /// Number of measurements of the scenarios overload, snapshot, restart, join, neighbors and calls, whose median counts [default: 3]
+    /// Number of measurements of the scenarios overload, snapshot, restart, join, neighbors and calls, whose median
+    /// counts [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
     rounds: Option<u32>,
     /// Let the clients of the scenario overload run on the hosts' cores, as those of the other scenarios do

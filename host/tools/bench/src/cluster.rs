@@ -52,7 +52,8 @@ pub struct Site {
     /// Another `telegraft` program for the hosts of own clusters, to compare two builds with the same clients
     #[arg(long, value_name = "FILE", hide = true)]
     host_binary: Option<PathBuf>,
-    /// Delay what the hosts of own clusters send each other, so that a round trip takes at least this long. Clients are not delayed
+    /// Delay what the hosts of own clusters send each other, so that a round trip takes at least this long. Clients are
+    /// not delayed
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=1_000))]
     pub round_trip: u64,
 

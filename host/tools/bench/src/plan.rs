@@ -13,8 +13,8 @@ pub enum Pace {
     Closed,
     /// So many calls a second, whether the earlier ones are answered or not.
     Open(u32),
-    /// Like `Open`, with more calls than the cluster can take. If clients make `pauses`, a connection sends none for as long as a
-    /// refusal's `RetryInfo` says.
+    /// Like `Open`, with more calls than the cluster can take. If clients make `pauses`, a connection sends none for as
+    /// long as a refusal's `RetryInfo` says.
     Overload { rate: u32, pauses: bool },
     /// Clients begin one after the other, and read and write in turns; together at most so many calls a second.
     Ramp(Option<u32>),

@@ -1,10 +1,11 @@
 //! The interface for external drivers: a group of nodes as hosts run it, whose clients, modules and faults come from a
 //! driver.
 //!
-//! The driver sends requests ([`World::send_request`]), sets timers ([`World::set_timer`]), injects faults when it wants them
-//! ([`World::inject`]), and processes one event after another ([`World::step`]); then it fetches its notifications
-//! ([`World::take_notices`]). All randomness still comes from the seed: a driver that does the same things gets the
-//! same world. For several groups, a driver steps the world whose event is next ([`World::next_event_at`]).
+//! The driver sends requests ([`World::send_request`]), sets timers ([`World::set_timer`]), injects faults when it
+//! wants them ([`World::inject`]), and processes one event after another ([`World::step`]); then it fetches its
+//! notifications ([`World::take_notices`]). All randomness still comes from the seed: a driver that does the same
+//! things gets the same world. For several groups, a driver steps the world whose event is next
+//! ([`World::next_event_at`]).
 
 use fastrand::Rng;
 use telegraft_ports::chain;

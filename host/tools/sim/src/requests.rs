@@ -48,8 +48,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs a linearizable read that the node has confirmed for the index `with_term_at_least`. Returns `None` if the client has
-    /// given up this attempt, or if the machine cannot be read.
+    /// Runs a linearizable read that the node has confirmed for the index `with_term_at_least`. Returns `None` if the
+    /// client has given up this attempt, or if the machine cannot be read.
     pub(crate) fn run_confirmed_read(
         &mut self,
         node: NodeId,

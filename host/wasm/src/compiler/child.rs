@@ -1,9 +1,9 @@
 //! The process that compiles one module for a host, and then ends. It has limits of its own, so a module that exhausts
 //! the compiler ends only this process, not the host.
 //!
-//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`CompileTask`]), then the module. The variable
-//! [`FUNCTIONS_VARIABLE`] may name the folder of compiled functions. The exit code
-//! is the result. With code 0, standard output has a file for the cache; with the code of an [`CompileFailure`], its text.
+//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`CompileTask`]), then the module. The
+//! variable [`FUNCTIONS_VARIABLE`] may name the folder of compiled functions. The exit code is the result. With code 0,
+//! standard output has a file for the cache; with the code of an [`CompileFailure`], its text.
 
 use std::{
     io::{self, Read, Write},

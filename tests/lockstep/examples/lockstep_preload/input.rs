@@ -1,5 +1,6 @@
-//! Waiting for input. The kernel still says which descriptors are ready, but no thread waits in it. Instead, whatever may make one
-//! ready *stirs* the process that has it, whose waiting threads then look again. `main.rs` says why the code is `unsafe`.
+//! Waiting for input. The kernel still says which descriptors are ready, but no thread waits in it. Instead, whatever
+//! may make one ready *stirs* the process that has it, whose waiting threads then look again. `main.rs` says why the
+//! code is `unsafe`.
 
 use std::ffi::{c_int, c_void};
 
@@ -37,7 +38,8 @@ fn peer(fd: c_int) -> Option<i32> {
     (result == 0).then_some(peer.pid)
 }
 
-/// Stirs the process at the other end of a socket, or this one for any other descriptor, such as one that wakes a runtime.
+/// Stirs the process at the other end of a socket, or this one for any other descriptor, such as one that wakes a
+/// runtime.
 pub fn stir(fd: c_int) {
     if is_simulated() {
         keeping_errno(|| {

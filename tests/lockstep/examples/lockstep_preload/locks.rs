@@ -1,5 +1,5 @@
-//! The locks and condition variables of C and C++, as SQLite and RocksDB use them. A lock stays the C library's, but a thread that
-//! cannot get it waits in the schedule. `main.rs` says why the code is `unsafe`.
+//! The locks and condition variables of C and C++, as SQLite and RocksDB use them. A lock stays the C library's, but a
+//! thread that cannot get it waits in the schedule. `main.rs` says why the code is `unsafe`.
 
 use std::{
     ffi::c_int,

@@ -1,8 +1,9 @@
-//! The library for `LD_PRELOAD`. It replaces each function of the C library with which a host waits, tells the time, draws
-//! random bytes or reaches the network. A wait that is missing here would block the whole run, which is then reported as stuck.
+//! The library for `LD_PRELOAD`. It replaces each function of the C library with which a host waits, tells the time,
+//! draws random bytes or reaches the network. A wait that is missing here would block the whole run, which is then
+//! reported as stuck.
 //!
-//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that it
-//! replaces on 64-bit Linux with glibc, and so passes on, reads and writes its caller's pointers as that one does.
+//! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that
+//! it replaces on 64-bit Linux with glibc, and so passes on, reads and writes its caller's pointers as that one does.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 

@@ -1,6 +1,6 @@
-//! TCP over IPv4, as Unix sockets whose abstract names have the run and the address. They have no timers, and their bytes have
-//! arrived when a write returns. A run has all addresses to itself, and cannot reach the real network. `main.rs` says why the code
-//! is `unsafe`.
+//! TCP over IPv4, as Unix sockets whose abstract names have the run and the address. They have no timers, and their
+//! bytes have arrived when a write returns. A run has all addresses to itself, and cannot reach the real network.
+//! `main.rs` says why the code is `unsafe`.
 
 use std::{
     ffi::{c_int, c_void},

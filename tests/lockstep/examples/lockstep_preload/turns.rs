@@ -1,5 +1,5 @@
-//! The turn: which thread may run, and how it passes to a thread of any process. Only the thread that has it uses the schedule.
-//! `main.rs` says why the code is `unsafe`.
+//! The turn: which thread may run, and how it passes to a thread of any process. Only the thread that has it uses the
+//! schedule. `main.rs` says why the code is `unsafe`.
 
 use std::{
     cell::Cell,
@@ -30,7 +30,8 @@ const _: () = assert!(size_of::<Shared>() == FILE_BYTES);
 static SHARED: AtomicPtr<Shared> = AtomicPtr::new(ptr::null_mut());
 
 thread_local! {
-    /// This thread's place in the schedule. It has none before the library is loaded, and in the last moments of its life.
+    /// This thread's place in the schedule. It has none before the library is loaded, and in the last moments of its
+    /// life.
     static PLACE: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
@@ -98,7 +99,8 @@ fn sign(place: usize) -> &'static AtomicU32 {
     unsafe { &(*SHARED.load(Relaxed)).signs[place] }
 }
 
-/// Makes a system call. The C library's function takes up to six arguments, and ignores those that a call does not have.
+/// Makes a system call. The C library's function takes up to six arguments, and ignores those that a call does not
+/// have.
 pub unsafe fn system_call(number: c_long, [a, b, c, d, e, f]: [c_long; 6]) -> c_long {
     // SAFETY: the caller's arguments fit the call.
     unsafe {

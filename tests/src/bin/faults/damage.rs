@@ -95,7 +95,8 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
     process.note(DAMAGE_ENDS)
 }
 
-/// A host's status, once it has only replicas that stay. It removes the others a moment after they were moved or dropped.
+/// A host's status, once it has only replicas that stay. It removes the others a moment after they were moved or
+/// dropped.
 async fn settled(host: &HostClient) -> Result<HostStatus> {
     until("the host to remove the replicas that were moved or dropped", PATIENCE, async || {
         let machines = machines(host, ATTEMPT).await?;
@@ -146,7 +147,8 @@ fn directory_record(path: &Path, rng: &mut Rng) -> Result<Vec<u8>> {
     rng.choice(records).context("the directory has no records")
 }
 
-/// Flips a bit in a record of the directory, and in its old copies: a flip in unused bytes is harmless, and not noticed.
+/// Flips a bit in a record of the directory, and in its old copies: a flip in unused bytes is harmless, and not
+/// noticed.
 fn flip_in_record(path: &Path, mut bytes: Vec<u8>, rng: &mut Rng) -> Result<usize> {
     let record = directory_record(path, rng)?;
     let offset = rng.usize(..record.len());

@@ -29,8 +29,8 @@ const PROGRESS_IS_KNOWN: Duration = Duration::from_millis(200);
 /// Time limit for a host to reach a failpoint, which may take several starts.
 const REACH: Duration = Duration::from_secs(90);
 
-/// Lets a call of a host fail. The host must recover by itself when it is started with a sound disk, also if it has lost
-/// power meanwhile.
+/// Lets a call of a host fail. The host must recover by itself when it is started with a sound disk, also if it has
+/// lost power meanwhile.
 ///
 /// # Errors
 ///
@@ -75,8 +75,8 @@ pub async fn hit(cluster: &mut Cluster, point: Point, failure: Failure, host: u6
     applies_more(cluster, host, MAIN).await
 }
 
-/// Whether a host cannot continue after this, because an entry is not stored or not applied (ARCHITECTURE.md, invariants 6
-/// and 7). A machine that only lacks space waits.
+/// Whether a host cannot continue after this, because an entry is not stored or not applied (ARCHITECTURE.md,
+/// invariants 6 and 7). A machine that only lacks space waits.
 fn must_stop(Failpoint { file, call, failure }: Failpoint) -> bool {
     match (file, call) {
         (FileKind::LogWal, Call::Write | Call::Sync) => true,
@@ -101,7 +101,8 @@ async fn bring_about(cluster: &mut Cluster, occasion: Occasion, host: u64) -> Re
                 cluster.start_host(host).await?;
             }
             Occasion::Fetch => {
-                // A leader keeps entries for a host that has fetched a snapshot, until a compaction finds it up to date.
+                // A leader keeps entries for a host that has fetched a snapshot, until a compaction finds it up to
+                // date.
                 compact_at_leader(cluster).await?;
                 cluster.host_mut(host)?.end();
                 compact_at_leader(cluster).await?;

@@ -16,8 +16,8 @@ const KILLS_AT_START: u64 = 3;
 const FULL_DISK: &str = "free_bytes = 1000000";
 /// Seconds by which a wrong clock is ahead: less than `telegraft status` reports later.
 const WRONG_CLOCK_S: i64 = 30;
-/// How long the logs' syncs are ignored. Clients must write meanwhile, but hosts should make no database durable: a host whose
-/// database is ahead of its log refuses to start.
+/// How long the logs' syncs are ignored. Clients must write meanwhile, but hosts should make no database durable: a
+/// host whose database is ahead of its log refuses to start.
 const SYNCS_IGNORED: Duration = Duration::from_millis(150);
 
 /// A fault that has begun.

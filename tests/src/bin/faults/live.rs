@@ -1,6 +1,6 @@
-//! Events and alarms in a round, on a machine of their own with the module `beacon`. A writer emits signals and sets alarms, and
-//! subscribers resume at one host after the other. At the end each must have received each of its events once and in order, and
-//! each alarm must have fired once and not early.
+//! Events and alarms in a round, on a machine of their own with the module `beacon`. A writer emits signals and sets
+//! alarms, and subscribers resume at one host after the other. At the end each must have received each of its events
+//! once and in order, and each alarm must have fired once and not early.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -151,7 +151,8 @@ fn compare(seen: &Seen, owed: &[Heard]) -> Result<()> {
     Ok(())
 }
 
-/// Writes until it is stopped. Each write is repeated until it is acknowledged, so that all events and alarms are known.
+/// Writes until it is stopped. Each write is repeated until it is acknowledged, so that all events and alarms are
+/// known.
 async fn write(hosts: Vec<HostClient>, mut rng: Rng, stopped: watch::Receiver<bool>) -> Vec<Written> {
     let mut written = Vec::new();
     let mut is_followed = false;

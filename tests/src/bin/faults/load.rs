@@ -286,8 +286,8 @@ pub async fn read(host: &HostClient, machine: &str, key: &str, within: Duration)
     }
 }
 
-/// Sends a write once, without a session or an origin. Returns the key's new version, or `None` if the host says that the write
-/// was not applied, and will not be. If it was nevertheless, the versions of later writes show it.
+/// Sends a write once, without a session or an origin. Returns the key's new version, or `None` if the host says that
+/// the write was not applied, and will not be. If it was nevertheless, the versions of later writes show it.
 pub async fn put_plainly(
     host: &HostClient,
     machine: &str,

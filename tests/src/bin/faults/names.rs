@@ -1,6 +1,6 @@
-//! Names in a round: an operator renames, replaces and restores two machines of their own, while a client at each host writes and
-//! reads them by name. At the end, one order of all calls and changes must explain what the clients saw. It cannot if an acknowledged
-//! write is lost, or if a call has reached a machine that had lost its name.
+//! Names in a round: an operator renames, replaces and restores two machines of their own, while a client at each host
+//! writes and reads them by name. At the end, one order of all calls and changes must explain what the clients saw. It
+//! cannot if an acknowledged write is lost, or if a call has reached a machine that had lost its name.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,8 +26,8 @@ use crate::{
     plan::Change,
 };
 
-/// The names that have a machine when a round begins, and the one that has none. A name that has lost its machine gets none again,
-/// so a command that a host carries out late cannot change it once more.
+/// The names that have a machine when a round begins, and the one that has none. A name that has lost its machine gets
+/// none again, so a command that a host carries out late cannot change it once more.
 const FIRST_NAMES: [Name; 2] = [0, 1];
 const NEW_NAME: Name = 2;
 /// File with the backup of a machine without keys, in the cluster's folder.
@@ -82,8 +82,8 @@ impl Named {
         Ok(Self { hosts, backup, rng, names, record, stop, clients, change })
     }
 
-    /// Begins a change, and returns when the step's faults should begin: shortly before or after the command. A round may have
-    /// each change once.
+    /// Begins a change, and returns when the step's faults should begin: shortly before or after the command. A round
+    /// may have each change once.
     pub async fn begin(&mut self, change: Change) {
         self.rng.shuffle(&mut self.names);
         let name = self.names[0];
@@ -133,8 +133,8 @@ impl Named {
         self.names.iter().map(|name| NAMES[*name]).collect()
     }
 
-    /// Stops the clients, reads each machine through every host, and checks the history. Returns the number of its operations. If
-    /// the check fails, the history is written to a file in the cluster's folder.
+    /// Stops the clients, reads each machine through every host, and checks the history. Returns the number of its
+    /// operations. If the check fails, the history is written to a file in the cluster's folder.
     ///
     /// # Errors
     ///
@@ -172,8 +172,9 @@ pub async fn listed(hosts: &[HostClient]) -> Result<BTreeMap<String, u64>> {
     bail!("there are no hosts")
 }
 
-/// Carries out a change exactly once, on one host after the other. After a command has failed, finds out whether the name has
-/// another machine than `before`, and otherwise continues as docs/operating says. Returns how many commands have failed.
+/// Carries out a change exactly once, on one host after the other. After a command has failed, finds out whether the
+/// name has another machine than `before`, and otherwise continues as docs/operating says. Returns how many commands
+/// have failed.
 async fn carry_out(op: Op, before: &BTreeMap<String, u64>, hosts: &[HostClient], backup: &str) -> Result<usize> {
     let begun = Instant::now();
     let mut now = before.clone();
@@ -201,8 +202,8 @@ async fn carry_out(op: Op, before: &BTreeMap<String, u64>, hosts: &[HostClient],
     bail!("there are no hosts")
 }
 
-/// Calls all names at one host until it is stopped, also those without a machine. It sends no origin and repeats nothing, so only
-/// the hosts keep a call from an old machine.
+/// Calls all names at one host until it is stopped, also those without a machine. It sends no origin and repeats
+/// nothing, so only the hosts keep a call from an old machine.
 async fn call(
     number: u8,
     host: HostClient,

@@ -230,8 +230,8 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// All kinds of damage. A host cannot distinguish a truncated write-ahead file from a torn write, and does not read all
-    /// bits of a table.
+    /// All kinds of damage. A host cannot distinguish a truncated write-ahead file from a torn write, and does not read
+    /// all bits of a table.
     pub const ALL: [Self; 10] = [
         Self { file: FileKind::LogWal, truncates: false },
         Self { file: FileKind::LogTable, truncates: true },
@@ -273,7 +273,8 @@ impl DiskFault {
     }
 }
 
-/// Faults that begin and end together, an operation and a change of names, or some of these; or only the fault of a disk.
+/// Faults that begin and end together, an operation and a change of names, or some of these; or only the fault of a
+/// disk.
 #[derive(Clone, Debug, Default)]
 pub struct Step {
     /// Time under load before it.
@@ -347,7 +348,8 @@ impl Plan {
                 steps.push(Step { operation: Some(operation), ..Step::default() });
             }
         }
-        // The last two steps with faults have no operation, which could remove the only copy of a machine that is being restored.
+        // The last two steps with faults have no operation, which could remove the only copy of a machine that is being
+        // restored.
         for (step, change) in steps[..FAULTS].iter_mut().rev().zip(Change::ALL) {
             step.change = Some(change);
         }

@@ -1,5 +1,5 @@
-//! `large`: a benchmark of a large machine on three hosts, with the default limits. It adds a column and an index, deletes most
-//! rows, and shrinks the machine. Meanwhile it times the writes to this machine and to another one.
+//! `large`: a benchmark of a large machine on three hosts, with the default limits. It adds a column and an index,
+//! deletes most rows, and shrinks the machine. Meanwhile it times the writes to this machine and to another one.
 
 #![forbid(unsafe_code)]
 

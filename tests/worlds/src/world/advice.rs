@@ -15,7 +15,8 @@ use crate::plan::Feature;
 const TO_CONTINUE: &str = "To continue, run `telegraft ";
 
 impl Operator {
-    /// Completes a command at its host: runs the last one that its messages advise, or repeats it. Returns the final document.
+    /// Completes a command at its host: runs the last one that its messages advise, or repeats it. Returns the final
+    /// document.
     pub async fn follow(&self, host: u8, mut ran: Ran) -> Result<Value> {
         let step = async || {
             if !ran.is_done {
@@ -51,7 +52,8 @@ impl Operator {
             .map(drop)
     }
 
-    /// Runs a command that gives a name another machine, during the fault, and completes it afterward. Returns all its messages.
+    /// Runs a command that gives a name another machine, during the fault, and completes it afterward. Returns all its
+    /// messages.
     pub async fn replace(&self, episode: &Episode<'_>, name: &str, line: &str) -> Result<String> {
         let before = self.groups().await?.get(name).copied();
         let members = episode.hosts.members();

@@ -41,7 +41,8 @@ impl<'a> Attachments<'a> {
         Ok(Self { episode, operator, original, first, earlier })
     }
 
-    /// Uploads, attaches and deletes during the fault. Only the attached files may stay, and those of scheduled backups.
+    /// Uploads, attaches and deletes during the fault. Only the attached files may stay, and those of scheduled
+    /// backups.
     pub async fn attach(&self) -> Result<()> {
         let Self { episode, original, first: [kept, deleted], .. } = self;
         let stage = self.episode.stage;
@@ -188,8 +189,8 @@ impl<'a> Attachments<'a> {
         Drawer { stage: self.episode.stage, hosts: self.original.hosts.clone(), name }
     }
 
-    /// Waits until files that no machine needs are gone, so removal has had its chance to take too much. Scheduled backups may
-    /// keep them for good.
+    /// Waits until files that no machine needs are gone, so removal has had its chance to take too much. Scheduled
+    /// backups may keep them for good.
     async fn outlast(&self, ids: &[String]) -> Result<()> {
         if self.episode.hosts.backups().is_some() {
             sleep(KEEP).await;

@@ -1,5 +1,5 @@
-//! Replicas that stay out of work although their host is never down for long. Unlike an episode's fault, such a *breakage*
-//! lasts through other faults, until the operation's checks are done.
+//! Replicas that stay out of work although their host is never down for long. Unlike an episode's fault, such a
+//! *breakage* lasts through other faults, until the operation's checks are done.
 
 use std::{fs, path::PathBuf};
 
@@ -91,7 +91,8 @@ impl Victim {
         }
     }
 
-    /// The host runs for long enough that its peers see it up, and is never down for `heal.after`. Returns only an error.
+    /// The host runs for long enough that its peers see it up, and is never down for `heal.after`. Returns only an
+    /// error.
     async fn crash_again_and_again(&self, Episode { stage, hosts, .. }: &Episode<'_>) -> Result<()> {
         loop {
             stage.pause(500..2_500).await;

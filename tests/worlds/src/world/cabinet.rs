@@ -1,5 +1,5 @@
-//! The *cabinet*: a project whose machines have files, in a folder that all hosts and copies share. Owns its users' requests, and
-//! the check that an attached file is never missing. A file's content is its name.
+//! The *cabinet*: a project whose machines have files, in a folder that all hosts and copies share. Owns its users'
+//! requests, and the check that an attached file is never missing. A file's content is its name.
 
 use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The hosts and the machine that an episode is about. Drawn blindly, a fault would seldom hit where the operation is weakest.
+//! The hosts and the machine that an episode is about. Drawn blindly, a fault would seldom hit where the operation is
+//! weakest.
 
 use telegraft_linearizability::names::{NAMES, Name};
 

@@ -1,5 +1,5 @@
-//! The clients, which use the real library, and the history of what they saw. Each host has one that knows only that host, and
-//! one more knows all. They run for the whole world, also while their machines are replaced.
+//! The clients, which use the real library, and the history of what they saw. Each host has one that knows only that
+//! host, and one more knows all. They run for the whole world, also while their machines are replaced.
 
 use std::{
     cell::{Cell, RefCell},
@@ -186,7 +186,8 @@ impl Clients {
         }
     }
 
-    /// Writes another key of each machine through these hosts, until it has forgotten all earlier sessions or a write fails.
+    /// Writes another key of each machine through these hosts, until it has forgotten all earlier sessions or a write
+    /// fails.
     pub async fn flood(&self, hosts: &[u8]) -> Result<()> {
         let client = connect(&self.stage, hosts, ADMIN_TOKEN)?;
         let request = PutRequest { key: "flood".to_owned(), ..PutRequest::default() };

@@ -1,5 +1,5 @@
-//! Copies that run beside their original: of a machine, of a backup of the cluster, and of a disk. Clients use them, and the
-//! [outside](super::outside) must not notice.
+//! Copies that run beside their original: of a machine, of a backup of the cluster, and of a disk. Clients use them,
+//! and the [outside](super::outside) must not notice.
 
 use anyhow::Result;
 use telegraft_proto::teller::Done;

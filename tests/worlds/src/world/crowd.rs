@@ -1,5 +1,5 @@
-//! The *crowd*: dozens of machines with a write now and then. Owns the checks that their groups fall asleep and are compared,
-//! also after balancing, and that writes which share a stream to their leaders get their own answers.
+//! The *crowd*: dozens of machines with a write now and then. Owns the checks that their groups fall asleep and are
+//! compared, also after balancing, and that writes which share a stream to their leaders get their own answers.
 
 use std::time::Duration;
 
@@ -37,7 +37,8 @@ struct Crowd<'a> {
     counters: Vec<Counter>,
 }
 
-/// Creates the machines, writes to them during the fault, and drops them. Sometimes one host gets its share only in the fault.
+/// Creates the machines, writes to them during the fault, and drops them. Sometimes one host gets its share only in the
+/// fault.
 pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     let Episode { stage, hosts, cast, .. } = episode;
     let ids = operator.ids().await?;

@@ -1,5 +1,5 @@
-//! A project. Its deployments are interrupted and repeated, while two senders deliver each signed webhook several times. Both use
-//! the same ids. Each deployment gives the route another method, and another name for its path's value.
+//! A project. Its deployments are interrupted and repeated, while two senders deliver each signed webhook several
+//! times. Both use the same ids. Each deployment gives the route another method, and another name for its path's value.
 
 use std::{
     cell::{Cell, RefCell},

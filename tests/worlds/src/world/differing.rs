@@ -1,5 +1,5 @@
-//! A replica that differs from its machine's last write on. Owns the check that it halts, and no other, whatever fault meets the
-//! comparison, and that its host then forwards the machine's calls.
+//! A replica that differs from its machine's last write on. Owns the check that it halts, and no other, whatever fault
+//! meets the comparison, and that its host then forwards the machine's calls.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ async fn check_verified(hosts: &[u8], index: u64) -> Result<()> {
     Ok(())
 }
 
-/// Changes the machine's row while the host is stopped. The checksums stay valid, so only the effects of a write show it.
+/// Changes the machine's row while the host is stopped. The checksums stay valid, so only the effects of a write show
+/// it.
 async fn tamper(hosts: &Hosts, host: u8, group: u64) -> Result<()> {
     hosts.stop(host).await?;
     telegraft_sqlite::checksums::register();

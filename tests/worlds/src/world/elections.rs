@@ -1,5 +1,5 @@
-//! Elections on slow disks. A vote must be synced before it counts, so slow syncs can outlast every election. Owns the check
-//! that a majority still finds a leader, and takes writes at the pace of its disks.
+//! Elections on slow disks. A vote must be synced before it counts, so slow syncs can outlast every election. Owns the
+//! check that a majority still finds a leader, and takes writes at the pace of its disks.
 
 use std::time::Duration;
 

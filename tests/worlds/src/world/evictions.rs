@@ -1,4 +1,5 @@
-//! A *landlord* drops a *flat*, whose name then gets another machine. That one must stay, however late or often the drop comes.
+//! A *landlord* drops a *flat*, whose name then gets another machine. That one must stay, however late or often the
+//! drop comes.
 
 use anyhow::{Context as _, Result, ensure};
 use telegraft_client::{Client, Code, Consistency};
@@ -74,7 +75,8 @@ impl Eviction<'_> {
         Ok(())
     }
 
-    /// A held copy asks for the drop. Its own copy inherits that, and it is itself released when the name has another machine.
+    /// A held copy asks for the drop. Its own copy inherits that, and it is itself released when the name has another
+    /// machine.
     async fn by_copies(&self, flat: u64) -> Result<()> {
         let Self { episode, operator, .. } = self;
         operator.insist(&format!("backup landlord.tar --machine {LANDLORD}")).await?;

@@ -1,5 +1,5 @@
-//! The *gate*: a project whose public route the operator closes during a fault, and whose secrets are rotated. Another of its
-//! routes is flooded.
+//! The *gate*: a project whose public route the operator closes during a fault, and whose secrets are rotated. Another
+//! of its routes is flooded.
 
 use std::{fs, time::Duration};
 

@@ -1,5 +1,5 @@
-//! A machine that grows on disks whose free space follows the data. Owns the checks that a migration is admitted only if it
-//! fits, and that a machine which runs out of space stops no host and no other machine, and resumes by itself.
+//! A machine that grows on disks whose free space follows the data. Owns the checks that a migration is admitted only
+//! if it fits, and that a machine which runs out of space stops no host and no other machine, and resumes by itself.
 
 use std::{fs, time::Duration};
 
@@ -71,7 +71,8 @@ impl<'a> Growth<'a> {
         Ok(growth)
     }
 
-    /// Asks for a migration that would take disks below `disk.free_min`. Asks again during the fault, when there is room.
+    /// Asks for a migration that would take disks below `disk.free_min`. Asks again during the fault, when there is
+    /// room.
     pub async fn migrate_tightly(&self) -> Result<()> {
         let Self { episode, operator, .. } = self;
         let Episode { stage, hosts, cast, .. } = episode;
@@ -108,7 +109,8 @@ impl<'a> Growth<'a> {
         self.finish(Cause::Migration).await
     }
 
-    /// Another program fills disks just after the cluster has accepted the growth. The fault meets the replicas that wait.
+    /// Another program fills disks just after the cluster has accepted the growth. The fault meets the replicas that
+    /// wait.
     pub async fn run_out_of_space(&self) -> Result<()> {
         let Self { episode, operator, .. } = self;
         let Episode { stage, hosts, .. } = episode;

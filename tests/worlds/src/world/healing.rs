@@ -1,4 +1,5 @@
-//! The operations in which the cluster moves replicas by itself. Each fault meets the moves, which must end when it is over.
+//! The operations in which the cluster moves replicas by itself. Each fault meets the moves, which must end when it is
+//! over.
 
 use std::{fs, time::Duration};
 
@@ -74,7 +75,8 @@ impl<'a> Healing<'a> {
         Ok(())
     }
 
-    /// A host is away until its replicas are elsewhere, and returns with its disk. A pause must keep them where they are.
+    /// A host is away until its replicas are elsewhere, and returns with its disk. A pause must keep them where they
+    /// are.
     pub async fn return_host(&self, is_paused: bool) -> Result<()> {
         let Episode { stage, hosts, cast, .. } = self.episode;
         let operator = self.operator;

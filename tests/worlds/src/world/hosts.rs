@@ -388,8 +388,8 @@ impl Hosts {
         Ok(())
     }
 
-    /// Gives all hosts the campaign's compiled modules, because compiling takes more real time than the rest of a world. A host
-    /// removes those that it does not need yet when it starts.
+    /// Gives all hosts the campaign's compiled modules, because compiling takes more real time than the rest of a
+    /// world. A host removes those that it does not need yet when it starts.
     pub fn supply_modules(&self) -> Result<()> {
         for file in fs::read_dir(Path::new("..").join(COMPILED)).into_iter().flatten() {
             let file = file?;
@@ -420,7 +420,8 @@ impl Hosts {
         self.run(host)
     }
 
-    /// A command on a host's computer, with the host's settings and its disk. `arguments` must be those of one that takes them.
+    /// A command on a host's computer, with the host's settings and its disk. `arguments` must be those of one that
+    /// takes them.
     pub fn command(&self, host: u8, arguments: &[String]) -> Result<Command> {
         let mut command = Command::new(&self.program);
         command.args(arguments).arg("--data-dir").arg(data(host)).envs(self.settings.iter().cloned());
@@ -555,8 +556,8 @@ impl Hosts {
         self.check_output().map(|()| self.has_damage.set(true))
     }
 
-    /// Fails if a host has panicked at any time, has not understood its conditions, or has found damage that nobody has caused.
-    /// It repairs such damage, so no other check would notice.
+    /// Fails if a host has panicked at any time, has not understood its conditions, or has found damage that nobody has
+    /// caused. It repairs such damage, so no other check would notice.
     pub fn check_output(&self) -> Result<()> {
         let mut texts = NEVER_LOGGED.to_vec();
         if !self.has_damage.get() {

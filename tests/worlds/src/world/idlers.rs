@@ -1,5 +1,5 @@
-//! The *idlers*: machines that nobody calls, so their groups are quiescent when a fault begins. Owns the checks of a fault that
-//! lasts: writes go on, streams are fresh or end, and `status` fails.
+//! The *idlers*: machines that nobody calls, so their groups are quiescent when a fault begins. Owns the checks of a
+//! fault that lasts: writes go on, streams are fresh or end, and `status` fails.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -49,7 +49,8 @@ impl Patience {
         Self { attempt: WRITE_TIME_MAX + 6 * sync_time, recovery: RECOVERY + 25 * sync_time }
     }
 
-    /// For a majority whose round trips take so long. Hosts need several to measure their links, and several for each election.
+    /// For a majority whose round trips take so long. Hosts need several to measure their links, and several for each
+    /// election.
     pub fn with_round_trip(round_trip: Duration) -> Self {
         Self { attempt: RECOVERY + 4 * round_trip, recovery: RECOVERY + 30 * round_trip }
     }

@@ -1,4 +1,5 @@
-//! Imports of rows, which the operator repeats after a fault. The machine's mark must let no batch be applied twice, or skipped.
+//! Imports of rows, which the operator repeats after a fault. The machine's mark must let no batch be applied twice, or
+//! skipped.
 
 use std::{fmt::Write as _, fs};
 
@@ -35,7 +36,8 @@ impl Import {
         format!("import {}rows.csv --table pairs --machine {}", self.prefix, self.machine)
     }
 
-    /// Completes the import, and counts its rows. A batch that is applied again violates the table's key, so the command fails.
+    /// Completes the import, and counts its rows. A batch that is applied again violates the table's key, so the
+    /// command fails.
     pub async fn end(&self, stage: &Stage, operator: &Operator, client: &Client) -> Result<()> {
         operator.insist(&self.line()).await?;
         let client = client.machine(self.machine);

@@ -1,5 +1,5 @@
-//! A host boots without its disk and is replaced, and then the disk is mounted. Renaming the two folders has the effect of a mount:
-//! open files stay, and paths lead to the disk.
+//! A host boots without its disk and is replaced, and then the disk is mounted. Renaming the two folders has the effect
+//! of a mount: open files stay, and paths lead to the disk.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -60,7 +60,8 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator, operations: &Opera
     idlers.check(episode).await
 }
 
-/// The content of the files in a data folder, by their paths within it. Leaves out the compiled modules, which the world supplies.
+/// The content of the files in a data folder, by their paths within it. Leaves out the compiled modules, which the
+/// world supplies.
 fn stored_files(data_dir: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut files = BTreeMap::new();
     let mut unlisted = ["log", "directory", "machines"].map(|name| data_dir.join(name)).to_vec();

@@ -1,5 +1,5 @@
-//! The *lobby*: a project whose users sign in. Owns the checks that a login outlasts faults and restores until it is ended, and
-//! that nothing revives it then.
+//! The *lobby*: a project whose users sign in. Owns the checks that a login outlasts faults and restores until it is
+//! ended, and that nothing revives it then.
 
 use std::{fs, net::SocketAddr};
 

@@ -1,5 +1,5 @@
-//! One world, inside of the simulation: it creates a cluster, plays its episodes while clients call, and checks the outcome.
-//! This is ordinary code for tokio. Its clock, its sockets and its child processes are simulated under it.
+//! One world, inside of the simulation: it creates a cluster, plays its episodes while clients call, and checks the
+//! outcome. This is ordinary code for tokio. Its clock, its sockets and its child processes are simulated under it.
 //!
 //! | file | owns |
 //! |---|---|

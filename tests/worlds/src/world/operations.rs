@@ -1,5 +1,5 @@
-//! The operations on names, hosts and tenants. Each begins around a fault, so its command may fail. When the fault is over, the operator finds out
-//! what has happened, or completes it.
+//! The operations on names, hosts and tenants. Each begins around a fault, so its command may fail. When the fault is
+//! over, the operator finds out what has happened, or completes it.
 
 use std::{
     cell::{Cell, RefCell},
@@ -386,7 +386,8 @@ impl Operations {
         Ok(())
     }
 
-    /// Records the outcome of a change whose command has failed. It has some seconds in a healthy cluster to take effect.
+    /// Records the outcome of a change whose command has failed. It has some seconds in a healthy cluster to take
+    /// effect.
     async fn find_out(&self, name: Name, call: Call) -> Result<()> {
         self.operator.until_healthy().await?;
         self.stage.pause(10_000..10_001).await;

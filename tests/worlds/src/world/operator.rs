@@ -245,7 +245,8 @@ impl Operator {
         Ok(self.ids().await?.into_iter().filter(|(_, id)| voters.contains(id)).map(|(host, _)| host).collect())
     }
 
-    /// Waits until the hosts that an earlier episode has lost have their shares, for an operation that relies on the placement.
+    /// Waits until the hosts that an earlier episode has lost have their shares, for an operation that relies on the
+    /// placement.
     pub async fn until_healed(&self) -> Result<()> {
         let is_healed = async || {
             let status = self.run("status").await?;
@@ -272,7 +273,8 @@ impl Operator {
         self.hosts.members().into_iter().map(with_id).collect()
     }
 
-    /// The Raft group of each machine, once all members agree on them. Starting a command for each would take much of a world's time.
+    /// The Raft group of each machine, once all members agree on them. Starting a command for each would take much of a
+    /// world's time.
     pub async fn groups(&self) -> Result<BTreeMap<String, u64>> {
         let agreed = async || {
             let mut lists = Vec::new();

@@ -1,5 +1,5 @@
-//! What the cluster must not disturb: a provider that charges cards, and an endpoint of webhooks that mails tickets. Owns the rules
-//! for what may arrive there. A request's address tells its host.
+//! What the cluster must not disturb: a provider that charges cards, and an endpoint of webhooks that mails tickets.
+//! Owns the rules for what may arrive there. A request's address tells its host.
 
 use std::{
     cell::{Cell, RefCell},

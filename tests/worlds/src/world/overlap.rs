@@ -1,5 +1,5 @@
-//! The overlap of a route's secret. The former value must work until its end and never afterward, also in a copy of the cluster and
-//! after a restore.
+//! The overlap of a route's secret. The former value must work until its end and never afterward, also in a copy of the
+//! cluster and after a restore.
 
 use std::{fs, time::Duration};
 

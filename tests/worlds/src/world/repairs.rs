@@ -1,5 +1,5 @@
-//! Repairs of single machines, each of which an episode creates for itself: of a lost majority, of rows, and of a module whose
-//! migration fails.
+//! Repairs of single machines, each of which an episode creates for itself: of a lost majority, of rows, and of a
+//! module whose migration fails.
 
 use std::fs;
 
@@ -22,7 +22,8 @@ const CHATS: [&str; 3] = ["chat-old.wasm", "chat.wasm", "chat-broken.wasm"];
 /// A part of that migration, and what the broken module has in its place.
 const BREAK: (&[u8], &[u8]) = (b"CREATE TABLE details (", b"CREATE TABLE users   (");
 
-/// Lets a machine lose its majority. Then recovers it from the replica that is left, or replaces or drops it with `--force`.
+/// Lets a machine lose its majority. Then recovers it from the replica that is left, or replaces or drops it with
+/// `--force`.
 pub async fn lose_majority(episode: &Episode<'_>, operator: &Operator, recovers: bool) -> Result<()> {
     let Episode { stage, hosts, .. } = episode;
     // The cluster must keep its own majority.
@@ -108,7 +109,8 @@ pub async fn create_legacy(operator: &Operator) -> Result<()> {
     Ok(())
 }
 
-/// Activates a module whose migration fails halfway, which must leave nothing behind, and then one whose migration works.
+/// Activates a module whose migration fails halfway, which must leave nothing behind, and then one whose migration
+/// works.
 pub async fn migrate(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     create_legacy(operator).await?;
     let tables = async || -> Result<Value> {

@@ -1,5 +1,5 @@
-//! Rolling restarts behind a load balancer. The operator waits for nothing but `status --may-stop`. Owns the checks that no
-//! request fails, although its caller never retries, and that this answer is safe while another host is dead.
+//! Rolling restarts behind a load balancer. The operator waits for nothing but `status --may-stop`. Owns the checks
+//! that no request fails, although its caller never retries, and that this answer is safe while another host is dead.
 
 use std::{
     cell::{Cell, RefCell},

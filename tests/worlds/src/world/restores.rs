@@ -68,8 +68,8 @@ impl Trade<'_> {
         let restored = restored?;
         ensure!(after.keys().eq(before.keys()), "a restore has changed the machines {before:?} to {after:?}");
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
-        // A shop that is still to be replaced keeps writing backups, and those that lead to the others' moment may be gone. The newest
-        // one from before `save` is sure to lead there, or else the shop's first.
+        // A shop that is still to be replaced keeps writing backups, and those that lead to the others' moment may be
+        // gone. The newest one from before `save` is sure to lead there, or else the shop's first.
         let is_outlived = |one: &Value| {
             let is_result = one["kind"].as_str().is_some_and(|kind| kind.ends_with("not-given"));
             let ahead = one[if is_result { "sender" } else { "receiver" }].as_str().and_then(|shop| before.get(shop));

@@ -1,5 +1,6 @@
-//! The operations on the [studio](super::studio): rollbacks, two deployers, a command that dies, and restores. Owns what the end of a
-//! command promises. Unless it has succeeded or was refused, its revision may still come, until another one is stored.
+//! The operations on the [studio](super::studio): rollbacks, two deployers, a command that dies, and restores. Owns
+//! what the end of a command promises. Unless it has succeeded or was refused, its revision may still come, until
+//! another one is stored.
 
 use std::{cell::Cell, fs, time::Duration};
 
@@ -159,7 +160,8 @@ impl<'a> Revisions<'a> {
         self.judge(&[(version, ran)]).await
     }
 
-    /// Restores the machines and the records from before a deployment, which has closed a route. May then deploy and roll back.
+    /// Restores the machines and the records from before a deployment, which has closed a route. May then deploy and
+    /// roll back.
     pub async fn restore(&self) -> Result<()> {
         let Episode { stage, cast, .. } = self.episode;
         let Self { operator, studio, .. } = self;
@@ -262,7 +264,8 @@ impl<'a> Revisions<'a> {
         studio.check(episode, Due::all_of(due_version)).await
     }
 
-    /// Cancels a revision as soon as the cluster has it, during the fault. No late step may undo the rollback that follows.
+    /// Cancels a revision as soon as the cluster has it, during the fault. No late step may undo the rollback that
+    /// follows.
     pub async fn cancel(&self) -> Result<()> {
         let Self { episode, operator, studio, .. } = self;
         let Episode { stage, hosts, cast, .. } = episode;
@@ -331,7 +334,8 @@ impl<'a> Revisions<'a> {
         Ok(())
     }
 
-    /// Checks that no revision `after` a number has failed. Each fault ends before a driver gives up, but a full disk refuses steps.
+    /// Checks that no revision `after` a number has failed. Each fault ends before a driver gives up, but a full disk
+    /// refuses steps.
     fn check_finished(&self, kept: &[Kept], after: u64) -> Result<()> {
         let failed = kept.iter().find(|one| one.number > after && one.state != State::Done);
         ensure!(

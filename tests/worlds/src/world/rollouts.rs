@@ -1,4 +1,5 @@
-//! Rollouts for the [tenants](super::tenants). Owns which module each of them must have, and which changes its history may show.
+//! Rollouts for the [tenants](super::tenants). Owns which module each of them must have, and which changes its history
+//! may show.
 
 use std::{
     cell::{Cell, RefCell},
@@ -50,7 +51,8 @@ pub struct Rollouts {
     /// The number of the newest rollout that has ended.
     ended: Cell<u64>,
     known: RefCell<BTreeMap<String, Known>>,
-    /// The tenants that the newest rollbacks say they have changed. A history without that is of a replica that is behind.
+    /// The tenants that the newest rollbacks say they have changed. A history without that is of a replica that is
+    /// behind.
     returned: RefCell<BTreeSet<String>>,
 }
 
@@ -88,7 +90,8 @@ impl Rollouts {
         format!("module activate {digest} --machine {TENANTS} --detach --at-once {at_once}{pause}")
     }
 
-    /// Starts a rollout at a host, and may pause, resume and roll it back while it runs. Stops at the first command that fails.
+    /// Starts a rollout at a host, and may pause, resume and roll it back while it runs. Stops at the first command
+    /// that fails.
     pub async fn begin(&self, terminal: u8) -> Intent {
         let digest = self.digests.borrow()[1 - self.module.get()].clone();
         let goes_back = self.stage.one_in(2);
@@ -141,7 +144,8 @@ impl Rollouts {
         self.check(Some(intent)).await
     }
 
-    /// The tenants' rollouts since the last episode, the newest first, from a host that has the `known` one. Deployments start others.
+    /// The tenants' rollouts since the last episode, the newest first, from a host that has the `known` one.
+    /// Deployments start others.
     async fn begun(&self, known: Option<u64>) -> Result<Vec<u64>> {
         let list = async || {
             let listed = self.operator.run("rollout list").await?;
@@ -154,7 +158,8 @@ impl Rollouts {
         self.stage.until("a rollout is not listed", list).await
     }
 
-    /// Waits for the end of a rollout, or of its rollback. Resumes it if it is paused, or has stopped because of the fault.
+    /// Waits for the end of a rollout, or of its rollback. Resumes it if it is paused, or has stopped because of the
+    /// fault.
     async fn complete(&self, number: u64, goes_back: bool) -> Result<()> {
         if goes_back {
             self.operator.insist(&format!("rollout rollback {number} --detach")).await?;
@@ -179,7 +184,8 @@ impl Rollouts {
         Ok(())
     }
 
-    /// Checks the tenants' writes and modules. Since the last time, only the rollout of `intent` may have changed a module.
+    /// Checks the tenants' writes and modules. Since the last time, only the rollout of `intent` may have changed a
+    /// module.
     pub async fn check(&self, intent: Option<&Intent>) -> Result<()> {
         if !self.tenants.settle().await? {
             return Ok(());

@@ -1,5 +1,6 @@
-//! What one world is about. It draws a few of the operations and faults, and only the loads that these need and sometimes others.
-//! So it is cheap, and repeats and combines its few operations, which a world with all of them seldom would.
+//! What one world is about. It draws a few of the operations and faults, and only the loads that these need and
+//! sometimes others. So it is cheap, and repeats and combines its few operations, which a world with all of them seldom
+//! would.
 
 use super::stage::Stage;
 use crate::plan::{Fault, Load, Operation, Plan};
@@ -72,7 +73,8 @@ impl Script {
         self.episodes.iter().any(|(one, _)| *one == operation)
     }
 
-    /// Whether the hosts are so many that they have zones, most are strangers to each other, and most lack any one machine.
+    /// Whether the hosts are so many that they have zones, most are strangers to each other, and most lack any one
+    /// machine.
     pub fn is_large(&self) -> bool {
         self.hosts >= 7
     }
@@ -89,7 +91,8 @@ impl Script {
         }
     }
 
-    /// The numbers of replicas that the machines which clients call by name may have. A single one needs its disk, and its host.
+    /// The numbers of replicas that the machines which clients call by name may have. A single one needs its disk, and
+    /// its host.
     pub fn replicas(&self) -> &'static [u8] {
         let needs_two = |(operation, fault): &(Operation, Fault)| {
             matches!(operation, Operation::Replace | Operation::MountLate)

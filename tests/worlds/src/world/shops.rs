@@ -1,5 +1,5 @@
-//! The *shops*: machines that pay each other and charge cards, and a *venue* that sells tickets. Their checks allow for lost
-//! writes, so these are the machines that the operator restores. Owns their clients, and the total of their money.
+//! The *shops*: machines that pay each other and charge cards, and a *venue* that sells tickets. Their checks allow for
+//! lost writes, so these are the machines that the operator restores. Owns their clients, and the total of their money.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -212,7 +212,8 @@ impl Shops {
         Ok(())
     }
 
-    /// Waits until the scheduled backups in a folder have all machines, and all that the shops and the venue have done so far.
+    /// Waits until the scheduled backups in a folder have all machines, and all that the shops and the venue have done
+    /// so far.
     pub async fn until_archived(&self, folder: &str) -> Result<()> {
         let mut due = Vec::new();
         for shop in SHOPS {

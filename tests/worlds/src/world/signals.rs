@@ -1,5 +1,6 @@
-//! Alarms, a subscription and a webhook. A client sets alarms, each of which emits an event with its name as the topic. At the end,
-//! each acknowledged alarm has fired once, and the subscriber and the webhook's endpoint have got the same events.
+//! Alarms, a subscription and a webhook. A client sets alarms, each of which emits an event with its name as the topic.
+//! At the end, each acknowledged alarm has fired once, and the subscriber and the webhook's endpoint have got the same
+//! events.
 
 use std::{
     cell::{Cell, RefCell},

@@ -1,5 +1,5 @@
-//! Links whose round trips take seconds, which is longer than the usual time limits of connections. Owns the checks that a
-//! majority still connects, elects a leader and takes writes, and that the limits are short again afterward.
+//! Links whose round trips take seconds, which is longer than the usual time limits of connections. Owns the checks
+//! that a majority still connects, elects a leader and takes writes, and that the limits are short again afterward.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The *studio*: a project with numbered versions. Each has its own page, setting and route, and another module than the two before
-//! it. Owns what it means that the cluster runs a version, without asking the planner.
+//! The *studio*: a project with numbered versions. Each has its own page, setting and route, and another module than
+//! the two before it. Owns what it means that the cluster runs a version, without asking the planner.
 
 use std::{cell::Cell, fs, time::Duration};
 

@@ -1,5 +1,5 @@
-//! *Tabs*: pages that call the names through a WebSocket, and then are idle. Their proxy names one machine, and they ask for
-//! another. The frames are encoded here, because a library would answer pings that a silent tab must not.
+//! *Tabs*: pages that call the names through a WebSocket, and then are idle. Their proxy names one machine, and they
+//! ask for another. The frames are encoded here, because a library would answer pings that a silent tab must not.
 
 use std::{rc::Rc, time::Duration};
 
@@ -137,7 +137,8 @@ impl Tab {
         Ok(R::decode(&reply[..])?)
     }
 
-    /// The history has both calls under the proxy's machine. Only a tab that could read writes, so few outcomes stay unknown.
+    /// The history has both calls under the proxy's machine. Only a tab that could read writes, so few outcomes stay
+    /// unknown.
     async fn read_and_write(&mut self, clients: &Clients) -> Result<()> {
         let call = clients.record.begin(TAB, Op::Get(self.name));
         let read = self

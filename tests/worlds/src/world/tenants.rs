@@ -1,5 +1,6 @@
-//! The *tenants*: machines of a template, which first writes create. Owns their quota, and what was written to them. A world has
-//! none until an episode needs them. Each write has a key of its own, so the keys show which writes were applied, and how often.
+//! The *tenants*: machines of a template, which first writes create. Owns their quota, and what was written to them. A
+//! world has none until an episode needs them. Each write has a key of its own, so the keys show which writes were
+//! applied, and how often.
 
 use std::{
     cell::{Cell, RefCell},
@@ -76,8 +77,8 @@ impl Tenants {
         format!("t/{}", self.names.replace(self.names.get() + 1))
     }
 
-    /// Has a client of each host write to more new names than the quota allows, and to a tenant, and read missing names. All of
-    /// that begins within a moment.
+    /// Has a client of each host write to more new names than the quota allows, and to a tenant, and read missing
+    /// names. All of that begins within a moment.
     pub fn rush(self: &Rc<Self>) -> Result<()> {
         let old: Vec<String> = self.groups.borrow().keys().cloned().collect();
         let new: Vec<String> = (old.len()..=self.quota.get()).map(|_| self.new_name()).collect();
@@ -143,8 +144,8 @@ impl Tenants {
         self.stage.until("a tenant has no module", with_modules).await
     }
 
-    /// After a fault, uses up the quota, so that no late write creates a machine. Then checks all tenants. Returns whether
-    /// there are any.
+    /// After a fault, uses up the quota, so that no late write creates a machine. Then checks all tenants. Returns
+    /// whether there are any.
     pub async fn settle(&self) -> Result<bool> {
         if self.quota.get() == 0 {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! The *till*: a machine that the operator hands from one customer to another, by renaming it. Each customer's prefix has its own
-//! secret and its own settings.
+//! The *till*: a machine that the operator hands from one customer to another, by renaming it. Each customer's prefix
+//! has its own secret and its own settings.
 
 use std::cell::Cell;
 

@@ -20,8 +20,8 @@ pub struct Trade<'a> {
 }
 
 impl Trade<'_> {
-    /// Saves the cluster or some machines while the shops are busy, and returns the place to restore them from: the scheduled
-    /// backups if there are some, or a file. The shops go on.
+    /// Saves the cluster or some machines while the shops are busy, and returns the place to restore them from: the
+    /// scheduled backups if there are some, or a file. The shops go on.
     pub async fn save(&self, machines: &str) -> Result<String> {
         let Some(folder) = self.episode.hosts.backups() else {
             let line = format!("backup {CLUSTER_FILE}{machines}");

@@ -1,5 +1,5 @@
-//! The operations on kept states and old modules. Each has a machine of its own, whose replicas must all return to the rows that
-//! they had before a migration.
+//! The operations on kept states and old modules. Each has a machine of its own, whose replicas must all return to the
+//! rows that they had before a migration.
 
 use std::{fs, os::unix::fs::FileExt as _};
 
@@ -163,8 +163,8 @@ impl<'a> Vault<'a> {
         self.finish().await
     }
 
-    /// Activates so many builds that the first ones are removed, while the machine gets new replicas. Begins with one replica,
-    /// because each of them compiles each build.
+    /// Activates so many builds that the first ones are removed, while the machine gets new replicas. Begins with one
+    /// replica, because each of them compiles each build.
     pub async fn outdate_modules(&self) -> Result<()> {
         let stage = self.episode.stage;
         let host = self.voters().await?[0];
@@ -310,8 +310,8 @@ impl Vault<'_> {
         }
     }
 
-    /// Changes rows until the scheduled backups that have first stored the kept state's chunks are removed. Returns the arguments
-    /// that restore a later one.
+    /// Changes rows until the scheduled backups that have first stored the kept state's chunks are removed. Returns the
+    /// arguments that restore a later one.
     async fn outlive_backups(&self, folder: &str) -> Result<String> {
         let stage = self.episode.stage;
         let group = format!(".{}", self.group().await?);

@@ -1,8 +1,8 @@
 //! Live reads. Their clients stay through all episodes, and never ask again by themselves.
 //!
-//! Some watch the alarms that have fired. That list only grows, and each item has its index, so the final list tells what a read
-//! at any index would have returned. The others watch the key of each name, through its renames, drops and restores. At the end,
-//! each has the result of a fresh read.
+//! Some watch the alarms that have fired. That list only grows, and each item has its index, so the final list tells
+//! what a read at any index would have returned. The others watch the key of each name, through its renames, drops and
+//! restores. At the end, each has the result of a fresh read.
 
 use std::{
     cell::{Cell, RefCell},

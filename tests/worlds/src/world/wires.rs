@@ -1,5 +1,5 @@
-//! The links between hosts. Each host announces an address here, and its peers' bytes are passed on late, or held. Clients reach
-//! every host directly, so they can call both sides of a split.
+//! The links between hosts. Each host announces an address here, and its peers' bytes are passed on late, or held.
+//! Clients reach every host directly, so they can call both sides of a split.
 
 use std::{
     cell::Cell,
@@ -23,7 +23,8 @@ use tokio::{
 
 use super::stage::Stage;
 
-/// On a link with a latency, one in so many pieces takes twice as long, like a packet that is sent again. It holds up those behind it.
+/// On a link with a latency, one in so many pieces takes twice as long, like a packet that is sent again. It holds up
+/// those behind it.
 const LATE_PIECE_RARITY: u32 = 50;
 
 /// Bytes on their way over a link with a latency. An empty piece is the end of the connection.
@@ -135,8 +136,8 @@ impl Wires {
         }
     }
 
-    /// Passes on `bytes` and what follows them, until nothing is on its way. Many pieces travel at once, so a latency does not
-    /// limit the rate. Returns `None` at the end of the connection.
+    /// Passes on `bytes` and what follows them, until nothing is on its way. Many pieces travel at once, so a latency
+    /// does not limit the rate. Returns `None` at the end of the connection.
     async fn pass_with_latency(
         &self,
         bytes: &mut Vec<u8>,

@@ -64,7 +64,8 @@ pub(crate) enum Audit {
     ReusedRanFirst(Option<EffectDigest>),
     /// A fresh instance ran; the reused one is to run next. Holds the digest of the undone effects.
     FreshRanFirst(Option<EffectDigest>),
-    /// The run aborted the transaction with this rejection. `worn` is that of [`CallOutcome`](crate::call_module::CallOutcome).
+    /// The run aborted the transaction with this rejection. `worn` is that of
+    /// [`CallOutcome`](crate::call_module::CallOutcome).
     Aborted { rejection: Rejection, worn: bool },
 }
 

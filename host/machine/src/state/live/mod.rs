@@ -1,5 +1,6 @@
-//! The tables for events and alarms, and [`EventsAndAlarms`], the part of them that is kept in memory. They are created by the
-//! first entry that needs them, so a machine without events and alarms has the file and the digests that it always had.
+//! The tables for events and alarms, and [`EventsAndAlarms`], the part of them that is kept in memory. They are created
+//! by the first entry that needs them, so a machine without events and alarms has the file and the digests that it
+//! always had.
 
 pub(crate) mod alarms;
 pub(crate) mod events;

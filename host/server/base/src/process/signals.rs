@@ -1,6 +1,6 @@
 //! Whether the host was told to stop (SIGTERM, SIGINT). Listens for the signals from the beginning, so that none is
-//! lost. A second signal ends the process at once, unless the host has asked for it with [`StopSignal::further_signal`], to
-//! cut its shutdown delay short.
+//! lost. A second signal ends the process at once, unless the host has asked for it with
+//! [`StopSignal::further_signal`], to cut its shutdown delay short.
 
 use std::{io, sync::Arc};
 

@@ -154,7 +154,8 @@ impl Machines {
         if leader != host.id() && replica.group.status.halted().is_some() { Some(peer) } else { None }
     }
 
-    /// Like [`Self::forwarding_target`], for a call that may be a write: it goes straight to the host that probably leads.
+    /// Like [`Self::forwarding_target`], for a call that may be a write: it goes straight to the host that probably
+    /// leads.
     pub fn forwarding_target_for_write(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
         let any = self.forwarding_target(name, comes_from_host)?;
@@ -168,8 +169,8 @@ impl Machines {
         leader.and_then(|id| host.peer(id)).or(Some(any))
     }
 
-    /// Like [`Self::forwarding_target`], for a call that hosts have forwarded `hops` times. A call that another host has
-    /// forwarded is forwarded at most once more, to the leader.
+    /// Like [`Self::forwarding_target`], for a call that hosts have forwarded `hops` times. A call that another host
+    /// has forwarded is forwarded at most once more, to the leader.
     pub async fn next_hop(&self, name: &str, hops: u8, may_write: bool) -> Option<Arc<PeerState>> {
         if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
             return None;
@@ -302,7 +303,8 @@ impl Machines {
         Ok(true)
     }
 
-    /// Like [`Self::remove_replaced_replica`], for a replica whose start has failed. That is reported until it is removed.
+    /// Like [`Self::remove_replaced_replica`], for a replica whose start has failed. That is reported until it is
+    /// removed.
     pub(super) async fn remove_replaced_unstarted_replica(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         if self.is_needed(group).await {
             return Ok(false);

@@ -132,8 +132,8 @@ impl Machines {
     ///
     /// # Errors
     ///
-    /// See [`Self::resolve_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms
-    /// it.
+    /// See [`Self::resolve_for_calls`]. Also fails if the machine's state must not be copied, or if no majority
+    /// confirms it.
     pub async fn ready_for_backup(&self, name: &str, timeout: Option<Duration>) -> Result<ResolvedMachine, Refusal> {
         let machine = self.resolve_for_backup(name).await?;
         let group = &machine.group;
@@ -148,8 +148,9 @@ impl Machines {
         Ok(machine)
     }
 
-    /// Like [`Self::resolve_for_reading`], but if this host's directory is quarantined, the result passes every fence. Such a
-    /// directory never learns of a new epoch, and a backup is the only way to save a machine that has no other replica.
+    /// Like [`Self::resolve_for_reading`], but if this host's directory is quarantined, the result passes every fence.
+    /// Such a directory never learns of a new epoch, and a backup is the only way to save a machine that has no other
+    /// replica.
     async fn resolve_for_backup(&self, name: &str) -> Result<ResolvedMachine, Refusal> {
         if self.check_directory().is_ok() {
             return self.resolve_for_reading(name).await;

@@ -223,8 +223,8 @@ impl Readiness {
         self.is_any_compiling(machine, digest, true, timeout).await
     }
 
-    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait_until_compiled`]. But a rollback may be
-    /// urgent, so it waits for no host that is merely behind.
+    /// Has the replicas compile the target of a rollback, and waits as long as [`Self::wait_until_compiled`]. But a
+    /// rollback may be urgent, so it waits for no host that is merely behind.
     pub async fn compile_for_rollback(&self, machine: &MachineReader, digest: &[u8], timeout: Option<Duration>) {
         let Ok(digest) = Digest::try_from(digest) else { return };
         let deadline = wait_deadline(timeout);

@@ -116,8 +116,8 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
-/// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or newer ones.
-/// Returns that part of them if it has looked at the location, and otherwise `None`.
+/// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or
+/// newer ones. Returns that part of them if it has looked at the location, and otherwise `None`.
 async fn write_if_missing(
     keys: &KeyFile,
     location: &Location,

@@ -2,8 +2,8 @@
 //! an old copy. An object is *free* if the first two of these rules hold, and is removed if all three do:
 //!
 //! 1. The machine that it was uploaded to is done with it. Either that machine is not held, has deleted the file
-//!    `keep_deleted` ago, and no scheduled backup leads to a state with it. Or the machine and all its backups have been
-//!    gone for `keep_deleted`. A file that no state can attach any more waits for no backup.
+//!    `keep_deleted` ago, and no scheduled backup leads to a state with it. Or the machine and all its backups have
+//!    been gone for `keep_deleted`. A file that no state can attach any more waits for no backup.
 //! 2. No restored machine has a [claim](crate::claims) on it. A claimant gives up its claim by the first rule.
 //! 3. The previous round has also found it free. A backup or a restore that was under way then is visible now.
 //!

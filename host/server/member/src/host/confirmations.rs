@@ -4,7 +4,8 @@
 //! before the read began. Only calls ask for a confirmation, so an idle cluster stays idle. All calls share the newest
 //! one, and ask for the next when half of its lifetime is over, so no call has to wait as long as calls keep coming.
 //!
-//! Whatever grants access by the directory needs a [`ConfirmedDirectory`] or its [`Confirmation`], which only this file makes.
+//! Whatever grants access by the directory needs a [`ConfirmedDirectory`] or its [`Confirmation`], which only this file
+//! makes.
 
 use std::{
     ops::Deref,

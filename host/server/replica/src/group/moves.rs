@@ -131,8 +131,8 @@ impl RateLimiter {
     }
 }
 
-/// One group's budget for a move: the host's shared [`RateLimiter`], plus as many bytes as the group's machine has applied
-/// since the move began. So the new replica catches up however fast the log grows.
+/// One group's budget for a move: the host's shared [`RateLimiter`], plus as many bytes as the group's machine has
+/// applied since the move began. So the new replica catches up however fast the log grows.
 #[derive(Default)]
 pub struct MoveBudget {
     /// The part of the machine's applied bytes that has been used; `None` before the first use.

@@ -1,5 +1,5 @@
-//! The path of a write on the host that received it. [`WriteRouter::submit`] proposes the write if this host leads, forwards
-//! it to the leader otherwise, and waits while no leader is known.
+//! The path of a write on the host that received it. [`WriteRouter::submit`] proposes the write if this host leads,
+//! forwards it to the leader otherwise, and waits while no leader is known.
 //!
 //! Owns the decision which writes may be retried. An attempt that certainly was not applied can always be repeated. One
 //! whose outcome is unknown can be repeated only if the write has a *session* (a client id and a request id), by which

@@ -66,7 +66,8 @@ pub struct PostgresArgs {
     /// The bank module, from `telegraft module example bank`
     #[arg(long, value_name = "FILE")]
     module: PathBuf,
-    /// The folder with the programs of PostgreSQL 15 or later, such as /usr/lib/postgresql/17/bin [default: search the PATH]
+    /// The folder with the programs of PostgreSQL 15 or later, such as /usr/lib/postgresql/17/bin [default: search the
+    /// PATH]
     #[arg(long, value_name = "DIR")]
     postgres: Option<PathBuf>,
     /// What to measure [default: all]

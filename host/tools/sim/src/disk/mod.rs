@@ -59,8 +59,8 @@ struct Disk {
     /// What a new process knows of `synced`. As in the real log, a flaw before this length is damage, and one after it
     /// is a torn write.
     recorded_synced: usize,
-    /// The value to which `recorded_synced` may fall back in a power loss, because the record of the last sync is not synced
-    /// itself.
+    /// The value to which `recorded_synced` may fall back in a power loss, because the record of the last sync is not
+    /// synced itself.
     recorded_durably: usize,
     /// Writes that have not been reported as durable yet.
     pending: Vec<LogWrite>,

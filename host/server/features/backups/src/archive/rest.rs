@@ -113,8 +113,8 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Renames or drops a machine; see [`Operation::drop_or_rename`]. The warning also says if the writes of a dropped one are
-    /// not archived.
+    /// Renames or drops a machine; see [`Operation::drop_or_rename`]. The warning also says if the writes of a dropped
+    /// one are not archived.
     pub async fn unname(
         &self,
         operation: Operation,

@@ -1,8 +1,8 @@
 //! Subscriptions to the events of a machine that has a replica on this host (docs/clients/events.md).
 //!
-//! [`MachineEvents::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each
-//! once. It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it:
-//! events from before it began, from a snapshot, or from a time when its queue was full.
+//! [`MachineEvents::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order
+//! and each once. It gets new events from the machine's hub. It reads the database for those that the hub has not
+//! queued for it: events from before it began, from a snapshot, or from a time when its queue was full.
 //!
 //! | file | owns |
 //! |---|---|

@@ -56,8 +56,8 @@ async fn list_machines(connection: &Connection, prefix: &str, survivor: bool) ->
     }
 }
 
-/// Like [`list_machines`], for the beginning of a backup. Fails if a prefix matches no machine, or if the backup is of the whole
-/// cluster and the caller may see only a part of it.
+/// Like [`list_machines`], for the beginning of a backup. Fails if a prefix matches no machine, or if the backup is of
+/// the whole cluster and the caller may see only a part of it.
 async fn first_list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
     if !prefix.is_empty() {
         let machines = list_machines(connection, prefix, survivor).await?;

@@ -78,8 +78,8 @@ impl ModuleSource {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be read or the project cannot be built. The kind is [`FailureKind::Refused`] if the sources
-    /// are the problem.
+    /// Fails if the file cannot be read or the project cannot be built. The kind is [`FailureKind::Refused`] if the
+    /// sources are the problem.
     pub async fn build_or_read(&self, tools: &SharedTools, output: Output) -> Result<Bytes, Failure> {
         match self {
             Self::Component(file) => read(file),
