@@ -66,7 +66,7 @@ fn expand(sql: &str, number: Option<u64>) -> Result<String, String> {
             Some("nul") => Some("\0".to_owned()),
             Some("i") => Some(number.ok_or("{i} stands for the number of a repeated statement")?.to_string()),
             Some("i-1") => Some((number.ok_or("{i-1} stands for a number")? - 1).to_string()),
-            Some(inside) => bridge.rsplit_once('*').and_then(|(text, n)| Some(text.repeat(n.parse().ok()?))),
+            Some(inside) => inside.rsplit_once('*').and_then(|(text, n)| Some(text.repeat(n.parse().ok()?))),
             None => None,
         };
         match (put, inside) {
