@@ -46,25 +46,6 @@ next_version() {
   { cat "$1" && printf '\0\2\1v'; } >"$2"
 }
 
-# Creates the user ada in the chat, and a chat of hers. Their ids are in $ADA and $CHAT.
-add_ada() {
-  ADA=$(first_id telegraft call CreateUser '{"name": "ada"}')
-  CHAT=$(first_id telegraft call CreateChat "{\"creatorId\": \"$ADA\", \"title\": \"general\"}")
-  export ADA CHAT
-}
-
-# Has ada send each argument as a message.
-send_messages() {
-  for text in "$@"; do
-    telegraft call SendMessage "{\"userId\": \"$ADA\", \"chatId\": \"$CHAT\", \"content\": \"$text\"}"
-  done
-}
-
-# Prints the first UUID in a command's output.
-first_id() {
-  "$@" | grep -oE '[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}' | sed -n 1p
-}
-
 # Creates machines with these names, which run the example module `kv`.
 add_machines() {
   telegraft module example kv

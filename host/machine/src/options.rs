@@ -14,7 +14,7 @@ use telegraft_sqlite::SpaceLimit;
 use crate::crashes::{CrashHalt, Failpoint};
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
-const RESULTS_VERSION: u32 = 6;
+const SETTINGS: u32 = 6;
 
 /// Number of entries after which a session forgets its answer to a request.
 pub const SESSION_ENTRIES: u64 = 65_536;
@@ -43,7 +43,7 @@ fn real_engine_name() -> String {
     let wasmtime = telegraft_wasm::WASMTIME;
     let sqlite = telegraft_sqlite::version();
     // Each number only ever rises, so no two versions have the same sum.
-    let settings = telegraft_wasm::SETTINGS + telegraft_sqlite::SETTINGS + RESULTS_VERSION;
+    let settings = telegraft_wasm::SETTINGS + telegraft_sqlite::SETTINGS + SETTINGS;
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
 }
 

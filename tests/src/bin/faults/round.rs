@@ -94,7 +94,7 @@ async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Repor
         let rng = &mut rng.fork();
         match step.disk {
             Some(fault) => play_disk_fault(cluster, fault, &load, rng, report).await?,
-            None => play_step(cluster, step, &load, (&mut named, &mut money), rng, report).await?,
+            None => play_step(cluster, step, &load, &mut named, &mut money, rng, report).await?,
         }
     }
     complete(cluster).await?;
@@ -137,7 +137,8 @@ async fn play_step(
     cluster: &mut Cluster,
     step: &Step,
     load: &Load,
-    (named, money): (&mut Named, &mut Option<Money>),
+    named: &mut Named,
+    money: &mut Option<Money>,
     rng: &mut Rng,
     report: &mut Report,
 ) -> Result<()> {
