@@ -16,7 +16,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
     probe::{self, PROBE, RUN},
 };
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 use tonic::{Code, Request, Status, transport::Channel};
 
 use super::{cluster_with, until_refused};
@@ -90,6 +90,29 @@ async fn still_serves(cluster: &mut Cluster) -> Result<()> {
         until("a write", PATIENCE, async || Ok(probe::write(host, RUN, "INSERT INTO t(v) VALUES ('')").await?)).await?;
     }
     cluster.wait_for_agreement().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_connections_that_fill_the_peer_port_keep_no_host_out() -> Result<()> {
+    let mut cluster = cluster_with(3, "", &PROBE.build()?).await?;
+    cluster.kill(2)?;
+    cluster.kill(3)?;
+    // A few more than the port's 512 connections. Each begins HTTP/2, and makes no call.
+    let mut silent = Vec::new();
+    for _ in 0..520 {
+        let mut socket = TcpStream::connect(cluster.host(1)?.addresses().peer).await?;
+        // A host that refuses the connection has closed it already.
+        let _ = socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await;
+        silent.push(socket);
+    }
+
+    // A write needs both hosts.
+    cluster.host_mut(2)?.start()?;
+    let host = cluster.client(2)?;
+    until("a write", PATIENCE, async || Ok(probe::write(host, RUN, "INSERT INTO t(v) VALUES ('')").await?)).await?;
+    until_refused(&cluster, 1, "handshake", 8).await?;
+    drop(silent);
+    cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

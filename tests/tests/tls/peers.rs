@@ -293,5 +293,16 @@ async fn a_majority_connects_and_commits_although_a_round_trip_takes_five_second
     for id in [1, 2] {
         until("a write", 6 * PATIENCE, async || at(site.cluster.client(id)?, &put).await?.json()).await?;
     }
+
+    // Host 3 may stop, since it is down. The check needs a linearizable read of the directory.
+    let may_stop = ["status", "--may-stop", "3", "--timeout", "60s", "--json"];
+    for id in [1, 2] {
+        until("the permission to stop", 6 * PATIENCE, async || {
+            let answer = at(site.cluster.client(id)?, &may_stop).await?.json()?;
+            ensure!(answer["may_stop"] == true, "{answer}");
+            Ok(())
+        })
+        .await?;
+    }
     site.cluster.passed()
 }

@@ -30,7 +30,7 @@ use tokio::task::spawn_blocking;
 use self::assessment::{Assessment, Reports, Targets, remember_leaders};
 use crate::machines::Machines;
 
-/// Time limit for confirming that this host knows all machines.
+/// Time limit for confirming that this host knows all machines. Slow links extend it.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pauses after which the hosts are asked again while a voter lags. The voters of a busy machine always lack its
 /// newest entries, so they only have to reach what was committed when the check began.
@@ -58,7 +58,8 @@ pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<
 /// Asks all hosts, and assesses all groups. The error says why this host cannot do that.
 async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
     machines.check_directory().map_err(|refusal| refusal.message)?;
-    let directory = machines.current_directory(Instant::now() + DIRECTORY_TIMEOUT).await.map_err(|_| {
+    let deadline = Instant::now() + machines.shared().host.majority_timeout(DIRECTORY_TIMEOUT);
+    let directory = machines.current_directory(deadline).await.map_err(|_| {
         "no majority confirms that this host knows all machines: start the hosts that are down, or ask another host"
             .to_owned()
     })?;

@@ -17,9 +17,6 @@ pub const URGENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time limit for an answer from the other host's memory.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum time by which a slow link extends a time limit. It grows with the limits of the link's connections.
-const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
-
 /// Maximum size of an answer without a machine's data, in bytes.
 const SMALL_REPLY_BYTES_MAX: usize = 4 << 20;
 /// The size of other answers is limited by the machine, or by the host that sends them.
@@ -62,8 +59,7 @@ impl Call {
 
     /// A call to a peer, at the address that it has in this state.
     pub fn to_peer(host: &HostState, peer: &PeerState) -> Self {
-        let link_allowance = peer.slowness.scale(LINK_ALLOWANCE_MAX).min(*peer.round_trip.lock() * 2);
-        Self { link_allowance, ..Self::new(host, Some(peer.channel.clone())) }
+        Self { link_allowance: peer.link_allowance(), ..Self::new(host, Some(peer.channel.clone())) }
     }
 
     /// A call over a particular connection.

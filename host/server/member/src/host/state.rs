@@ -1,6 +1,9 @@
 //! This host as a member of its cluster: who it is, what it knows of the other hosts, and its condition.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use telegraft_config::settings::{HostAddress, Settings};
 use telegraft_directory::{REPLICAS_DEFAULT, machine_name_mistake};
@@ -200,6 +203,17 @@ impl HostState {
         let load = || ClusterLoad { stretch: self.peers.stretch(), machines: self.directory.current().machines.len() };
         // On a slow link, a single lost packet delays the heartbeats by more than an election timeout.
         peer.liveness().verdict(Instant::now(), peer.slowness.scale(self.settings.raft.election_min), load)
+    }
+
+    /// The time limit for a majority's answer, given the limit on fast links.
+    ///
+    /// A call needs one round trip, but a linearizable read or a write needs two: one to the leader, and one from the
+    /// leader to a majority. So the limit grows by twice the allowance of a call, on the slowest link to a host that is
+    /// not down.
+    pub fn majority_timeout(&self, on_fast_links: Duration) -> Duration {
+        let connected = self.peer_ids().into_iter().filter(|id| !self.is_down(*id)).filter_map(|id| self.peer(id));
+        let allowance = connected.map(|peer| peer.link_allowance()).max().unwrap_or_default();
+        on_fast_links + allowance * 2
     }
 
     /// The hosts that a new machine should avoid.

@@ -22,6 +22,8 @@ use crate::clock::ClockOrigin;
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_TTL: Duration = Duration::from_secs(2);
+/// Maximum time by which a slow link extends a time limit. It grows with the limits of the link's connections.
+const LINK_ALLOWANCE_MAX: Duration = Duration::from_secs(2);
 
 /// What was measured of the link to a peer.
 #[derive(Clone, Copy, Debug)]
@@ -113,6 +115,11 @@ impl PeerState {
     /// Records the link for which the connections were created.
     pub fn with_link(self, link: Link) -> Self {
         Self { slowness: link.slowness, round_trip: Mutex::new(link.round_trip), ..self }
+    }
+
+    /// The time that is added to the limit of a call to this peer: two round trips.
+    pub fn link_allowance(&self) -> Duration {
+        self.slowness.scale(LINK_ALLOWANCE_MAX).min(*self.round_trip.lock() * 2)
     }
 
     /// Takes over what was heard from the same peer at its earlier address.

@@ -1,19 +1,18 @@
 //! Accepts the connections of one port, up to its limit. Connections beyond the limit are closed at once, so that the
-//! client notices instead of waiting.
+//! client notices instead of waiting, unless they can replace an older one (`replacement`).
 
 use std::{
-    collections::VecDeque,
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::{Arc, Weak},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use futures::Stream;
 use telegraft_config::tls::stream::Stream as Socket;
-use telegraft_server_base::admission::{bounds::Bound, memory::Account};
+use telegraft_server_base::admission::bounds::Bound;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpListener,
@@ -25,6 +24,7 @@ use super::{
     handshakes::{AcceptedConnection, Handshakes, PeerCertificate},
     probes::ProbeTimer,
     remote::Remote,
+    replacement::ReplacementQueue,
 };
 use crate::connections::{ConnectionSlot, Port};
 
@@ -50,34 +50,37 @@ pub struct ConnectionAcceptor {
     pub(super) port: Arc<Port>,
     silence: SilenceLimit,
     handshakes: Handshakes,
-    /// The open connections, the oldest first. `None` unless a new connection may replace the oldest one.
-    replaceable: Option<VecDeque<Weak<Account>>>,
+    /// `None` unless a new connection may replace an older one.
+    replaceable: Option<ReplacementQueue>,
 }
 
 impl ConnectionAcceptor {
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: SilenceLimit) -> Self {
-        Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }
+        let replaceable = port.is_for_peers().then(ReplacementQueue::default);
+        Self { listener, port, silence, handshakes: Handshakes::default(), replaceable }
     }
 
     /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be
     /// answered even if somebody holds all of its connections.
     pub fn replacing_oldest(self) -> Self {
-        Self { replaceable: Some(VecDeque::new()), ..self }
+        Self { replaceable: Some(ReplacementQueue::default()), ..self }
     }
 
-    /// If the port is full and [replaces connections](Self::replacing_oldest), closes its oldest connection, and waits
-    /// a moment for the slot to become free.
+    /// If the port is full and has connections that can be replaced, closes the oldest of them, and waits a moment
+    /// for the slot to become free.
     async fn make_room(&mut self) {
         let is_full = || self.port.open_connections() >= self.port.max;
         let Some(open) = self.replaceable.as_mut() else { return };
-        if !is_full() {
+        if !is_full() || !open.close_oldest() {
             return;
         }
-        let Some(oldest) = std::iter::from_fn(|| open.pop_front()).find_map(|account| account.upgrade()) else {
-            return;
+        let (bound, why) = if self.port.is_for_peers() {
+            (Bound::Handshake, "the oldest connection that has made no call was closed: the peer port is full")
+        } else {
+            (Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use")
         };
-        oldest.close(Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use");
+        self.port.bounds.count_refusal(bound, why);
         let end = Instant::now() + ACCEPT_RETRY_PAUSE;
         while is_full() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -89,8 +92,7 @@ impl ConnectionAcceptor {
         let accepted = self.admit().await;
         let address = accepted.remote.address();
         if let Some(open) = &mut self.replaceable {
-            open.retain(|account| account.strong_count() > 0);
-            open.push_back(Arc::downgrade(accepted.remote.account()));
+            open.push(&accepted.remote.replacement);
         }
         (Connection::new(accepted, self.silence), address)
     }
@@ -212,9 +214,9 @@ impl Connection {
     }
 
     /// Passes on the result of an operation, but fails a pending one if the host has closed the connection for
-    /// overload.
+    /// overload, or has replaced it.
     fn fail_if_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        if poll.is_pending() && self.remote.account().poll_closed(cx) {
+        if poll.is_pending() && (self.remote.account().poll_closed(cx) || self.remote.replacement.poll_replaced(cx)) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         poll

@@ -5,6 +5,7 @@ mod handshakes;
 mod incoming;
 mod probes;
 mod remote;
+mod replacement;
 
 use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, sync::Arc, time::Duration};
 
@@ -189,17 +190,17 @@ pub async fn serve_peers(incoming: ConnectionAcceptor, routes: Routes) -> anyhow
         // Each connection has a shorter limit of its own (`probes`).
         .http2_keepalive_timeout(Some(Slowness::MAX.scale(PEER_KEEP_ALIVE_TIMEOUT)))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
-        .layer(MapRequestLayer::new(note_slowness))
+        .layer(MapRequestLayer::new(note_call))
         .add_routes(routes)
         .serve_with_incoming(incoming.into_stream())
         .await
         .context("the peers' server failed")
 }
 
-/// Tells a peer's connection how slow that peer has found the link.
-fn note_slowness(request: Request<Body>) -> Request<Body> {
+/// Tells a peer's connection that it has a call, and how slow that peer has found the link.
+fn note_call(request: Request<Body>) -> Request<Body> {
     if let Some(remote) = request.extensions().get::<Remote>() {
-        remote.note_slowness(request.headers());
+        remote.note_call(request.headers());
     }
     request
 }

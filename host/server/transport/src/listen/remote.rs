@@ -8,6 +8,7 @@ use std::{
 use http::{HeaderMap, HeaderValue, header::USER_AGENT};
 use telegraft_server_base::admission::memory::Account;
 
+use super::replacement::ReplacementState;
 use crate::{connections::Port, slowness::Slowness};
 
 /// The other end of a connection. Every gRPC request has it as an extension.
@@ -22,6 +23,7 @@ pub struct Remote {
     account: Arc<Account>,
     /// What a peer has said of the link in its first call.
     slowness: Arc<OnceLock<Slowness>>,
+    pub(super) replacement: Arc<ReplacementState>,
 }
 
 impl Remote {
@@ -32,18 +34,27 @@ impl Remote {
             name,
             account: port.new_account(),
             slowness: Arc::default(),
+            replacement: Arc::default(),
         }
     }
 
     /// Stands for the connection of the calls that a host makes to itself, which count for `account`.
     pub fn for_internal_calls(account: Arc<Account>) -> Self {
         let address = SocketAddr::from(([0, 0, 0, 0], 0));
-        Self { address, is_on_peer_port: false, name: None, account, slowness: Arc::default() }
+        Self {
+            address,
+            is_on_peer_port: false,
+            name: None,
+            account,
+            slowness: Arc::default(),
+            replacement: Arc::default(),
+        }
     }
 
-    /// Takes the link's slowness from the headers of a call, if it is the connection's first.
-    pub(super) fn note_slowness(&self, headers: &HeaderMap) {
+    /// Records a peer's call. The first call says how slow the link is, and protects the connection from being replaced.
+    pub(super) fn note_call(&self, headers: &HeaderMap) {
         self.slowness.get_or_init(|| {
+            self.replacement.exempt();
             let user_agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
             Slowness::from_user_agent(&String::from_utf8_lossy(user_agent))
         });
