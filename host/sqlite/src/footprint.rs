@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, ffi::c_int};
 
+use telegraft_guest_text::LIFT;
+
 use crate::{
     lengths,
     vdbe::{Instruction, Program, op},
@@ -84,6 +86,11 @@ pub(crate) fn block_bytes(length: i64, is_built: bool) -> i64 {
     (if is_built { 2 * length } else { length }).min(SHORT_BYTES_MAX)
 }
 
+/// The most bytes in short blocks that a JSON document has within this reach, as a text and in parsed form.
+pub(crate) fn document_bytes(reach: i32) -> i64 {
+    block_bytes(reach.into(), false) + block_bytes(reach.into(), true)
+}
+
 /// What the cursors that a program opens for reading have for their columns, in bytes.
 pub(crate) fn column_bytes(program: Program<'_>) -> i64 {
     let openings = program.instructions.iter().filter(|instruction| instruction.opcode == op::OPEN_READ);
@@ -156,6 +163,8 @@ pub(crate) struct MemoryEstimate {
     /// The values of `own` whose lengths are known in this run, and the bytes of their blocks.
     known: Footprint,
     known_bytes: i64,
+    /// Whether one of its programs calls [`LIFT`].
+    loads_beyond_reach: bool,
 }
 
 impl MemoryEstimate {
@@ -164,7 +173,10 @@ impl MemoryEstimate {
         let mut pending = vec![program];
         let mut seen = BTreeSet::new();
         let mut called = None::<Footprint>;
+        let mut loads_beyond_reach = false;
         while let Some(caller) = pending.pop() {
+            let mut functions = caller.instructions.iter().filter_map(Instruction::function);
+            loads_beyond_reach |= functions.any(|(name, _)| name.to_bytes() == LIFT.as_bytes());
             for callee in caller.instructions.iter().filter_map(Instruction::called) {
                 if seen.insert(callee.instructions.as_ptr()) {
                     called = Some(called.unwrap_or_default().max(Footprint::of_program(callee)));
@@ -172,7 +184,7 @@ impl MemoryEstimate {
                 }
             }
         }
-        Self { own: Footprint::of_program(program), largest_subprogram: called, ..Self::default() }
+        Self { own: Footprint::of_program(program), largest_subprogram: called, loads_beyond_reach, ..Self::default() }
     }
 
     /// Whether it has enough values for [`MemoryEstimate::narrow`] to matter.
@@ -217,6 +229,11 @@ impl MemoryEstimate {
     /// The most bytes that a subprogram copies in one step.
     pub(crate) fn called_copy_bytes(self, reach: i32) -> i64 {
         self.largest_subprogram.unwrap_or_default().widest_copy * block_bytes(reach.into(), false)
+    }
+
+    /// Whether a search or a snippet of the statement may load a column that is longer than the reach.
+    pub(crate) fn loads_beyond_reach(self) -> bool {
+        self.loads_beyond_reach
     }
 
     /// Whether the statement may run triggers, or actions of foreign keys.

@@ -55,6 +55,8 @@ struct FrameCount {
     reach: i32,
     /// The guest's statement, which is traced first.
     statement: *mut ffi::sqlite3_stmt,
+    /// The address of the frame of the statement's own program.
+    own_frame: usize,
     /// The addresses of the subprograms' frames.
     frames: BTreeSet<usize>,
     /// Bytes of the largest of SQLite's own statements, such as the check of a new column's constraint.
@@ -77,6 +79,7 @@ impl<'m> Frames<'m> {
         let mut count = FrameCount {
             reach,
             statement: ptr::null_mut(),
+            own_frame: 0,
             frames: BTreeSet::new(),
             inner_bytes: INNER_BYTES_FREE,
             estimated_bytes: reserved_bytes,
@@ -153,14 +156,21 @@ impl FrameCount {
         let vdbe = unsafe { &*statement.cast::<Vdbe>() };
         let reach = self.reach;
         let estimate = || Footprint::of_program(vdbe.program()).bytes(reach);
+        let frame = vdbe.first_register().addr();
         if self.statement.is_null() {
             self.statement = statement;
+            self.own_frame = frame;
             self.measurement.take_if(|measurement| !measurement.matches_program(vdbe.program()));
         } else if self.statement != statement {
             // SQLite compiles and starts its own statement within one step, so no probes can be inserted into it.
             self.inner_bytes = self.inner_bytes.max(estimate());
             return;
-        } else if self.frames.insert(vdbe.first_register().addr()) {
+        } else if frame == self.own_frame {
+            // The statement's own program begins only once, so this is a probe that `probes::reported_load` has not
+            // recognized. The measurement would take it for a subprogram, and look for a caller that does not exist. It
+            // has also missed a load, so only the estimate counts from here on.
+            self.measurement = None;
+        } else if self.frames.insert(frame) {
             self.estimated_bytes += estimate();
         }
         if let Some(measurement) = &mut self.measurement {
@@ -203,4 +213,38 @@ unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *m
         }
     }
     0
+}
+
+#[cfg(test)]
+mod tests {
+    use rusqlite::functions::{Context, FunctionFlags};
+
+    use super::*;
+    use crate::{STATEMENT_BYTES_MAX, cost::reach::REACH_MIN, footprint::MemoryEstimate, vdbe::read_compiled};
+
+    /// Runs a statement with probes. Returns whether it was measured to its end.
+    fn is_measured(conn: &Connection) -> bool {
+        let sql = "SELECT upper(?1)";
+        let mut statement = conn.prepare(sql).unwrap();
+        let estimate = read_compiled(conn, sql, MemoryEstimate::of_statement).unwrap();
+        probes::insert(conn, sql).unwrap();
+        let measurement = read_compiled(conn, sql, |program| {
+            Measurement::by_probes(program, estimate, REACH_MIN, STATEMENT_BYTES_MAX)
+        });
+        let frames = Frames::new(REACH_MIN, estimate.bytes(REACH_MIN), measurement, &|_| ());
+        let result: String = frames.traced(conn, || statement.query_row(["a"], |row| row.get(0))).unwrap();
+        assert_eq!(result, "A");
+        frames.count.into_inner().measurement.is_some()
+    }
+
+    #[test]
+    fn a_statement_that_runs_within_another_one_counts_by_its_estimate() {
+        let conn = Connection::open_in_memory().unwrap();
+        assert!(is_measured(&conn));
+
+        // SAFETY: the connection is used only on the thread that runs its statement.
+        let nested = |call: &Context<'_>| unsafe { call.get_connection() }.map(|conn| is_measured(&conn));
+        conn.create_scalar_function("is_measured", 0, FunctionFlags::SQLITE_UTF8, nested).unwrap();
+        assert!(!conn.query_row("SELECT is_measured()", [], |row| row.get::<_, bool>(0)).unwrap());
+    }
 }

@@ -722,3 +722,63 @@ fn probes_change_neither_the_rows_nor_the_steps_of_a_statement() {
         assert!(with_probes == without_probes, "{sql:.80}: {with_probes:.200} and {without_probes:.200}");
     }
 }
+
+#[test]
+fn a_load_that_fails_after_a_probe_costs_one_step_less() {
+    let _turn = lock_tests();
+    let (_folder, mut writer) = create_database(TABLES);
+    let sql = format!("SELECT {}, abs(-9223372036854775807 - rowid) FROM t", repeated("printf(rowid + #)", 300, ","));
+    // The estimate is large enough for probes with the lower bound, but not with the higher one.
+    let [with_probes, without_probes] = [4 << 20, u32::MAX].map(|bound| {
+        try_in_transaction(&mut writer, bound, |writer| {
+            assert!(matches!(writer.execute(&sql, &[]), Err(SqlEnd::Guest(_))));
+            writer.leave_guest().sql_steps
+        })
+    });
+    assert_eq!(with_probes + 1, without_probes);
+}
+
+/// Like [`chain`], with JSON documents and two indexes on their fields. `text` is the SQL of a further field.
+fn json_chain(rows: u32, text: &str) -> String {
+    format!(
+        "{}; UPDATE chain SET x = json_object('sender', id, 'subject', 'a', 'text', {text});
+         CREATE INDEX by_sender ON chain(x ->> 'sender'); CREATE INDEX by_subject ON chain(x ->> 'subject');
+         CREATE TABLE attachments(id INTEGER PRIMARY KEY REFERENCES chain ON DELETE CASCADE)",
+        chain(rows, 0)
+    )
+}
+
+#[test]
+fn a_cascade_counts_the_json_documents_that_it_holds() {
+    let _turn = lock_tests();
+    let deletion = "DELETE FROM chain WHERE id = 1";
+    assert_counted_by_its_peak(&json_chain(990, "iif(id = 1, hex(zeroblob(20000)), 'short')"), deletion);
+
+    // Each level holds 100,000 bytes as a text, and as many in parsed form: 20 MB in all.
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; {}", json_chain(100, "hex(zeroblob(50000))")));
+    assert!(is_over(&try_write(&mut writer, 19 << 20, deletion)));
+    try_write(&mut writer, 64 << 20, deletion).unwrap();
+}
+
+#[test]
+fn columns_that_snippets_load_beyond_the_reach_count() {
+    let _turn = lock_tests();
+    let texts = "CREATE TABLE texts(a, b); INSERT INTO texts VALUES (hex(zeroblob(50000)), hex(zeroblob(50000)))";
+    let (_folder, mut writer) = create_database(&format!("{TABLES}; {texts}"));
+    // Each snippet keeps its column in a register: 8 MB in all.
+    let sql = format!("SELECT {} FROM texts", repeated("text_snippet(a, 'x#'), text_snippet(b, 'x#')", 40, ","));
+    let mut run = |bound, is_only_estimated| {
+        with_peak(|| {
+            try_in_transaction(&mut writer, bound, |writer| {
+                writer.only_estimate_programs(is_only_estimated);
+                writer.execute(&sql, &[])
+            })
+        })
+    };
+    let (ended, peak) = run(6 << 20, false);
+    assert!(is_over(&ended) && peak < 6 << 20, "{ended:?} at {peak}");
+    run(16 << 20, false).0.unwrap();
+    // The release 0.5.0 has admitted it, so a replay of that release's entries must too.
+    let (ended, peak) = run(6 << 20, true);
+    assert!(ended.is_ok() && peak > 6 << 20, "{ended:?} at {peak}");
+}

@@ -25,7 +25,7 @@ use super::{
     registers::{Frame, Register},
 };
 use crate::{
-    footprint::{MemoryEstimate, block_bytes},
+    footprint::{DOCUMENTS_CACHED, MemoryEstimate, block_bytes, document_bytes},
     vdbe::{Instruction, Program, StoredProgram, Vdbe, op},
 };
 
@@ -83,6 +83,8 @@ struct FrameState {
     frame: Frame,
     program: StoredProgram,
     role: FrameRole,
+    /// The JSON documents that it had cached when it last called a subprogram, in bytes. 0 once it has ended.
+    document_bytes: i64,
     /// Its part of the sum.
     counted_bytes: i64,
 }
@@ -159,7 +161,10 @@ impl Measurement {
             // is reported.
             MeasurementMethod::Probes => self.allowance_bytes + 2 * self.reserve.called_fixed_bytes(),
         };
-        self.is_needed.then_some(self.frames_bytes + unseen_bytes)
+        // The JSON documents of a frame are read when it calls a subprogram, and are freed when it ends. So only the
+        // innermost frame can have documents that were not read.
+        let unread_document_bytes = DOCUMENTS_CACHED * document_bytes(self.reach);
+        self.is_needed.then_some(self.frames_bytes + unseen_bytes + unread_document_bytes)
     }
 
     /// Whether the running program of the statement is the one that was outlined. SQLite compiles a statement again if
@@ -208,13 +213,16 @@ impl Measurement {
     ///
     /// # Safety
     ///
-    /// The statement runs, and waits for this call. All calls are for one run of it.
+    /// The statement runs, and waits for this call. All calls are for one run of it, and only the first call of this
+    /// function is for the statement's own program.
     pub(super) unsafe fn begin_frame(&mut self, vdbe: &Vdbe, estimated_bytes: i64) {
         let frame = Frame::running_in(vdbe);
         let is_own = self.stack.is_empty();
         if !is_own {
             // SAFETY: only the first frame is no subprogram's.
-            self.return_to(unsafe { frame.caller() });
+            let (caller, document_bytes) = unsafe { (frame.caller(), frame.callers_document_bytes()) };
+            self.return_to(caller);
+            self.frames.entry(caller).and_modify(|tracked| tracked.document_bytes = document_bytes);
         } else if self.own_outline.is_some() {
             // SAFETY: the first frame is the statement's own, and it begins now.
             unsafe { frame.forget_earlier_run() };
@@ -224,6 +232,7 @@ impl Measurement {
             frame,
             program: vdbe.program().stored(),
             role,
+            document_bytes: 0,
             counted_bytes: if is_own { self.frames_bytes } else { 0 },
         });
         tracked.role = role;
@@ -259,7 +268,10 @@ impl Measurement {
         {
             self.stack.pop();
             self.changed.insert(innermost);
-            self.frames.entry(innermost).and_modify(|tracked| tracked.role = FrameRole::EndedSubprogram);
+            self.frames.entry(innermost).and_modify(|tracked| {
+                tracked.role = FrameRole::EndedSubprogram;
+                tracked.document_bytes = 0;
+            });
         }
         self.changed.insert(address);
     }
@@ -289,7 +301,8 @@ impl Measurement {
             };
             let bytes_max = if is_own { self.reserve.own_bytes(self.reach) } else { outline.estimated_bytes };
             // SAFETY: the caller ensures it.
-            let bytes = unsafe { outline.bytes(tracked.frame, tracked.role) }.min(bytes_max);
+            let frame_bytes = unsafe { outline.bytes(tracked.frame, tracked.role) };
+            let bytes = (frame_bytes + tracked.document_bytes).min(bytes_max);
             self.frames_bytes += bytes - mem::replace(&mut tracked.counted_bytes, bytes);
             self.step_bytes = self.step_bytes.max(outline.step_bytes);
         }

@@ -3,9 +3,7 @@
 
 use super::{paths, registers::Frame};
 use crate::{
-    footprint::{
-        self, CURSOR_BLOCK_BYTES, CURSOR_KEY_BYTES, DOCUMENTS_CACHED, Footprint, SHORT_BYTES_MAX, block_bytes,
-    },
+    footprint::{self, CURSOR_BLOCK_BYTES, CURSOR_KEY_BYTES, Footprint, SHORT_BYTES_MAX, block_bytes},
     lengths,
     vdbe::{Instruction, Program, op},
 };
@@ -28,8 +26,8 @@ pub(super) struct Outline {
     watched: Vec<WatchedRegister>,
     /// What a frame has until the statement ends, besides its cursors and the values of its watched registers.
     kept_bytes: i64,
-    /// What it may have in addition until its program ends: the columns of cursors, sorts, JSON documents, and what it
-    /// loads unseen.
+    /// What it may have in addition until its program ends: the columns of cursors, sorts, the documents of
+    /// `json_each`, and what it loads unseen.
     running_bytes: i64,
     cursor_count: i64,
     pub(super) instruction_count: usize,
@@ -72,7 +70,8 @@ impl Outline {
         let sorts = program.instructions.iter().filter(|instruction| instruction.opcode == op::SORTER_OPEN);
         let sort_bytes: i64 = sorts.map(|_| SHORT_BYTES_MAX).sum();
         let column_bytes = footprint::column_bytes(program);
-        let document_bytes = block_bytes(reach.into(), false) + block_bytes(reach.into(), true);
+        let json_tables = program.instructions.iter().filter(|instruction| instruction.opcode == op::V_OPEN);
+        let document_bytes: i64 = json_tables.map(|_| footprint::document_bytes(reach)).sum();
 
         // The estimate counts all cursors and sorts until the statement ends. Here they count only while they exist.
         let cursor_bytes = cursor_count * (CURSOR_BLOCK_BYTES + CURSOR_KEY_BYTES) + column_bytes + sort_bytes;
@@ -89,7 +88,7 @@ impl Outline {
         Self {
             watched,
             kept_bytes,
-            running_bytes: column_bytes + sort_bytes + document_count(program) * document_bytes,
+            running_bytes: column_bytes + sort_bytes + document_bytes,
             cursor_count,
             instruction_count: program.instructions.len(),
             step_bytes: 0,
@@ -141,22 +140,4 @@ pub(super) enum FrameRole {
     RunningSubprogram,
     /// Its subprogram has ended, which closes its cursors and frees its documents, but not its registers.
     EndedSubprogram,
-}
-
-/// The number of JSON documents that a running program may keep: in the cache of its functions, and in each
-/// `json_each`.
-fn document_count(program: Program<'_>) -> i64 {
-    let mut calls = 0;
-    let mut tables = 0;
-    for instruction in program.instructions {
-        match instruction.opcode {
-            op::V_OPEN => tables += 1,
-            op::FUNCTION | op::PURE_FUNC => {
-                let name = instruction.function().map_or(&[][..], |(name, _)| name.to_bytes());
-                calls += i64::from(name.starts_with(b"json") || name.starts_with(b"->"));
-            }
-            _ => {}
-        }
-    }
-    tables + DOCUMENTS_CACHED.min(calls)
 }

@@ -1,5 +1,5 @@
 //! Reads what the registers and cursors of a running statement hold. Like [`crate::vdbe`], it declares structures of
-//! `vdbeInt.h`.
+//! `vdbeInt.h`, and two of `json.c`.
 //!
 //! Only the program puts values there, and a writer has no [pool](crate::heap::turn_off_lookaside) that would round
 //! their blocks up. So what is read at a given step is the same on every replica.
@@ -12,7 +12,7 @@ use std::{
 use rusqlite::ffi;
 
 use crate::{
-    footprint::{CURSOR_KEY_BYTES, SHORT_BYTES_MAX},
+    footprint::{CURSOR_KEY_BYTES, SHORT_BYTES_MAX, block_bytes},
     vdbe::{FuncDef, Vdbe},
 };
 
@@ -25,6 +25,11 @@ const IS_AGGREGATE: u16 = 0x8000;
 
 /// The bit of a cursor that says that it has a cache.
 const HAS_CACHE: u8 = 1 << 4;
+
+/// `JSON_CACHE_ID`: the key under which the JSON functions of a frame keep their documents.
+const JSON_CACHE_KEY: c_int = -429_938;
+/// What SQLite has for a cached JSON document besides its text and its parsed form, in bytes.
+const DOCUMENT_HEAD_BYTES: i64 = 256;
 
 /// `Mem`.
 #[repr(C)]
@@ -68,7 +73,45 @@ struct Cursor {
 struct FrameHead {
     links: [*const c_void; 3],
     callers_registers: *const Register,
-    state: [u64; 10],
+    more_links: [u64; 4],
+    callers_function_data: *const FunctionData,
+    state: [u64; 5],
+}
+
+/// `AuxData`: an element of the list of what functions keep between their calls in one frame.
+#[repr(C)]
+struct FunctionData {
+    address: c_int,
+    key: c_int,
+    data: *const c_void,
+    destructor: usize,
+    next: *const FunctionData,
+}
+
+/// `JsonCache`.
+#[repr(C)]
+struct JsonCache {
+    connection: *const c_void,
+    count: c_int,
+    documents: [*const JsonDocument; 4],
+}
+
+/// The beginning of `JsonParse`.
+#[repr(C)]
+struct JsonDocument {
+    parsed: *const c_void,
+    parsed_length: u32,
+    parsed_block_bytes: u32,
+    links: [*const c_void; 2],
+    text_length: c_int,
+}
+
+impl JsonDocument {
+    /// The bytes of its short blocks. A function may have built its text.
+    fn short_bytes(&self) -> i64 {
+        let text_bytes = block_bytes(if_short(self.text_length.into()), true);
+        DOCUMENT_HEAD_BYTES + text_bytes + if_short(self.parsed_block_bytes.into())
+    }
 }
 
 /// A block's size if it is short. The allocator counts the others.
@@ -196,9 +239,32 @@ impl Frame {
         unsafe { (*self.registers.cast::<FrameHead>().sub(1)).callers_registers.addr() }
     }
 
+    /// The bytes of the short JSON documents that the frame which calls it has cached. They do not change until that
+    /// frame continues.
+    ///
+    /// # Safety
+    ///
+    /// As for [`Frame::caller`].
+    pub(super) unsafe fn callers_document_bytes(self) -> i64 {
+        // SAFETY: SQLite keeps the caller's list in the head while the subprogram runs. The key says what an element's
+        // data is, and the first `count` documents of a cache exist.
+        unsafe {
+            let mut next = (*self.registers.cast::<FrameHead>().sub(1)).callers_function_data;
+            while let Some(element) = next.as_ref() {
+                if element.key == JSON_CACHE_KEY
+                    && let Some(cache) = element.data.cast::<JsonCache>().as_ref()
+                {
+                    let documents = cache.documents.iter().take(cache.count.unsigned_abs() as usize);
+                    return documents.map(|document| (**document).short_bytes()).sum();
+                }
+                next = element.next;
+            }
+        }
+        0
+    }
+
     /// Empties its registers. When a statement ends, SQLite frees their blocks, but leaves the lengths of the values
-    /// that they only refer to. Those would count in the next run, on the replicas that have the statement in their
-    /// cache.
+    /// that they only refer to. Those would count again when the statement begins again with a longer reach.
     ///
     /// # Safety
     ///

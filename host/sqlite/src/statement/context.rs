@@ -106,6 +106,11 @@ impl<'d> StatementContext<'d> {
         self.schema.reserves.remove(sql.trim());
     }
 
+    /// Notes that a compiled statement of so many bytes was taken out of the cache.
+    pub(super) fn note_uncached(&mut self, bytes: i32) {
+        self.schema.compiled_bytes = self.schema.compiled_bytes.saturating_sub(bytes.unsigned_abs().into());
+    }
+
     /// What counts toward the memory bound before a statement runs. The statement must just have been prepared from
     /// this text. The result is remembered if the statement `is_cached`.
     pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<MemoryEstimate, SqlEnd> {

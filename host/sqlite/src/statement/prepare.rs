@@ -124,7 +124,7 @@ impl<'d> PreparedStatement<'d> {
     ///
     /// A statement from the cache may have expired. SQLite would then replace its program at the first step, but only
     /// on the replicas that had it cached.
-    pub(super) fn take_out_of_cache(&mut self, context: &StatementContext<'d>, sql: &str) -> Result<bool, SqlEnd> {
+    pub(super) fn take_out_of_cache(&mut self, context: &mut StatementContext<'d>, sql: &str) -> Result<bool, SqlEnd> {
         if !self.is_cacheable {
             return Ok(false);
         }
@@ -132,6 +132,8 @@ impl<'d> PreparedStatement<'d> {
         self.statement.take().into_iter().for_each(CachedStatement::discard);
         context.policy.begin_prepare();
         self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
+        // The new statement is as large as the discarded one was when it was noted, before it had parameters.
+        context.note_uncached(self.statement().get_status(StatementStatus::MemUsed));
         Ok(true)
     }
 
@@ -199,5 +201,29 @@ impl Drop for PreparedStatement<'_> {
         {
             statement.discard();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Database, SqlLimits, Stamp, Value};
+
+    #[test]
+    fn a_statement_that_gets_probes_does_not_count_as_cached() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Database::open_writer(&folder.path().join("a.db")).unwrap();
+        let limits =
+            SqlLimits { sql_steps: 1 << 20, rows: 1, result_bytes: 1 << 20, value_bytes: 1 << 20, database_bytes: 0 };
+        // With this bound, the long parameter makes the estimate large enough for probes.
+        writer.bound_statements(Some(1 << 20));
+        writer.begin().unwrap();
+        writer.enter_guest(&limits, &Stamp::default(), None);
+        let mut cached_bytes_after = |parameter_bytes| {
+            writer.execute("SELECT length(?1)", &[Value::Text("a".repeat(parameter_bytes))]).unwrap();
+            writer.schema.compiled_bytes
+        };
+        assert_eq!(cached_bytes_after(100_000), 0);
+        assert!(cached_bytes_after(1) > 0);
+        assert_eq!(cached_bytes_after(100_000), 0);
     }
 }

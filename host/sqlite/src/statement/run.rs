@@ -9,7 +9,7 @@ use super::{
     context::StatementContext,
     prepare::{PreparedStatement, StatementKind},
     rows::Sink,
-    weigh::measurement,
+    weigh::{measurement, memory_reach},
 };
 use crate::{
     budget::{self, ExceededLimit},
@@ -100,8 +100,9 @@ pub(super) fn run<'d>(
     let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
     let rules = RetryRules { kind, has_savepoint, message_reach };
     let (stepped, then) = loop {
-        let measurement = measurement(context, &mut prepared, sql, params, reach)?;
-        let stepped = step(context, &mut prepared, sink, reach, measurement)?;
+        let memory_reach = memory_reach(context, &prepared, reach);
+        let measurement = measurement(context, &mut prepared, sql, params, memory_reach)?;
+        let stepped = step(context, &mut prepared, sink, reach, memory_reach, measurement)?;
         match decide_next_step(context, rules, reach, &before, &stepped) {
             ControlFlow::Continue(longer) => reach = longer,
             ControlFlow::Break(then) => break (stepped, then),
@@ -127,13 +128,14 @@ fn step(
     prepared: &mut PreparedStatement<'_>,
     sink: &mut impl Sink,
     reach: i32,
+    memory_reach: i32,
     measurement: Option<Measurement>,
 ) -> Result<StepResult, SqlEnd> {
     let kind = prepared.kind;
     let is_sampled = measurement.as_ref().map(Measurement::method) == Some(MeasurementMethod::Sampling);
     let meter = &context.policy.call.meter;
     let add_host_steps = |steps| meter.add_host_steps(steps);
-    let frames = Frames::new(reach, prepared.reserve.bytes(reach), measurement, &add_host_steps);
+    let frames = Frames::new(memory_reach, prepared.reserve.bytes(memory_reach), measurement, &add_host_steps);
     let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
         return Ok(StepResult { sink_result: Ok(()), error: None, exceeded: Some(ExceededLimit::Bound) });

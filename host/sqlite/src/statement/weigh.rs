@@ -15,6 +15,7 @@ use crate::{
         reach::{self, REACH_MIN},
     },
     errors::SqlEnd,
+    footprint::SHORT_BYTES_MAX,
     frames::{Measurement, MeasurementMethod},
     value::{StoreError, Value},
     vdbe::probes,
@@ -72,10 +73,23 @@ pub(super) fn choose_first_reach(
     Ok(reach)
 }
 
-/// The measurement for a run with this reach; `None` if the estimate of the statement's memory counts alone. Inserts
+/// The reach by which the memory of a run with this reach is counted.
+///
+/// A search or a snippet [loads a column beyond the reach](telegraft_guest_text::LIFT), and its register keeps the
+/// value. So such a statement counts as if its values could fill the largest short block. The release 0.5.0 did not do
+/// that, and a replay of its entries must not either.
+pub(super) fn memory_reach(context: &StatementContext<'_>, prepared: &PreparedStatement<'_>, reach: i32) -> i32 {
+    if context.bound.programs == ProgramAccounting::Measured && prepared.reserve.loads_beyond_reach() {
+        i32::try_from(SHORT_BYTES_MAX).unwrap_or(i32::MAX).max(reach)
+    } else {
+        reach
+    }
+}
+
+/// The measurement for a run with this [`memory_reach`]; `None` if the estimate of the statement's memory counts alone. Inserts
 /// probes into the statement if the measurement needs them.
 pub(super) fn measurement<'d>(
-    context: &StatementContext<'d>,
+    context: &mut StatementContext<'d>,
     prepared: &mut PreparedStatement<'d>,
     sql: &str,
     params: &[Value],
@@ -101,7 +115,7 @@ pub(super) fn measurement<'d>(
 }
 
 fn insert_probes<'d>(
-    context: &StatementContext<'d>,
+    context: &mut StatementContext<'d>,
     prepared: &mut PreparedStatement<'d>,
     sql: &str,
     params: &[Value],

@@ -24,7 +24,8 @@ use rusqlite::{Connection, ffi};
 
 use super::{FunctionCall, Instruction, Operand, P4_FUNCCTX, P4_SUBPROGRAM, SubProgram, Vdbe, find_compiled, op};
 
-/// Number of VM steps that one probe adds to a run: its own, and the two jumps of its detour.
+/// Number of VM steps that one probe adds to a run: its own, and the two jumps of its detour. If the load fails,
+/// the second jump does not run, so the guest is charged one step too few. That is the same on every replica.
 pub(crate) const STEPS_PER_PROBE: i64 = 3;
 
 /// The fourth operand is unused.
@@ -51,6 +52,10 @@ pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
 
 /// If SQLite has reported a probe to the trace callback, returns the loading instruction that follows the probe.
 /// Returns `None` if SQLite has reported the beginning of a program.
+///
+/// A probe is recognized by the address of its text. That requires that the statement does not run within a step of
+/// another statement of the same connection, because SQLite then passes a copy of the text. The host never runs a
+/// guest's statement that way. If it did, this would return `None` for a probe too.
 ///
 /// # Safety
 ///
