@@ -197,6 +197,7 @@ pub use self::{
         sessions::{CLIENT_ID_BYTES_MAX, REPLY_BYTES_KEPT_MAX},
         settings::{InheritedVersion, Settings, Source as SettingSource},
     },
+    statement::{row_violation, says_table_is_missing},
 };
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{

@@ -2,6 +2,7 @@
 //! steps.
 
 use telegraft_ports::{CallAbort, Cause, MachineFault, Rejection, truncate_text};
+use telegraft_proto::v1::bad_row::Violation;
 use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value, fault};
 
 use crate::state::{
@@ -16,6 +17,8 @@ const STEPS_PER_DATA_BYTE: u64 = 4;
 const STEPS_PER_PARAMETER: u64 = 200;
 /// Maximum length of SQLite's message in a rejection, in bytes. A trigger can choose it.
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
+/// SQLite's message for a violated foreign key. A deferred foreign key, which this file checks, gets the same message.
+const FOREIGN_KEY_FAILED: &str = "FOREIGN KEY constraint failed";
 
 /// A statement, and the rows for which it runs.
 pub(crate) struct Statement<'a> {
@@ -83,7 +86,7 @@ impl Statement<'_> {
             violated_since = if database.violates_foreign_keys() { violated_since.or(Some(row)) } else { None };
         }
         match violated_since {
-            Some(row) => Err(Cause::RowRefused { row, why: "FOREIGN KEY constraint failed".to_owned() }.into()),
+            Some(row) => Err(Cause::RowRefused { row, why: FOREIGN_KEY_FAILED.to_owned() }.into()),
             None => Ok(changed),
         }
     }
@@ -102,4 +105,24 @@ fn row_error(row: u64, end: SqlEnd) -> CallAbort {
 
 fn truncate_message(message: &str) -> String {
     truncate_text(message, MESSAGE_BYTES_MAX).to_owned()
+}
+
+/// What a row has violated, given the message of a [`Cause::RowRefused`].
+///
+/// This reads text, because the cause is stored in the machine's sessions and keeps only SQLite's message. Hosts send
+/// the result to their clients, which therefore need not read the message.
+pub fn row_violation(message: &str) -> Violation {
+    if message.contains("UNIQUE constraint") {
+        Violation::Unique
+    } else if message.contains(FOREIGN_KEY_FAILED) {
+        Violation::ForeignKey
+    } else {
+        Violation::Other
+    }
+}
+
+/// Whether the message of a failed statement says that a table does not exist. This reads text, because SQLite has one
+/// error code for all mistakes in a statement.
+pub fn says_table_is_missing(message: &str) -> bool {
+    message.starts_with("no such table: ")
 }

@@ -31,4 +31,4 @@ pub use api::{ClusterApi, ResponseFuture};
 pub use catch_up::CatchUpError;
 pub use direct::{DeploymentFiles, DirectDeployment};
 pub use observe::Observation;
-pub use reconcile::{Driver, reconcile};
+pub use reconcile::{Driver, reconcile, step_target};

@@ -82,6 +82,22 @@ pub async fn reconcile(driver: &impl Driver, progress: RevisionProgress, retry_t
     failed_progress(reconciler.progress, &last_error)
 }
 
+/// Separates the target from the text in `RevisionProgress.step`. No name of a machine or prefix contains it.
+const TARGET_SEPARATOR: &str = ": ";
+
+/// Formats a step for `RevisionProgress.step`. [`step_target`] reads the target back.
+fn describe_step(target: &str, text: &str) -> String {
+    format!("{target}{TARGET_SEPARATOR}{text}")
+}
+
+/// The machine or prefix of the step that is being made or has failed; empty if there is no such step.
+///
+/// The directory stores a progress in its replicated state, where the step is one string. The API documents its
+/// form, `TARGET: TEXT`.
+pub fn step_target(progress: &RevisionProgress) -> &str {
+    progress.step.split_once(TARGET_SEPARATOR).map_or("", |(target, _)| target)
+}
+
 /// The state of one run of the reconcile loop.
 struct Reconciler<'d, D> {
     driver: &'d D,
@@ -122,7 +138,7 @@ impl<D: Driver> Reconciler<'_, D> {
             }
         }
         for step in steps {
-            self.progress.step = format!("{}: {}", step.target, step.text);
+            self.progress.step = describe_step(&step.target, &step.text);
             self.driver.report(&self.progress);
             if let Some(rollout) = self.driver.apply_step(step, &observed).await? {
                 self.progress.rollout = rollout.number;
@@ -139,7 +155,7 @@ impl<D: Driver> Reconciler<'_, D> {
     /// an earlier leader or revision, which did not see the end of it.
     async fn await_replicas(&mut self, resized: &[String]) -> Result<(), Status> {
         for machines in resized {
-            self.progress.step = format!("{machines}: wait for the replicas");
+            self.progress.step = describe_step(machines, "wait for the replicas");
             self.driver.report(&self.progress);
             self.driver.api().resize(machines, 0, LONG_TIMEOUT).await?;
         }
@@ -280,5 +296,13 @@ mod tests {
             deploy_with_script(0, usize::MAX, Code::Ok, Duration::MAX).await,
             (State::Failed, PLANS_MAX as usize)
         );
+    }
+
+    #[test]
+    fn the_target_of_a_step_is_read_back_from_its_progress() {
+        let progress = RevisionProgress { step: describe_step("shop-*", "set: a, b"), ..RevisionProgress::default() };
+        assert_eq!(progress.step, "shop-*: set: a, b");
+        assert_eq!(step_target(&progress), "shop-*");
+        assert_eq!(step_target(&RevisionProgress::default()), "");
     }
 }

@@ -11,7 +11,7 @@ use crate::{
     core::{Core, batch::Batch},
     state::{
         active::ActiveModule,
-        detail::{Detail, Part, words},
+        detail::{Detail, Part, rollback_data_part, words},
         history::{self, HistoryEvent},
     },
 };
@@ -57,7 +57,7 @@ impl Core {
         }
         let from_digest = current.record.digest.to_string();
         let from = Part::Digest(from_digest.clone());
-        let mut detail = vec![words(format!("from {} ", current.label)), from, words(format!(": data {data}"))];
+        let mut detail = vec![words(format!("from {} ", current.label)), from, rollback_data_part(data)];
         detail.extend(activate.step.map(|step| words(format!(", by rollout {}", step.rollout))));
         history::add(conn, batch.meta(), HistoryEvent::RolledBack, Some(record), Detail(detail))?;
         self.switch_to(batch, index, target)?;

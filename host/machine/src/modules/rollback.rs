@@ -22,7 +22,7 @@ use crate::{
     },
     state::{
         active::ActiveModule,
-        detail::{Detail, Part, words},
+        detail::{Detail, Part, rollback_data_part, words},
         files::{self, FileTotals},
         history::{self, HistoryEvent},
         limits::Limits,
@@ -72,7 +72,7 @@ impl Core {
             conn.prepare_cached("DELETE FROM _telegraft_activations WHERE at = ?1")?.execute([top.at as i64])
         })?;
         let from = Part::Digest(current.record.digest.to_string());
-        let mut detail = vec![words(format!("from {} ", current.label)), from, words(format!(": data {data}"))];
+        let mut detail = vec![words(format!("from {} ", current.label)), from, rollback_data_part(data)];
         if commands_lost > 0 {
             detail.extend([words(", writes discarded: "), Part::Count(commands_lost)]);
         }

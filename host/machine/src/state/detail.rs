@@ -35,7 +35,20 @@ impl fmt::Display for Part {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detail(pub Vec<Part>);
 
+/// The words that begin the part which says how a rollback has treated the data.
+const ROLLBACK_DATA_PREFIX: &str = ": data ";
+
 impl Detail {
+    /// How a rollback has treated the data, such as `downgraded`. `None` if no part was made by `rollback_data_part`.
+    ///
+    /// The value is stored as words, and must stay so, because the history is part of the replicated state.
+    pub fn rollback_data(&self) -> Option<&str> {
+        self.0.iter().find_map(|part| match part {
+            Part::Words(text) => text.strip_prefix(ROLLBACK_DATA_PREFIX),
+            _ => None,
+        })
+    }
+
     /// Joins items with commas.
     pub(crate) fn list(items: impl IntoIterator<Item = Vec<Part>>) -> Detail {
         let items: Vec<_> = items.into_iter().collect();
@@ -57,6 +70,11 @@ impl Detail {
 /// A part of plain text.
 pub(crate) fn words(text: impl Into<String>) -> Part {
     Part::Words(text.into())
+}
+
+/// The part that says how a rollback has treated the data. [`Detail::rollback_data`] reads it back.
+pub(crate) fn rollback_data_part(data: &str) -> Part {
+    words(format!("{ROLLBACK_DATA_PREFIX}{data}"))
 }
 
 impl<T: Into<String>> From<T> for Detail {
@@ -85,5 +103,13 @@ mod tests {
             assert_eq!(Detail::from(text).write(), text);
             assert_eq!(Detail::read(text), Detail::from(text));
         }
+    }
+
+    #[test]
+    fn the_data_of_a_rollback_is_read_back_from_the_column() {
+        let detail = Detail(vec![words("from chat "), rollback_data_part("kept-state"), words(", by rollout 2")]);
+        assert_eq!(detail.to_string(), "from chat : data kept-state, by rollout 2");
+        assert_eq!(Detail::read(&detail.write()).rollback_data(), Some("kept-state"));
+        assert_eq!(Detail::from("no downgrade").rollback_data(), None);
     }
 }

@@ -258,6 +258,7 @@ fn history_entry(record: HistoryRecord) -> HistoryEntry {
         engine: record.engine,
         detail: record.detail.to_string(),
         commands: record.commands,
+        rollback_data: record.detail.rollback_data().unwrap_or_default().to_owned(),
         parts: record.detail.0.into_iter().map(history_part).collect(),
     }
 }

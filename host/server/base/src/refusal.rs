@@ -34,6 +34,10 @@ pub const INDEX_KEY: &str = "index";
 /// Key of the row for which an operator's statement has failed, counted from 0, in the metadata of an `ErrorInfo`.
 pub const ROW_KEY: &str = "row";
 
+/// Key in the metadata of an `ErrorInfo` that says whether a statement or an import has failed because it names a table
+/// that does not exist. Its value is `true` or `false`.
+pub const TABLE_MISSING_KEY: &str = "table_missing";
+
 /// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
 pub const ORIGIN_KEY: &str = "origin";
 

@@ -84,6 +84,8 @@ impl<'m> Report<'m> {
         // The summary of failed starts would only repeat the machines that are listed as failed.
         let failed_starts = self.machines.start_failures_summary();
         let not_started = if lists_failed { None } else { failed_starts };
+        // Only a caller who gets the host's alarms, or the troubles of some machine, learns of a stalled disk.
+        let sees_problems = !machines.is_empty() || who.may_everywhere(host, Permission::Inspect);
         HostStatus {
             cluster: host.member.cluster.clone(),
             cluster_id: host.member.cluster_id.to_string(),
@@ -95,6 +97,7 @@ impl<'m> Report<'m> {
             waiting: String::new(),
             draining: host.directory.current().host(host.id()).is_some_and(|own| own.state() == Standing::Draining),
             disk_free_bytes: host.space.free_bytes(),
+            disk_stalled: Some(sees_problems && host.delays.is_stalled()),
             memory: Some(crate::process::memory()),
             test_switches: switches::in_use(),
             // They may name any machine.

@@ -86,7 +86,8 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
             leader_lost_at = Some(Instant::now());
         }
     }
-    figures["gave_up"] = json!(load.has_given_up());
+    let gave_up = load.has_given_up();
+    figures["gave_up"] = json!(gave_up);
     let end = CounterSnapshot::now(cluster, 0);
     let tally = std::mem::replace(&mut *load.tally(), Tally::new(end.at));
     drop(load);
@@ -107,7 +108,7 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
         cluster.start()?;
         workload.wait_until_served(&cluster.addresses, plan.timeout).await?;
     }
-    Ok(Run { figures, samples, latencies: all })
+    Ok(Run { figures, samples, latencies: all, gave_up })
 }
 
 /// The figures since the `last` reading, which is then replaced.

@@ -52,6 +52,9 @@ pub struct Run {
     /// The latencies of all calls, in microseconds.
     #[serde(rename = "histogram", serialize_with = "as_buckets")]
     pub latencies: Histogram<u64>,
+    /// Whether the run has ended early because too many calls failed. The JSON has this among the `figures`.
+    #[serde(skip)]
+    pub gave_up: bool,
 }
 
 impl Run {
@@ -221,7 +224,7 @@ pub fn summary(runs: &[Run]) -> String {
         for (code, count) in run.figures["errors_by_code"].as_object().into_iter().flatten() {
             text += &format!("\n{}: {} failed with {code}", name(run), format_figure(count.as_f64()));
         }
-        if run.figures["gave_up"] == true {
+        if run.gave_up {
             text += &format!("\n{}: ended early because of these failures", name(run));
         }
     }
@@ -275,5 +278,14 @@ mod tests {
     fn results_cannot_add_elements_to_the_page() {
         let page = page("stress", &[], &json!({ "module": "</script><img>" }));
         assert!(page.contains("img>") && !page.contains("<img>"));
+    }
+
+    #[test]
+    fn the_summary_names_a_run_that_gave_up() {
+        for gave_up in [false, true] {
+            let latencies = Tally::new(Instant::now()).all();
+            let run = Run { figures: json!({ "run": "ramp" }), samples: Vec::new(), latencies, gave_up };
+            assert_eq!(summary(&[run]).contains("ramp: ended early"), gave_up);
+        }
     }
 }

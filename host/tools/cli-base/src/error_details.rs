@@ -137,6 +137,8 @@ pub struct Refusal {
     pub limit: String,
     /// The log index of the entry, if the machine has rejected one.
     pub rejected_index: Option<u64>,
+    /// Whether a statement or an import has failed because it names a table that does not exist.
+    pub is_table_missing: Option<bool>,
 }
 
 impl Refusal {
@@ -149,6 +151,7 @@ impl Refusal {
             leader: String::new(),
             limit: String::new(),
             rejected_index: None,
+            is_table_missing: None,
         }
     }
 
@@ -165,6 +168,7 @@ impl Refusal {
             leader: metadata("leader").to_owned(),
             limit: metadata("limit").to_owned(),
             rejected_index,
+            is_table_missing: metadata("table_missing").parse().ok(),
         })
     }
 }

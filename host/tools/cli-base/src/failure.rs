@@ -12,6 +12,7 @@ pub use crate::error_details::{code_name, was_rejected};
 use crate::{
     advice::for_machine,
     error_details::{Cause, ErrorDetails, Reason, Refusal, WriteEffect},
+    older_hosts,
     safe_text::{marked_lines, one_line},
     streams::stderr_line,
 };
@@ -103,7 +104,8 @@ impl Failure {
 
     /// Adds a note that says what earlier calls of the same command have done, and what to do about that.
     pub fn with_note(mut self, done: &str) -> Self {
-        // "Nothing was written" is true of the last call only, and would contradict the note.
+        // "Nothing was written" is true of the last call only, and would contradict the note. The line is removed from
+        // the text, because commands may have added to the message since. Only `from_call` writes it, never a host.
         self.message = format!("{}\n  note: {done}", self.message.replace(NOTHING_WRITTEN, ""));
         self.details.note = Some(done.to_owned());
         self
@@ -196,8 +198,8 @@ impl Failure {
         }
 
         let mut details = Box::new(ErrorDetails::new(text));
+        details.is_table_missing = older_hosts::is_table_missing(&refusal, text);
         details.set_refusal(code, refusal);
-        details.is_table_missing = text_says_table_is_missing(text);
         Self { kind, message, details }
     }
 
@@ -278,13 +280,6 @@ pub fn wrong_port(status: &Status) -> Option<&'static str> {
 /// HTTP status only as text.
 fn text_says_http2_is_refused(status: &Status) -> bool {
     status.code() == Code::Internal && status.message().ends_with("505 HTTP Version Not Supported")
-}
-
-/// Whether a host's message says that a table does not exist. This reads the message, because no release has a reason
-/// or a cause that tells a missing table from other mistakes in a statement. The first text is SQLite's, the second a
-/// host's.
-fn text_says_table_is_missing(text: &str) -> bool {
-    text.starts_with("no such table: ") || text.starts_with("the machine has no table ")
 }
 
 /// The code and the message to show. The transport reports an exceeded deadline as `CANCELLED`.

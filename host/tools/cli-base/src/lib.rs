@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`output`], [`safe_text`], [`streams`] | what a command prints |
 //! | [`failure`], [`error_details`], [`advice`] | its failures, and its exit code |
+//! | [`older_hosts`] | the facts that hosts of earlier releases send only as text |
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
@@ -22,6 +23,7 @@ pub mod files;
 pub mod local;
 pub mod machines;
 pub mod modules;
+pub mod older_hosts;
 pub mod operation;
 pub mod output;
 pub mod safe_text;

@@ -14,6 +14,7 @@ use crate::{
     connect::Connection,
     error_details::{Cause, Reason, WriteEffect},
     failure::{Failure, may_have_been_done, was_rejected},
+    older_hosts,
     operation::Operation,
     safe_text::marked_lines,
 };
@@ -172,23 +173,14 @@ fn check_not_refused(entry: &HistoryEntry, what: &str) -> Result<(), Failure> {
 
 /// Reconstructs the reply of a rollback from its entry in the history.
 fn rollback_reply(RecordedSwitch { entry, module }: RecordedSwitch) -> RolledBack {
-    let mut done = RolledBack { module, index: entry.index, ..RolledBack::default() };
+    let data = older_hosts::rollback_data(&entry).to_owned();
+    let mut done = RolledBack { module, index: entry.index, data, ..RolledBack::default() };
     for part in entry.parts.into_iter().filter_map(|part| part.part) {
         match part {
             Part::Digest(digest) => done.from_digest = digest,
             Part::Count(writes) => done.commands_lost = writes,
-            Part::Words(words) => done.data.extend(data_outcome_from_history_text(&words)),
-            Part::Bytes(_) => {}
+            Part::Words(_) | Part::Bytes(_) => {}
         }
     }
     done
-}
-
-/// What a rollback has done to the data (`unchanged`, `downgraded` or `kept-state`), if this part of its history entry
-/// says so.
-///
-/// This reads text, because the history has no field for it in any release. The words are stored in the machine's
-/// replicated state, so entries that earlier releases have written keep them.
-fn data_outcome_from_history_text(words: &str) -> Option<&str> {
-    words.strip_prefix(": data ")
 }

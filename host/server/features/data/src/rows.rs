@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, Permission};
-use telegraft_machine::SQL_BYTES_MAX;
+use telegraft_machine::{SQL_BYTES_MAX, row_violation};
 use telegraft_ports::{Digest, truncate_text};
 use telegraft_proto::{
     internal::{Command, MoveMark, RunSql, command::Body},
@@ -14,7 +14,7 @@ use telegraft_proto::{
         TriedRows,
     },
 };
-use telegraft_server_base::refusal::{Cause, INDEX_KEY, ROW_KEY, Refusal};
+use telegraft_server_base::refusal::{Cause, INDEX_KEY, ROW_KEY, Refusal, TABLE_MISSING_KEY};
 use telegraft_server_cluster::{
     machines::{calls::check_session, resolved::ResolvedMachine},
     modules::descriptors::MESSAGE_BYTES_MAX,
@@ -23,7 +23,7 @@ use telegraft_server_cluster::{
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::Code;
 
-use crate::insertion::Insertion;
+use crate::{insertion::Insertion, select::with_table_missing};
 
 /// Maximum length of an import's id, and of the part of its source that is recorded, in bytes.
 const ID_BYTES_MAX: usize = 256;
@@ -51,8 +51,8 @@ pub async fn change(
     let caller = requester.who.authorize_call(requester.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
     let command = Command { client_id, request_id, expires_index, caller, body, ..Command::default() };
-    let result =
-        requester.always_audited("sql.write", &name, &detail, submit(machine, command, requester.deadline())).await?;
+    let write = submit(machine, command, requester.deadline());
+    let result = requester.always_audited("sql.write", &name, &detail, write).await.map_err(with_table_missing)?;
     Ok(ChangedRows { changed: result.changed, index: result.index })
 }
 
@@ -67,7 +67,8 @@ pub async fn try_change(
     machine.check_not_halted()?;
     machine.until_current(requester.deadline()).await?;
     machine.group.refresh().await;
-    let mut tried = machine.trials.try_statement(request.sql).await?.map_err(Refusal::rejected)?;
+    let mut tried =
+        machine.trials.try_statement(request.sql).await?.map_err(Refusal::rejected).map_err(with_table_missing)?;
     machine.check_name()?;
     // Dry runs are not audited, and could read any row.
     if !requester.who.may(requester.host, Permission::Sql, &request.machine) {
@@ -91,7 +92,7 @@ pub async fn progress(
     let progress = found.ok_or_else(|| {
         let table = truncate_text(&request.table, ID_BYTES_MAX);
         let message = format!("the machine has no table {table:?}: `telegraft sql --schema` lists its tables");
-        Refusal::new(Cause::NoSuchTarget, message)
+        Refusal::new(Cause::NoSuchTarget, message).with_metadata(TABLE_MISSING_KEY, true)
     })?;
     let request_bytes_max =
         requester.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
@@ -149,8 +150,12 @@ pub async fn import(
     result.or_else(|refusal| {
         let number = |key: &str| refusal.metadata.get(key).and_then(|number| number.parse().ok());
         let (Some(row), index) = (number(ROW_KEY), number(INDEX_KEY).unwrap_or_default()) else { return Err(refusal) };
-        let bad_row =
-            BadRow { row, columns: columns_named_in(&refusal.message, &table, columns), message: refusal.message };
+        let bad_row = BadRow {
+            row,
+            columns: columns_named_in(&refusal.message, &table, columns),
+            violation: row_violation(&refusal.message).into(),
+            message: refusal.message,
+        };
         Ok(ImportedRows { bad_row: Some(bad_row), index, ..ImportedRows::default() })
     })
 }

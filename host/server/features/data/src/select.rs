@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use telegraft_machine::{MachineReader, SelectError, SelectResult, sql_value};
+use telegraft_machine::{MachineReader, SelectError, SelectResult, says_table_is_missing, sql_value};
 use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows};
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID};
+use telegraft_server_base::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID, TABLE_MISSING_KEY};
 use telegraft_server_cluster::machines::resolved::ResolvedMachine;
 use tokio::sync::Mutex;
 
@@ -67,11 +67,32 @@ fn to_selected_rows(SelectResult { rows, complete }: SelectResult) -> SelectedRo
 /// The refusal of a statement without a result.
 pub(super) fn to_refusal(error: SelectError) -> Refusal {
     match &error {
-        SelectError::Invalid(_) => Refusal::bad_call(error.to_string()).with_cause_name(STATEMENT_INVALID),
+        SelectError::Invalid(_) => {
+            with_table_missing(Refusal::bad_call(error.to_string()).with_cause_name(STATEMENT_INVALID))
+        }
         SelectError::Denied(_) => Refusal::bad_call(error.to_string()).with_cause_name(STATEMENT_DENIED),
         SelectError::TooMuchWork(_) => Refusal::new(
             Cause::Rejected(tonic::Code::ResourceExhausted),
             format!("{error}, or use `telegraft export FILE --query SQL`"),
         ),
+    }
+}
+
+/// Adds to the refusal of a statement whether it has failed because a table does not exist.
+pub(super) fn with_table_missing(refusal: Refusal) -> Refusal {
+    let is_missing = says_table_is_missing(&refusal.message);
+    refusal.with_metadata(TABLE_MISSING_KEY, is_missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_refusal_of_a_statement_says_whether_a_table_is_missing() {
+        for (message, expected) in [("no such table: t", "true"), ("no such column: c", "false")] {
+            let refusal = to_refusal(SelectError::Invalid(message.to_owned()));
+            assert_eq!(refusal.metadata[TABLE_MISSING_KEY], expected);
+        }
     }
 }

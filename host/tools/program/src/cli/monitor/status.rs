@@ -17,6 +17,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target, Timeout},
     failure::{Failure, FailureKind, in_one_line},
     modules::info_json,
+    older_hosts::is_disk_stalled,
     operation::Operation,
     output::{Output, format_count, number_cell, short_digest},
     secure,
@@ -34,9 +35,6 @@ const OTHERS_NAMED: usize = 3;
 /// The runbook for every reason for which a machine halts. This command adds it, because some reasons are stored in the
 /// machine's state and name no runbook.
 const HALTED_RUNBOOK: &str = "docs/operating/repair/halted-machine.md";
-
-/// How a host begins to say that its disk does not answer.
-const STALLED_DISK_TEXT: &str = "the disk has stalled";
 
 /// How long the hosts are asked again while all problems may pass by themselves. For example, a machine that was
 /// created a moment ago still lacks voters.
@@ -200,8 +198,8 @@ async fn ask_host(address: String, timeout: Timeout) -> (HostReply, Option<Failu
 /// Asks a host that has answered again, for digests. That takes as long as its data needs, unless the host vanishes.
 async fn add_digests(reply: &mut HostReply, target: &Target) -> Result<(), String> {
     let Ok(status) = &mut reply.answer else { return Ok(()) };
-    if text_says_disk_has_stalled(status) {
-        return Err(format!("host {} was not asked for its digests: {STALLED_DISK_TEXT}", status.host_id));
+    if is_disk_stalled(status) {
+        return Err(format!("host {} was not asked for its digests: the disk has stalled", status.host_id));
     }
     let id = status.host_id;
     let answer = Connection::reconnecting(&reply.address, target)?.status(true).await;
@@ -209,13 +207,6 @@ async fn add_digests(reply: &mut HostReply, target: &Target) -> Result<(), Strin
         answer.map_err(|why| format!("host {id} has not computed its digests: {}", in_one_line(&why)))?,
     );
     Ok(())
-}
-
-/// Whether a host reports that its disk does not answer. This reads text, because hosts of all releases report their
-/// problems only as sentences.
-fn text_says_disk_has_stalled(status: &HostStatus) -> bool {
-    let mut problems = status.alarms.iter().chain(status.machines.iter().flat_map(|machine| &machine.troubles));
-    problems.any(|problem| problem.starts_with(STALLED_DISK_TEXT))
 }
 
 fn with_sorted_machines(mut status: HostStatus) -> HostStatus {

@@ -12,6 +12,7 @@ use telegraft_cli_base::{
     streams::{is_stderr_json, stderr_line},
 };
 use telegraft_proto::v1::{ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State};
+use telegraft_reconciler::step_target;
 use tonic::Status;
 
 use crate::cli::rollout::watch::{failover_connections, is_permanent_error};
@@ -151,13 +152,7 @@ pub fn progress_of(revision: &Revision) -> RevisionProgress {
 
 /// Why a revision has failed or waits, with the machine of its step in the advice.
 pub fn describe_why(progress: &RevisionProgress) -> String {
-    for_machine(&progress.why, target_from_step_text(&progress.step))
-}
-
-/// The machine or prefix of a step; empty if there is no step. The API of all releases has a revision's step only as
-/// the text `TARGET: TEXT` (see `RevisionProgress.step`).
-fn target_from_step_text(step: &str) -> &str {
-    step.split_once(": ").map_or("", |(target, _)| target)
+    for_machine(&progress.why, step_target(progress))
 }
 
 /// What a command says that ends before its revision does.

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, may_have_been_done, was_rejected},
+    older_hosts::row_violation,
 };
-use telegraft_proto::v1::{BadRow, ImportMark, ImportProgress, ImportRows, ImportedRows};
+use telegraft_proto::v1::{BadRow, ImportMark, ImportProgress, ImportRows, ImportedRows, bad_row::Violation};
 use telegraft_rows::{BadInput, ReadError};
 use tonic::{Code, Status};
 
@@ -171,21 +172,22 @@ impl BatchSender<'_> {
     }
 
     /// The problem of a row that the machine has refused.
-    fn describe_bad_row(&self, row: &NumberedRow, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
+    fn describe_bad_row(&self, row: &NumberedRow, bad_row: BadRow) -> Box<BadInput> {
         let all = || row.columns.iter().map(|index| (*index, &self.table.columns[*index]));
-        let constraint = Constraint::from_sqlite_text(&message);
+        let violation = row_violation(&bad_row);
+        let BadRow { columns, message, .. } = bad_row;
         // SQLite does not name the columns of a foreign key, so all columns that have one are named.
-        let is_reference = constraint == Constraint::ForeignKey;
+        let is_reference = violation == Violation::ForeignKey;
         let named =
             all().filter(|(_, column)| columns.contains(&column.name) || is_reference && !column.references.is_empty());
         let (indexes, names): (Vec<_>, Vec<_>) = named.map(|(index, column)| (index, &*column.name)).unzip();
-        let advice = match constraint {
-            Constraint::Unique => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
-            Constraint::ForeignKey => {
+        let advice = match violation {
+            Violation::Unique => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
+            Violation::ForeignKey => {
                 "correct the row, or first import the one that it refers to. If that comes later in this file, or if two tables \
                  refer to each other, add --allow-orphans, which checks the keys at the end"
             }
-            Constraint::Other => "correct or remove the row",
+            Violation::Other | Violation::Unspecified => "correct or remove the row",
         };
         Box::new(BadInput {
             line: row.line,
@@ -194,26 +196,5 @@ impl BatchSender<'_> {
             problem: message,
             advice: advice.to_owned(),
         })
-    }
-}
-
-/// The kind of constraint that a row violates.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Constraint {
-    Unique,
-    ForeignKey,
-    Other,
-}
-
-impl Constraint {
-    /// Reads the kind from SQLite's message. Hosts of all releases pass on only that text for a bad row.
-    fn from_sqlite_text(message: &str) -> Self {
-        if message.contains("UNIQUE constraint") {
-            Self::Unique
-        } else if message.contains("FOREIGN KEY constraint") {
-            Self::ForeignKey
-        } else {
-            Self::Other
-        }
     }
 }
