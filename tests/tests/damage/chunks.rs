@@ -85,12 +85,11 @@ async fn replicas_that_are_each_damaged_in_another_chunk_mend_each_other() -> Re
     cluster.passed()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_replica_takes_a_chunk_from_a_backup_that_is_damaged_elsewhere() -> Result<()> {
-    let location = tempfile::tempdir()?;
-    let tables = format!("[backups]\nfolder = {:?}\ninterval = \"1s\"\nlog_interval = \"0s\"\n", location.path());
-    let (mut cluster, value) = with_compacted_value(Plan { hosts: 1, tables, ..Plan::default() }).await?;
-    let backups = location.path().join("main");
+/// Like [`with_compacted_value`], for a single host that also has the value in a scheduled backup in `location`.
+async fn with_backed_up_value(location: &Path) -> Result<(Cluster, Vec<u8>)> {
+    let tables = format!("[backups]\nfolder = {location:?}\ninterval = \"1s\"\nlog_interval = \"0s\"\n");
+    let (cluster, value) = with_compacted_value(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    let backups = location.join("main");
     let older_backups = files_with("tar", &backups).unwrap_or_default();
     // A backup that is being written may have begun before the value was there, so this waits for two.
     let mut rows = 2_000;
@@ -101,8 +100,15 @@ async fn the_only_replica_takes_a_chunk_from_a_backup_that_is_damaged_elsewhere(
         Ok(())
     })
     .await?;
+    Ok((cluster, value))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_replica_takes_a_chunk_from_a_backup_that_is_damaged_elsewhere() -> Result<()> {
+    let location = tempfile::tempdir()?;
+    let (mut cluster, value) = with_backed_up_value(location.path()).await?;
     damage_all_copies(&mut cluster, 1, &value, DAMAGED_OFFSETS[1])?;
-    let packs = files_with("pack", &backups)?;
+    let packs = files_with("pack", &location.path().join("main"))?;
     ensure!(!packs.is_empty());
     for pack in packs {
         let mut content = fs::read(&pack)?;
@@ -110,6 +116,36 @@ async fn the_only_replica_takes_a_chunk_from_a_backup_that_is_damaged_elsewhere(
         fs::write(pack, content)?;
     }
     cluster.start_host(1).await?;
+    until_rebuilt(&cluster, 1, &value).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_names_the_restore_command_and_succeeds_when_the_packs_are_back() -> Result<()> {
+    let location = tempfile::tempdir()?;
+    let (mut cluster, value) = with_backed_up_value(location.path()).await?;
+    damage_all_copies(&mut cluster, 1, &value, DAMAGED_OFFSETS[1])?;
+    let packs = files_with("pack", &location.path().join("main"))?;
+    for pack in &packs {
+        fs::rename(pack, pack.with_extension("away"))?;
+    }
+    cluster.start_host(1).await?;
+    until("the loss", PATIENCE, async || {
+        let ran = at(cluster.client(1)?, &["sql", "SELECT instr(value, 'none') FROM pairs"]).await?;
+        ensure!(ran.stderr.contains("has lost the machine's data"), "{ran:?}");
+        Ok(())
+    })
+    .await?;
+    let folder = location.path().display();
+    let command = format!("`telegraft restore {folder} --machine main --at latest --into main --replace --force`");
+    cluster.host(1)?.until_logged("0 mended, 1 missing").await?;
+    cluster.host(1)?.until_logged(&command).await?;
+    let refused = at(cluster.client(1)?, &["machine", "rebuild"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains(&command), "{refused:?}");
+
+    for pack in &packs {
+        fs::rename(pack.with_extension("away"), pack)?;
+    }
     until_rebuilt(&cluster, 1, &value).await?;
     cluster.passed()
 }

@@ -1,18 +1,12 @@
 //! Reads a recipe as the complete backup that it stands for. A pack or a module is fetched when its bytes are needed.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use telegraft_ports::Digest;
-use telegraft_states::{
-    CHUNK_BYTES,
-    chunk::{ChunkCopy, ChunkId},
-};
+use telegraft_states::CHUNK_BYTES;
 use tokio::task::spawn_blocking;
 
 use super::recipe::{BackupContent, Chunk, Recipe};
@@ -27,7 +21,7 @@ use crate::{
 const CHUNKS_MIN: usize = 64;
 const CHUNKS_MAX: usize = 2048;
 /// Number of these requests at a time.
-const PACKS_AT_ONCE: usize = 8;
+pub(super) const PACKS_AT_ONCE: usize = 8;
 /// Maximum size of a module's file; more than any module has.
 const MODULE_BYTES_MAX: u64 = 1 << 30;
 
@@ -75,43 +69,30 @@ pub async fn read_module(machine: &Location, origin: &str, digest: Digest) -> an
     checked.with_context(|| format!("{RECORDS_FOLDER}/{name} is damaged"))
 }
 
-/// Reads single chunks of a backup, which may be damaged elsewhere.
-pub struct ChunkReader(AssembledBackup);
+/// Consecutive bytes of a pack.
+pub(super) struct PackRange {
+    /// The pack's name, for messages.
+    name: String,
+    /// The offset of `content` in the pack.
+    pub start: u64,
+    pub content: Bytes,
+}
 
-impl ChunkReader {
-    /// Opens a backup. `None` if its recipe is damaged, or if it is a complete file: that has its rows in other pages.
-    ///
-    /// # Errors
-    ///
-    /// If the file cannot be read.
-    pub async fn open(location: &Location, name: &str) -> anyhow::Result<Option<Self>> {
-        let BackupContent::Recipe(recipe) = Recipe::read_if_present(location.read(name).await?).await? else {
-            return Ok(None);
-        };
-        Ok(Some(Self(AssembledBackup { location: location.clone(), recipe, part_ends: Vec::new() })))
-    }
-
-    /// What the backup's databases have at the places of these chunks, without what is damaged or cannot be read.
-    ///
-    /// It does not compare hashes. A backup has zeros in unused space, so often only some pages of its chunk are the
-    /// wanted ones.
-    pub async fn copies_of(&self, ids: &[ChunkId]) -> Vec<ChunkCopy> {
-        let mut reads = Vec::new();
-        for id in ids {
-            let positions: BTreeSet<u32> =
-                self.0.recipe.parts.iter().filter_map(|part| part.chunks.get(id.number).copied()).collect();
-            for position in positions {
-                reads.push(self.read(*id, position));
-            }
-        }
-        let copies: Vec<Option<ChunkCopy>> = stream::iter(reads).buffer_unordered(PACKS_AT_ONCE).collect().await;
-        copies.into_iter().flatten().collect()
-    }
-
-    async fn read(&self, id: ChunkId, position: u32) -> Option<ChunkCopy> {
-        let content = self.0.fetch_chunks(&[position]).await.ok()?;
-        Some(ChunkCopy { id, content: content.into() })
-    }
+/// Reads the part of a pack that covers all `ranges`, with a single request. `pack` is a position in the recipe's packs.
+pub(super) async fn read_pack_range(
+    location: &Location,
+    recipe: &Recipe,
+    pack: u32,
+    ranges: Vec<Range<u64>>,
+) -> anyhow::Result<PackRange> {
+    let Some(pack) = recipe.packs.get(pack as usize) else {
+        return Ok(PackRange { name: "its own file".to_owned(), start: 0, content: recipe.inline.clone() });
+    };
+    let start = ranges.iter().map(|range| range.start).min().unwrap_or(0);
+    let end = ranges.iter().map(|range| range.end).max().unwrap_or(0);
+    let name = pack.name();
+    let content = packs_location(location, &recipe.origin).read_range(&name, start..end).await.context(NEEDS_FOLDER)?;
+    Ok(PackRange { name, start, content })
 }
 
 /// A complete backup, assembled on demand from its recipe.
@@ -168,17 +149,13 @@ impl AssembledBackup {
     /// Fetches chunks of one pack with a single request, and decodes them. Each chunk comes with its place in the
     /// caller's result, which is returned with its plain bytes.
     async fn fetch_from_pack(&self, pack: u32, chunks: Vec<(usize, Chunk)>) -> anyhow::Result<Vec<(usize, Vec<u8>)>> {
-        let (name, start, content) = match self.recipe.packs.get(pack as usize) {
-            None => ("its own file".to_owned(), 0, self.recipe.inline.clone()),
-            Some(pack) => {
-                let start = chunks.iter().map(|(_, chunk)| chunk.range().start).min().unwrap_or(0);
-                let end = chunks.iter().map(|(_, chunk)| chunk.range().end).max().unwrap_or(0);
-                let packs = packs_location(&self.location, &self.recipe.origin);
-                let name = pack.name();
-                let content = packs.read_range(&name, start..end).await.context(NEEDS_FOLDER)?;
-                (name, start, content)
-            }
-        };
+        let PackRange { name, start, content } = read_pack_range(
+            &self.location,
+            &self.recipe,
+            pack,
+            chunks.iter().map(|(_, chunk)| chunk.range()).collect(),
+        )
+        .await?;
         let load = move |(number, chunk): (usize, Chunk)| Some((number, chunk.load(&content, start)?));
         let loaded = spawn_blocking(move || chunks.into_iter().map(load).collect::<Option<Vec<_>>>()).await?;
         loaded.with_context(|| format!("a chunk of the backup is damaged, in {name}"))

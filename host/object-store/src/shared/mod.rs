@@ -10,13 +10,16 @@
 //! | `recipe` | the formats |
 //! | `packer` | takes a complete backup apart |
 //! | `assemble` | puts it together again |
+//! | `chunk_reader` | reads single chunks, for a rebuild |
 
 mod assemble;
+mod chunk_reader;
 mod packer;
 mod recipe;
 
 pub use self::{
-    assemble::{ChunkReader, open_backup, read_module},
+    assemble::{open_backup, read_module},
+    chunk_reader::{ChunkRead, ChunkReader, FetchedCopies},
     packer::{Packer, SharedFile},
     recipe::{BackupContent, Dependencies, Pack, Recipe, has_recipe},
 };

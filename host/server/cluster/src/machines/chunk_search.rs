@@ -4,6 +4,12 @@
 //!
 //! Meanwhile the replica also asks for another host's whole state (see `engines`). Whichever succeeds first ends the
 //! other.
+//!
+//! Sound backups may not be enough. A snapshot has the database's pages as they are, with the remains of moved and
+//! deleted rows in their unused space, and its hashes cover those remains. A backup must not keep deleted rows, so it has
+//! zeros there. Snapshots do not clear that space too, for two reasons: only a walk of the whole database tells which
+//! bytes are unused, whereas a snapshot reads only what has changed; and a cleared chunk would no longer equal the
+//! database's, which is the first source for mending it. So the search tells the operator how to restore the backup.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,7 +27,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::Machine;
+use super::{Machine, rebuild::restore_advice};
 
 /// Maximum number of chunks that a source is asked for at a time: 4 MiB.
 pub(crate) const BATCH_CHUNKS_MAX: usize = 256;
@@ -29,15 +35,36 @@ pub(crate) const BATCH_CHUNKS_MAX: usize = 256;
 const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause after the first round. It doubles with each further round.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The pause at which that doubling ends.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between rounds. Each round asks the other hosts, so a replica that returns is noticed soon.
+const ROUND_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The longest pause between rounds that also ask the backups, whose requests may cost money.
+const BACKUP_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// A pause is at least this many times as long as its round, so that a hopeless search does not keep the sources busy.
 const PAUSE_PER_ROUND_TIME: u32 = 4;
 
-/// Has copies of the machines' data outside the replicas, as backups do.
+/// Has copies of the machines' data outside the replicas, as backups do. Each search gets its own, so a source may
+/// remember what it has tried.
 pub trait ChunkSource: Send + Sync {
     /// Passes what it has of the missing chunks to [`ChunkSearch::mend_from`].
     fn supply<'a>(&'a self, search: &'a mut ChunkSearch) -> BoxFuture<'a, anyhow::Result<()>>;
+}
+
+/// A pause that begins at [`PAUSE_MIN`], and doubles up to a maximum.
+struct Backoff {
+    pause: Duration,
+    pause_max: Duration,
+}
+
+impl Backoff {
+    fn up_to(pause_max: Duration) -> Self {
+        Self { pause: PAUSE_MIN, pause_max }
+    }
+
+    fn next_pause(&mut self) -> Duration {
+        let pause = self.pause;
+        self.pause = self.pause_max.min(pause * 2);
+        pause
+    }
 }
 
 /// The search for the chunks that one replica lacks.
@@ -45,20 +72,32 @@ pub struct ChunkSearch {
     machine: Arc<Machine>,
     /// `None` until the snapshots have been read.
     missing_ids: Option<BTreeSet<ChunkId>>,
-    /// Number of chunks that were mended since the snapshots were last checked.
+    /// Number of chunks that this search has mended.
     mended_count: usize,
+    /// The `mended_count` at the last check of the snapshots; `None` before the first one.
+    checked_count: Option<usize>,
+    backup_backoff: Backoff,
+    /// Rounds before this time do not ask the backups.
+    backups_due_at: Instant,
 }
 
 impl ChunkSearch {
     pub(super) fn new(machine: Arc<Machine>) -> Self {
-        Self { machine, missing_ids: None, mended_count: 0 }
+        Self {
+            machine,
+            missing_ids: None,
+            mended_count: 0,
+            checked_count: None,
+            backup_backoff: Backoff::up_to(BACKUP_PAUSE_MAX),
+            backups_due_at: Instant::now(),
+        }
     }
 
     /// Searches while the replica waits for its data. Has it rebuilt as soon as one of its snapshots is sound.
     pub(super) async fn run(mut self, sources: Vec<Arc<dyn ChunkSource>>, damage: Arc<DamageTracker>) {
         let group = self.machine.group.id;
         self.machine.group.status.until_halted().await;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = Backoff::up_to(ROUND_PAUSE_MAX);
         while self.waits_for_data() {
             let started_at = Instant::now();
             match self.ask_all_sources(&sources).await {
@@ -71,8 +110,7 @@ impl ChunkSearch {
                 Ok(_) => {}
                 Err(error) => tracing::warn!(group, error = chain(&*error), "the snapshots cannot be mended yet"),
             }
-            sleep(pause.max(started_at.elapsed() * PAUSE_PER_ROUND_TIME)).await;
-            pause = PAUSE_MAX.min(pause * 2);
+            sleep(backoff.next_pause().max(started_at.elapsed() * PAUSE_PER_ROUND_TIME)).await;
         }
     }
 
@@ -130,6 +168,26 @@ impl ChunkSearch {
                 tracing::info!(group, from = peer_id, error = chain(&*error), "a host has not supplied chunks");
             }
         }
+        if Instant::now() >= self.backups_due_at {
+            self.ask_backups(sources).await;
+        }
+        if self.checked_count == Some(self.mended_count) || !self.waits_for_data() {
+            return Ok(false);
+        }
+        // One sound snapshot is enough, even if another still lacks chunks.
+        let check = |machine: &Machine| machine.snapshots.can_rebuild(None, machine.group.positions.first.get());
+        let can_rebuild = self.mended_count > 0 && self.in_folder(check).await?;
+        self.checked_count = Some(self.mended_count);
+        if !can_rebuild {
+            self.log_partial_result();
+        }
+        Ok(can_rebuild)
+    }
+
+    /// Asks the backups for all missing chunks, and sets the time at which they are asked again.
+    async fn ask_backups(&mut self, sources: &[Arc<dyn ChunkSource>]) {
+        let group = self.machine.group.id;
+        let mended_before = self.mended_count;
         for source in sources {
             if !self.is_complete()
                 && let Err(error) = source.supply(self).await
@@ -137,14 +195,28 @@ impl ChunkSearch {
                 tracing::info!(group, error = chain(&*error), "the backups have not supplied chunks");
             }
         }
-        if self.mended_count == 0 || !self.waits_for_data() {
-            return Ok(false);
+        if self.mended_count > mended_before {
+            self.backup_backoff = Backoff::up_to(BACKUP_PAUSE_MAX);
         }
-        // One sound snapshot is enough, even if another still lacks chunks.
-        let check = |machine: &Machine| machine.snapshots.can_rebuild(None, machine.group.positions.first.get());
-        let can_rebuild = self.in_folder(check).await?;
-        self.mended_count = 0;
-        Ok(can_rebuild)
+        self.backups_due_at = Instant::now() + self.backup_backoff.next_pause();
+    }
+
+    /// Tells the operator how far the search has come, and what to do if it comes no further.
+    fn log_partial_result(&self) {
+        let missing_count = self.missing_ids.as_ref().map_or(0, BTreeSet::len);
+        // Without a snapshot that could be mended, the replica just waits for another host's whole state.
+        if missing_count == 0 && self.mended_count == 0 {
+            return;
+        }
+        let group = self.machine.group.id;
+        let host = &self.machine.host;
+        let advice = restore_advice(&host.settings.backups.folder, &host.machine_name(group));
+        tracing::warn!(
+            group,
+            "the snapshots still lack chunks: {} mended, {missing_count} missing. The search continues. If no other \
+             replica has the data, {advice}",
+            self.mended_count
+        );
     }
 
     /// The other hosts that are not down. Empty while some hosts of the cluster do not know requests for single chunks.
@@ -199,5 +271,27 @@ impl ChunkSearch {
     ) -> anyhow::Result<T> {
         let machine = self.machine.clone();
         Ok(spawn_blocking(move || machine.group.folder.run(|| work(&machine))).await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rounds_in_a_day(pause_max: Duration) -> usize {
+        let mut backoff = Backoff::up_to(pause_max);
+        let mut elapsed = Duration::ZERO;
+        let mut rounds = 0;
+        while elapsed < Duration::from_secs(24 * 3600) {
+            elapsed += backoff.next_pause();
+            rounds += 1;
+        }
+        rounds
+    }
+
+    #[test]
+    fn a_hopeless_search_asks_the_backups_hourly_and_the_hosts_every_minute() {
+        assert!((24..40).contains(&rounds_in_a_day(BACKUP_PAUSE_MAX)));
+        assert!(rounds_in_a_day(ROUND_PAUSE_MAX) >= 24 * 60);
     }
 }

@@ -176,6 +176,27 @@ pub async fn rebuild_on_request(
     }
 }
 
+/// The end of a sentence that says how to replace a machine by its backup. `backups_folder` is empty if the host writes
+/// no scheduled backups.
+pub(super) fn restore_advice(backups_folder: &Path, name: &str) -> String {
+    let source = if backups_folder.as_os_str().is_empty() {
+        "FILE".to_owned()
+    } else {
+        format!("{} --machine {name} --at latest", shell_word(backups_folder))
+    };
+    format!(
+        "restore a backup, which loses the writes that it lacks: `telegraft restore {source} --into {name} --replace \
+         --force` (docs/operating/repair/damaged-data.md)"
+    )
+}
+
+/// A path as one word of a shell's command line.
+fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:".contains(letter));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used, which is
 /// `Index::MAX` if all are trusted.
 fn check_rebuild(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
@@ -198,7 +219,10 @@ fn check_rebuild(machines: &Machines, record: &MachineRecord) -> Result<Index, R
     let live = machine.as_ref().map(|machine| &machine.reader);
     let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));
     if record.voters == [machines.shared.host.id()] && first_index > 1 && !has_snapshot()? {
-        return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
+        let advice = restore_advice(&machines.shared.host.settings.backups.folder, &record.name);
+        return refuse(format!(
+            "this host has the only replica, and no usable snapshot: its data cannot be rebuilt. As a last resort, {advice}"
+        ));
     }
     let Some(machine) = &machine else { return Ok(Index::MAX) };
     match machine.group.status.current() {

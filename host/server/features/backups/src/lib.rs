@@ -52,7 +52,7 @@ use telegraft_server_cluster::machines::{
 };
 
 pub use self::state::Backups;
-use self::{archive::rest::Archiver, needs::ArchiveNeeds, status::BackupStatus};
+use self::{archive::rest::Archiver, chunks::BackupChunkSource, needs::ArchiveNeeds, status::BackupStatus};
 
 impl Feature for Backups {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
@@ -83,7 +83,7 @@ impl Feature for Backups {
     }
 
     fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
-        Some(self)
+        Some(Arc::new(BackupChunkSource::new(self.location.clone()?)))
     }
 
     fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
