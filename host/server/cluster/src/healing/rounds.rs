@@ -121,7 +121,7 @@ async fn heal(machines: &Machines, presence: &PresenceTracker, history: &HostHis
         tracing::warn!(host = host_id, "a host is lost, and its replicas go to others: {reason}");
     }
     tracing::info!(returned = returned.len(), moves = moves.len(), "healing; `telegraft audit` has the reasons");
-    requests::submit_plan(machines, None, plan, Instant::now() + TIMEOUT).await.map(|_| true)
+    requests::submit_plan(machines, None, plan, Instant::now() + host.majority_timeout(TIMEOUT)).await.map(|_| true)
 }
 
 /// Offers the directory's leadership to the voter that misses the fewest hosts. Does nothing if no voter misses fewer

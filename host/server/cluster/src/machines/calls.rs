@@ -146,7 +146,7 @@ impl ResolvedMachine {
     ///
     /// Returns a refusal that clients retry if that cannot be confirmed soon, or if the machine has lost its name.
     pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
-        let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
+        let deadline = self.writes.deadline(timeout).min(Instant::now() + self.host.majority_timeout(CATCH_UP_TIMEOUT));
         Box::pin(self.until_current(deadline)).await.map_err(|refusal| {
             let message = "this host has no method or module that fits the call, but may be behind: ask another host";
             Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)

@@ -167,7 +167,7 @@ pub async fn catch_up(machines: Arc<Machines>) {
                 false
             }
             ReleaseCondition::Confirmed => {
-                machines.current_directory(Instant::now() + REBUILD_STEP_TIMEOUT).await.is_ok()
+                machines.current_directory(Instant::now() + host.majority_timeout(REBUILD_STEP_TIMEOUT)).await.is_ok()
             }
         };
         if is_done {

@@ -41,7 +41,7 @@ impl Machines {
         if unknown.cause != Cause::NoSuchTarget {
             return unknown;
         }
-        let current = self.current_directory(Instant::now() + UNKNOWN_TIMEOUT).await;
+        let current = self.current_directory(Instant::now() + self.shared.host.majority_timeout(UNKNOWN_TIMEOUT)).await;
         if current.is_ok_and(|state| state.machine(name).is_none()) {
             return unknown;
         }
@@ -319,7 +319,8 @@ impl Machines {
     /// Whether the other members of a group may count on this host, or will.
     async fn is_needed(&self, group: u64) -> bool {
         let host = &self.shared.host;
-        let members = ask_peers_for_members(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
+        let deadline = Instant::now() + host.majority_timeout(MEMBERS_TIMEOUT);
+        let members = ask_peers_for_members(host, &[group], deadline).await;
         host.directory.current().needs_replica(host.id(), group, members.first())
     }
 }

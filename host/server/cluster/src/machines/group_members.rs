@@ -28,7 +28,7 @@ pub async fn ask_peers_for_members(host: &HostState, groups: &[u64], deadline: I
             continue;
         }
         // There must be time left to ask another host.
-        let timeout = deadline.saturating_duration_since(Instant::now()).min(SHORT_TIMEOUT);
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(host.majority_timeout(SHORT_TIMEOUT));
         // The host answers before this one stops waiting, also if it does not learn the members of some groups.
         let timeout_ms = u64::try_from((timeout * 3 / 4).as_millis()).unwrap_or(u64::MAX);
         if let Ok(reply) = Call::to(host, id).with_timeout(timeout).members(MembersRequest { groups, timeout_ms }).await

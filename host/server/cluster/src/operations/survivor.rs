@@ -43,7 +43,8 @@ pub fn unusable_reason(machine: &Machine) -> Option<String> {
 /// Describes the replica, after it has tried to reach a majority.
 pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplica, Refusal> {
     let machine = find(machines, name)?;
-    let has_majority = machine.until_current(Instant::now() + MAJORITY_TIMEOUT).await.is_ok();
+    let deadline = Instant::now() + machines.shared().host.majority_timeout(MAJORITY_TIMEOUT);
+    let has_majority = machine.until_current(deadline).await.is_ok();
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;
     let members = machine.group.members();

@@ -26,7 +26,7 @@ pub async fn until_stale(stored: &EventSource) -> Refusal {
     let EventSource { host, group, reads, .. } = stored;
     let name = host.machine_name(group.id);
     loop {
-        let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+        let deadline = Instant::now() + host.majority_timeout(CONFIRMATION_TIMEOUT);
         let confirmed = timeout_at(deadline.into(), until_confirmed(stored, deadline)).await;
         if let Err(refusal) = reads.check_member() {
             return refusal;
