@@ -27,6 +27,7 @@ async fn a_stalled_leader_gives_way(call: Call, files: &str, label: &str) -> Res
     until_written(&cluster, leader, "main", "through-it").await?;
     until_read(&cluster, leader, "main", "through-it").await?;
     until_status(&cluster, leader, false, &format!("host {leader}: the disk has stalled")).await?;
+    ensure!(cluster.client(leader)?.status(false).await?.disk_stalled == Some(true));
     let ready = http::get(host.addresses().http, "/readyz").await?;
     ensure!(ready.status == 503 && ready.body.contains("the disk has stalled"), "{}", ready.body);
     until("the metric and the log", PATIENCE, async || {

@@ -268,6 +268,7 @@ async fn a_rollback_over_a_new_schema_needs_a_downgrade_or_the_operators_confirm
     let history = history_of(&hosts[0]).await?;
     let whats: Vec<_> = history.iter().take(3).map(|entry| entry.what.as_str()).collect();
     ensure!(whats == ["rolled-back", "rollback-refused", "activated"] && history[0].index > wider.index, "{history:?}");
+    ensure!(history[0].rollback_data == "kept-state" && history[1].rollback_data.is_empty(), "{history:?}");
 
     // With a downgrade nothing is lost.
     let with_downgrade = Probe { version: "2.0.1", downgrade: Some("ALTER TABLE t DROP COLUMN w"), ..WIDER };

@@ -3,11 +3,11 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use telegraft_proto::v1::{
-    ChangeRows, GetImport, ImportMark, ImportRows, SqlValue, data_client::DataClient, import_rows::OnConflict,
-    sql_value,
+    ChangeRows, GetImport, ImportMark, ImportRows, SqlValue, bad_row::Violation, data_client::DataClient,
+    import_rows::OnConflict, sql_value,
 };
 use telegraft_tests::{
-    client::HostClient,
+    client::{HostClient, reason},
     cluster::Cluster,
     command::at,
     probe::{PROBE, Probe, RUN, write},
@@ -108,6 +108,32 @@ async fn bad_statements_change_nothing(host: &HostClient) -> Result<()> {
         }
     }
     ensure!(value(host, "main", "SELECT group_concat(name) FROM users").await? == "ADA,bob");
+    Ok(())
+}
+
+/// Hosts derive these facts from SQLite's messages, so this test fails if SQLite changes its words.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_states_what_a_row_violates_and_whether_a_table_is_missing() -> Result<()> {
+    let cluster = started().await?;
+    let mut data = DataClient::new(cluster.client(1)?.channel());
+    let columns = vec!["body".to_owned(), "user".to_owned()];
+    let orphan = ImportRows { table: "posts".to_owned(), columns, ..users(0, 1, &[("by nobody", 7)]) };
+    for (batch, expected) in [
+        (users(0, 1, &[("ada", 1)]), Violation::Unique),
+        (users(0, 1, &[("fay", 0)]), Violation::Other),
+        (orphan, Violation::ForeignKey),
+    ] {
+        let bad_row = data.import(batch).await?.into_inner().bad_row.context("no bad row")?;
+        ensure!(bad_row.violation() == expected, "{bad_row:?}");
+    }
+
+    let table_missing = |status: Option<tonic::Status>| reason(&status?)?.1.remove("table_missing");
+    for (statement, expected) in [("DELETE FROM nowhere", "true"), ("DELETE FROM users WHERE nothing_such", "false")] {
+        let change = ChangeRows { sql: statement.to_owned(), ..ChangeRows::default() };
+        ensure!(table_missing(data.change(change).await.err()).as_deref() == Some(expected), "{statement}");
+    }
+    let import = GetImport { table: "nowhere".to_owned(), id: "a file".to_owned(), ..GetImport::default() };
+    ensure!(table_missing(data.progress(import).await.err()).as_deref() == Some("true"));
     Ok(())
 }
 
