@@ -11,7 +11,7 @@ const STATEMENTS_MAX: usize = 16;
 
 fn entry(index: u64, sql: &str) -> Entry {
     let begins = |word: &str| sql.trim_start().get(..word.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(word));
-    let how = if ["SELECT", "WITH", "VALUES"].into_iter().any(begins) { How::Query } else { How::Execute };
+    let how = if ["SELECT", "WITH", "VALUES"].into_iter().any(begins) { RunMethod::Query } else { RunMethod::Execute };
     let params = (0..sql.matches('?').count().min(4)).map(|number| match number {
         0 => Value::Integer(7),
         1 => Value::Text("text".to_owned()),
