@@ -185,6 +185,8 @@ impl AccessRecords {
         Ok(rotated)
     }
 
+    /// Stores a record without checking it. A token is also indexed by its current key and by its former one, if it has
+    /// one, so that both secrets find the record.
     fn insert(&mut self, record: AccessRecord) {
         // Copy the keys: decoded bytes share their memory with the whole batch of entries, and would keep it alive.
         let [key, old_key] = [&record.key, &record.old_key].map(|key| Bytes::copy_from_slice(key));
@@ -196,6 +198,8 @@ impl AccessRecords {
         self.records.insert(record_key(record.kind(), &record.name), record);
     }
 
+    /// Refuses a record that must not be stored: one with an invalid name, with fields that its kind does not have, or
+    /// with roles or permissions that do not exist.
     fn check_record(&self, record: &AccessRecord) -> Result<(), Rejection> {
         let kind = record.kind();
         let name = &record.name;
@@ -229,6 +233,8 @@ impl AccessRecords {
         Ok(())
     }
 
+    /// Refuses a list of grants that is empty or too long, or has a grant that is malformed or names a role that is
+    /// neither built in nor defined in these records.
     fn check_grants(&self, grants: &[String]) -> Result<(), Rejection> {
         if !(1..=GRANTS_MAX).contains(&grants.len()) {
             return invalid(format!(
@@ -249,6 +255,7 @@ impl AccessRecords {
     }
 }
 
+/// Refuses a name that a record of this kind cannot have. That includes the names of the built-in roles.
 fn check_name(kind: AccessKind, name: &str) -> Result<(), Rejection> {
     let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.@/".contains(letter);

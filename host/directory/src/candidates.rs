@@ -30,6 +30,8 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
+    /// Groups the active hosts by zone, each with its present number of votes. Lost hosts are not offered as targets,
+    /// unless fewer than three hosts would be left without them.
     pub(crate) fn from_state(state: &State) -> Self {
         let mut positions = BTreeMap::new();
         let mut zones = Vec::<Vec<_>>::new();

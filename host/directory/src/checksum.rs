@@ -111,7 +111,8 @@ fn stored_later_tables_sum(file: &Connection) -> rusqlite::Result<u128> {
     Ok(stored.map_or(0, u128::from_be_bytes))
 }
 
-/// The sum of the hashes of the rows that a query returns.
+/// The sum of the hashes of the rows that a query returns. Each hash also covers the name `table`, which is empty for
+/// the rows that define the schema.
 fn sum_of_row_hashes(file: &Connection, table: &str, query: &str, parameters: impl Params) -> rusqlite::Result<u128> {
     let mut statement = file.prepare_cached(query)?;
     let columns = statement.column_count();

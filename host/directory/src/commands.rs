@@ -120,6 +120,7 @@ fn check_command_is_timely(state: &State, body: &Body, fence: Option<&RevisionFe
     }
 }
 
+/// Runs the command `PutAccess`, which stores a record of access control. The reply is empty.
 fn put_access(state: &mut State, record: AccessRecord) -> Outcome {
     // Hosts of an earlier release refuse a permission that they do not know. All replicas must reach the same result,
     // so this host refuses it too until the cluster's level allows it.

@@ -59,7 +59,8 @@ impl EndedLoginSet {
         self.records.insert(key(&ended.project, &ended.principal), ended);
     }
 
-    /// Removes a record and returns it, or else an empty one.
+    /// Removes a record and returns it, or else an empty one. An empty `principal` names the record of the whole
+    /// project.
     fn take(&mut self, project: &str, principal: &str) -> EndedLogins {
         let Some(ended) = self.records.remove(&key(project, principal)) else {
             return EndedLogins { project: project.to_owned(), principal: principal.to_owned(), ..Default::default() };

@@ -71,13 +71,16 @@ const METHOD: &str = "directory";
 /// Wraps a command of the directory in a log entry's command.
 #[must_use]
 pub fn command(body: Body) -> Command {
-    command_by(None, body)
+    let no_actor = None;
+    command_by(no_actor, body)
 }
 
 /// Like [`command()`], with the actor for the audit log.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
-    command_for_tenant(actor, String::new(), None, body)
+    // The tenant is empty, because the caller is not limited to a prefix.
+    let no_fence = None;
+    command_for_tenant(actor, String::new(), no_fence, body)
 }
 
 /// Like [`command_by`], for a caller who administers only the machines with the prefix `tenant`, or for a step of a
@@ -186,7 +189,8 @@ impl Directory {
     pub fn recover_modules_from_log(&self, log: &dyn Storage) -> Result<(), MachineFault> {
         for (digest, module) in self.state.modules.iter().filter(|(digest, module)| !self.modules.has(digest, module)) {
             if let Some(bytes) = module_bytes_in_log(log, digest, module, self.applied) {
-                self.modules.write(digest, 0, &bytes)?;
+                let offset = 0;
+                self.modules.write(digest, offset, &bytes)?;
                 self.modules.sync([digest].into_iter())?;
             }
         }
@@ -484,6 +488,7 @@ fn save_modules(rows: &mut RowWriter<'_>, old: &State, new: &State) -> rusqlite:
     Ok(())
 }
 
+/// Reads the records of the stored modules, but not their bytes. `retired` is 0 for a module that is not retired.
 fn load_modules(file: &Connection) -> rusqlite::Result<OrdMap<Digest, StoredModule>> {
     let mut statement = file
         .prepare("SELECT digest, size, stored, first, coalesce(at, 0) FROM modules LEFT JOIN retired USING (digest)")?;
@@ -560,6 +565,8 @@ struct StoredDirectory {
     restored_from: Option<SnapshotMeta>,
 }
 
+/// Reads the whole directory from its file into memory, when the directory is opened. A file to which nothing was
+/// committed yet gives the empty directory.
 fn load(file: &Connection) -> rusqlite::Result<StoredDirectory> {
     let head = file
         .query_row("SELECT applied, state, restored_from FROM head", [], |row| {

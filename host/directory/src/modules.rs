@@ -120,6 +120,8 @@ impl ModuleFiles {
         Ok(())
     }
 
+    /// Writes `data` at `offset`, and leaves the rest of the file as it is. Creates the folder and the file if they are
+    /// missing. The file is not synced.
     fn write_to(&self, path: &Path, offset: u64, data: &[u8]) -> Result<(), MachineFault> {
         let write = || {
             if !self.folder.exists() {

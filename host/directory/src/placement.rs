@@ -118,6 +118,8 @@ pub(crate) fn balance(state: &mut State) -> usize {
     groups.into_iter().map(|group| balance_one(state, group, &mut hosts)).sum()
 }
 
+/// Moves voters of one machine for [`balance`], and returns how many it moved. Each move is stored in the machine's
+/// record, and counted in `hosts`, so that the next machine sees the new votes.
 fn balance_one(state: &mut State, group: u64, hosts: &mut Candidates) -> usize {
     let Some(machine) = state.machines.get(&group).cloned() else { return 0 };
     let mut voters = machine.voters.clone();

@@ -34,6 +34,7 @@ fn recorded_revision(project: &Project, deployment: &Deployment, number: u64, be
 pub fn recorded_revisions(project: &Project) -> Vec<Revision> {
     match (&project.current, &project.previous) {
         (None, _) => Vec::new(),
+        // The two numbers are that of the revision, and that of the target of its rollback (0 for none).
         (Some(current), None) => vec![recorded_revision(project, current, 1, 0)],
         (Some(current), Some(previous)) => {
             vec![recorded_revision(project, current, 2, 1), recorded_revision(project, previous, 1, 0)]
@@ -64,7 +65,8 @@ impl State {
             let number = revision.number.max(self.last_revision(project).saturating_add(1));
             let environment = revision.environment.or_else(|| kept.first()?.environment.clone());
             let revision = Revision { number, before, environment, id: 0, progress: Some(done_progress()), ..revision };
-            self.add_revision(project, &revision, None);
+            let no_run = None;
+            self.add_revision(project, &revision, no_run);
             number
         };
         let mut revisions = revisions.into_iter();

@@ -1,6 +1,6 @@
 //! Restores records from a backup. Each record passes the checks of the command that creates such a record, and gets a
 //! result of its own. No record is overwritten unless the command asks for that, and none comes back against its
-//! [tombstone](crate::endings).
+//! [tombstone](crate::tombstones).
 
 use std::collections::BTreeMap;
 
@@ -68,6 +68,8 @@ impl Restoration<'_> {
         });
     }
 
+    /// Restores one rule, and adds its result. The rule that defines a project is restored together with the project's
+    /// `revisions`, if the cluster supports revisions.
     fn restore_rule(&mut self, rule: Rule, revisions: &[RevisionRecord]) {
         let is_same = self.state.rules.get(rule.kind(), &rule.machines, &rule.name).map(|known| *known == rule);
         let kind = rules::kind_name(rule.kind());
@@ -80,7 +82,8 @@ impl Restoration<'_> {
         }
         let change =
             ChangeRules { kind: rule.kind, machines: rule.machines.clone(), put: vec![rule], ..ChangeRules::default() };
-        self.restore_record(kind, name, is_same, |state| state.change_rules(change, None));
+        let no_fence = None;
+        self.restore_record(kind, name, is_same, |state| state.change_rules(change, no_fence));
     }
 
     /// Restores a project with its revisions, without reopening what the cluster's own version has closed since the
@@ -116,6 +119,8 @@ impl Restoration<'_> {
         });
     }
 
+    /// Restores one webhook, and adds its result. The webhook is created anew, under a new id, and then moved to the
+    /// `positions` that its deliveries had in the backup.
     fn restore_webhook(&mut self, webhook: WebhookRecord, positions: Vec<WebhookProgress>) {
         // Compare only the definitions: the cluster's own webhook has delivered more since the backup.
         let defined = |record: &WebhookRecord| WebhookRecord {

@@ -28,6 +28,8 @@ pub(crate) enum RestorePolicy {
 }
 
 impl RecordKind {
+    /// Which version of a record of this kind a restore gives. Records that give access are restored in their newest
+    /// version, so that a restore does not undo a revocation.
     pub(crate) fn restore_policy(self) -> RestorePolicy {
         match self {
             Self::Access | Self::Rule(RuleKind::Destination | RuleKind::Secret | RuleKind::Unspecified) => {

@@ -33,6 +33,7 @@ pub enum MachineOutcome<'r> {
 }
 
 impl<'r> MachineOutcome<'r> {
+    /// What has become of the machine with this `group`. It is pending if `outcomes` does not list it, or is `None`.
     fn look_up(outcomes: Option<&'r RolloutOutcomes>, group: u64) -> Self {
         let has = |groups: &[u64]| groups.binary_search(&group).is_ok();
         match outcomes {
@@ -49,8 +50,10 @@ impl<'r> MachineOutcome<'r> {
         let groups = match self {
             Self::Changed => &mut outcomes.changed,
             Self::Unchanged => &mut outcomes.unchanged,
-            Self::Refused(reason) => groups_failed_with(&mut outcomes.failed, reason, false),
-            Self::Unavailable(reason) => groups_failed_with(&mut outcomes.failed, reason, true),
+            Self::Refused(reason) => groups_failed_with(&mut outcomes.failed, reason, /* are_unavailable */ false),
+            Self::Unavailable(reason) => {
+                groups_failed_with(&mut outcomes.failed, reason, /* are_unavailable */ true)
+            }
             Self::Pending => return,
         };
         if let Err(position) = groups.binary_search(&group) {
@@ -103,8 +106,9 @@ impl State {
         &'s self,
         rollout: &'s RolloutRecord,
     ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, MachineOutcome<'s>)> {
-        let all =
-            self.machines_with_prefix(Selector(&rollout.machines).stem(), None).chain(self.outside_prefix(rollout));
+        let all = self
+            .machines_with_prefix(Selector(&rollout.machines).stem(), /* after */ None)
+            .chain(self.outside_prefix(rollout));
         let all = all.filter(move |machine| rollout.deferred.binary_search(&machine.group).is_err());
         // A machine without an outcome in a finished rollout was created after its end, and does not belong to it.
         let is_over = matches!(rollout.state(), RolloutState::Done | RolloutState::RolledBack);

@@ -172,7 +172,8 @@ impl State {
         self.machines.get(self.names.get(name)?)
     }
 
-    /// Machines whose names begin with `prefix` and come after `after`, in the order of their names.
+    /// Machines whose names begin with `prefix` and come after `after`, in the order of their names. If `after` is
+    /// `None`, all machines with the prefix.
     pub fn machines_with_prefix<'s>(
         &'s self,
         prefix: &'s str,

@@ -84,7 +84,8 @@ impl State {
     /// Number of machines that have a template's prefix.
     #[must_use]
     pub fn machine_count(&self, template: &TemplateRecord) -> u32 {
-        u32::try_from(self.machines_with_prefix(prefix_of(template), None).count()).unwrap_or(u32::MAX)
+        let from_the_first = None;
+        u32::try_from(self.machines_with_prefix(prefix_of(template), from_the_first).count()).unwrap_or(u32::MAX)
     }
 
     /// Replaces the module of the template of exactly these machines, if there is one.
@@ -136,6 +137,8 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
     Ok(Bytes::new())
 }
 
+/// Refuses a change of a template that is not for a prefix, has an invalid number of replicas, names a module that the
+/// cluster lacks, or would add one template too many.
 fn check(state: &State, change: &ChangeTemplate) -> Result<(), Rejection> {
     let ChangeTemplate { machines, module, replicas, .. } = change;
     check_machines(machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
@@ -173,7 +176,8 @@ pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
 
 /// The machines of a prefix that templates give limits, each with the indexes of the entries that set these.
 fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limits)> {
-    let all = state.machines_with_prefix(Selector(machines).stem(), None);
+    let from_the_first = None;
+    let all = state.machines_with_prefix(Selector(machines).stem(), from_the_first);
     all.filter_map(|machine| Some((machine.clone(), state.template_limits(&machine.name)?.1))).collect()
 }
 
@@ -199,7 +203,8 @@ pub(crate) fn keep_limits(state: &mut State, machines: &str, first: u64) {
     if state.template_limits(machines).is_none() {
         return;
     }
-    for machine in state.machines_with_prefix(Selector(machines).stem(), None).cloned().collect::<Vec<_>>() {
+    let from_the_first = None;
+    for machine in state.machines_with_prefix(Selector(machines).stem(), from_the_first).cloned().collect::<Vec<_>>() {
         state.put_machine(MachineRecord { limits_after: first, ..MachineRecord::clone(&machine) });
     }
 }

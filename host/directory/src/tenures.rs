@@ -18,6 +18,8 @@ struct NameChanges<'s> {
 }
 
 impl<'s> NameChanges<'s> {
+    /// Finds in the audit records after the one with this `number` when names were lost and given. For each name, the
+    /// result has the time of the first loss, and the last time at which a machine got the name.
     fn after(state: &'s State, number: u64) -> Self {
         let mut changes = Self::default();
         for record in state.audit.after(number) {
@@ -46,7 +48,7 @@ impl<'s> NameChanges<'s> {
 pub fn continue_tenures(before: Option<&ClusterRecords>, state: &State, now_us: u64) -> (Vec<Tenure>, u64) {
     let changes = NameChanges::after(state, before.map_or(0, |before| before.last_audit));
     let mut present: BTreeMap<_, _> =
-        state.machines_with_prefix("", None).map(|one| ((&*one.name, one.group), one.replicas)).collect();
+        state.machines_with_prefix("", /* after */ None).map(|one| ((&*one.name, one.group), one.replicas)).collect();
     let mut ended = Vec::new();
     let mut lasting = Vec::new();
     for tenure in before.iter().flat_map(|before| &before.tenures) {

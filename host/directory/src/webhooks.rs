@@ -83,7 +83,10 @@ impl State {
     pub fn webhook_machines<'s>(&'s self, webhook: &'s WebhookRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
         let own = self.single_machine_of(webhook);
         own.into_iter().chain(
-            Selector(&webhook.machines).prefix().into_iter().flat_map(|prefix| self.machines_with_prefix(prefix, None)),
+            Selector(&webhook.machines)
+                .prefix()
+                .into_iter()
+                .flat_map(|prefix| self.machines_with_prefix(prefix, /* after */ None)),
         )
     }
 
@@ -143,6 +146,8 @@ pub(crate) fn progress_kept_after_rename(state: &State, machine: &MachineRecord,
     machine.webhooks.iter().filter(stays).cloned().collect()
 }
 
+/// Checks and stores a new webhook. It is for the machines with a prefix if `machines` is set, and for the one machine
+/// `group` if `machines` is empty. The reply is empty.
 pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
     let name = &webhook.name;
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
@@ -166,7 +171,8 @@ pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
         let message = format!("a cluster has at most {WEBHOOKS_MAX} webhooks: remove one first");
         return refuse(Code::ResourceExhausted, message);
     }
-    put_under_new_id(state, webhook, false);
+    let skip_missed = false;
+    put_under_new_id(state, webhook, skip_missed);
     Ok(Bytes::new())
 }
 
@@ -190,6 +196,8 @@ fn check_prefix(state: &State, new: &WebhookRecord) -> Result<(), Rejection> {
     }
 }
 
+/// Changes a webhook's options, or rotates its secret. An empty `secret`, a `request_bytes` of 0 and an unset
+/// `omit_oversized` keep the present values. The webhook always gets a new id, which restarts its delivery.
 pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
     let ChangeWebhook { name, secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed } = change;
     let mut webhook = find(state, &name)?.clone();
@@ -225,6 +233,8 @@ fn put_under_new_id(state: &mut State, webhook: WebhookRecord, skip_missed: bool
     state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
 }
 
+/// Refuses a secret or a size of requests that is out of range. An empty `secret` and a size of 0 mean that none was
+/// given, and pass.
 fn check_options(secret: &[u8], request_bytes: u32) -> Result<(), Rejection> {
     if !secret.is_empty() && !(SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&secret.len()) {
         let message = format!("a webhook's secret has {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes");

@@ -25,7 +25,8 @@ use prost_reflect::MessageDescriptor;
 ///
 /// Fails if the text is not JSON, or not such a message. A field that the message does not have is a mistake, too.
 pub fn to_binary(message: &MessageDescriptor, json: &[u8]) -> Result<Vec<u8>, Mismatch> {
-    messages::encode(message, &tree::parse(json)?, 0)
+    let depth = 0;
+    messages::encode(message, &tree::parse(json)?, depth)
 }
 
 /// Parses JSON that is to be changed before [`to_binary`] gets it. Unlike `serde_json`, it keeps each integer of 64

@@ -35,6 +35,7 @@ enum JsonForm {
     Any,
 }
 
+/// The form that a message has in JSON: an object of its fields, unless it is one of protobuf's well-known types.
 fn json_form(message: &MessageDescriptor) -> JsonForm {
     match message.full_name().strip_prefix("google.protobuf.").unwrap_or_default() {
         "BoolValue" | "BytesValue" | "DoubleValue" | "FloatValue" | "Int32Value" | "Int64Value" | "ListValue"
@@ -200,6 +201,8 @@ impl Field {
         }
     }
 
+    /// Appends the elements of a repeated field to `out` in protobuf's binary format: as one value if the field is
+    /// packed, and otherwise each with its own key. An empty list appends nothing.
     fn write_list(&self, elements: &[Json<'_>], depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
         let mut packed = Vec::new();
         for (position, json) in elements.iter().enumerate() {

@@ -90,6 +90,8 @@ impl<'j> Reader<'j> {
         Ok(if is_list { Json::List(elements) } else { Json::Object(members) })
     }
 
+    /// Consumes a value that is neither an object nor a list. The text is known to be valid JSON, so a word that is no
+    /// keyword is a number.
     fn scalar(&mut self) -> Result<Json<'j>, Mismatch> {
         if self.0.starts_with('"') {
             return self.text().map(Json::Text);

@@ -120,6 +120,8 @@ pub(crate) fn encode_entry(key: &[u8], entry: &Entry, value: &mut Vec<u8>) {
     append_checksum(key, value);
 }
 
+/// Decodes the stored `value` of the entry at `index`, after verifying its checksum, which also covers `key`. The error
+/// says what is damaged.
 pub(crate) fn decode_entry(key: &[u8], index: Index, value: &[u8]) -> Result<Entry, String> {
     let body = verify_checksum(key, value)?;
     let mut head = body;
@@ -218,6 +220,7 @@ pub(crate) fn decode_snapshot(key: &[u8], value: &[u8]) -> Result<SnapshotMeta, 
     Ok(SnapshotMeta { conf_state, index, term })
 }
 
+/// Appends a configuration to `value`: its four lists of nodes, each preceded by its length, and then `auto_leave`.
 fn encode_conf(value: &mut Vec<u8>, conf: &ConfState) {
     for ids in [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next] {
         // No configuration has four billion nodes. A truncated count would fail on reading.
@@ -229,6 +232,7 @@ fn encode_conf(value: &mut Vec<u8>, conf: &ConfState) {
     value.push(u8::from(conf.auto_leave));
 }
 
+/// Reads what [`encode_conf`] wrote, and advances `body` past it.
 fn read_conf(body: &mut &[u8]) -> Result<ConfState, String> {
     let mut lists: [Vec<u64>; 4] = Default::default();
     for ids in &mut lists {

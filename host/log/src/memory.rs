@@ -91,6 +91,8 @@ impl LogContents {
         self.meta = plan.meta;
     }
 
+    /// Removes the entries up to and including `through`, which becomes the log's start. Does nothing if they are
+    /// removed already, or are not known to be committed.
     fn compact(&mut self, through: Index) -> Result<(), LogFault> {
         if !can_compact(&self.meta, through) {
             return Ok(());

@@ -195,6 +195,8 @@ impl WritePlan {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
+    /// Puts a new hard state into the plan. Fails if that would break a rule of Raft: the term and the commit index
+    /// never decrease, and a vote (0 is none) never changes within its term.
     fn set_hard_state(&mut self, new: &HardState) -> Result<(), LogFault> {
         let old = &self.meta.hard_state;
         if new.term < old.term {

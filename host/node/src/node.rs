@@ -452,6 +452,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         LeaseScope { term: self.raft.term(), conf_index: self.configurations.newest_index() }
     }
 
+    /// Proposes a change of the group's members. If the core accepts the change, `responder` waits among the pending
+    /// writes for the result of its entry. Otherwise `responder` is told at once why the change was refused.
     fn propose_change(&mut self, change: ConfChangeV2, responder: R) {
         if self.leads() && self.would_strand_the_other_voter(&change) {
             return responder.respond(WriteOutcome::TransferFirst);

@@ -168,6 +168,7 @@ pub fn with_names(text: &str) -> Cow<'_, str> {
     named
 }
 
+/// Replaces each occurrence of the path `anchor` in `text` with `name`, the path by which the user knows the folder.
 fn replace_anchor(text: &str, anchor: &str, name: &str) -> String {
     let mut parts = text.split(anchor);
     let mut replaced = parts.next().unwrap_or_default().to_owned();

@@ -410,6 +410,8 @@ fn writes(number: u64) -> &'static str {
     if number == 1 { "write" } else { "writes" }
 }
 
+/// The message for a call that has exceeded a limit of `max`. Only the messages about the size of a reply or of a
+/// module show `actual`.
 fn limit_text(limit: Limit, max: u64, actual: Option<u64>) -> String {
     let name = limit.name();
     let actual = actual.unwrap_or_default();

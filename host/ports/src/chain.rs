@@ -36,7 +36,7 @@ impl<E: fmt::Display> fmt::Display for RootCause<E> {
 impl<E: fmt::Debug + fmt::Display> Error for RootCause<E> {}
 
 /// What failed, why, and what to do about it: the messages of the error and of all its sources, then all
-/// [advice](Advised) among them.
+/// [advice](ErrorWithAdvice) among them.
 #[must_use]
 pub fn chain(error: &(dyn Error + 'static)) -> String {
     anchor::with_names(&chain_verbatim(error)).into_owned()

@@ -263,7 +263,8 @@ pub trait Queries: Send + Sync {
     ///
     /// As for [`Queries::query_until`].
     fn query(&self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault> {
-        self.query_as(method, payload, None)
+        let no_caller = None;
+        self.query_as(method, payload, no_caller)
     }
 
     /// Runs one read of `caller` that cannot be canceled.

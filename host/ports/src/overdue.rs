@@ -39,6 +39,7 @@ impl WaitKind {
     pub const ALL: &[Self] =
         &[Self::Log, Self::Database, Self::DataFolder, Self::Backups, Self::KeyFiles, Self::Names, Self::Stderr];
 
+    /// The table of all kinds: a short label, the words for messages, and the time after which a wait is overdue.
     fn properties(self) -> WaitProperties {
         let (label, name, limit_seconds) = match self {
             Self::Log => ("log", "a write of the log", 2),

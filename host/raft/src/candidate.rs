@@ -108,6 +108,7 @@ impl<S: Storage> Raft<S> {
         }
     }
 
+    /// Begins a round of pre-votes: forgets the leader, and the pre-votes of any earlier round. Sends nothing.
     fn become_pre_candidate(&mut self) {
         // Neither the term nor the vote changes: no election has started yet.
         // An election of this term stays open, because its votes may only be waiting for slow disks.
@@ -173,7 +174,8 @@ impl<S: Storage> Raft<S> {
         self.log.commit_to(message.commit);
         if self.role != Role::Follower {
             // The next campaign uses the new configuration.
-            self.become_follower(self.term, 0);
+            let no_leader = 0;
+            self.become_follower(self.term, no_leader);
         }
         true
     }
@@ -181,7 +183,7 @@ impl<S: Storage> Raft<S> {
     fn count_pre_vote(&mut self, response: &Message) {
         match self.tracker.count_pre_vote(response.from, !response.reject) {
             VoteResult::Won => self.start_election(Campaign::Election),
-            VoteResult::Lost => self.become_follower(self.term, 0),
+            VoteResult::Lost => self.become_follower(self.term, /* no leader */ 0),
             VoteResult::Pending => {}
         }
     }
@@ -198,7 +200,7 @@ impl<S: Storage> Raft<S> {
             }
             // The pre-votes are for the next term, which this node may still win.
             VoteResult::Lost if self.role == Role::PreCandidate => self.election = None,
-            VoteResult::Lost => self.become_follower(self.term, 0),
+            VoteResult::Lost => self.become_follower(self.term, /* no leader */ 0),
             VoteResult::Pending => {}
         }
     }

@@ -355,6 +355,8 @@ impl Changer<'_> {
         Ok((next, progress))
     }
 
+    /// Applies `changes` in order to the configuration `next` and to `progress`. A change of node 0 is skipped. Fails
+    /// if no voter is left; both have been changed by then.
     fn change_members(
         &self,
         next: &mut Configuration,

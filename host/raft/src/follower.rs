@@ -9,6 +9,8 @@ use crate::timeouts::ElectionBackoff;
 use crate::types::{Entry, Index, NodeId, ReadState, Role, Snapshot, Term};
 
 impl<S: Storage> Raft<S> {
+    /// Makes this node a follower of `leader` in `term`, and resets its timers. `leader` is 0 if no leader is known.
+    /// The node's vote is forgotten only if the term changes.
     pub(crate) fn become_follower(&mut self, term: Term, leader: NodeId) {
         self.reset(term);
         self.leader = leader;

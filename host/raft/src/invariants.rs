@@ -78,6 +78,7 @@ pub fn check<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
     Ok(())
 }
 
+/// Checks that a node's configuration is well formed, and that the node tracks the progress of exactly its members.
 fn check_configuration<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
     let id = raft.id();
     let configuration = raft.configuration();
@@ -97,6 +98,7 @@ fn check_configuration<S: Storage>(raft: &Raft<S>) -> Result<(), Violation> {
     ensure(tracked == members, id, "there is progress for exactly the members", || format!("{tracked:?} {members:?}"))
 }
 
+/// Checks that what a node records about each member's log agrees with that member's state and with the node's own log.
 fn check_progress<S: Storage>(raft: &Raft<S>, now: &Observation) -> Result<(), Violation> {
     for (peer, progress) in &raft.tracker.progress {
         let detail = || format!("{peer}: {progress:?}, {now:?}");

@@ -17,6 +17,7 @@ use crate::timeouts::ElectionBackoff;
 use crate::types::{Entry, EntryKind, Index, NodeId, Role, payloads_size};
 
 impl<S: Storage> Raft<S> {
+    /// Takes the lead after a won election. Also appends an empty entry of the new term, and sends it to the followers.
     pub(crate) fn become_leader(&mut self) {
         self.reset(self.term);
         self.leader = self.config.id;
@@ -76,7 +77,8 @@ impl<S: Storage> Raft<S> {
         if !self.tracker.quorum_active() && !defects::active(Defect::NoPreVote) {
             let may_continue = self.quorum_grace.record_failed_check() && self.adapts_timeouts();
             if !may_continue {
-                self.become_follower(self.term, 0);
+                let no_leader = 0;
+                self.become_follower(self.term, no_leader);
             }
             return;
         }
@@ -271,7 +273,8 @@ impl<S: Storage> Raft<S> {
             // (thesis §4.2.2). In class 16, it keeps leading.
             let keeps_leading = defects::active(Defect::RemovedLeaderCountsItself);
             if self.config.step_down_on_removal && !keeps_leading {
-                self.become_follower(self.term, 0);
+                let no_leader = 0;
+                self.become_follower(self.term, no_leader);
             }
             return;
         }
@@ -281,7 +284,8 @@ impl<S: Storage> Raft<S> {
             self.broadcast_append();
         } else {
             for id in self.peers() {
-                self.maybe_send_append(id, false);
+                let even_empty = false;
+                self.maybe_send_append(id, even_empty);
             }
         }
         // With other voters, a quorum may have answered the open rounds.
@@ -330,7 +334,8 @@ impl<S: Storage> Raft<S> {
         if is_caught_up {
             self.send_timeout_now(to);
         } else {
-            self.maybe_send_append(to, true);
+            let even_empty = true;
+            self.maybe_send_append(to, even_empty);
         }
     }
 

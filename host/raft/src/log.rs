@@ -111,6 +111,9 @@ impl<S: Storage> Log<S> {
         self.unstable.last_index().unwrap_or(self.unstable.offset() - 1)
     }
 
+    /// The term of the entry at `index`, whether it is stored or still unstable. The entry just before the first one
+    /// has a known term too. Earlier ones are `Compacted`, and those after the last one are `Unavailable`. A fault of
+    /// the storage is also recorded in the log.
     pub fn term(&self, index: Index) -> Result<Term, StorageError> {
         if let Some(term) = self.unstable.term(index) {
             return Ok(term);

@@ -135,7 +135,8 @@ impl<S: Storage> Raft<S> {
             config,
         };
         let term = raft.term;
-        raft.become_follower(term, 0);
+        let no_leader = 0;
+        raft.become_follower(term, no_leader);
         raft.ready_hard_state = raft.hard_state();
         Ok(raft)
     }
@@ -360,6 +361,7 @@ impl<S: Storage> Raft<S> {
         }
     }
 
+    /// A copy of what this node tracks about one member, for its status.
     fn peer_progress(&self, progress: &Progress) -> PeerProgress {
         PeerProgress {
             match_index: progress.match_index(),

@@ -26,10 +26,13 @@ impl<S: Storage> Raft<S> {
 
     pub(crate) fn broadcast_append(&mut self) {
         for id in self.peers() {
-            self.maybe_send_append(id, true);
+            let even_empty = true;
+            self.maybe_send_append(id, even_empty);
         }
     }
 
+    /// Sends a heartbeat to every other member. It tells the member how far it may commit, and carries the context by
+    /// which the responses confirm waiting reads.
     pub(crate) fn broadcast_heartbeat(&mut self) {
         let context = self.read_rounds.heartbeat_context();
         let committed = self.log.committed();
@@ -134,7 +137,8 @@ impl<S: Storage> Raft<S> {
             if progress.state() == ProgressState::Replicate {
                 progress.become_probe();
             }
-            self.maybe_send_append(response.from, true);
+            let even_empty = true;
+            self.maybe_send_append(response.from, even_empty);
         }
     }
 
@@ -165,13 +169,15 @@ impl<S: Storage> Raft<S> {
             self.release_postponed_reads();
             self.broadcast_append();
         } else if response.from != me && lacks_commit {
-            self.maybe_send_append(response.from, true);
+            let even_empty = true;
+            self.maybe_send_append(response.from, even_empty);
         }
         if response.from == me {
             return;
         }
         // The acknowledgement may allow several messages.
-        while self.maybe_send_append(response.from, false) {}
+        let even_empty = false;
+        while self.maybe_send_append(response.from, even_empty) {}
         let is_caught_up = self.tracker.progress.get(&response.from).map(|progress| progress.match_index())
             == Some(self.log.last_index());
         if response.from == self.lead_transferee && is_caught_up {
@@ -204,7 +210,8 @@ impl<S: Storage> Raft<S> {
             progress.resume();
         }
         if progress.match_index() < last_index || progress.state() == ProgressState::Probe {
-            self.maybe_send_append(response.from, true);
+            let even_empty = true;
+            self.maybe_send_append(response.from, even_empty);
         }
         if self.read_rounds.record_response(response.from, &response.context) {
             self.answer_confirmed_reads();

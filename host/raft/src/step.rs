@@ -125,7 +125,8 @@ impl<S: Storage> Raft<S> {
             // A voter that hears from its leader ignores candidates (the next arm), so that they cannot depose a
             // working leader. In class 34, the voter enters the candidate's term.
             MessageKind::Vote | MessageKind::PreVote if defects::active(Defect::NoPreVote) => {
-                self.become_follower(message.term, 0);
+                let no_leader = 0;
+                self.become_follower(message.term, no_leader);
                 true
             }
             MessageKind::Vote | MessageKind::PreVote if self.in_lease() && message.context != CAMPAIGN_TRANSFER => {
@@ -139,7 +140,8 @@ impl<S: Storage> Raft<S> {
                 true
             }
             _ => {
-                self.become_follower(message.term, 0);
+                let no_leader = 0;
+                self.become_follower(message.term, no_leader);
                 true
             }
         }
@@ -150,7 +152,8 @@ impl<S: Storage> Raft<S> {
     fn handle_vote_request(&mut self, request: &Message) {
         if self.commit_hinted_conf_change(request) && request.term > self.term + 1 {
             // A pre-vote has not raised the term, but a leader of this node's term may lack the committed entry.
-            self.become_follower(request.term - 1, 0);
+            let no_leader = 0;
+            self.become_follower(request.term - 1, no_leader);
         }
         let is_pre_vote = request.kind == MessageKind::PreVote;
         // The same candidate gets the vote again, because the first response may have been lost. Class 33 refuses.
@@ -275,6 +278,8 @@ fn validate_append(append: &Message) -> Result<(), StepError> {
     Ok(())
 }
 
+/// Refuses a snapshot message that no leader could have sent: one without a snapshot or without voters, or whose
+/// snapshot has an impossible index or term.
 fn validate_snapshot(message: &Message) -> Result<(), StepError> {
     let Some(meta) = message.snapshot.as_ref().map(|snapshot| &snapshot.meta) else {
         return Err(StepError::BadSnapshot);

@@ -155,7 +155,8 @@ async fn replay_from_earlier_backups(
             continue;
         }
         let fallback = before.without_backup_of(replay);
-        match timeline_of(machine, None, compiler).await {
+        let no_file = None;
+        match timeline_of(machine, no_file, compiler).await {
             Ok(timeline) => cut.parties[at].timeline = timeline,
             // The machine stays with its newer backup, which can restore it, and the others must fit that.
             Err(why) => {
@@ -206,7 +207,8 @@ async fn timeline_of(machine: &PlannedMachine, file: Option<&Backup>, compiler: 
             return timeline_of_backup(file.content_of(Some(saved))).await;
         }
         (Source::File(saved), Some(file)) => {
-            replay::replay_from_file(file, saved, u64::MAX, compiler.clone(), folder.path(), true)
+            let follows_calls = true;
+            replay::replay_from_file(file, saved, u64::MAX, compiler.clone(), folder.path(), follows_calls)
                 .await
                 .map_err(failed)?
         }

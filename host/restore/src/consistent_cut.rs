@@ -143,6 +143,7 @@ impl ConsistentCut {
         self.parties.iter().enumerate().flat_map(of_party).collect()
     }
 
+    /// Builds the maps that find a party's position in `parties` by its origin, by one of its streams, or by its name.
     fn index_parties(&self) -> PartyIndex<'_> {
         let (by_origin, by_stream, by_name) = Default::default();
         let mut places = PartyIndex { by_origin, by_stream, by_name };

@@ -31,9 +31,9 @@ pub const POSSIBLY_OLD: &str =
 /// If it cannot be read, or is no usable backup.
 pub async fn verify_file(file: &Path) -> Result<Contents, Error> {
     let name = file.to_owned();
-    match BackupSource::open(file, true).await? {
+    match BackupSource::open(file, /* verify */ true).await? {
         BackupSource::Plain(backup) => Ok(backup.contents),
-        BackupSource::Stream(from) => in_background(move || stream::verify(&name, from, None)).await,
+        BackupSource::Stream(from) => in_background(move || stream::verify(&name, from, /* no copy */ None)).await,
     }
 }
 

@@ -65,7 +65,7 @@ pub struct PlannedMachine {
     pub source: Source,
     /// Its origin; empty if that is unknown.
     pub origin: String,
-    /// What it knows of its calls to and from other machines, once the plan is [aligned](crate::moment::align).
+    /// What it knows of its calls to and from other machines, once the plan is [aligned](crate::alignment::align).
     pub timeline: Timeline,
     /// The other names by which it has applied calls that are still pending.
     pub former_names: Vec<String>,
@@ -163,10 +163,12 @@ impl Plan {
                 "{} is no folder: --at, --origin and --partial choose among scheduled backups",
                 input::name(place)
             ))),
-            _ => Self::from_file(Backup::open(place, true).await?, prefix, warn).await,
+            _ => Self::from_file(Backup::open(place, /* verify */ true).await?, prefix, warn).await,
         }
     }
 
+    /// Plans the restore of the machines whose names begin with `prefix` from a cluster's backup file, and fails if
+    /// there is none. A backup of a single machine needs no plan, and is returned as it is. Warns if the backup is old.
     async fn from_file(backup: Backup, prefix: &str, warn: Warn) -> Result<RestoreInput, Error> {
         backup.warn_if_old(warn);
         let Contents::Cluster(info) = &backup.contents else { return Ok(RestoreInput::Machine(Box::new(backup))) };
@@ -284,6 +286,8 @@ impl Plan {
         .require_machines(prefix)
     }
 
+    /// Returns the plan unchanged, or fails with advice if it would restore no machine. `prefix` is only for the
+    /// message, and is empty if all machines were asked for.
     fn require_machines(self, prefix: &str) -> Result<Self, Error> {
         if self.machines.is_empty() {
             let which = if prefix.is_empty() { String::new() } else { format!(" of {prefix}*") };

@@ -142,7 +142,8 @@ impl MachineArchive {
         let mut all = Vec::new();
         for (origin, mut backups) in origins {
             backups.sort_by_key(|kept| kept.index);
-            let segments = segments_after(&archive_location(&location, &origin), 0).await?;
+            let after_index = 0;
+            let segments = segments_after(&archive_location(&location, &origin), after_index).await?;
             all.push(Self { location: location.clone(), origin, segments, backups });
         }
         Ok(all)

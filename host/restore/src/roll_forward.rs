@@ -287,7 +287,8 @@ impl RollForward {
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
         let BackupInfo { cluster, machine, origin, held, .. } = &self.progress.backup;
         let label = BackupLabel { cluster, machine, origin, possibly_old: false, held: *held };
-        back_up(&self.machine.reader, &copy, 0, label, to, &|| false)
+        let reserve_bytes = 0;
+        back_up(&self.machine.reader, &copy, reserve_bytes, label, to, &|| false)
     }
 }
 

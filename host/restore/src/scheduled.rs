@@ -127,6 +127,7 @@ impl BackupFolder {
         Ok(ClusterBackups { folder: self, cluster, backups, files, records })
     }
 
+    /// Reads and decodes one of the scheduled files with the cluster's records.
     async fn read(&self, file: &RecordsFile) -> anyhow::Result<ClusterRecords> {
         let bytes = records_location(&self.location).read(&file.name()).await?.read_to_end(RECORDS_BYTES_MAX).await?;
         records::decode(&bytes).with_context(|| {
@@ -228,7 +229,8 @@ impl ClusterBackups<'_> {
         let mut pasts = Vec::new();
         for (name, backups) in self.backups.get(&group).into_iter().flatten() {
             let location = machine_location(&self.folder.location, name);
-            let segments = segments_after(&archive_location(&location, &origin), 0).await?;
+            let after_index = 0;
+            let segments = segments_after(&archive_location(&location, &origin), after_index).await?;
             pasts.push((
                 name.as_str(),
                 MachineArchive { location, origin: origin.clone(), segments, backups: backups.clone() },

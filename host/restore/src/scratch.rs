@@ -33,5 +33,7 @@ pub async fn write_backup(state: RollForward, folder: &TempDir, newest: u64) -> 
     let to = BufWriter::with_capacity(BUFFER_BYTES, File::create(&file).map_err(|e| write_error(&e))?);
     let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| write_error(&e))?;
     let index = written.map_err(|e| write_error(&e))?.index;
-    Ok((Backup::open(&file, false).await?.content_of(None), index))
+    let verify = false;
+    let whole_file = None;
+    Ok((Backup::open(&file, verify).await?.content_of(whole_file), index))
 }

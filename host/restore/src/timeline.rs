@@ -65,7 +65,8 @@ impl Timeline {
     ///
     /// If the state cannot be read.
     pub fn from_folder(folder: &Path) -> Result<Self, MachineFault> {
-        Ok(Self::from_snapshot(LedgerSnapshot::read_folder(folder)?, 0))
+        let unknown_origin = 0;
+        Ok(Self::from_snapshot(LedgerSnapshot::read_folder(folder)?, unknown_origin))
     }
 
     /// A timeline that begins at `snapshot`. `origin` is the machine's own.
@@ -125,6 +126,7 @@ impl Timeline {
         }
     }
 
+    /// Updates the ledger for one change that a replayed entry has made to the machine's outgoing calls.
     fn observe_change(&mut self, change: &CallChange) {
         match change {
             CallChange::Made(call) => {

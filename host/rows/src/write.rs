@@ -121,6 +121,8 @@ impl<W: Write> Writer<W> {
         }
     }
 
+    /// Writes a text as a quoted field, with its own quotes doubled. Unless the style is exact, a text that needs a
+    /// [guard] gets an apostrophe in front, and is counted in `guarded_count`.
     fn write_csv_text(&mut self, kind: Kind, text: &str) -> io::Result<()> {
         let is_guarded = !self.style.is_exact && guard::is_needed(kind, text);
         self.guarded_count += u64::from(is_guarded);
@@ -160,6 +162,7 @@ fn write_hex(to: &mut impl Write, before: &str, after: &str, bytes: &[u8]) -> io
     to.write_all(after.as_bytes())
 }
 
+/// Writes a text as a JSON string. Only quotes, backslashes and the control characters below the space are escaped.
 fn write_json_string(to: &mut impl Write, text: &str) -> io::Result<()> {
     let is_escaped = |byte: &u8| matches!(byte, b'"' | b'\\' | ..b' ');
     to.write_all(b"\"")?;

@@ -76,6 +76,8 @@ impl Headers {
     }
 }
 
+/// Checks one header that a project declares for its page. The rule's `files` has no leading slash. The error says what
+/// is wrong, without naming the header.
 fn parse_rule(header: &PageHeader) -> Result<HeaderRule, String> {
     if header.encoded_len() > HEADER_BYTES_MAX {
         return Err(format!("it can have at most {} KiB", HEADER_BYTES_MAX >> 10));

@@ -92,6 +92,8 @@ pub fn covering_selector<'m>(machine: &str, machines: &'m [String]) -> Option<&'
     machines.iter().find(|one| *one == machine).or_else(by_prefix)
 }
 
+/// Parses a route's `retry_match`. An empty one was not given, and means `content`. Only a route whose requests have an
+/// id may give one.
 fn retry_match_of(route: &v1::Route) -> Result<RetryMatch, String> {
     let has_id = !route.id_header.is_empty() || !route.id_field.is_empty();
     if !has_id && !route.retry_match.is_empty() {

@@ -40,7 +40,8 @@ pub(crate) fn begin(mut store: CallerStore<'_>, unwind: wasmtime::Error) -> wasm
     }
     let call = &mut store.data_mut().call;
     call.lines.place.stack = stack;
-    call.begin_grace(&cause, None);
+    let unknown_fuel = None;
+    call.begin_grace(&cause, unknown_fuel);
     limit_fuel(&mut store).map(|()| cause.to_string())
 }
 

@@ -67,6 +67,7 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     let callback_bytes = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
 
     let mut instance = linker.interface(&Contract::V0_2.qualified_name("events"))?;
+    // `None` tells `add_output` that an output adds nothing to the size of the machine's data.
     instance
         .procedure("emit", |store, (topic, payload)| add_output(store, None, |state| state.emit(topic, payload)))?;
     instance
@@ -95,6 +96,7 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     )
 }
 
+/// Defines the functions of the WIT interface `files` in `linker`: `attach`, `describe`, `delete` and `link`.
 fn offer_files(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     let mut instance = linker.interface(&Contract::V0_2.qualified_name("files"))?;
     for (name, how) in [("attach", FileUse::Attach), ("describe", FileUse::Describe)] {

@@ -133,6 +133,9 @@ impl Exports {
         }
     }
 
+    /// Calls the guest's export for `ask`, with the context `ctx` in the form of the module's contract. A migration
+    /// that succeeds gives an empty reply. The function of a write or a read is remembered in `last_checked`, so that a
+    /// further call of the same function skips the check of its types.
     fn call<C: Lower>(
         &mut self,
         store: &mut Store<GuestState>,
@@ -202,7 +205,7 @@ pub enum GuestRequest<'a> {
         /// The existing schema version; `None` if the module's name is new to the machine.
         from_schema: Option<u32>,
     },
-    /// Migrate the tables to an older schema version. Only for a module that [exports it](Prepared::downgrades).
+    /// Migrate the tables to an older schema version. Only for a module that [exports it](PreparedModule::downgrades).
     Downgrade {
         /// The schema version to migrate to.
         to_schema: u32,
@@ -239,7 +242,7 @@ impl Guest {
             Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
                 Some(ended) => ended,
                 None => match error.downcast_ref::<Trap>() {
-                    Some(trap) => trap_cause(*trap, true).into(),
+                    Some(trap) => trap_cause(*trap, /* instantiating */ true).into(),
                     None if error.is::<PoolConcurrencyLimitError>() => {
                         exhaustion_fault("too many guest instances at once", error)
                     }

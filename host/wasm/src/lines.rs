@@ -145,7 +145,8 @@ impl CallLog {
             self.has_logged_error = Some(true);
         }
         if self.count <= LINES_PER_CALL_MAX {
-            log(module, level, message, true);
+            let to_host_log = true;
+            log(module, level, message, to_host_log);
         } else if level == Level::Error {
             self.held_error = Some(truncate_text(message, LINE_BYTES_MAX).to_owned());
         }
@@ -160,7 +161,8 @@ impl CallLog {
     /// Logs what is known about a call that failed for this cause.
     pub(crate) fn log_failure(self, module: &Arc<str>, cause: &Cause) {
         if let Some(error) = &self.held_error {
-            log(module, Level::Error, error, true);
+            let to_host_log = true;
+            log(module, Level::Error, error, to_host_log);
         }
         if matches!(cause, Cause::Module { .. }) || self.has_logged_error == Some(true) {
             return;

@@ -108,6 +108,8 @@ pub fn write(
     with_body_and_callback(Target::Write(OutgoingWrite { machine, method, stream: 0 }), request, callback)
 }
 
+/// Completes a call of `target` with its body and its callback, and checks their sizes and the handler's name. Without
+/// a callback, the call's `handler` stays empty.
 fn with_body_and_callback(
     target: Target,
     body: Vec<u8>,
@@ -128,6 +130,8 @@ fn with_body_and_callback(
     Ok(OutgoingCall { handler, value: value.into(), ..call })
 }
 
+/// Checks a header of a module's HTTP request, and puts its name in lowercase. The result's `secret` is empty if the
+/// header names no secret.
 fn checked_header(Header { name, value, secret }: Header) -> Result<OutgoingHeader, BadOutgoing> {
     // RFC 9110, section 5.6.2.
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);

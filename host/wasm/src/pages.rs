@@ -24,6 +24,8 @@ pub(crate) struct PageMap {
 }
 
 impl PageMap {
+    /// Opens this process's page map, and tests that it works. If it does not, the result has no `map`, and cannot tell
+    /// which pages were written. On Linux, that is logged.
     pub(crate) fn open() -> PageMap {
         // SAFETY: the call takes a number and returns one.
         #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]

@@ -39,6 +39,8 @@ pub(crate) struct ExportedFunctions {
 }
 
 impl ExportedFunctions {
+    /// Looks up the functions that the host calls in a module. Fails if one of the interface `machine` is missing.
+    /// `downgrade` is optional, and so are the parts, which only a module that was made restorable has.
     fn find(pre: &InstancePre<GuestState>, contract: Contract, digest: &Digest) -> wasmtime::Result<Self> {
         let find = |interface: &str, name: &str| {
             let component = pre.component();

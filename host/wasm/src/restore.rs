@@ -77,7 +77,8 @@ impl MemoryImage {
         let share = (room.take(bytes, reserve_bytes)?, HOST.reserve_for_cache(Holder::Instances, bytes as u64)?);
         let copy = |part| {
             let func = instance.get_func(&mut *store, part)?;
-            call_part(store, func, true, |memory| {
+            let save = true;
+            call_part(store, func, save, |memory| {
                 let mut copy = Vec::new();
                 copy.try_reserve_exact(memory.len()).ok()?;
                 copy.extend_from_slice(memory);
@@ -113,7 +114,7 @@ impl RestoreState {
     ) -> Option<RestoreState> {
         let save = |part| {
             let func = instance.get_func(&mut *store, part)?;
-            Some((func, call_part(store, func, true, |memory| pages.written_pages(memory))?))
+            Some((func, call_part(store, func, /* save */ true, |memory| pages.written_pages(memory))?))
         };
         Some(RestoreState {
             digest,
@@ -132,7 +133,8 @@ impl RestoreState {
         self.restore_count += 1;
         let releases_pages = self.restore_count == TRIM_AT_RESTORE;
         for ((func, always_compare), image) in self.parts.iter_mut().zip(&self.image.memories) {
-            call_part(store, *func, false, |memory| {
+            let save = false;
+            call_part(store, *func, save, |memory| {
                 if memory.len() != image.len() {
                     return None;
                 }

@@ -79,7 +79,8 @@ impl InstancePool {
         label: Arc<str>,
     ) -> Result<Guest, CallAbort> {
         if prepared.functions.parts.is_empty() {
-            return Guest::instantiate(prepared, limits, label, None);
+            let default_fuel = None;
+            return Guest::instantiate(prepared, limits, label, default_fuel);
         }
         let (image, new_instance_count) = {
             let mut modules = self.modules.lock();
@@ -95,7 +96,8 @@ impl InstancePool {
             module.new_instance_count += 1;
             (module.image.clone(), module.new_instance_count)
         };
-        let mut guest = Guest::instantiate(prepared, limits, label, None)?;
+        let default_fuel = None;
+        let mut guest = Guest::instantiate(prepared, limits, label, default_fuel)?;
         match image {
             Some(image)
                 if new_instance_count < RESTORE_ATTEMPTS || new_instance_count.is_multiple_of(RESTORE_ATTEMPTS) =>
@@ -125,7 +127,8 @@ impl InstancePool {
         }
         let Some((digest, own_bytes)) = guest.restore(&self.pages) else { return };
         let held = HOST.reserve_for_cache(Holder::Instances, (TABLES_BYTES + own_bytes) as u64);
-        let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0).zip(held) else { return };
+        let reserve = 0;
+        let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, reserve).zip(held) else { return };
         if let Some(module) = self.modules.lock().get_mut(&digest) {
             module.new_instance_count = 0;
             module.spares.push(SpareInstance { guest, idle: false, _share: share });

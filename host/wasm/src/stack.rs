@@ -44,6 +44,9 @@ impl Stack {
         )
     }
 
+    /// Builds the text of a stack from each function's name and the offset of its instruction, if that is known. Equal
+    /// frames in a row share one line, and only the first [`FRAMES_MAX`] lines are kept. Returns `None` if no frame has
+    /// a name.
     fn from_functions<'a>(functions: impl Iterator<Item = (&'a str, Option<usize>)>) -> Option<Stack> {
         let mut frames = Vec::new();
         let mut has_sources = false;

@@ -60,7 +60,8 @@ impl CallState {
         *cause != Cause::QueryCanceled && self.database.as_deref().is_some_and(|database| !database.is_in_short_read())
     }
 
-    /// Begins the grace of a call that has ended for this cause.
+    /// Begins the grace of a call that has ended for this cause. `fuel_left` is the fuel that the call had left then,
+    /// or `None` if the caller cannot read it.
     pub(crate) fn begin_grace(&mut self, cause: &Cause, fuel_left: Option<u64>) {
         self.grace =
             Some(Grace { why: cause.to_string(), fuel_left, refused_growth: self.refused_growth, requests: 0 });
@@ -103,7 +104,8 @@ impl GuestState {
             return Err(unwind);
         }
         let Some(grace) = &self.call.grace else {
-            self.call.begin_grace(&cause, None);
+            let unknown_fuel = None;
+            self.call.begin_grace(&cause, unknown_fuel);
             return Ok(false);
         };
         let has_called_host = grace.fuel_left.is_some();

@@ -33,7 +33,7 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
         Some(EngineTrap::OutOfFuel) => {
             return Cause::LimitReached { limit: Limit::Fuel, max: fuel, actual: None }.into();
         }
-        Some(trap) => return trap_cause(*trap, false).into(),
+        Some(trap) => return trap_cause(*trap, /* instantiating */ false).into(),
         None => (),
     }
     // Only this host lacks the resource, so another host would come to a result.
@@ -52,7 +52,8 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
     Cause::Trapped { instantiating: false, trap: Trap::BrokeComponentModel }.into()
 }
 
-/// The cause for a trap. It has a text of our own, which does not change with the engine's version.
+/// The cause for a trap. It has a text of our own, which does not change with the engine's version. `instantiating`
+/// says that the trap happened while the instance was being created, and not in a call.
 pub(crate) fn trap_cause(trap: EngineTrap, instantiating: bool) -> Cause {
     let trap = match trap {
         EngineTrap::UnreachableCodeReached => Trap::Unreachable,

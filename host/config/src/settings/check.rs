@@ -116,6 +116,7 @@ fn check_identity(settings: &Settings, findings: &mut Findings) {
     }
 }
 
+/// Reports each pair of the host's three listeners that would need the same port on the same address.
 fn check_listeners(settings: &Settings, findings: &mut Findings) {
     // Each listener is compared with those before it, so that a conflict is reported once.
     let addresses: [(&'static str, SocketAddr); 3] = [
@@ -137,6 +138,8 @@ fn check_listeners(settings: &Settings, findings: &mut Findings) {
     }
 }
 
+/// Reports the mistakes in the list `hosts`: too many hosts, an id that is 0 or repeated, and an address that is
+/// repeated or at which others could not reach a host.
 fn check_hosts(settings: &Settings, findings: &mut Findings) {
     let hosts = &settings.hosts;
     if hosts.len() > HOSTS_MAX {
@@ -263,6 +266,7 @@ fn check_times(settings: &Settings, findings: &mut Findings) {
     }
 }
 
+/// Reports the settings under which reads by lease would be unsafe. Called only if `raft.read` is `lease`.
 fn check_lease(settings: &Settings, findings: &mut Findings) {
     let raft = &settings.raft;
     if !raft.check_quorum {
@@ -336,6 +340,7 @@ fn check_ranges(settings: &Settings, findings: &mut Findings) {
     }
 }
 
+/// Reports a `disk.free_min` that leaves the log too little room, or else a `disk.free_alarm` that is below it.
 fn check_disk(disk: &DiskSettings, findings: &mut Findings) {
     let alarm = format_size(disk.free_alarm);
     let min = format_size(disk.free_min);
@@ -361,6 +366,7 @@ fn check_clock(max_offset: Duration, findings: &mut Findings) {
     }
 }
 
+/// Reports a `telemetry.log_level` that is not a list of levels and `target=level` pairs, such as `info,h2=warn`.
 fn check_log_level(text: &str, findings: &mut Findings) {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let valid = |part: &str| match part.split_once('=') {

@@ -221,6 +221,7 @@ fn path(input: &Input<'_>) -> Result<std::path::PathBuf, String> {
     expect_string(input, "a path in quotes").map(Into::into)
 }
 
+/// Parses a whole number that is not negative. In a flag or a variable, underscores are ignored, as in `10_000`.
 fn count(input: &Input<'_>) -> Result<u64, String> {
     match input {
         Input::Toml(toml::Value::Integer(number)) => {
@@ -261,6 +262,7 @@ fn boolean_or_auto(input: &Input<'_>) -> Result<Option<bool>, String> {
     boolean(input).map(Some).map_err(|why| why.replacen("must be", "must be \"auto\",", 1))
 }
 
+/// Parses `true` or `false`. The file must have a TOML boolean: a string there is refused.
 fn boolean(input: &Input<'_>) -> Result<bool, String> {
     match input {
         Input::Toml(toml::Value::Boolean(value)) => Ok(*value),

@@ -181,6 +181,8 @@ struct SettingsMerger {
 }
 
 impl SettingsMerger {
+    /// Sets one key, and records where its value came from. A value that cannot be parsed is added to `mistakes`
+    /// instead, and its key to `invalid_keys`.
     fn apply_value(&mut self, key: &'static Key, input: &Input<'_>, origin: Origin, mistakes: &mut Vec<Mistake>) {
         match (key.set)(&mut self.settings, input) {
             Ok(()) => {

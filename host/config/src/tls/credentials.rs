@@ -229,11 +229,15 @@ pub fn acme_challenge_config(domain: &str, digest: &[u8; 32]) -> anyhow::Result<
     let signer = provider().key_provider.load_private_key(PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
     // `from_der` would refuse the critical extension.
     let certified = CertifiedKey::new(vec![params.self_signed(&key)?.der().clone()], signer);
-    let mut config = server_config(Audience::Clients { need_certificates: false }, None, Arc::new(certified.into()))?;
+    let no_verifier = None;
+    let mut config =
+        server_config(Audience::Clients { need_certificates: false }, no_verifier, Arc::new(certified.into()))?;
     config.alpn_protocols = vec![ACME_TLS.to_vec()];
     Ok(Arc::new(config))
 }
 
+/// The TLS configuration of a port: the protocols for its `audience`, and no resumption of sessions. The port presents
+/// the certificate `presented`. Without a `verifier`, it asks clients for no certificate.
 fn server_config(
     audience: Audience,
     verifier: Option<Arc<dyn ClientCertVerifier>>,

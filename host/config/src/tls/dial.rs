@@ -80,6 +80,7 @@ impl HandshakeError {
     }
 }
 
+/// Says why a host's certificate was refused, in words that continue "its certificate ...".
 fn describe_certificate_error(why: &CertificateError) -> String {
     let at = |time: &UnixTime| format_date(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match why {
@@ -101,6 +102,7 @@ fn bare_name(name: &str) -> &str {
     name.split_once('(').map_or(name, |(_, inner)| inner.trim_matches([')', '"']))
 }
 
+/// Says why a host has ended the handshake with this alert, in words that continue "it ...".
 fn describe_alert(alert: AlertDescription) -> String {
     let why = match alert {
         AlertDescription::CertificateRequired => return "requires a client certificate".to_owned(),

@@ -69,6 +69,8 @@ impl World {
         machine.voters.contains(&id) || self.voters[&machine.group].contains(&id)
     }
 
+    /// What the hosts of this world would report now. A broken replica that is assigned to its host is reported as
+    /// failing, and remembered in `tried`, so that it is later reported as a past failure.
     fn survey(&mut self) -> Survey {
         let mut reports = survey(&self.state, &self.lost);
         reports.health = self.unfit.iter().map(|id| (*id, HostHealth::Unfit)).collect();

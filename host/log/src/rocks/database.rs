@@ -89,7 +89,8 @@ impl Database {
     pub(super) fn reopen_without_merges(&self) -> Result<(), OpenError> {
         let mut db = self.db.write();
         *db = None;
-        *db = Some(open_database(&self.path, &self.sizes, true, TableMerging::Never)?);
+        let exists = true;
+        *db = Some(open_database(&self.path, &self.sizes, exists, TableMerging::Never)?);
         drop(db);
         self.check_format()
     }
@@ -135,6 +136,7 @@ impl Database {
         sync_folder(&self.path)
     }
 
+    /// Fails unless the database has a valid format record, with the version that this program reads and writes.
     pub(super) fn check_format(&self) -> Result<(), OpenError> {
         let path = &self.path;
         let format = self.read_record(FORMAT_KEY)?.ok_or_else(|| {
@@ -230,6 +232,8 @@ fn open_database(path: &Path, sizes: &Options, exists: bool, merges: TableMergin
     opened
 }
 
+/// Opens or creates the RocksDB database. If it `exists`, first makes sure that it has no column family that a log does
+/// not have, so that another program's database is not opened.
 fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: TableMerging) -> Result<DB, OpenError> {
     let settings = options::database(sizes);
     if exists {

@@ -93,6 +93,7 @@ fn iterator_from(db: &DB, group: u64, low: Index) -> DBRawIterator<'_> {
     items
 }
 
+/// Does the work of [`scan`], whose arguments these are, on an open database. The problem does not name the group yet.
 fn try_scan(
     db: &DB,
     group: u64,

@@ -93,7 +93,8 @@ impl StoredLog<'_> {
             VerifyScope::All => first,
             VerifyScope::Last => entries::last_index(self.database, self.group, first).unwrap_or(first),
         };
-        entries::scan(self.database, self.group, first, None, |entry| {
+        let to_the_end = None;
+        entries::scan(self.database, self.group, first, to_the_end, |entry| {
             if entry.term < last.term {
                 term_decrease = Some(format!(
                     "entry {} has term {}, but one before it has term {}",

@@ -102,6 +102,8 @@ pub(super) fn cache(options: &Options) -> Cache {
     Cache::new_lru_cache(options.block_cache_bytes)
 }
 
+/// The settings that both column families share: blocks in the one `cache`, compression, and whether RocksDB merges
+/// tables by itself.
 fn common_family_settings(cache: &Cache, merges: TableMerging) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(BLOCK_BYTES);

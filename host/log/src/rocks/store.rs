@@ -93,6 +93,9 @@ impl Store {
         self.open_group(id, VerifyScope::Last)
     }
 
+    /// Returns a reader of a group's log. If the log is not open yet, reads it from the database first, and verifies
+    /// the entries in `scope`. Meanwhile the group's entry in the map is `None`, which makes other threads that want
+    /// this group wait. The map itself is not locked while the log is read.
     fn open_group(&self, id: u64, scope: VerifyScope) -> Result<RocksReader, OpenError> {
         let exclusive = {
             let mut logs = self.open.lock_for(id);

@@ -212,7 +212,8 @@ impl RocksWriter {
 
         let _readers_off = log.lock_for_rewrite();
         // This is synced, because files are removed next, and the log must not begin in a removed file.
-        self.commit(batch, true, || format!("the compaction up to {through}"))?;
+        let sync = true;
+        self.commit(batch, sync, || format!("the compaction up to {through}"))?;
         let mut view = log.view_mut();
         view.tail.drop_oldest(through, usize::MAX);
         view.meta.start = new_start;
@@ -232,7 +233,8 @@ impl RocksWriter {
         drop(guard);
 
         let _readers_off = log.map(GroupLog::lock_for_rewrite);
-        self.commit(batch, true, || "its removal".to_owned())?;
+        let sync = true;
+        self.commit(batch, sync, || "its removal".to_owned())?;
         if let Some(log) = log {
             *log.view_mut() = LogView::default();
         }

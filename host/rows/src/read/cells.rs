@@ -70,7 +70,8 @@ pub(super) struct PreviewSummary {
 }
 
 impl ColumnReader {
-    /// The reader for the column at `index` among the table's `columns`.
+    /// The reader for the column at `index` among the table's `columns`. With `expects_point`, an ambiguous number such
+    /// as 1.234 has a decimal point, unless something says otherwise.
     pub(super) fn new(columns: &[Column], index: usize, options: &Options, expects_point: bool) -> Self {
         let is_this = |name: &String| names::find(columns, name) == Some(index);
         let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));

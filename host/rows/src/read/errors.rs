@@ -26,7 +26,8 @@ impl BadInput {
         Box::new(Self { problem: problem.into(), advice: advice.into(), ..Self::default() })
     }
 
-    /// Sets the position of the problem.
+    /// Sets the position of the problem. `place` is the value's place in a record of CSV, from 1, and `column` is the
+    /// name of its column. Each is `None` if it is unknown, or if the problem is not about one value.
     pub(crate) fn at(mut self: Box<Self>, line: u64, place: Option<usize>, column: Option<&str>) -> Box<Self> {
         self.line = line;
         self.place = place;

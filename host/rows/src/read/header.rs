@@ -117,7 +117,8 @@ fn positional_header(lines: &[Line], columns: &[Column], delimiters: &[char], qu
         (column.name.clone(), if column.is_generated { NameMeaning::LeftOut } else { NameMeaning::Column(index) })
     };
     let fields = if has_all { columns.iter().enumerate().map(meaning).collect() } else { fields };
-    Header { fields, ..Header::new(dialect, 0) }
+    let titles = 0;
+    Header { fields, ..Header::new(dialect, titles) }
 }
 
 /// The error for a file in which no header was found.

@@ -33,7 +33,8 @@ pub(super) struct SyntaxError {
 pub(super) fn parse_object(text: &str) -> Result<Vec<Member<'_>>, SyntaxError> {
     let mut parser = Parser { rest: text };
     let mut members = Vec::new();
-    let parsed = parser.members(0, &mut |member| members.push(member)).and_then(|()| {
+    let depth = 0;
+    let parsed = parser.members(depth, &mut |member| members.push(member)).and_then(|()| {
         parser.skip_spaces();
         if parser.rest.is_empty() { Ok(members) } else { Err("the end of the line") }
     });
@@ -102,6 +103,8 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Consumes one value, which is nested `depth` levels deep. An object or a list is checked, and returned as its
+    /// text. The error says what was expected.
     fn value(&mut self, depth: usize) -> ParseResult<Json<'a>> {
         self.skip_spaces();
         let before = self.rest;
@@ -119,6 +122,7 @@ impl<'a> Parser<'a> {
         Ok(Json::Nested(self.consumed_since(before)))
     }
 
+    /// Consumes a number, and only checks its syntax. The caller takes the consumed text.
     fn number(&mut self) -> ParseResult<()> {
         self.take_here("-");
         if !self.take_here("0") {

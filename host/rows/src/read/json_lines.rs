@@ -36,7 +36,8 @@ impl<R: Read> JsonReader<R> {
     pub(super) fn new(lines: Lines<R>, columns: &[Column], options: &Options) -> (Self, Vec<FilledColumn>) {
         let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
         let filled = filled.map(|(column, _)| FilledColumn { column, place: None });
-        let cells = (0..columns.len()).map(|index| ColumnReader::new(columns, index, options, true)).collect();
+        let expects_point = true;
+        let cells = (0..columns.len()).map(|index| ColumnReader::new(columns, index, options, expects_point)).collect();
         let reader = Self {
             lines,
             columns: columns.to_vec(),
@@ -48,6 +49,7 @@ impl<R: Read> JsonReader<R> {
         (reader, filled.collect())
     }
 
+    /// Reads the next line that is not blank as a row. Returns `None` at the end of the input.
     pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
         while let Some(Line { number, text, is_valid, .. }) = self.lines.next()? {
             let text = text.trim_start_matches('\u{feff}');
@@ -101,6 +103,8 @@ impl<R: Read> JsonReader<R> {
         left_out.chain(self.column_readers.iter().flat_map(|cells| cells.notes.texts(&cells.column.name))).collect()
     }
 
+    /// What a key of an object means for the table's columns. Known keys are cached, because most lines repeat them.
+    /// The cache is bounded, so that a file with ever new keys cannot fill the memory.
     fn meaning(&mut self, key: &str) -> NameMeaning {
         if let Some(meaning) = self.keys.get(key) {
             return *meaning;

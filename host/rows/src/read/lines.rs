@@ -96,10 +96,10 @@ impl<R: Read> Lines<R> {
             ([0x1f, 0x8b, ..] | b"\x28\xb5\x2f\xfd", _) => {
                 return refused("it is compressed: unpack it into a pipe, and give - as the file");
             }
-            ([0xff, 0xfe, 0, 0] | [1..=0xff, 0, 0, 0], _) => wide(4, false),
-            ([0, 0, 0xfe, 0xff] | [0, 0, 0, 1..=0xff], _) => wide(4, true),
-            ([0xff, 0xfe, ..] | [1..=0xff, 0, ..], _) => wide(2, false),
-            ([0xfe, 0xff, ..] | [0, 1..=0xff, ..], _) => wide(2, true),
+            ([0xff, 0xfe, 0, 0] | [1..=0xff, 0, 0, 0], _) => wide(4, /* is_big_endian */ false),
+            ([0, 0, 0xfe, 0xff] | [0, 0, 0, 1..=0xff], _) => wide(4, /* is_big_endian */ true),
+            ([0xff, 0xfe, ..] | [1..=0xff, 0, ..], _) => wide(2, /* is_big_endian */ false),
+            ([0xfe, 0xff, ..] | [0, 1..=0xff, ..], _) => wide(2, /* is_big_endian */ true),
             ([0xef, 0xbb, 0xbf, ..], _) | (_, Encoding::Utf8) => Decoder::Utf8,
             (_, Encoding::Windows1252) => Decoder::Bytes(WINDOWS_1252.chars().chain('\u{a0}'..='\u{ff}').collect()),
             (_, Encoding::MacRoman) => Decoder::Bytes(MAC_ROMAN.chars().collect()),

@@ -73,7 +73,8 @@ pub(crate) fn derive_own_service(
             .map_err(BuildError::at(&folder))?;
     }
     let before = sources_fingerprint(project);
-    javascript::build(project, manifest, None, running, &mut None, say)?;
+    let no_output_file = None;
+    javascript::build(project, manifest, no_output_file, running, &mut None, say)?;
     // If a source was saved during the build, the service may lack that edit. It then gets an empty stamp, so that the
     // next build derives it again.
     let is_current = sources_fingerprint(project) == before;

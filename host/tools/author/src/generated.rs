@@ -102,6 +102,8 @@ impl GeneratedFolder {
     }
 }
 
+/// Copies a folder recursively, without hidden files, `.wasm` files and the [`NON_SOURCE_FOLDERS`]. A link to a file is
+/// copied as a file.
 fn copy_source_tree(from: &Path, to: &Path) -> Result<(), BuildError> {
     fs::create_dir_all(to).map_err(BuildError::at(to))?;
     for entry in fs::read_dir(from).map_err(BuildError::at(from))? {

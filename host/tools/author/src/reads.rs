@@ -92,6 +92,8 @@ fn read_by_python(module: &Path) -> Vec<PathBuf> {
     lists.iter().flat_map(|list| python::files_named_in(list).into_keys()).chain([module.to_owned()]).collect()
 }
 
+/// The files that the build of a module in TypeScript or JavaScript reads, with its manifest and the settings of its
+/// tools. If no list of the sources can be had, the module's whole folder stands for them.
 fn read_by_node(module: &Path, manifest: &Manifest) -> Vec<PathBuf> {
     let listed: Option<Vec<PathBuf>> = if has_copied_library(module) {
         read_by_copy(module, manifest)
@@ -128,7 +130,8 @@ fn imports_fingerprint(module: &Path, sources: &[PathBuf]) -> String {
     let folders: BTreeSet<&Path> = sources.iter().filter_map(|source| source.parent()).collect();
     let entries = folders.into_iter().flat_map(fs::read_dir).flatten().flatten();
     let mut names: BTreeSet<PathBuf> = entries.map(|entry| entry.path()).collect();
-    names.extend(Sources::scan(module, None).changed_since(&Sources::default()));
+    let except = None;
+    names.extend(Sources::scan(module, except).changed_since(&Sources::default()));
     let mut state =
         format!("{}{sources:?}{names:?}{}", module.display(), read_text_or_empty(&module.join(MANIFEST_FILE)));
     for source in sources {

@@ -75,6 +75,8 @@ pub fn new_teams(name: &str, folder: &Path) -> Result<NewProject, BuildError> {
     create(name, Language::Typescript, files, folder)
 }
 
+/// The files of a new application, by their paths: those of the template for a module in TypeScript, combined with the
+/// files in [`APPLICATION`]. Nothing is written yet.
 fn files_of_application(name: &str) -> Result<Files, BuildError> {
     let mut files = template_files(name, Language::Typescript)?;
     // Its module declares its functions, and so has no .proto file.
@@ -106,6 +108,8 @@ fn merge_json(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
     Ok((serde_json::to_string_pretty(&own)? + "\n").into_bytes())
 }
 
+/// Writes a new project's `files` into `folder`, which must be empty or missing, and unpacks the guest library for it.
+/// A module within a Node.js package that depends on the library gets the library in that package's folder.
 fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Result<NewProject, BuildError> {
     check_name(name).map_err(BuildError::Usage)?;
     require_empty(folder)?;
@@ -131,6 +135,7 @@ pub(crate) fn template_files(name: &str, language: Language) -> Result<Files, Bu
     template.iter().chain(SHARED).chain(common).map(|file| render_file(file, name, language)).collect()
 }
 
+/// Fails unless `folder` is an empty folder, or does not exist.
 fn require_empty(folder: &Path) -> Result<(), BuildError> {
     match fs::read_dir(folder) {
         Ok(mut entries) => match entries.next() {

@@ -103,6 +103,9 @@ fn stamp(metadata: &Metadata) -> (Option<SystemTime>, u64) {
     (metadata.modified().ok(), metadata.len())
 }
 
+/// Adds the source files in `folder` and its subfolders to `seen`, by their paths within `root`, each with its
+/// modification time and size. Skips hidden and generated files, the path `except`, and whatever cannot be read. Adds
+/// nothing more once `seen` has [`FILES_MAX`] files.
 fn scan_folder(
     folder: &Path,
     root: &Path,

@@ -60,6 +60,8 @@ pub fn exits_successfully(command: &mut Command) -> Result<bool, BuildError> {
     Ok(status.map_err(BuildError::at(program))?.success())
 }
 
+/// Starts a thread that sends each line of a tool's output to `lines`, without trailing white space. The thread ends
+/// with the stream, or when the receiver is gone.
 fn forward_lines(stream: impl Read + Send + 'static, lines: Sender<String>) -> thread::JoinHandle<()> {
     thread::spawn(move || {
         let mut stream = BufReader::new(stream);

@@ -171,13 +171,15 @@ impl<M: Model> Timeline<'_, M> {
         answered.retain(|&position| first_return.is_none_or(|first| self.operations[position].called <= first));
         unanswered.retain(|&position| {
             let Operation { op, called, .. } = &self.operations[position];
-            !self.model.changes_nothing(op, None) && first_return.is_none_or(|first| *called <= first)
+            let unknown_result = None;
+            !self.model.changes_nothing(op, unknown_result) && first_return.is_none_or(|first| *called <= first)
         });
         answered.truncate(UNPLACED_SHOWN_MAX);
         unanswered.drain(..unanswered.len().saturating_sub(UNPLACED_SHOWN_MAX));
         (answered, unanswered)
     }
 
+    /// Describes the model's state after the operations in `longest` have run in that order, for the explanation.
     fn state_after_longest(&self) -> String {
         let mut state = self.model.init();
         for &position in self.longest {
@@ -193,7 +195,9 @@ impl<M: Model> Timeline<'_, M> {
         let Operation { op, outcome, .. } = &self.operations[position];
         match outcome {
             Outcome::Returned { ret, .. } => self.model.describe(op, Some(ret)),
-            Outcome::Unknown | Outcome::NoEffect => format!("{} -> ?", self.model.describe(op, None)),
+            Outcome::Unknown | Outcome::NoEffect => {
+                format!("{} -> ?", self.model.describe(op, /* unknown_result */ None))
+            }
         }
     }
 

@@ -253,7 +253,7 @@ impl<'a, M: Model> Search<'a, M> {
             let op = *op;
             if calls.get(*taken).is_some_and(|(called, _)| *called < first_return)
                 && self.may_help(&state, op)?
-                && let Some(next) = self.step(&state, op, None)?
+                && let Some(next) = self.step(&state, op, /* unknown_result */ None)?
                 && next != state
             {
                 self.place(Choice::Unknown(group));
@@ -377,6 +377,8 @@ impl<'a, M: Model> Search<'a, M> {
         Mark { placed: self.placed.len(), first_open: self.placed_known.first_open, top: self.placed_known.top }
     }
 
+    /// Appends an operation to the order that is being tried, so that it cannot be chosen again. The caller advances
+    /// the model's state.
     fn place(&mut self, choice: Choice) {
         match choice {
             Choice::Known(index) => {
@@ -388,6 +390,8 @@ impl<'a, M: Model> Search<'a, M> {
         self.placed.push(choice);
     }
 
+    /// Backtracks: takes back the operations that were placed since `mark`, the last one first, so that they can be
+    /// chosen again.
     fn undo_to(&mut self, mark: Mark) {
         for choice in self.placed.drain(mark.placed..).rev() {
             match choice {

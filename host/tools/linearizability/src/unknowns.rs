@@ -26,7 +26,8 @@ where
     let mut groups: Vec<UnknownGroup<'a, M>> = Vec::new();
     let mut by_op: HashMap<&M::Op, usize> = HashMap::new();
     for (place, Operation { op, called, outcome, .. }) in operations {
-        if !matches!(outcome, Outcome::Unknown) || model.changes_nothing(op, None) {
+        let unknown_result = None;
+        if !matches!(outcome, Outcome::Unknown) || model.changes_nothing(op, unknown_result) {
             continue;
         }
         let group = *by_op.entry(op).or_insert_with(|| {

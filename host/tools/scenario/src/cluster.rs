@@ -191,7 +191,9 @@ impl Cluster {
     /// Returns [`Failure::Rejected`] if the module refuses the call. Also fails if the module has no such method, or if
     /// a rule is violated.
     pub fn call(&mut self, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, None)?;
+        let no_caller = None;
+        let not_local = None;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, no_caller, not_local)?;
         self.begin_request(1, FIRST, ask)?;
         let answer = self.wait_for(1)?;
         decode_answer(&method, answer)
@@ -202,7 +204,8 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::call`].
     pub fn read_local(&mut self, host: Host, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, Some(host))?;
+        let no_caller = None;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, no_caller, Some(host))?;
         self.begin_request(1, FIRST, ask)?;
         let answer = self.wait_for(1)?;
         decode_answer(&method, answer)
@@ -215,7 +218,10 @@ impl Cluster {
     pub fn call_concurrently(&mut self, calls: &[Call]) -> Result<Vec<Result<Value, Rejection>>, Failure> {
         let mut methods = Vec::with_capacity(calls.len());
         for (call, client) in calls.iter().zip(1..) {
-            let (method, ask) = self.machines[FIRST].prepare_request(&call.method, &call.request, None, None)?;
+            let no_caller = None;
+            let not_local = None;
+            let (method, ask) =
+                self.machines[FIRST].prepare_request(&call.method, &call.request, no_caller, not_local)?;
             self.begin_request(client, FIRST, ask)?;
             methods.push(method);
         }
@@ -317,7 +323,9 @@ impl Cluster {
 
     /// Makes a write as the operator, and waits for its reply.
     fn write_as_operator(&mut self, machine: usize, description: String, body: Body) -> Result<(), Failure> {
-        self.begin_request(0, machine, ClientRequest::Write(description, body, None))?;
+        let client = 0;
+        let no_caller = None;
+        self.begin_request(client, machine, ClientRequest::Write(description, body, no_caller))?;
         self.wait_for(0)?.outcome.map(drop).map_err(Failure::Rejected)
     }
 

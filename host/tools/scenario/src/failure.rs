@@ -66,6 +66,8 @@ impl Failure {
     }
 }
 
+/// Words a violation that one of the simulator's checkers has found for a module's author, with advice where the module
+/// can be the cause. Each checker is known by a letter.
 fn describe(violation: &Violation) -> String {
     let Violation { checker, what } = violation;
     match checker {

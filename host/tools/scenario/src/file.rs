@@ -88,7 +88,8 @@ impl Scenario {
         let path = path.as_ref();
         let name = path.display().to_string();
         let text = telegraft_ports::input::text(path).context("it cannot be read");
-        let text = text.map_err(|error| Mistake::new(&name, None, error))?;
+        let no_line = None;
+        let text = text.map_err(|error| Mistake::new(&name, no_line, error))?;
         let folder = path.parent().unwrap_or(Path::new("."));
         read(&name, &text, module.clone(), &|file| {
             let path = folder.join(file);
@@ -156,7 +157,8 @@ fn read(
     };
     if raw.step.is_empty() {
         let why = "the scenario has no steps: add a [[step]] with a call, a read or an event";
-        return Err(Mistake::new(name, None, why));
+        let no_line = None;
+        return Err(Mistake::new(name, no_line, why));
     }
     let steps = raw.step.iter().map(|step| reader.step(step)).collect::<Result<_, _>>()?;
     let ScenarioReader { hosts, modules, machines, outside, .. } = reader;
@@ -182,6 +184,7 @@ impl ScenarioReader<'_> {
         }
     }
 
+    /// Reads the table `chaos`, and checks its probabilities. Those that the file leaves out get their defaults.
     fn chaos(&self, raw: &Spanned<RawChaos>) -> Result<Chaos, Mistake> {
         let given = raw.get_ref();
         let usual = Chaos::default();
@@ -268,8 +271,12 @@ impl ScenarioReader<'_> {
         let of_machine = &[more, &["machine"]].concat();
         let kinds = [&step.call, &step.read, &step.subscribe, &step.receive, &step.requests, &step.answer, &step.event];
         let what = match kinds {
-            [Some(method), None, None, None, None, None, None] => self.call_or_read(step, method, false, of_machine),
-            [None, Some(method), None, None, None, None, None] => self.call_or_read(step, method, true, of_machine),
+            [Some(method), None, None, None, None, None, None] => {
+                self.call_or_read(step, method, /* is_read */ false, of_machine)
+            }
+            [None, Some(method), None, None, None, None, None] => {
+                self.call_or_read(step, method, /* is_read */ true, of_machine)
+            }
             [None, None, Some(method), None, None, None, None] => self.subscribe(step, method, of_machine),
             [None, None, None, Some(stream), None, None, None] => self.receive(step, stream, more),
             [None, None, None, None, Some(url), None, None] => self.requests(step, url, of_machine),
@@ -309,6 +316,9 @@ impl ScenarioReader<'_> {
         Ok(ActionKind::Call(Box::new(self.request(step, name)?)))
     }
 
+    /// Reads a step `subscribe`. Its stream is named by `as`, or else after the method. Unless the step expects an
+    /// error, that name is remembered, so that later steps `receive` may use it. `more` lists further keys that are
+    /// allowed.
     fn subscribe(&mut self, step: &RawStep, method: &str, more: &[&str]) -> Result<ActionKind, StepError> {
         step.check_keys("subscribe", &[&["subscribe", "as", "request", "caller", "expect_error"], more].concat())?;
         let mut asking = self.request(step, method)?;
@@ -321,6 +331,8 @@ impl ScenarioReader<'_> {
         Ok(ActionKind::Call(Box::new(asking)))
     }
 
+    /// Reads a step `receive`, whose `stream` an earlier step must have subscribed to. `more` lists further keys that
+    /// are allowed.
     fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<ActionKind, StepError> {
         step.check_keys("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
         let has_variables = |name: &str| !variables_in(&Value::from(name)).is_empty();
@@ -517,13 +529,15 @@ impl ScenarioReader<'_> {
                 }
             ));
         };
-        let expect = self.expect(step, None)?;
+        let no_reply = None;
+        let expect = self.expect(step, no_reply)?;
         if matches!(expect, Expectation::Reply(_)) {
             self.active[self.machine] = module.clone();
         }
         Ok(ActionKind::Upgrade { module: alias, expect })
     }
 
+    /// Reads how a step names a host: by its number, which the scenario's cluster must have, or by its role.
     fn host(&self, raw: &RawHost) -> Result<Host, String> {
         match raw {
             RawHost::Number(id) if (1..=self.hosts).contains(id) => Ok(Host::Number(*id)),
@@ -542,6 +556,8 @@ fn has_upgrade(branch: &Branch) -> bool {
     branch.actions.iter().any(|action| matches!(action.kind, ActionKind::Upgrade { .. }))
 }
 
+/// Reads the event `advance-time`, whose key `by` says how far the clocks jump. `more` lists further keys that are
+/// allowed.
 fn advance_time(step: &RawStep, more: &[&str]) -> Result<ActionKind, StepError> {
     step.check_keys(ADVANCE_TIME, &[&["event", "by"], more].concat())?;
     let text = step.by.as_deref().ok_or("advance-time needs by, for example by = \"2h\"")?;
@@ -555,6 +571,7 @@ fn advance_time(step: &RawStep, more: &[&str]) -> Result<ActionKind, StepError> 
     }
 }
 
+/// Parses a span of simulated time, such as that of a wait. It must be more than zero, and at most ten minutes.
 fn parse_duration(text: &str) -> Result<Duration, StepError> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() && time <= Duration::from_secs(600) => Ok(time),

@@ -89,7 +89,7 @@ impl Machine {
             name: name.clone(),
             prefix: if all.len() > 1 { format!("{name}: ") } else { String::new() },
             caller: Caller { principal, kind: Kind::Anonymous.into(), roles, ..Caller::default() },
-            world: World::open(settings, &disk, false).map_err(Failure::unable)?,
+            world: World::open(settings, &disk, /* keep_lines */ false).map_err(Failure::unable)?,
             acknowledged: Vec::new(),
             leader: None,
             live: Vec::new(),

@@ -81,6 +81,7 @@ impl PendingCall {
         Ok(ClientRequest::Write(format!("answers call {}", self.id), Body::EndCalls(end), None))
     }
 
+    /// One line for a failure's message: who has made this call, to whom, and why it is still pending.
     fn describe(&self) -> String {
         let text = |name: &str| self.shown.get(name).and_then(Value::as_str);
         let to = text("url").map_or_else(|| format!("of {}", text("to").unwrap_or_default()), str::to_owned);
@@ -113,7 +114,8 @@ impl Cluster {
             if self.outgoing.servers.count(filter) < count {
                 return Ok(None);
             }
-            let Some(pending) = self.list_pending_calls(&waiting.committed, None)? else { return Ok(None) };
+            let no_types = None;
+            let Some(pending) = self.list_pending_calls(&waiting.committed, no_types)? else { return Ok(None) };
             let is_to_come = |call, shown: &Value| !self.outgoing.servers.has_arrived(call) && filter.selects(shown);
             let is_sent = |call: &&PendingCall| !call.needs_step && call.failure.is_none();
             if pending.iter().filter(is_sent).any(|call| is_to_come((call.machine, call.id), &call.shown))
@@ -150,7 +152,8 @@ impl Cluster {
 
     /// A failure that lists the calls.
     pub(crate) fn unsettled_failure(&mut self, what: &str, advice: &str) -> Failure {
-        let pending = match self.list_pending_calls(&[], None) {
+        let no_types = None;
+        let pending = match self.list_pending_calls(&[], no_types) {
             Ok(pending) => pending.unwrap_or_default(),
             Err(failure) => return failure,
         };
@@ -166,7 +169,8 @@ impl Cluster {
     }
 
     /// The calls of all machines, in their order. `None` while a machine has no running replica with its entry in
-    /// `committed`.
+    /// `committed`. An empty `committed` accepts any running replica. `types` has the messages for calls of machines,
+    /// if a step names them.
     fn list_pending_calls(
         &mut self,
         committed: &[Index],

@@ -96,7 +96,8 @@ impl Scenario {
     /// Plays one seed. `story` says whether the events are recorded as lines, which does not change them.
     pub fn play(&self, seed: u64, story: bool) -> SeedResult {
         let setup = Setup { hosts: self.hosts, reuse: self.reuse, chaos: self.chaos, story };
-        let setup_failure = |failure: &Failure| StepFailure::from_failure(None, "installing the module", failure);
+        let no_line = None;
+        let setup_failure = |failure: &Failure| StepFailure::from_failure(no_line, "installing the module", failure);
         let mut wrong = None;
         let mut cluster = None;
         let ended = catch_panic(|| {
@@ -107,7 +108,8 @@ impl Scenario {
         });
         if let Err(what) = ended {
             let broken = Failure::Broken(Violation { checker: 'P', what: format!("panic: {what}") });
-            wrong = Some(StepFailure::from_failure(None, "the simulated cluster", &broken));
+            let no_line = None;
+            wrong = Some(StepFailure::from_failure(no_line, "the simulated cluster", &broken));
         }
         let Some(mut cluster) = cluster else {
             return SeedResult { seed, failure: wrong, tally: Tally::default(), digest: Digest(0), story: Vec::new() };
@@ -126,7 +128,8 @@ impl Scenario {
         for step in &self.steps {
             self.play_step(cluster, step, &mut variables)?;
         }
-        cluster.check().map_err(|failure| StepFailure::from_failure(None, "the check after the last step", &failure))
+        let no_line = None;
+        cluster.check().map_err(|failure| StepFailure::from_failure(no_line, "the check after the last step", &failure))
     }
 
     /// Runs all clients of a step's branches until each is done. A task's timers have its index in `tasks` as their
@@ -250,7 +253,11 @@ impl Scenario {
                 *cluster.tally.events.entry("upgrade").or_default() += 1;
                 if let Some((description, body)) = rest.pop_front() {
                     cluster
-                        .begin_request(0, machine, ClientRequest::Write(description, body, None))
+                        .begin_request(
+                            /* client */ 0,
+                            machine,
+                            ClientRequest::Write(description, body, /* no caller */ None),
+                        )
                         .map_err(|failure| failed(&failure))?;
                     task.state = TaskState::Upgrading { module, expect, rest };
                 }
@@ -295,7 +302,11 @@ impl Scenario {
             TaskState::Upgrading { module, expect, mut rest } => {
                 if let (Ok(_), Some((description, body))) = (&answer.outcome, rest.pop_front()) {
                     cluster
-                        .begin_request(0, machine, ClientRequest::Write(description, body, None))
+                        .begin_request(
+                            /* client */ 0,
+                            machine,
+                            ClientRequest::Write(description, body, /* no caller */ None),
+                        )
                         .map_err(|failure| step_failure(action, &failure))?;
                     task.state = TaskState::Upgrading { module, expect, rest };
                     return Ok(());

@@ -239,6 +239,7 @@ pub struct StepFailure {
 }
 
 impl StepFailure {
+    /// Reports a `failure` that has no expected and actual result. `line` is `None` if no single step is the cause.
     pub(crate) fn from_failure(line: Option<usize>, step: &str, failure: &Failure) -> Self {
         let mistake = matches!(failure, Failure::BadCall(_));
         StepFailure { line, step: step.to_owned(), what: chain(failure), expected: None, actual: None, mistake }

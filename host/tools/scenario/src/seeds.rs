@@ -147,7 +147,8 @@ impl Scenario {
                 if seed >= run.seeds.end || seed > failed_at.load(Relaxed) {
                     return;
                 }
-                let played = self.play(seed, false);
+                let with_story = false;
+                let played = self.play(seed, with_story);
                 (run.progress)(&played);
                 let mut collected = collected.lock();
                 if played.failure.is_none() {
@@ -170,7 +171,8 @@ impl Scenario {
         let Some(played) = first_failure else { return Ok(report) };
         // Seeds run without a story, which costs time. So the failed one is played again, and must give the same
         // events.
-        let replayed = self.play(played.seed, true);
+        let with_story = true;
+        let replayed = self.play(played.seed, with_story);
         let is_reproduced = replayed.digest == played.digest;
         let wrong = match (replayed.failure.clone(), played.failure) {
             (Some(wrong), _) if is_reproduced => wrong,

@@ -156,6 +156,8 @@ impl Method {
     }
 }
 
+/// Converts a request from JSON to the binary form of `message`. If the JSON does not fit, the failure lists the
+/// message's fields.
 fn encode(message: &MessageDescriptor, json: &Value) -> Result<Bytes, Failure> {
     let with_body = with_json_body(message, json);
     let json = with_body.as_ref().unwrap_or(json);

@@ -39,7 +39,9 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::call`].
     pub fn subscribe(&mut self, method: &str, request: Value) -> Result<Stream, Failure> {
-        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, None, None)?;
+        let no_caller = None;
+        let not_local = None;
+        let (method, ask) = self.machines[FIRST].prepare_request(method, &request, no_caller, not_local)?;
         if !method.streams {
             return Err(Failure::bad_call(format!("{} has no stream: use a call", method.name)));
         }

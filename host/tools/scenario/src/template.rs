@@ -36,6 +36,8 @@ pub fn fill(value: &Value, variables: &Variables) -> Result<Value, String> {
     map_strings(value, &mut |text| replace(text, &mut |name| variables.get(name).cloned()))
 }
 
+/// Copies `value`, and replaces each string in it, at any depth, with what `with` returns for it. The names of fields
+/// stay as they are.
 fn map_strings(value: &Value, with: &mut dyn FnMut(&str) -> Result<Value, String>) -> Result<Value, String> {
     Ok(match value {
         Value::String(text) => with(text)?,

@@ -62,6 +62,8 @@ impl Cluster {
         Ok(())
     }
 
+    /// Records the event `advance-time`, and returns the state for carrying it out. No clock moves yet. The goal is
+    /// `by` after the time of the clock that is furthest ahead.
     pub(crate) fn begin_advance(&mut self, by: Duration) -> TimeAdvance {
         *self.tally.events.entry("advance-time").or_default() += 1;
         self.add_to_story(|| format!("the time advances by {}", humantime::format_duration(by)));

@@ -43,7 +43,8 @@ impl World {
         let mut bytes = Vec::new();
         let folder = wasm::temporary_folder().map_err(file_fault);
         let taken = folder.and_then(|folder| {
-            back_up(reader, folder.path(), 0, BackupLabel::new("sim", "main"), &mut bytes, &|| false)
+            let reserve_bytes = 0;
+            back_up(reader, folder.path(), reserve_bytes, BackupLabel::new("sim", "main"), &mut bytes, &|| false)
         });
         let index = taken.map_err(|fault| unexpected_fault(node, &fault))?.index;
         self.trace.line(self.now, || format!("n{node} has taken a backup at {index}"));
@@ -94,7 +95,8 @@ impl World {
             // The model of the store checks these reads at the end, together with those of the clients.
             for key in 0..self.settings.keys {
                 let (method, payload) = get_call(key);
-                let (_, outcome) = machine.query(method, &payload, None).map_err(failed)?;
+                let no_caller = None;
+                let (_, outcome) = machine.query(method, &payload, no_caller).map_err(failed)?;
                 if let Some(seen) = read_result(&outcome) {
                     self.observations.plain_reads.push(NonLinearizableRead {
                         index,

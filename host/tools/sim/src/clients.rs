@@ -266,7 +266,8 @@ impl Client {
             }
             None if self.is_operator => match self.script.pop_front() {
                 Some((0, body)) => {
-                    let command = Box::new(self.new_command(body, true));
+                    let has_session = true;
+                    let command = Box::new(self.new_command(body, has_session));
                     let work = OperationKind::Operator;
                     let current =
                         PendingOperation { work, command: Some(command), give_up_at: Micros::MAX, in_doubt: false };
@@ -281,7 +282,8 @@ impl Client {
             None if should_rest => ClientAction::Done,
             None if self.live => {
                 let call = Body::Call(scripts::draw(&mut self.rng));
-                let command = Box::new(self.new_command(call, true));
+                let has_session = true;
+                let command = Box::new(self.new_command(call, has_session));
                 let give_up_at = now + self.rng.u64(500_000..4_000_000);
                 self.send(
                     nodes,
@@ -522,7 +524,8 @@ fn interpret_outcome(op: &KvOp, outcome: &Outcome, may_be_stale: bool) -> KvAnsw
 
 /// The result of reading a key, as the client sees it. `None` if it says nothing about the key.
 pub fn read_result(outcome: &Outcome) -> Option<KvRet> {
-    match interpret_outcome(&KvOp::Get, outcome, true) {
+    let may_be_stale = true;
+    match interpret_outcome(&KvOp::Get, outcome, may_be_stale) {
         KvAnswer::Returned(ret) => Some(ret),
         KvAnswer::NoEffect | KvAnswer::Impossible => None,
     }
@@ -533,6 +536,7 @@ pub fn get_call(key: u64) -> (&'static str, Vec<u8>) {
     ("kv.v1.Kv/Get", kv::GetRequest { key: key_name(key) }.encode_to_vec())
 }
 
+/// The call of the module `kv.v1` that performs `op` on the key with this number.
 fn guest_call(key: u64, op: &KvOp) -> GuestCall {
     let key = key_name(key);
     let bytes = |value: &[u8]| Bytes::copy_from_slice(value);

@@ -89,6 +89,8 @@ impl World {
         }
     }
 
+    /// Handles one event that is due. An event of a process's own work is dropped if that process has ended since it
+    /// was scheduled, and postponed while the process is paused. A tick also schedules the next tick.
     fn process_event(&mut self, event: Event) -> Result<(), Violation> {
         if let Event::Tick(node, incarnation)
         | Event::Turn(node, incarnation)

@@ -25,15 +25,15 @@ impl World {
         match fault {
             Fault::Kill { target, down_for } => {
                 let node = self.resolve_target(target);
-                self.take_down(node, down_for, false);
+                self.take_down(node, down_for, /* loses_power */ false);
             }
             Fault::LosePower { target, down_for } => {
                 let node = self.resolve_target(target);
-                self.take_down(node, down_for, true);
+                self.take_down(node, down_for, /* loses_power */ true);
             }
             Fault::LoseAllPower { down_for } => {
                 let all: Vec<NodeId> = self.processes.keys().copied().collect();
-                all.into_iter().for_each(|node| self.take_down(node, down_for, true));
+                all.into_iter().for_each(|node| self.take_down(node, down_for, /* loses_power */ true));
             }
             Fault::CrashAt { point, power, down_for } => {
                 self.armed_crashes.push(ArmedCrash { point, loses_power: power, down_for });
@@ -262,7 +262,8 @@ impl World {
         if process.disk.flip_bit(&mut rng) {
             process.has_flipped_bit = true;
             // The process finds the damage when it restarts.
-            self.take_down(node, 100_000, false);
+            let loses_power = false;
+            self.take_down(node, 100_000, loses_power);
         }
     }
 
@@ -299,7 +300,9 @@ impl World {
             return;
         }
         self.trace.line(self.now, || format!("n{node} is lost permanently"));
-        self.take_down(node, 0, true);
+        let down_for = 0;
+        let loses_power = true;
+        self.take_down(node, down_for, loses_power);
         self.lost_node = Some(node);
     }
 
@@ -320,7 +323,8 @@ impl World {
         self.has_swapped_modules = true;
         let mut steps = upload(self.modules.other, 64 << 10);
         steps.push(activate(self.modules.other));
-        self.add_operator_steps(0, steps);
+        let no_delay = 0;
+        self.add_operator_steps(no_delay, steps);
         self.add_operator_steps(300_000, vec![activate(self.modules.store)]);
     }
 

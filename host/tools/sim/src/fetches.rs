@@ -54,7 +54,8 @@ pub(crate) fn take_snapshot(
     running.machine.make_visible()?;
     let meta = running.node.snapshot_meta(running.machine.applied_index());
     let (Some(reader), Some(meta)) = (running.machine.reader(), meta) else { return Ok(None) };
-    let Some(info) = folder.take(reader, 0)? else { return Ok(None) };
+    let reserve_bytes = 0;
+    let Some(info) = folder.take(reader, reserve_bytes)? else { return Ok(None) };
     let info = SnapshotInfo { term: meta.term, conf_state: Some(conf_state::to_proto(meta.conf_state)), ..info };
     folder.complete(&info)?;
     // A machine that is being rebuilt is behind its newest snapshots.

@@ -117,7 +117,8 @@ impl World {
             .filter_map(|process| Some((process.running.as_ref()?.machine.applied_index(), process.id)));
         let (_, node) = applied.max().unwrap_or_default();
         let request = FiredRequest::default().encode_to_vec();
-        let reply = match self.query(node, scripts::FIRED, &request, None)? {
+        let no_caller = None;
+        let reply = match self.query(node, scripts::FIRED, &request, no_caller)? {
             Some(Reply::Read { outcome: Ok(reply), .. }) => FiredReply::decode(reply).ok(),
             _ => None,
         };

@@ -215,6 +215,7 @@ impl PlanBuilder<'_> {
         }
     }
 
+    /// Adds crashes, losses of power and pauses of processes to the plan.
     fn process_faults(&mut self) {
         let rates = &self.settings.rates;
         let target = self.target_drawer();
@@ -234,6 +235,7 @@ impl PlanBuilder<'_> {
         });
     }
 
+    /// Adds partitions to the plan, and periods in which the network loses, repeats and delays messages.
     fn network_faults(&mut self) {
         let rates = &self.settings.rates;
         let target = self.target_drawer();
@@ -256,6 +258,7 @@ impl PlanBuilder<'_> {
         });
     }
 
+    /// Adds slow disks and slow machines to the plan, disks that fail or are full, and flipped bits.
     fn disk_faults(&mut self) {
         let rates = &self.settings.rates;
         let target = self.target_drawer();
@@ -279,6 +282,8 @@ impl PlanBuilder<'_> {
         self.add(7, rates.flips, |rng| Fault::FlipBit { target: target(rng) });
     }
 
+    /// Adds to the plan what an operator or a host does on purpose: changes of members, transfers of leadership,
+    /// snapshots, and swaps of the module.
     fn operations(&mut self) {
         let rates = &self.settings.rates;
         let target = self.target_drawer();

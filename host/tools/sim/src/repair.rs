@@ -63,7 +63,8 @@ impl World {
             self.damage_snapshots(node)?;
         }
         if !while_running || self.running(node).is_some_and(|running| running.is_quarantined) {
-            self.take_down(node, 100_000, false);
+            let loses_power = false;
+            self.take_down(node, 100_000, loses_power);
         }
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(folder) = process.machine_disk.folder() else { return Ok(()) };
@@ -108,7 +109,8 @@ impl World {
 
     /// Stops a quarantined replica, and sets its database aside. It is rebuilt when it starts again.
     pub(crate) fn repair(&mut self, node: NodeId) -> Result<(), Violation> {
-        self.take_down(node, 1_000, false);
+        let loses_power = false;
+        self.take_down(node, 1_000, loses_power);
         let folder = self.processes.get(&node).and_then(snapshots_of);
         folder.map_or(Ok(()), |folder| folder.set_database_aside()).map_err(|fault| unexpected_fault(node, &fault))
     }

@@ -67,7 +67,8 @@ impl World {
                     return Ok(None);
                 };
                 let (method, payload) = get_call(key);
-                self.query(node, method, &payload, None)?
+                let no_caller = None;
+                self.query(node, method, &payload, no_caller)?
             }
         };
         if let Some(Reply::Read { index, .. }) = &reply
@@ -94,6 +95,8 @@ impl World {
         }
     }
 
+    /// Sends a node's reply to a client over the simulated network, which may delay or lose it. With external clients,
+    /// the number of copies is drawn. A reply to the node's own write is handed over at once.
     pub(crate) fn send_reply(&mut self, client: usize, attempt: u64, reply: Reply) {
         if client == NODE_ITSELF {
             return self.notify_reply(client, attempt, reply);
@@ -134,7 +137,8 @@ impl World {
             }
             Request::Read(consistency, key) if process.paused_until <= self.now => {
                 let (method, payload) = get_call(key);
-                self.read_locally(node, ticket, consistency, method, &payload, None)?;
+                let no_caller = None;
+                self.read_locally(node, ticket, consistency, method, &payload, no_caller)?;
             }
             Request::Query(Consistency::Linearizable, _) => {
                 let responder = process.waiter(Some(ticket));
@@ -238,6 +242,7 @@ impl World {
     }
 }
 
+/// A few words about a client's request, for the trace. A write without a client id has no session, and so no number.
 pub(crate) fn describe_request(request: &Request) -> String {
     match request {
         Request::Write(command) => {

@@ -41,6 +41,8 @@ fn script(actions: Vec<Action>) -> Script {
     Script { steps: actions.into_iter().map(|action| Step { action: Some(action), repeats: 0 }).collect() }
 }
 
+/// Draws one random action of a script. An alarm may get an action of its own to run when it fires, and some alarms
+/// trap in their first attempts, so that retries are tested.
 fn draw_action(rng: &mut Rng) -> Action {
     let link =
         Link { key: USERS[rng.usize(..USERS.len())].to_owned(), other: ROOMS[rng.usize(..ROOMS.len())].to_owned() };

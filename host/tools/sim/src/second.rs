@@ -230,7 +230,8 @@ impl World {
         let way = if to_kept_state { Way::KeptState } else { Way::Unspecified };
         let digest = Digest::of(self.modules.store).0.to_vec().into();
         self.has_swapped_modules = true;
-        self.add_operator_steps(0, upload(module, 64 << 10).into_iter().chain([activate(module)]).collect());
+        let no_delay = 0;
+        self.add_operator_steps(no_delay, upload(module, 64 << 10).into_iter().chain([activate(module)]).collect());
         self.add_operator_steps(
             after,
             vec![Body::Rollback(Rollback { digest, way: way.into(), ..Rollback::default() })],
@@ -241,7 +242,8 @@ impl World {
     /// Lets the operator publish the changes of the tables of the module `beacon`.
     pub(crate) fn watch_tables(&mut self) {
         let add_tables = scripts::TABLES.map(str::to_owned).into();
-        self.add_operator_steps(0, vec![Body::SetEvents(SetEvents { add_tables, ..SetEvents::default() })]);
+        let no_delay = 0;
+        self.add_operator_steps(no_delay, vec![Body::SetEvents(SetEvents { add_tables, ..SetEvents::default() })]);
     }
 
     /// Isolates a node that has just been elected, if a fault waits for that. The leader that this fault has isolated

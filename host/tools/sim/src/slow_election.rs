@@ -57,7 +57,8 @@ impl World {
         }
         let time_limit = (delay + ELECTION_TIMEOUT) * DELAYS_MAX;
         let deadline = self.now + time_limit;
-        self.take_down(old_leader, time_limit + 1, false);
+        let loses_power = false;
+        self.take_down(old_leader, time_limit + 1, loses_power);
 
         if !self.await_stable_leader(delay * STABLE_DELAYS, deadline)? {
             let seconds = time_limit / 1_000_000;

@@ -424,6 +424,7 @@ impl World {
     }
 }
 
+/// A Raft message in one line, for the trace. Empty fields are left out, and positions are written as `index/term`.
 fn describe_message(message: &Message) -> String {
     let Message { kind, term, log_term, index, entries, commit, reject, .. } = message;
     let mut text = format!("{kind:?} term {term}");

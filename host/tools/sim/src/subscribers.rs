@@ -30,7 +30,7 @@ pub enum EventSelector {
 
 /// An event that a subscriber has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Received {
+pub struct ReceivedEvent {
     /// Its position.
     pub position: Position,
     /// Its topic.
@@ -58,7 +58,7 @@ pub struct SubscriberRecord {
     /// The newest position that it has received, with an event or as progress.
     pub position: Position,
     /// Its events, in the order of their arrival.
-    pub received: Vec<Received>,
+    pub received: Vec<ReceivedEvent>,
     /// The ranges of events that had left the window when it asked for them: after the first position, up to the
     /// second.
     pub skipped: Vec<(Position, Position)>,
@@ -90,7 +90,7 @@ impl StreamSource {
 
 /// A message on a stream.
 enum StreamMessage {
-    Event(Received),
+    Event(ReceivedEvent),
     /// The stream has sent all events up to this position.
     Progress(Position),
 }
@@ -113,7 +113,7 @@ impl Stream {
             self.subscription.advance(entry, |position, event| {
                 let topic = event.topic.clone();
                 let payload = event.payload.clone();
-                self.in_flight.push_back(StreamMessage::Event(Received { position, topic, payload }));
+                self.in_flight.push_back(StreamMessage::Event(ReceivedEvent { position, topic, payload }));
             });
         }
         self.subscription.skip_to(range.through);

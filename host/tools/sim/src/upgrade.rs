@@ -92,7 +92,8 @@ impl World {
             match offered_files(process).filter(|info| info.index >= oldest && info.index + 1 >= own.disk.first_index())
             {
                 Some(info) if with_engine_state(own, |replica| replica.can_use(info.index)) == Some(true) => {
-                    return self.begin_fetch(node, other, info, None);
+                    let no_message = None;
+                    return self.begin_fetch(node, other, info, no_message);
                 }
                 Some(_) => {}
                 None => {
@@ -171,7 +172,8 @@ impl World {
                 return Ok(());
             }
             let all: Vec<NodeId> = members.iter().copied().filter(|id| running(id).is_some()).collect();
-            return all.into_iter().try_for_each(|id| self.restart_with_version(id, true));
+            let is_new = true;
+            return all.into_iter().try_for_each(|id| self.restart_with_version(id, is_new));
         }
         if is_stalled {
             // The voter must be able to lead, and to apply the log without a snapshot from a halted leader. So it is
@@ -180,7 +182,8 @@ impl World {
             self.rng.shuffle(&mut voters);
             voters.retain(|id| upgrade.upgraded_hosts.contains(id));
             if let Some(voter) = voters.into_iter().max_by_key(|id| self.processes[id].disk.last_index()) {
-                return self.restart_with_version(voter, false);
+                let is_new = false;
+                return self.restart_with_version(voter, is_new);
             }
         }
         // An upgraded host is ready if its machine runs, or if the machine cannot move to its engine yet anyway.
@@ -199,7 +202,7 @@ impl World {
             members.iter().copied().filter(|id| !upgrade.upgraded_hosts.contains(id)).collect();
         let next = remaining.get((self.settings.seed as usize / 4) % remaining.len().max(1));
         match next.filter(|id| running(id).is_some_and(can_stop)) {
-            Some(next) => self.restart_with_version(*next, true),
+            Some(next) => self.restart_with_version(*next, /* is_new */ true),
             None => Ok(()),
         }
     }
@@ -208,7 +211,8 @@ impl World {
     fn restart_with_version(&mut self, node: NodeId, is_new: bool) -> Result<(), Violation> {
         self.make_machine_durable(node)?;
         let down_for = self.rng.u64(10_000..400_000);
-        self.take_down(node, down_for, false);
+        let loses_power = false;
+        self.take_down(node, down_for, loses_power);
         let (Some(process), Some(upgrade)) = (self.processes.get_mut(&node), &mut self.upgrade) else { return Ok(()) };
         process.engine = if is_new { next_engine() } else { engine_name().to_owned() };
         process.machine_disk.set_engine(&process.engine);

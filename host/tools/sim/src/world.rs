@@ -242,7 +242,8 @@ impl World {
                     ..SetEvents::default()
                 }));
             }
-            clients[0].add_operator_steps(0, script);
+            let no_delay = 0;
+            clients[0].add_operator_steps(no_delay, script);
         }
         clients
     }

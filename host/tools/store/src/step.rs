@@ -96,6 +96,8 @@ fn file_values(StoredFile { id, name, content_type, size, sha256, uploader, .. }
     vec![Text(id), Text(name), Text(content_type), Integer(size.cast_signed()), Text(sha256), Text(uploader)]
 }
 
+/// Decodes the arguments of a module's HTTP request: the method, the URL, the body and the timeout, and then a name, a
+/// value and an optional secret for each header.
 fn http_request(mut arguments: Arguments) -> Result<HttpRequest> {
     let method = arguments.text()?;
     let url = arguments.text()?;

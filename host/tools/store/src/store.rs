@@ -132,7 +132,8 @@ impl Store {
             database.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
             execute_as_host(database, "SAVEPOINT _telegraft_entry")?;
         }
-        database.enter_guest(&call.limits, &call.stamp, None);
+        let no_restart = None;
+        database.enter_guest(&call.limits, &call.stamp, no_restart);
         self.call = Some(call);
         Ok(())
     }
@@ -149,7 +150,8 @@ impl Store {
         self.test_statements += 1;
         let (high, low) = self.stamp.entropy;
         let stamp = Stamp { entropy: (high.wrapping_add(self.test_statements), low), ..self.stamp };
-        self.open_call(false, self.test_statement_limits(), stamp).map_err(SqlEnd::Ended)?;
+        let is_read = false;
+        self.open_call(is_read, self.test_statement_limits(), stamp).map_err(SqlEnd::Ended)?;
         let answer = self.run(step);
         self.end(answer.is_ok()).map_err(SqlEnd::Ended).and(answer)
     }

@@ -153,6 +153,8 @@ impl Cache {
         self.discard_files("tmp", |_| true);
     }
 
+    /// Removes the files in the cache's folder that have this extension and for which `is_unwanted` holds. If the
+    /// folder cannot be listed, only logs a warning.
     fn discard_files(&self, extension: &str, is_unwanted: impl Fn(&PathBuf) -> bool) {
         let files = match fs::read_dir(&self.dir) {
             Ok(files) => files,

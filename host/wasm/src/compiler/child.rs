@@ -48,6 +48,7 @@ pub(super) struct CompileTask {
 }
 
 impl CompileTask {
+    /// Writes the task as the six numbers with which the child's standard input begins.
     pub(super) fn write(&self, to: &mut impl Write) -> io::Result<()> {
         let numbers = [
             self.parent_pid,
@@ -60,6 +61,7 @@ impl CompileTask {
         to.write_all(&numbers.map(u64::to_le_bytes).concat())
     }
 
+    /// Reads, in the child, what [`CompileTask::write`] wrote. The module's bytes remain in `from`.
     fn read(from: &mut impl Read) -> io::Result<CompileTask> {
         let mut number = || {
             let mut bytes = [0; 8];

@@ -41,6 +41,8 @@ impl FunctionCache {
         self.trim_to(BYTES_MAX);
     }
 
+    /// Removes the least recently used files, until the others occupy at most `bytes_max` on the disk. Errors are
+    /// ignored.
     fn trim_to(&self, bytes_max: u64) {
         let describe = |file: fs::DirEntry| {
             let metadata = file.metadata().ok()?;

@@ -209,7 +209,7 @@ impl Compiler {
     /// until one ends.
     ///
     /// The outer error is that of `load`. The inner error is a property of the bytes, the same on every host, unless it
-    /// [is of this host](BadModule::is_of_this_host).
+    /// [is a failure of this host](BadModule::is_host_failure).
     pub fn prepare(
         &self,
         digest: &Digest,
@@ -282,7 +282,8 @@ impl Compiler {
         if self.restores {
             self.inner.spares.take(prepared, limits, label)
         } else {
-            Guest::instantiate(prepared, limits, label, None)
+            let default_fuel = None;
+            Guest::instantiate(prepared, limits, label, default_fuel)
         }
     }
 
@@ -307,7 +308,8 @@ impl Compiler {
     /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together, so
     /// `true` also means that the instance now holds one of those slots.
     pub fn may_keep(&self, guest: &mut Guest) -> bool {
-        guest.take_slot(&self.inner.kept_slots, 0)
+        let reserve = 0;
+        guest.take_slot(&self.inner.kept_slots, reserve)
     }
 
     /// Like [`Self::may_keep`], for an instance that answers reads. Such instances leave three quarters of the slots to
@@ -356,7 +358,8 @@ impl Compiler {
                     .map_err(|error| BadModule::NotChecked("the engine rejected it".to_owned(), Some(source(error))))?
             }
             None => {
-                let component = compile(bytes, true, |bytes| Component::from_binary(engine, bytes))?;
+                let component =
+                    compile(bytes, /* restorable */ true, |bytes| Component::from_binary(engine, bytes))?;
                 cache.store(digest, &component);
                 component
             }

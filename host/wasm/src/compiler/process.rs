@@ -90,13 +90,14 @@ impl CompilerProcess {
             let per_byte = IDLE_TIMEOUT_PER_BYTE.saturating_mul(u32::try_from(wasm.len()).unwrap_or(u32::MAX));
             let idle_timeout = timeout.min(IDLE_TIMEOUT + per_byte);
             if let Some((status, output)) =
-                self.run(wasm, restorable, cache, true, idle_timeout).map_err(spawn_error)?
+                self.run(wasm, restorable, cache, /* idle */ true, idle_timeout).map_err(spawn_error)?
             {
                 return self.explain(wasm, status, output);
             }
             tracing::info!("this host's cores are not idle: the module is compiled again, at normal priority");
         }
-        match self.run(wasm, restorable, cache, false, timeout).map_err(spawn_error)? {
+        let idle = false;
+        match self.run(wasm, restorable, cache, idle, timeout).map_err(spawn_error)? {
             Some((status, output)) => self.explain(wasm, status, output),
             None => Err(self.time_limit_error()),
         }

@@ -19,6 +19,9 @@ const HEAD: &str = "\
 /// A text that only the file of a service has.
 pub(super) const SERVICE_MARKER: &str = "Client(pub ::telegraft_client::Client)";
 
+/// Generates the Rust file for a module's descriptors, named after the first `.proto` file that has a service. If there
+/// are several packages, each becomes a Rust module, and the items of that service's package are re-exported at the
+/// top.
 pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
     telegraft_guest_build::make_fields_distinct(&mut files);
     let module = |file: &FileDescriptorProto| Module::from_protobuf_package_name(file.package());
@@ -96,6 +99,8 @@ impl ServiceGenerator for StubGenerator {
     }
 }
 
+/// Appends to `text` the struct `<Service>LiveReads`, with a method for each read of the service that is not a stream.
+/// `path` is the service's full name.
 fn write_live_reads(service: &Service, path: &str, text: &mut String) {
     let name = &service.name;
     let _ = writeln!(text, "/// Adds reads of the service `{path}` to a set of live reads.\n#[derive(Debug)]");

@@ -36,6 +36,8 @@ struct Request {
     proto_file: Vec<Vec<u8>>,
 }
 
+/// Runs `protoc-gen-es` on a module's descriptors, and returns the files that it generates without writing them. The
+/// plugin is the one installed for `project`, or else the one in the `PATH`. `files` are the decoded `descriptors`.
 pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto], project: &Path) -> Result<Files, BuildError> {
     let request = Request {
         file_to_generate: files_to_generate(files).map(|file| file.name().to_owned()).collect(),

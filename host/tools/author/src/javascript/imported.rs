@@ -23,6 +23,8 @@ pub(super) fn imported_writes(
     Ok(writes)
 }
 
+/// The writes among the methods in encoded descriptors. Each is its path (`package.Service/Method`), the full name of
+/// its request's type, and that of its reply's type.
 fn writes_in(descriptors: &[u8]) -> Result<Vec<[String; 3]>, prost::DecodeError> {
     let mut writes = Vec::new();
     for file in FileDescriptorSet::decode(descriptors)?.file {

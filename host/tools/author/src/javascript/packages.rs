@@ -152,14 +152,16 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
     } else {
         "Downloading packages into node_modules (once; about 140 MB)"
     });
-    install(root, false, say)?;
+    let only_lock = false;
+    install(root, only_lock, say)?;
     // The lock file of a workspace may be new.
     supply_to_workspace(root)?;
     let after = fingerprint();
     generated.record_inputs("node", &[&after]).map(|()| after)
 }
 
-/// Installs what is missing, also with `NODE_ENV=production`, and adds to the lock file what that lacks.
+/// Installs what is missing, also with `NODE_ENV=production`, and adds to the lock file what that lacks. With
+/// `only_lock`, updates only the lock file, and installs nothing.
 fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     if uses_pnpm(root) {
         let mut pnpm = Command::new("pnpm");
@@ -206,7 +208,8 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
     let edited = edits.try_for_each(|(verb, keys)| {
         tool::run(Command::new("npm").current_dir(project).args(["pkg", verb]).args(keys), "npm", GET_NODE, say)
     });
-    let added = edited.and_then(|()| supply_to_workspace(project)).and_then(|()| install(project, true, say));
+    let only_lock = true;
+    let added = edited.and_then(|()| supply_to_workspace(project)).and_then(|()| install(project, only_lock, say));
     if added.is_err() {
         // Otherwise the file would not fit its lock file, and the next update would find nothing to do.
         fs::write(&file, before).map_err(BuildError::at(&file))?;

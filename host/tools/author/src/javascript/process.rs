@@ -56,7 +56,8 @@ impl BuildProcess {
         arguments: &serde_json::Value,
         say: &mut dyn FnMut(&str),
     ) -> Result<(), BuildError> {
-        let library = (Sources::scan(&project.join("telegraft"), None), installation.to_owned());
+        let except = None;
+        let library = (Sources::scan(&project.join("telegraft"), except), installation.to_owned());
         let not_run = |error| BuildError::tool_not_started(TOOL, error, GET_NODE);
         // Discard the kept process if it has exited, or has loaded another library or other packages.
         kept.take_if(|running| running.library != library || !matches!(running.child.try_wait(), Ok(None)));

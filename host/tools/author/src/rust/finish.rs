@@ -1,5 +1,5 @@
 //! Rewrites the linker's core module for hosts: calls the [stand-ins](super::stand_ins), removes the functions that
-//! nothing calls any more, replaces the DWARF with [line tables](super::places), and completes the
+//! nothing calls any more, replaces the DWARF with [line tables](super::source_map), and completes the
 //! [texts](super::data).
 
 use std::{
@@ -104,6 +104,8 @@ fn reachable_functions(
     Ok(reachable)
 }
 
+/// Tells the author what to do about a function `name` that the built module imports from `module`, and that hosts do
+/// not provide. `caller` names the code that calls the function.
 fn missing_import_message(caller: &str, module: &str, name: &str) -> String {
     if name.starts_with("__getrandom") {
         return "it uses the crate getrandom, for which the module's copy of the library is too old. Run `telegraft module update`"
@@ -170,11 +172,12 @@ impl ModuleRewriter<'_> {
                 Operator::Call { .. }
                 | Operator::CallIndirect { .. }
                 | Operator::MemoryGrow { .. }
-                | Operator::Unreachable => table.add(offset, &places.author_frames(at, false)?),
+                | Operator::Unreachable => table.add(offset, &places.author_frames(at, /* exact */ false)?),
                 _ => (),
             }
             if !loops.is_empty() && head > 0 {
-                let frames = places.author_frames(at, true)?;
+                let exact = true;
+                let frames = places.author_frames(at, exact)?;
                 if !frames.is_empty() || head == LOOP_HEAD_MAX {
                     loops.drain(..).for_each(|offset| table.add(offset, &frames));
                 }

@@ -110,6 +110,8 @@ fn failed_dependency(output: &str) -> Option<&str> {
     output.lines().any(is_in_registry).then_some(name)
 }
 
+/// A `cargo` command without arguments that runs in `project`, cleared of the variables that would make the build
+/// depend on how this process was started.
 fn cargo(project: &Path) -> Command {
     let mut command = Command::new("cargo");
     // Cargo mixes the path of this wrapper into the names of symbols, which may change the module's digest.
@@ -192,6 +194,8 @@ struct Library {
     workspace: PathBuf,
 }
 
+/// Runs `cargo metadata` to learn the name of a project's library, its workspace, and which kinds of dependencies it
+/// has. Fails if the project has no library of the type `cdylib`.
 fn library_of(project: &Path) -> Result<Library, BuildError> {
     let file = project.join("Cargo.toml");
     let invalid = |why: String| BuildError::invalid(&file, why);

@@ -91,6 +91,7 @@ impl ScenarioReader<'_> {
         Ok(Environment { servers, mishaps, modules })
     }
 
+    /// Reads one table `server`: which of the modules' HTTP requests a simulated server takes, and its answers to them.
     fn server(&self, raw: &Spanned<RawServer>) -> Result<Server, Mistake> {
         let RawServer { url, method, when, answers } = raw.get_ref();
         let span = raw.span();
@@ -184,7 +185,7 @@ impl ScenarioReader<'_> {
         };
         Ok(ActionKind::Answer(
             Box::new(selection),
-            Box::new(ManualAnswer { result, types, handler: self.expect(step, None)? }),
+            Box::new(ManualAnswer { result, types, handler: self.expect(step, /* no reply */ None)? }),
         ))
     }
 

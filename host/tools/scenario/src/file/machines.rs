@@ -84,6 +84,8 @@ impl ScenarioReader<'_> {
         Ok(all)
     }
 
+    /// Reads a machine's settings, and checks their names, values and total size. Integers and booleans become their
+    /// texts.
     fn settings(&self, raw: &RawSettings) -> Result<BTreeMap<String, String>, Mistake> {
         let mut all = BTreeMap::new();
         for (name, value) in raw {

@@ -113,6 +113,7 @@ impl SearchResults {
     }
 }
 
+/// Prints the result of the searches for one class of bugs, as a row of the table or as a line of JSON.
 fn print(class: &BugClass, hunt: &SearchResults, arguments: &Arguments) {
     let times = hunt.tries.len() as u64;
     let checkers: String = hunt.checkers.iter().collect();

@@ -31,6 +31,8 @@ pub struct Arguments {
     quiet: bool,
 }
 
+/// Runs the command `replay`, and returns whether the seed passed. The seed runs a second time, and it is an error if
+/// the two runs differ, because then the simulator itself is not deterministic.
 pub fn run(arguments: &Arguments) -> Result<bool> {
     let keep = match arguments.keep.as_deref() {
         None | Some("") => None,

@@ -15,6 +15,8 @@ pub struct Arguments {
     first: u64,
 }
 
+/// Runs the command `speed`, and prints the speed with each kind of machine. Never returns `false`: a seed that fails
+/// is an error.
 pub fn run(arguments: &Arguments) -> Result<bool> {
     for (machine, name) in [(MachineKind::Wasm, "with the Wasm guest"), (MachineKind::Plain, "with a plain machine")] {
         // The first run compiles the modules.

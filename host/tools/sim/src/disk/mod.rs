@@ -360,6 +360,8 @@ impl DurableView {
         self.apply_write(&record.write)
     }
 
+    /// Applies one write of the log to this view, both when it is written and when the journal is read again at a
+    /// start. The commit index never decreases, and a snapshot raises it to the snapshot's index.
     fn apply_write(&mut self, write: &LogWrite) -> Result<(), StorageError> {
         if let Some(meta) = &write.snapshot {
             self.log.apply_snapshot(Snapshot { meta: meta.clone(), ..Snapshot::default() });

@@ -80,6 +80,7 @@ const HAS_BASE: u8 = 2;
 const HAS_SNAPSHOT: u8 = 4;
 const HAS_CONF: u8 = 8;
 
+/// Appends a record's body to `out`, without the record's head. Its first byte says which of the optional parts follow.
 fn put_body(out: &mut Vec<u8>, record: &Record) {
     // The disk has only one group's log.
     let LogWrite { group: _, hard_state, entries, snapshot, conf_state, must_sync: _ } = &record.write;
@@ -126,6 +127,7 @@ fn put_conf(out: &mut Vec<u8>, conf: &ConfState) {
     out.put_u8(u8::from(conf.auto_leave));
 }
 
+/// Decodes what [`put_body`] wrote. Returns `None` if `body` is malformed, is cut short, or has bytes left over.
 fn get_body(mut body: &[u8]) -> Option<Record> {
     let body = &mut body;
     let flags = body.try_get_u8().ok()?;
@@ -163,6 +165,7 @@ fn get_body(mut body: &[u8]) -> Option<Record> {
     (*body == [LAST_BYTE]).then_some(record)
 }
 
+/// Decodes a configuration, and advances `body` past it. Returns `None` if `body` ends too early.
 fn get_conf(body: &mut &[u8]) -> Option<ConfState> {
     let mut lists: [Vec<u64>; 4] = Default::default();
     for ids in &mut lists {

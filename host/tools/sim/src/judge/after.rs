@@ -78,7 +78,8 @@ fn check_reads_against_model(judge: &mut Judge, reads: &[NonLinearizableRead]) -
         }
         for read in reads {
             let (method, payload) = get_call(read.key);
-            let expected = model.query(method, &payload, None).ok().and_then(|(_, outcome)| read_result(&outcome));
+            let no_caller = None;
+            let expected = model.query(method, &payload, no_caller).ok().and_then(|(_, outcome)| read_result(&outcome));
             judge.checks += 1;
             if expected.as_ref() != Some(&read.seen) {
                 return violation(

@@ -15,9 +15,9 @@ use telegraft_proto::{
 use telegraft_raft::{EntryKind, Index};
 
 use crate::{
-    judge::{Committed, Violation, violation},
+    judge::{CommittedEntry, Violation, violation},
     scripts::{FAILING_ATTEMPTS, LISTEN, TABLES},
-    subscribers::{EventSelector, Received, SubscriberRecord},
+    subscribers::{EventSelector, ReceivedEvent, SubscriberRecord},
 };
 
 /// The pause after an alarm's first failure, in microseconds.
@@ -38,9 +38,9 @@ pub struct LiveObservations {
 ///
 /// # Errors
 /// Violations of **A** and **N**.
-pub fn check_events_and_alarms(committed: &[Committed], observed: &LiveObservations) -> Result<u64, Violation> {
+pub fn check_events_and_alarms(committed: &[CommittedEntry], observed: &LiveObservations) -> Result<u64, Violation> {
     let mut model = BeaconModel::default();
-    for Committed { entry, .. } in committed.iter().filter(|committed| committed.entry.kind == EntryKind::Normal) {
+    for CommittedEntry { entry, .. } in committed.iter().filter(|committed| committed.entry.kind == EntryKind::Normal) {
         if let Ok(command) = Command::decode(entry.data.clone()) {
             model.apply(entry.index, command, &observed.foreign);
         }
@@ -79,7 +79,7 @@ struct BeaconModel {
     pending: BTreeMap<String, PendingAlarm>,
     firings: Vec<Firing>,
     /// All events, each with the keys whose listeners get it.
-    events: Vec<(Received, Vec<String>)>,
+    events: Vec<(ReceivedEvent, Vec<String>)>,
     /// Whether the window is so small that events can leave it.
     has_small_window: bool,
     /// Whether the changes of the tables are published.
@@ -187,6 +187,8 @@ impl BeaconModel {
         self.run_script(&alarm.then);
     }
 
+    /// Applies a script's actions to the model: the events that they emit, and their changes of links and alarms. The
+    /// other actions have no effect here.
     fn run_script(&mut self, script: &Script) {
         for action in actions(script).cloned() {
             match action {
@@ -218,7 +220,7 @@ impl BeaconModel {
 
     fn emit(&mut self, topic: String, payload: Bytes, listeners: Vec<String>) {
         let position = Position { index: self.index, number: self.number };
-        self.events.push((Received { position, topic, payload }, listeners));
+        self.events.push((ReceivedEvent { position, topic, payload }, listeners));
         self.number += 1;
     }
 
@@ -246,7 +248,7 @@ impl BeaconModel {
         if let Some((from, to)) = subscriber.skipped.iter().find(|(from, to)| to <= from || !may_end_at(to)) {
             return Err(format!("was told that the events from {from} to {to} have left the window"));
         }
-        let is_wanted = |event: &Received, listeners: &[String]| match &subscriber.selector {
+        let is_wanted = |event: &ReceivedEvent, listeners: &[String]| match &subscriber.selector {
             EventSelector::Prefix(prefix) => event.topic.starts_with(prefix),
             EventSelector::Method(call) => {
                 ListenRequest::decode(&*call.payload).is_ok_and(|request| listeners.contains(&request.key))

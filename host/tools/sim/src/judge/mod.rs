@@ -69,7 +69,7 @@ pub(crate) fn unexpected_fault(node: NodeId, fault: &(dyn Error + 'static)) -> V
 
 /// A committed entry, as the checkers know it.
 #[derive(Clone, Debug)]
-pub struct Committed {
+pub struct CommittedEntry {
     /// The entry.
     pub entry: Entry,
     /// Hash of the entry's data.
@@ -96,7 +96,7 @@ pub struct Judge {
     fingerprints: HashMap<(Index, Term), EntryFingerprint>,
     entries: HashMap<(Index, Term), Entry>,
     /// The committed entries by index. The first one is 1.
-    pub committed: Vec<Committed>,
+    pub committed: Vec<CommittedEntry>,
     /// The committed configurations, in the order of their indexes.
     pub members: Vec<Members>,
     /// Hash of the outcome at each index. The first one is 1.
@@ -143,7 +143,7 @@ impl Judge {
     }
 
     /// The committed entry at `index`, if there is one.
-    pub fn committed_at(&self, index: Index) -> Option<&Committed> {
+    pub fn committed_at(&self, index: Index) -> Option<&CommittedEntry> {
         self.committed.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
@@ -360,7 +360,7 @@ impl Judge {
             self.members.push(next);
         }
         let data = data_hash(&entry.data);
-        self.committed.push(Committed { entry, data, by: node_term });
+        self.committed.push(CommittedEntry { entry, data, by: node_term });
         Ok(())
     }
 

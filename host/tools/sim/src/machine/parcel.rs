@@ -30,7 +30,8 @@ pub(crate) fn content_of(folder: &SnapshotFolder, index: Index, file: &SnapshotF
 
 /// Takes a snapshot, and moves its files into a parcel. `None` if it cannot be taken at this moment.
 pub(super) fn pack(folder: &SnapshotFolder, reader: &MachineReader) -> Result<Option<Bytes>, MachineFault> {
-    let Some(info) = folder.take(reader, 0)? else { return Ok(None) };
+    let reserve_bytes = 0;
+    let Some(info) = folder.take(reader, reserve_bytes)? else { return Ok(None) };
     let mut parcel = info.encode_length_delimited_to_vec();
     for file in &info.files {
         parcel.extend(content_of(folder, info.index, file)?);

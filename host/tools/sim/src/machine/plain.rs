@@ -249,6 +249,8 @@ impl State {
         outcome
     }
 
+    /// Runs a command's body on the key-value store. The caller deals with sessions. A body that is no call succeeds
+    /// with an empty reply.
     fn run_command(&mut self, body: Body) -> Outcome {
         match body {
             Body::Call(Call { method, payload }) => match &*method {
@@ -274,6 +276,7 @@ impl State {
         Ok(kv::DeleteReply { existed: before.is_some() })
     }
 
+    /// Writes the value only if the key has the `expected` one. If `expected` is `None`, the key must not exist.
     fn compare_and_set(&mut self, request: kv::CompareAndSetRequest) -> Result<kv::PutReply, Rejection> {
         let key = &request.key;
         check_key(key)?;

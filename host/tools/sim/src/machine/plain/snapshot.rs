@@ -14,6 +14,7 @@ use super::{State, StoredReply, StoredValue, code_and_text};
 const MAGIC: &[u8] = b"TGPLAIN1";
 
 impl State {
+    /// Encodes the whole state for a snapshot, in the format that the head of this file describes.
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(64 * (1 + self.pairs.len() + self.stored_replies.len()));
         out.put_slice(MAGIC);
@@ -83,6 +84,8 @@ fn get_text(data: &mut Bytes) -> Option<String> {
     String::from_utf8(get_bytes(data)?.into()).ok()
 }
 
+/// Reads the outcome of a stored reply: the code 0 and the reply, or the code and the message of a rejection. Returns
+/// `None` if `data` is malformed.
 fn get_outcome(data: &mut Bytes) -> Option<Outcome> {
     let code = data.try_get_u64_le().ok()?;
     let text = get_bytes(data)?;
