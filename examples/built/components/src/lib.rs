@@ -173,6 +173,7 @@ fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Res
     let home = env::var("CARGO_HOME").ok().or_else(|| Some(format!("{}/.cargo", env::var("HOME").ok()?)));
     let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
     flags.extend(home.map(|home| remap(Path::new(&home), "/cargo")));
+    flags.push(remap_standard_library()?);
     // If two of these match, the last one applies: a target folder is often inside the workspace.
     flags.extend([remap(root, "/telegraft"), remap(target_folder, "/target")]);
     // The flags are encoded, because a path may contain a space. They apply only to the Wasm target.
@@ -188,6 +189,20 @@ fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Res
         );
     }
     Ok(())
+}
+
+/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on this
+/// computer. This flag gives them the names that they have without that component.
+fn remap_standard_library() -> Result<String> {
+    let rustc = env::var("RUSTC")?;
+    let ask = |arguments: &[&str]| -> Result<String> {
+        let printed = Command::new(&rustc).args(arguments).output().with_context(|| format!("cannot run {rustc}"))?;
+        Ok(String::from_utf8(printed.stdout)?)
+    };
+    let sources = Path::new(ask(&["--print", "sysroot"])?.trim()).join("lib/rustlib/src/rust");
+    let version = ask(&["-vV"])?;
+    let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: ")).unwrap_or("unknown");
+    Ok(remap(&sources, &format!("/rustc/{commit}")))
 }
 
 fn remap(from: &Path, to: &str) -> String {

@@ -69,6 +69,7 @@ fn compile_core_module(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Path
         all_flags.push(remap(&workspace, "/workspace"));
         all_flags.extend(crates.iter().map(|(folder, name)| remap(folder, &format!("/crates/{name}"))));
     }
+    all_flags.push(remap_standard_library(project)?);
     all_flags.extend(compiler_flags(project, &target_folder, has_crates));
     // The flags are encoded because a path may contain a space. They apply only to the Wasm target.
     command.env("CARGO_ENCODED_RUSTFLAGS", all_flags.join("\x1f"));
@@ -225,6 +226,21 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
                 .to_owned(),
         )
     })
+}
+
+/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on this
+/// computer. This flag gives them the names that they have without that component.
+fn remap_standard_library(project: &Path) -> Result<String, BuildError> {
+    let ask_rustc = |arguments: &[&str]| -> Result<String, BuildError> {
+        let mut rustc = Command::new("rustc");
+        rustc.current_dir(project).args(arguments).stdin(Stdio::null());
+        let printed = rustc.output().map_err(|error| BuildError::tool_not_started("rustc", error, GET_RUST))?;
+        Ok(String::from_utf8_lossy(&printed.stdout).into_owned())
+    };
+    let sources = Path::new(ask_rustc(&["--print", "sysroot"])?.trim()).join("lib/rustlib/src/rust");
+    let version = ask_rustc(&["-vV"])?;
+    let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: ")).unwrap_or("unknown");
+    Ok(remap(&sources, &format!("/rustc/{commit}")))
 }
 
 fn remap(from: &Path, to: &str) -> String {
