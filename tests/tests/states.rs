@@ -185,7 +185,15 @@ async fn a_damaged_chunk_is_mended_from_the_database_or_else_from_another_host()
     fs::write(file(&cluster, 1, "machine.db-wal")?, "")?;
     cluster.start_host(1).await?;
     damage()?;
-    cluster.host(1)?.until_logged("state restored from a snapshot").await?;
+    // The host asks the others for the single chunk and for a whole state at once. Either may arrive first.
+    until("data from another host", PATIENCE, async || {
+        let output = cluster.host(1)?.output()?;
+        ensure!(
+            output.contains("mended with chunks from other hosts") || output.contains("state restored from a snapshot")
+        );
+        Ok(())
+    })
+    .await?;
     cluster.wait_for_agreement().await?;
     run(&cluster, 1, ROLL_BACK).await?;
     ensure!(rows(&cluster, 1).await? == expected);

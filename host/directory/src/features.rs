@@ -4,8 +4,6 @@
 //! field or a rule that its peers do not know. Each host reports the level that it understands, and the cluster's level
 //! rises once all hosts understand a higher one. It never falls.
 
-use crate::state::State;
-
 /// The highest feature level that this version understands.
 ///
 /// Raise it once in each release that adds a command, a field or a rule that older versions do not know.
@@ -166,12 +164,5 @@ impl ClusterFeature {
     /// Whether a cluster of this feature level may use the feature.
     pub const fn is_enabled_at(self, cluster_level: u32) -> bool {
         cluster_level >= self.level()
-    }
-}
-
-impl State {
-    /// Whether all hosts of the cluster know the feature, so that it may be used.
-    pub fn supports(&self, feature: ClusterFeature) -> bool {
-        feature.is_enabled_at(self.level)
     }
 }

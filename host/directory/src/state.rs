@@ -126,6 +126,11 @@ pub fn is_on_all_hosts(machine: &MachineRecord) -> bool {
 }
 
 impl State {
+    /// Whether all hosts of the cluster know the feature, so that it may be used.
+    pub fn supports(&self, feature: ClusterFeature) -> bool {
+        feature.is_enabled_at(self.level)
+    }
+
     /// Whether a module has been stored completely. Before a machine gets it, see [`State::offers_module`].
     #[must_use]
     pub fn has_module(&self, digest: &Digest) -> bool {

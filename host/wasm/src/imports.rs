@@ -132,10 +132,11 @@ fn guest_file(StoredFile { id, name, content_type, size, sha256, uploader, .. }:
 /// Runs a statement of the guest with the given method of the database, and converts its result.
 fn run_statement<T, U>(
     mut store: CallerStore<'_>,
-    (sql, params): Statement,
+    statement: Statement,
     execute: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
 ) -> wasmtime::Result<Result<U, store::Error>> {
+    let (sql, params) = statement;
     let (params, _reservation) = budgeted::split_reservation(params);
     store.data_mut().count_passed_bytes(sql.len() + params.iter().map(item_bytes).sum::<usize>())?;
     if let Some(why) = grace::refusal(&mut store)? {

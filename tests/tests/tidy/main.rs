@@ -48,7 +48,9 @@ fn only_the_api_makes_statuses() -> Result<()> {
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let makers =
             ["new(", "with_details(", "from(", "internal(", "unavailable(", "invalid_argument(", "unimplemented("];
-        makers.iter().any(|maker| code.contains(&format!("Status::{maker}")))
+        // Other types' names end in `Status` too, such as `WriteStatus`.
+        let begins_name = |at: usize| !code[..at].ends_with(char::is_alphanumeric);
+        makers.iter().any(|maker| code.match_indices(&format!("Status::{maker}")).any(|(at, _)| begins_name(at)))
     };
     let is_outside = |name: &str| {
         name.starts_with("host/server/")

@@ -156,7 +156,8 @@ const WHEN_FULL: [Mistake; 2] = [
     ("alarms", Code::ResourceExhausted, "database_bytes", &["sets much"]),
 ];
 
-fn check_mistake(rig: &mut Rig, (case, code, cause, comments): Mistake) -> Result<()> {
+fn check_mistake(rig: &mut Rig, mistake: Mistake) -> Result<()> {
+    let (case, code, cause, comments) = mistake;
     let called = rig.call("Write", &request(case))?;
     let rejection = called.answer.err().with_context(|| format!("{case} succeeded"))?;
     ensure!(rejection.code() == code && !rejection.message().contains(".py"), "{case}: {rejection:?}");

@@ -28,7 +28,8 @@ fn some_of<T>(stage: &Stage, mut all: Vec<T>, most: usize) -> Vec<T> {
     all
 }
 
-fn needs_quick_healing((operation, fault): &(Operation, Fault)) -> bool {
+fn needs_quick_healing(episode: &(Operation, Fault)) -> bool {
+    let (operation, fault) = episode;
     operation.awaits_healing() || *fault == Fault::Lost
 }
 
