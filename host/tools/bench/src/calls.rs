@@ -144,6 +144,8 @@ struct Sender {
 }
 
 impl Sender {
+    /// Connects to the host that leads the benchmark's first machine, waiting up to `ELECTION_WAIT_MAX` for an
+    /// election. Also writes the teller module's switches, to turn on `forget_results`.
     async fn at_leader(cluster: &Cluster, timeout: Timeout) -> Result<Self, Failure> {
         let started_at = Instant::now();
         for address in cluster.addresses.iter().cycle().take_while(|_| started_at.elapsed() < ELECTION_WAIT_MAX) {

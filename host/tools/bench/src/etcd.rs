@@ -65,6 +65,7 @@ pub async fn leads(host: &Link) -> Option<bool> {
     Some(status.header?.member_id == status.leader)
 }
 
+/// A command that runs etcd's `program` without the settings that this process's environment may have for it.
 fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     // These variables are settings.

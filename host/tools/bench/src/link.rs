@@ -71,6 +71,8 @@ impl Call {
         Self { path, payload: message.encode_to_vec().into(), ..Self::default() }
     }
 
+    /// Adds the headers for the call's consistency level, session and machine. A local read and an empty machine name
+    /// need none, because they are the defaults.
     fn add_metadata(&self, headers: &mut HeaderMap) -> Result<(), http::Error> {
         let mut add = |name, value| headers.insert(HeaderName::from_static(name), value);
         match self.read {
@@ -88,6 +90,7 @@ impl Call {
         Ok(())
     }
 
+    /// The call as a message for a stream of calls, in which fields take the place of a single call's headers.
     fn for_stream(&self) -> stream_call::Call {
         let Self { path, payload, read, session, machine } = self.clone();
         let method = path.trim_start_matches('/').to_owned();
@@ -205,6 +208,7 @@ impl Link {
         Ok(connection.insert(sender).clone())
     }
 
+    /// The head of the HTTP/2 request that makes `call` over gRPC, with the timeout, the token and the call's metadata.
     fn request_head(&self, call: &Call) -> Result<http::Request<()>, http::Error> {
         let mut uri = self.endpoint.uri().clone().into_parts();
         uri.path_and_query = Some(PathAndQuery::from_static(call.path));

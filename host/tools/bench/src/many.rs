@@ -121,6 +121,9 @@ pub async fn run(
     create_and_measure(cluster, count, plan, timeout).await
 }
 
+/// Creates `count` machines and measures writes to them. Returns the figures as JSON, and the runs of the writes. If
+/// the benchmark has started the cluster itself, it also measures the idle cluster, and kills a host to measure the
+/// failover and the restart.
 async fn create_and_measure(
     cluster: &mut Cluster,
     count: u32,

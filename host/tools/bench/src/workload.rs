@@ -144,6 +144,8 @@ impl Workload {
         Ok(Arc::new(this))
     }
 
+    /// Creates the workload's users and chats, stores their ids in `self`, and lets each user join `chats_per_user`
+    /// chats.
     async fn create_chats(&mut self, links: &[Link]) -> Result<(), Failure> {
         let Data { users, chats, chats_per_user, .. } = self.data;
         let user = |user| self.to_own_machine(create_user(self.name_of(user)));

@@ -158,6 +158,8 @@ impl Connection {
         Ok(Self { address: address.to_owned(), channel, timeout: target.timeout, machine: target.machine.clone() })
     }
 
+    /// Connects to the host at `address`, in a single attempt. The connection names no machine yet. The error of a
+    /// failed TLS handshake includes advice, if there is any.
     async fn open(address: &str, timeout: Timeout) -> Result<Self, ConnectError> {
         let endpoint = endpoint(address)
             .map_err(|message| ConnectError { message, has_tls_advice: address.starts_with(HTTPS) })?;
@@ -364,6 +366,8 @@ pub fn port_of(address: &str) -> Result<u16, String> {
     Ok(parse_address(address)?.uri().port_u16().unwrap_or_default())
 }
 
+/// Parses `HOST:PORT`, which may follow `http://` or `https://`. After `https://` the port defaults to 443. The
+/// endpoint's URI has the scheme `http` in either case. The error is a message for the user.
 fn parse_address(address: &str) -> Result<Endpoint, String> {
     let malformed = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
     let bare = address.strip_prefix("http://").or(address.strip_prefix(HTTPS)).unwrap_or(address).trim_end_matches('/');

@@ -186,6 +186,7 @@ impl Method {
         self.decode_as_json(&self.input, payload)
     }
 
+    /// Decodes `payload` as a protobuf message of the type `message`. The JSON also has the fields with default values.
     fn decode_as_json(&self, message: &MessageDescriptor, payload: Bytes) -> Result<Value, Failure> {
         let decode_failure = |error: String| {
             Failure::refused(format!(

@@ -235,6 +235,8 @@ impl LocalCluster {
         self.start()
     }
 
+    /// Fails if a port of a host that is not running is in use, and lists all such ports. Each port is tested by
+    /// binding it for a moment.
     fn refuse_taken_ports(&self) -> Result<(), Failure> {
         let mut taken = Vec::new();
         for host in self.hosts.iter().filter(|host| host.pid().is_none()) {
@@ -539,6 +541,9 @@ fn remove_unknown_settings(config: &Path, program: &Path) -> std::io::Result<()>
     fs::write(config, settings.to_string())
 }
 
+/// Starts `telegraft serve` for `host` as a child process, which writes to the host's log file and ends with this
+/// process. Without a `program`, this executable is run. `nice` lowers the child's priority, and `compiled` is a folder
+/// in which hosts share compiled modules.
 fn spawn_host(
     host: &LocalHost,
     program: Option<PathBuf>,
@@ -560,6 +565,7 @@ fn spawn_host(
     log_to(&mut command, &host.log)?.process_group(0).spawn()
 }
 
+/// Says how a process has ended, as words that follow its name: "exited with code 1".
 fn exit_text(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(0), _) => "has stopped".to_owned(),

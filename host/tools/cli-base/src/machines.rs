@@ -35,6 +35,8 @@ pub async fn cluster_facts(connection: &Connection) -> Result<MachineList, Failu
     Ok(page.map_err(|status| Failure::from_read_status("listing the machines", &status))?.into_inner())
 }
 
+/// Lists all machines whose names start with `prefix`. `consistency` is the value of the metadata
+/// `telegraft-consistency`. Each page is a read of its own.
 async fn fetch_all_pages(
     connection: &Connection,
     prefix: &str,

@@ -98,6 +98,8 @@ impl Row {
         }
     }
 
+    /// The load that measures this row on `system`: the `usual` plan with the row's changes. Streams and sessions are
+    /// not used with etcd.
     fn plan(self, system: System, usual: Plan) -> Plan {
         let Plan { warmup, measured, .. } = usual;
         match self {

@@ -136,6 +136,8 @@ impl<R: ComparisonRow> Results<R> {
         all
     }
 
+    /// Formats the `medians` as a table, with a line for each figure of each row and a column for each system. Each
+    /// system but the base also has a column for its ratio.
     fn table(&self, medians: &Value) -> String {
         // The key of each column, and its heading.
         let of_system = |system: &String| {

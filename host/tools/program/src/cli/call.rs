@@ -419,6 +419,8 @@ fn to_status(error: Error) -> Status {
     if is_late { Status::from_error(Box::new(TimeoutExpired(()))) } else { error.into() }
 }
 
+/// Prints the reply of a call as JSON, or in hexadecimal if there is no `method` to decode it with. Without `--json`,
+/// the log index goes to standard error, so that standard output has only the reply.
 fn print_reply(reply: CallReply, method: Option<&Method>, output: Output) -> Result<(), Failure> {
     let answer = match method {
         Some(method) => method.decode(reply.payload)?,

@@ -50,10 +50,10 @@ pub fn apply_default(mut target: Target, matches: &ArgMatches) -> Target {
         None
     };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return target };
-    let is_main_unused = runtime.block_on(should_leave_main(&target, implied));
+    let should_leave_main = runtime.block_on(is_main_unused(&target, implied));
     runtime.shutdown_background();
     let note = match implied {
-        _ if !is_main_unused => return target,
+        _ if !should_leave_main => return target,
         Some(machine) => {
             machine.clone_into(&mut target.machine);
             format!("this project's folder implies{}", machine_flag(machine))
@@ -134,7 +134,7 @@ fn sole_machine(all: &[String], may_be_prefix: bool) -> Option<&str> {
 
 /// Whether `main` has no module or is closed to the caller, and `machine` exists. If a host cannot be reached, the
 /// answer is false, and the command itself reports that.
-async fn should_leave_main(target: &Target, machine: Option<&str>) -> bool {
+async fn is_main_unused(target: &Target, machine: Option<&str>) -> bool {
     let Ok(connection) = target.connect().await else { return false };
     let describe = async |machine: &str| {
         let request = connection.request(DescribeModule { machine: machine.to_owned() });

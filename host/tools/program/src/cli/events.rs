@@ -138,6 +138,8 @@ fn watch_failure(error: Error) -> Failure {
 }
 
 impl WatchArgs {
+    /// Builds the subscription's request. If the arguments name a method, it is looked up through `connection`, to
+    /// encode its JSON request.
     async fn to_request(&self, connection: &Connection) -> Result<WatchEvents, Failure> {
         let topics = self.topics.clone();
         let prefixes = self.prefix.clone();
@@ -153,6 +155,7 @@ impl WatchArgs {
 }
 
 impl Printer {
+    /// Formats an event as one line of text or JSON, with its payload decoded if its type is known.
     fn line(&self, event: &Event) -> String {
         let Event { position, topic, .. } = event;
         let time = time_text(event.time_us);

@@ -104,6 +104,8 @@ impl ExportArgs {
         Err(Failure::usage(mistake))
     }
 
+    /// Builds the request for an export. The query `-` is read from standard input. The export is linearizable unless
+    /// the arguments ask for another freshness.
     fn request(&self, machine: &str, format: Format) -> Result<ExportMachine, Failure> {
         let sql = match self.query.as_deref() {
             Some("-") => files::read_text(Path::new("-"))?,

@@ -99,6 +99,7 @@ fn write_pages(command: &Command, parent: Option<&str>, folder: &Path, files: &m
     visible_subcommands(command).try_for_each(|inner| write_pages(inner, Some(name), folder, files))
 }
 
+/// Renders the man page of one command as roff. `parent` is the page to which SEE ALSO refers, if there is one.
 fn render_page(command: &Command, name: &str, parent: Option<&str>) -> io::Result<Vec<u8>> {
     let man = Man::new(command.clone());
     // The library's title omits an empty date, which moves the fields after it.

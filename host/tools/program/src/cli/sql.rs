@@ -182,6 +182,7 @@ fn print(selected: &SelectedRows, source: &str, output: Output) {
     stderr_line(format_args!("{} {source}{cut}", counted(rows(selected).count() as u64, "row")));
 }
 
+/// The selected rows as a table for people, under the headings `names`. Long headings and texts are cut.
 fn table(selected: &SelectedRows, names: &[String], output: Output) -> Table {
     let names: Vec<String> = names.iter().map(|name| truncate_cell(name.clone())).collect();
     let mut table = output.table(&names.iter().map(String::as_str).collect::<Vec<_>>());
@@ -267,6 +268,8 @@ fn print_csv(selected: &SelectedRows, is_exact: bool) {
     }
 }
 
+/// The selected rows as CSV with a header line. Texts are always quoted, and NULL is an empty field unless it is the
+/// only column. Unless `is_exact`, a text that a spreadsheet may compute gets an apostrophe in front.
 fn as_csv(selected: &SelectedRows, is_exact: bool) -> String {
     let quoted = |text: &str| {
         let guard = if !is_exact && is_formula(text) { "'" } else { "" };

@@ -180,6 +180,7 @@ async fn change(target: &Target, mut connection: Connection, sql: &str) -> Resul
     operation.wait(attempts).await.map_err(|status| with_upgrade_advice(operation.failure(&status)))
 }
 
+/// Has the host try the statement `sql` without changing the machine, and returns the rows that it would change.
 async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failure> {
     let request = ChangeRows { machine: connection.machine.clone(), sql: sql.to_owned(), ..ChangeRows::default() };
     let mut client = connection.data();
@@ -260,6 +261,8 @@ fn row_line(columns: &[String], TriedRow { before, after }: &TriedRow) -> String
     format!("{sign} {}", values.collect::<Vec<_>>().join(", "))
 }
 
+/// A dry run's changes to one table for `--json`. An inserted row's `before` and a deleted row's `after` are null.
+/// `truncated` says that more rows changed than are listed.
 fn table_json(table: &TriedTable) -> Value {
     let TriedTable { name, inserted, updated, deleted, columns, rows } = table;
     let side = |values: &[SqlValue]| {

@@ -239,6 +239,8 @@ impl Options {
 }
 
 impl CreateArgs {
+    /// Builds the request that creates the webhook for `machine`. Fails if its secret cannot be read. A request size
+    /// that is not given is sent as 0.
     fn request(&self, machine: &str) -> Result<NewWebhook, Failure> {
         Ok(NewWebhook {
             machine: machine.to_owned(),
@@ -255,6 +257,8 @@ impl CreateArgs {
 }
 
 impl UpdateArgs {
+    /// Builds the request that changes the webhook. Fails if its new secret cannot be read. A request size that is not
+    /// given is sent as 0.
     fn request(&self) -> Result<UpdateWebhook, Failure> {
         Ok(UpdateWebhook {
             name: self.name.clone(),
@@ -276,6 +280,7 @@ pub async fn list_for_selector(connection: &Connection, selector: &str) -> Resul
     Ok(webhooks)
 }
 
+/// Fetches and prints the webhooks of the machine or prefix that `target` names, as a table or as JSON.
 async fn list(target: &Target, output: Output) -> Result<(), Failure> {
     let listed = list_for_selector(&connect(target).await?, &target.machine).await;
     let webhooks = listed.map_err(|status| Failure::from_read_status("the list was refused", &status))?;

@@ -79,6 +79,8 @@ fn entry_json(entry: &AuditEntry) -> Value {
     })
 }
 
+/// Prints entries of the audit log for people. An entry without a proof of identity is shown as an anonymous caller's
+/// if it has an address, and otherwise as a host's own action.
 fn print_table(entries: &[AuditEntry], output: Output) {
     let mut table = output.table(&["number", "time", "who", "from", "action", "target", "outcome", "detail"]);
     for entry in entries {

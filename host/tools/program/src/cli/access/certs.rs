@@ -148,6 +148,9 @@ pub fn run(command: &CertsCommand, output: Output) -> Result<(), Failure> {
     }
 }
 
+/// Runs `telegraft certs create`: issues certificates into a new folder for each named host and client, or for a local
+/// cluster of three hosts if none is named. Creates the CAs if there are none. Creates nothing if a holder's folder
+/// exists.
 fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
     let named_holders = [args.for_host.as_slice(), args.for_client.as_slice()].concat();
@@ -171,6 +174,7 @@ fn create(args: &CreateArgs, output: Output) -> Result<(), Failure> {
     print_created(root, authorities.are_new, &created, output)
 }
 
+/// Prints the holders that got certificates, each with its time of expiry. People are also told how to use them.
 fn print_created(
     root: &Path,
     are_cas_new: bool,
@@ -213,6 +217,8 @@ fn print_created(
     Ok(())
 }
 
+/// Runs `telegraft certs revoke`: adds the certificates in the given files, and their renewals, to the revocation lists
+/// in the CAs' files. Only local files change; the operator must copy them to the hosts.
 fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     let root = &args.folder;
     let _lock = lock(root)?;

@@ -225,6 +225,7 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
     print_token(created, "created", output)
 }
 
+/// Has the cluster give a token a new secret. The reply is the only place where that secret is ever shown.
 async fn rotate(connection: &Connection, rotation: &Rotation) -> Result<CreatedToken, Failure> {
     let request = TokenRotation {
         name: rotation.name.clone(),
@@ -388,6 +389,7 @@ pub async fn print_list(connection: &Connection, kind: Kind, output: Output) -> 
     print_entries(&list(connection, kind).await?, kind, output)
 }
 
+/// Prints access entries, which must all be of this `kind`, as a table or as JSON.
 fn print_entries(entries: &[AccessEntry], kind: Kind, output: Output) -> Result<(), Failure> {
     let (plural, headings): (_, &[&str]) = match kind {
         Kind::Token => ("tokens", &["token", "grants", "expires"]),
@@ -428,6 +430,7 @@ fn print_entries(entries: &[AccessEntry], kind: Kind, output: Output) -> Result<
     Ok(())
 }
 
+/// An access entry for `--json`, with the keys that its kind has. A time of 0 means "none", and becomes null.
 fn entry_json(entry: &AccessEntry) -> Value {
     let AccessEntry { name, grants, permissions, built_in, .. } = entry;
     match entry.kind() {

@@ -97,6 +97,8 @@ fn renew(root: &Path, names: &[String], life: Duration) -> Result<Vec<HolderFold
     Ok(folders)
 }
 
+/// Lists the folders of hosts and clients below `root`, sorted by path and without hidden ones. Their lists of renewed
+/// and skipped certificates start empty.
 fn list_holders(root: &Path) -> io::Result<Vec<HolderFolder>> {
     let mut folders = Vec::new();
     for kind in [HOSTS, CLIENTS].into_iter().filter(|kind| root.join(kind).exists()) {
@@ -156,6 +158,7 @@ impl HolderFolder {
     }
 }
 
+/// Prints which certificates were renewed and until when, and which were left out and why.
 fn print(folders: &[HolderFolder], output: Output) -> Result<(), Failure> {
     let mut renewed = Vec::<Value>::new();
     let mut left_out = Vec::<Value>::new();

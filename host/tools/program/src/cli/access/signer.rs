@@ -132,6 +132,8 @@ fn replace(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     new.persist(&file).map(drop).map_err(|failed| failed.error)
 }
 
+/// Creates an Ed25519 key pair for signing modules. The private key goes to `file`, which only its owner may read, and
+/// the public key to the same path with `.pub` added. Fails if either file exists.
 fn keygen(file: &Path, output: Output) -> Result<(), Failure> {
     if files::is_stream(file) {
         return Err(Failure::usage("two files are written, so `-` and pipes cannot be used: name a file"));

@@ -96,6 +96,7 @@ impl<'a> InitialRestore<'a> {
         }
     }
 
+    /// Advice for the user after an interrupted restore: the command that continues it.
     fn how_to_continue(&self) -> String {
         match &self.found {
             RestoreInput::Cluster(plan) => self.options().how_to_continue(plan),

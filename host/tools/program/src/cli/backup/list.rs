@@ -41,6 +41,8 @@ pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
     if output.json { output.json(&json!({ "clusters": clusters })) } else { Ok(()) }
 }
 
+/// Prints the ranges of the log to which one machine can be restored from the archives in `folder`, with the backups in
+/// each range, and what could not be read.
 async fn list_machine(folder: &Path, output: Output) -> Result<(), Failure> {
     let mut table = output.table(&["origin", "from", "to", "backups"]);
     let mut ranges = Vec::new();
@@ -72,6 +74,7 @@ struct RestorableMachine {
     unreadable: Vec<String>,
 }
 
+/// Reads the ranges to which the machine of `tenure` can be restored. They are empty if its group has no archive.
 async fn read_restorable(written: &ClusterBackups<'_>, tenure: Tenure) -> anyhow::Result<RestorableMachine> {
     let mut pasts = written.archives_of(tenure.group).await?;
     // The folder of the present name comes first. That of a former name counts only until the present one has a backup.

@@ -136,6 +136,9 @@ pub async fn compare(connection: &Connection, restored: &[&str], among: Selector
     compared.inspect_err(|why| warn(&format!("the projects were not compared with the modules: {}", why.message))).ok()
 }
 
+/// Compares the active modules with those that the projects' deployments expect, for each project that has one of the
+/// `restored` machines. Only the machines `among` the selector are compared. Prints warnings, and returns a JSON object
+/// for each machine that differs.
 async fn compare_with(
     connection: &Connection,
     restored: &[&str],

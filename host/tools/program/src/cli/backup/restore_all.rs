@@ -473,7 +473,9 @@ impl RestoreReport<'_> {
         self.before.keeps(name, self.options.replace, self.options.continues)
     }
 
-    /// Adds the report's keys to the object `result`.
+    /// Adds the report's keys to the object `result`. `disagreements` lists those among the restored machines, and then
+    /// those between them and the machines that stay. `held` is true, with the command that releases the machines, if
+    /// this command or the interrupted one that it continues has restored any machine.
     fn add_to_json(&self, mut result: Value) -> Value {
         let Outcomes { done, failed, .. } = &self.outcomes;
         let replaced: Vec<_> =
@@ -516,6 +518,8 @@ impl RestoreReport<'_> {
         }
     }
 
+    /// Prints the report for people: the machines, the cluster's records, and how to release what is held. Without
+    /// `in_detail`, a count takes the place of the table of machines.
     fn print(&self, in_detail: bool, output: Output) {
         let Self { plan, options, outcomes, before, .. } = self;
         if !in_detail {
@@ -551,6 +555,7 @@ impl RestoreReport<'_> {
         }
     }
 
+    /// Prints a table that says for each planned machine whether it was restored, replaced or kept, or has failed.
     fn print_machines(&self, output: Output) {
         let done: BTreeMap<&str, u64> =
             self.outcomes.done.iter().map(|(name, restored)| (&**name, restored.index)).collect();

@@ -257,6 +257,7 @@ async fn fetch_survivor_backup(
     Backup::open(file.path(), false).await.map_err(restore_failure)
 }
 
+/// Prints how far the log of each surviving replica reaches, and whether the replica is usable.
 fn print(survivors: &[Survivor], output: Output) {
     let mut table = output.table(&["host", "role", "last term", "last entry", "applied", "state"]);
     for Survivor { host, replica } in survivors {
@@ -272,6 +273,7 @@ fn print(survivors: &[Survivor], output: Output) {
     output.print_table(&table);
 }
 
+/// The surviving replicas for `--json`. `unusable` is the reason why a replica cannot be used, or null if it can.
 fn as_json(survivors: &[Survivor]) -> Vec<Value> {
     let one = |Survivor { host, replica }: &Survivor| {
         json!({

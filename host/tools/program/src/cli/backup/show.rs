@@ -155,6 +155,7 @@ fn summary(BackupInfo { cluster, machine, index, module, files, .. }: &BackupInf
     ))
 }
 
+/// Prints what a machine's backup says about itself: its time, engine and state, what it leaves out, and its entries.
 fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!(info));

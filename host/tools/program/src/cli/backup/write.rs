@@ -188,6 +188,7 @@ async fn receive(source: Source<'_>, compression: Compression, to: impl Write) -
     Ok(lacking)
 }
 
+/// Reads the backup in `file`, and writes its content to `to` with this `compression`.
 async fn copy(file: &Path, compression: Compression, to: impl Write) -> Result<(), Failure> {
     let mut content = Backup::open(file, false).await.map_err(restore_failure)?.content_of(None);
     let mut to = compression.writer(to).map_err(backup_write_failure)?;

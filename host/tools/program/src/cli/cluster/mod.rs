@@ -358,6 +358,7 @@ async fn balance(connection: &Connection, output: Output) -> Result<(), Failure>
     print_hosts(&hosts(connection).await?, output)
 }
 
+/// Pauses or resumes healing, by which the cluster replaces the replicas of lost hosts, and prints the new state.
 async fn set_healing(connection: &Connection, paused: bool, output: Output) -> Result<(), Failure> {
     let operation = Operation::repeatable(if paused { "pausing healing" } else { "resuming healing" });
     operation.run(client(connection).set_healing(connection.request(Healing { paused }))).await?;
@@ -384,6 +385,8 @@ fn init_json(InitializedCluster { cluster_id, name, host_id }: &InitializedClust
     json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true })
 }
 
+/// Prints the outcome of an initialization that may have happened before: the new cluster, or the one to which the host
+/// already belongs.
 fn print_once(done: InitOutcome, output: Output) -> Result<(), Failure> {
     let status = match done {
         InitOutcome::Created(created) => return print_init(&created, output),
@@ -409,6 +412,7 @@ fn state_name(state: HostState) -> &'static str {
     }
 }
 
+/// Prints the cluster's hosts as a table or as JSON. The table has a column for certificates only if a host has one.
 fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
     if output.json {
         let hosts: Vec<Value> = hosts
@@ -451,6 +455,7 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints who leads after a transfer of leadership, and whether that host led already.
 fn print_transfer(done: &TransferredLeadership, output: Output) -> Result<(), Failure> {
     let changed = done.leader_id != done.previous_leader_id;
     if output.json {

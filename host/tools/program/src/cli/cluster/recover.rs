@@ -69,6 +69,7 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prints what the surviving host has of each machine, and what a recovery from this host alone would lose.
 fn print(survivor: &Survivor, output: Output) {
     let mut table = output.table(&["machine", "last term", "last entry", "state"]);
     for machine in &survivor.machines {
@@ -99,6 +100,7 @@ fn print(survivor: &Survivor, output: Output) {
     );
 }
 
+/// The surviving host's data for `--json`. `recovered` is false if the recovery was only described, not carried out.
 fn as_json(survivor: &Survivor, recovered: bool) -> Value {
     let machine = |machine: &SurvivingGroup| {
         let (term, index) = machine.last.unzip();

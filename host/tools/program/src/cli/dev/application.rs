@@ -160,6 +160,8 @@ impl Application {
         result
     }
 
+    /// Loads and builds the project, deploys it to the development cluster, and waits until its modules are active.
+    /// Then it prunes the old modules of the machines whose module has changed, and has them take snapshots.
     async fn deploy(&mut self) -> Result<(), Failure> {
         let started_at = Instant::now();
         let output = self.output;
@@ -221,6 +223,8 @@ impl Application {
         Ok(swapped)
     }
 
+    /// Tells the user that the project `name` is deployed, at which URL, and how long that took. With `--json`, this is
+    /// the event `deployed`.
     fn announce(&self, name: &str, submitted: &SubmittedDeployment, started_at: Instant) -> Result<(), Failure> {
         let seconds = started_at.elapsed().as_secs_f64();
         if self.output.json {

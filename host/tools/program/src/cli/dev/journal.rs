@@ -195,6 +195,8 @@ fn item_text(machine: &str, index: u64, is_read: bool, text: &str) -> SafeText {
     SafeText::new(format_args!(" {machine}  {place} {index}  {text}"))
 }
 
+/// The key that sorts an item into the journal. A command's lines are ordered by their position in the entry, and its
+/// failure comes after them. Other lines and failed reads happen on one host only, and are ordered by time.
 fn order_of(JournalItem { group, item, .. }: &JournalItem) -> ItemOrder {
     let of_entry = |index, rank| ItemOrder { group: *group, index, is_of_one_host: false, rank };
     let of_one_host = |index, rank| ItemOrder { group: *group, index, is_of_one_host: true, rank };

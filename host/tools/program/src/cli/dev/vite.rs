@@ -86,6 +86,8 @@ impl Vite {
         Ok(())
     }
 
+    /// Starts Vite under Node.js in the folder `project`, and waits until the script reports that it is ready by
+    /// printing the byte 1. If that takes longer than `START_TIMEOUT`, the process is killed.
     async fn start(&self, project: &Path, settings: &str) -> Result<Child, Failure> {
         let script = self.data.join("vite.mjs");
         fs::write(&script, include_str!("vite.mjs")).map_err(|error| files::write_failure(&script, &error))?;

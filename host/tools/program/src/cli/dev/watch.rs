@@ -418,6 +418,7 @@ impl Watcher {
         Ok(all.into_iter().map(|template| template.machines).collect())
     }
 
+    /// Tells the user that `module` is now active. With `--json`, this is the event `swapped`.
     fn report_swap(&self, module: &ModuleInfo, took: Duration) {
         if self.output.json {
             let seconds = took.as_secs_f64();

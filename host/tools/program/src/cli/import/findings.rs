@@ -81,6 +81,7 @@ pub fn check(file: &Path, report: &ImportReport) -> Result<(), Failure> {
     Err(failure)
 }
 
+/// What the user can do about the findings that have this remedy.
 fn advice(remedy: Remedy) -> &'static str {
     match remedy {
         Remedy::Change => "change such objects in a copy of the file; docs/modules/sql.md says what a module may use",

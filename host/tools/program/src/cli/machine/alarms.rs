@@ -167,6 +167,7 @@ async fn change_in_machine(
     Ok(MachineReport::new(text, json!({ "changed": changed, "index": index })))
 }
 
+/// Prints one page of a machine's alarms as a table or as JSON. An empty `machine` means `main`.
 fn print(list: &AlarmList, machine: &str, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
     let has_more = !list.next_page_token.is_empty();
     if output.json {

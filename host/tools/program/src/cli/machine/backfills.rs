@@ -45,6 +45,8 @@ enum BackfillState {
 }
 
 impl BackfillState {
+    /// The state's word in tables and in JSON. The phase that a machine reports for a backfill is recognized by the
+    /// same word, so these words are not only for display.
     fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -140,6 +142,8 @@ pub async fn run(target: &Target, output: Output) -> Result<(), Failure> {
     check_progress(&machines)
 }
 
+/// Prints the unfinished backfills of all machines that `target` selects. After printing, it fails if a machine could
+/// not be read, or if a backfill does not continue by itself.
 async fn run_for_many(target: &Target, output: Output) -> Result<(), Failure> {
     let outcomes =
         Selection::resolve(target, &target.machine).await?.run_each("reading the backfills", fetch_backfills).await;
@@ -186,6 +190,8 @@ async fn fetch_backfills(connection: Connection) -> Result<Vec<Backfill>, Failur
     Ok(backfills)
 }
 
+/// Runs a linearizable query of the tables of backfills, and returns the values of all rows in one list. The list is
+/// also empty if the machine refuses the statement, as it does when those tables do not exist.
 async fn select(connection: &Connection, sql: &str) -> Result<Vec<SqlValue>, Failure> {
     let machine = connection.machine.clone();
     let consistency = Consistency::Linearizable.into();
@@ -245,6 +251,7 @@ fn check_progress(machines: &[(String, Vec<Backfill>)]) -> Result<(), Failure> {
     Err(Failure::refused(format!("the backfill {name} of {machine} is {state}{others}\n  what to do: {advice}")))
 }
 
+/// Prints a table with a row for each backfill of each machine. States that need attention are highlighted.
 fn print(machines: &[(String, Vec<Backfill>)], output: Output) {
     let mut table = output.table(&["machine", "backfill", "state", "rows", "last failure"]);
     for (machine, backfill) in with_machines(machines) {
@@ -262,6 +269,7 @@ fn print(machines: &[(String, Vec<Backfill>)], output: Output) {
     output.print_table(&table);
 }
 
+/// One machine's backfills for `--json`. `done` is true if the list is empty.
 fn as_json(backfills: &[Backfill]) -> Value {
     let one = |Backfill { name, state, rows_done, rows_total, failure, failed_key }: &Backfill| {
         let failure = Some(failure).filter(|failure| !failure.is_empty());

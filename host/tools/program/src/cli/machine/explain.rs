@@ -155,6 +155,8 @@ impl Payload {
         json!({ kind: value, "truncated": !self.is_whole })
     }
 
+    /// The payload for people, cut to `PAYLOAD_CHARS_MAX` characters. An ellipsis shows that this function or the host
+    /// has cut it.
     fn text(&self) -> String {
         let text = self.decoded.text();
         let beginning: String = text.chars().take(PAYLOAD_CHARS_MAX).collect();
@@ -190,6 +192,8 @@ impl EntryReport {
         has_reply.then(|| Payload::new(message, reply, reply.len() as u64 == *reply_bytes))
     }
 
+    /// Decodes the payload of an entry's output: that of a call to a machine as the request of the called method, and
+    /// that of a complete event by its topic. Any other payload stays bytes.
     fn payload_of(&self, output: &ExplainedOutput) -> Payload {
         let ExplainedOutput { kind, name, payload, payload_bytes, .. } = output;
         let is_whole = payload.len() as u64 == *payload_bytes;
@@ -219,6 +223,7 @@ impl EntryReport {
 
 /// The JSON.
 impl EntryReport {
+    /// The whole report for `--json`. What the entry does not have, such as a session or an alarm, is null.
     fn json(&self) -> Value {
         let Self { explanation, entry, outcome, .. } = self;
         let session = json!({ "client_id": entry.client_id, "request_id": entry.request_id });
@@ -255,6 +260,7 @@ impl EntryReport {
         })
     }
 
+    /// One output of the entry for `--json`. Its keys depend on its kind; the last case is `follow` and `unfollow`.
     fn output_json(&self, one: &ExplainedOutput) -> Value {
         let ExplainedOutput { kind, name, other, .. } = one;
         let payload = self.payload_of(one).json();
@@ -292,6 +298,8 @@ fn first_rows(statement: &ExplainedStatement) -> impl Iterator<Item = &[SqlValue
 
 /// The text.
 impl EntryReport {
+    /// Prints the whole report for people: what caused the entry, its SQL statements, log lines and outputs, and its
+    /// outcome. Statements and outputs that the host has left out are counted.
     fn print(&self, output: Output) {
         let Self { explanation, entry, .. } = self;
         self.print_head(output);
@@ -331,6 +339,8 @@ impl EntryReport {
         ));
     }
 
+    /// Prints the report's first lines: the entry, its module and caller, and its input, which is a request, an alarm
+    /// or the result of a call.
     fn print_head(&self, output: Output) {
         let Self { explanation, entry, .. } = self;
         let what = if self.is_write() { &entry.method } else { &entry.detail };
@@ -386,6 +396,7 @@ impl EntryReport {
         }
     }
 
+    /// Describes one output of the entry, such as an event, an alarm or a call, in a line for people.
     fn output_text(&self, one: &ExplainedOutput) -> String {
         let name = printable(&one.name);
         let payload = self.payload_of(one).text();
@@ -402,6 +413,7 @@ impl EntryReport {
         }
     }
 
+    /// Prints the report's last facts: the entry's status, its reply, its cost if it used fuel, and the host's notes.
     fn print_outcome(&self, output: Output) {
         let CallOutcome { code, message, fuel, time_ns, .. } = &self.outcome;
         let why = if *code == 0 { String::new() } else { format!(": {}", marked_lines(message)) };
@@ -431,6 +443,7 @@ fn print_fact(output: Output, title: &str, text: &str) {
     output.line(&format!("{title:<8} {}", one_line(text)));
 }
 
+/// Prints one SQL statement that the entry ran, with its parameters, and then its error or its counts and first rows.
 fn print_statement(statement: &ExplainedStatement, output: Output) {
     let ExplainedStatement { number, sql, parameters, columns, rows, changed, steps, error, truncated, .. } = statement;
     let detail = |text: &str| output.line(&format!("       {text}"));

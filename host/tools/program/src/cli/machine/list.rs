@@ -64,6 +64,8 @@ fn with_details(mut machine: Value, details: Option<&MachineDetails>) -> Value {
     machine
 }
 
+/// The cells for a machine's module name, version, digest, schema version and size. Without `details`, there is only
+/// one cell, with a question mark.
 fn detail_cells(details: Option<&MachineDetails>, output: Output) -> Vec<Cell> {
     let Some(MachineDetails { module, bytes }) = details else { return vec![output.bad("?")] };
     let size = number_cell(HumanBytes(*bytes));

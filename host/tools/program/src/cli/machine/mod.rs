@@ -220,6 +220,8 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
     }
 }
 
+/// Runs `telegraft machine limits`: shows or changes the limits of one machine, of all machines of a prefix, or with
+/// `--defaults` those that new machines get.
 async fn run_limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<(), Failure> {
     let mut wanted = Limits::default();
     for Setting { limit, value } in &args.set {
@@ -321,6 +323,7 @@ fn check_maximums(settings: &[Setting], max: Option<&Limits>) -> Result<(), Fail
     if wrong.is_empty() { Ok(()) } else { Err(Failure::usage(wrong.join("; "))) }
 }
 
+/// A machine's limits for `--json`: the current, default and maximum values, each as an object by the limits' names.
 fn limits_json(limits: &MachineLimits) -> Value {
     let object = |limits: Option<Limits>| -> Value {
         let pairs = LIMITS.iter().map(|limit| (limit.name.to_owned(), json!((limit.of)(&limits.unwrap_or_default()))));
@@ -332,6 +335,8 @@ fn limits_json(limits: &MachineLimits) -> Value {
     })
 }
 
+/// Prints limits with their defaults and maximums. `are_defaults` says that these are the limits for new machines, not
+/// those of one machine.
 fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&limits_json(limits));
@@ -361,6 +366,7 @@ fn usage_text(bytes: u64, of: u64) -> String {
     format!("{} bytes ({percent}%)", format_count(bytes))
 }
 
+/// Prints a machine's history as a table or as JSON. `entries` must be ordered newest first.
 fn print_history(entries: &[HistoryEntry], machine: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         let entries: Vec<Value> = entries.iter().map(entry_json).collect();

@@ -67,6 +67,8 @@ pub async fn run(target: &Target, args: &ShrinkArgs, output: Output) -> Result<(
 }
 
 impl ReplicaLocations {
+    /// Asks the cluster for its hosts' client addresses, and for the voters of the machines whose names start like the
+    /// selector. `main` counts as being on all hosts.
     async fn fetch(Selection { connection, selector, .. }: &Selection) -> Result<Self, Failure> {
         let listed = each_host::list_hosts(connection).await;
         let listed = listed.map_err(|status| Failure::from_read_status("listing the hosts", &status))?.hosts;
@@ -136,6 +138,7 @@ async fn shrink_replica(connection: &Connection) -> Result<ShrunkMachine, Failur
     Operation::repeatable("shrinking the machine").run(connection.machines().shrink(request)).await
 }
 
+/// One line about a shrunk replica: its sizes before and after, except those that were and are 0, and its pause.
 fn describe_shrink(shrunk: &ShrunkMachine) -> String {
     let before = shrunk.before.unwrap_or_default();
     let after = shrunk.after.unwrap_or_default();
@@ -156,6 +159,7 @@ fn describe_shrink(shrunk: &ShrunkMachine) -> String {
     )
 }
 
+/// A shrunk replica for `--json`. Sizes that the host has not reported are 0.
 fn to_json(shrunk: &ShrunkMachine) -> Value {
     let files = |files: Option<MachineFiles>| {
         let MachineFiles { database_bytes, kept_bytes, snapshot_bytes } = files.unwrap_or_default();

@@ -208,6 +208,9 @@ impl SetArgs {
     }
 }
 
+/// Runs `telegraft template set`: uploads the module if it is a file, changes the prefix's settings, and then the
+/// template. If existing machines are to get the module, it starts a rollout; otherwise it waits until they have
+/// applied the change. These are separate requests, so a failure may leave the earlier ones done.
 async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Failure> {
     let wanted = args.module.as_deref().map(ModuleArgument::parse).transpose()?;
     let (machines, connection) = args.prefix.connect(target).await?;
@@ -324,6 +327,8 @@ async fn wait_until_applied(
     })
 }
 
+/// Prints the template of the prefix `machines`, with the prefix's settings and webhooks. Fails if exactly this prefix
+/// has no template.
 async fn show(connection: &Connection, machines: &str, output: Output) -> Result<(), Failure> {
     let request = connection.request(GetPrefixSettings { machines: machines.to_owned() });
     let settings = connection.settings().get_of_prefix(request).await;
@@ -410,6 +415,7 @@ fn print(template: &Template, known: &[Template], output: Output) {
     limits_of(template).for_each(|limit| output.line(&format!("limit      {}={}", limit.name, limit.text)));
 }
 
+/// Prints templates as a table or as JSON. The cell of the quota is empty if writes create no machines.
 fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({ "templates": all.iter().map(to_json).collect::<Vec<_>>() }));
@@ -433,6 +439,7 @@ fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
+/// A template for `--json`. A quota of 0 means that writes create no machines, and becomes null.
 fn to_json(template: &Template) -> Value {
     let Template { machines, module, quota, replicas, machine_count, .. } = template;
     let module = module.as_ref().map(|ModuleInfo { digest, name, version, schema, size, reuse, .. }| {

@@ -142,6 +142,7 @@ impl Outcomes<MachineReport> {
         self.into_result()
     }
 
+    /// Lists the reports of the machines that succeeded. Machines whose reports have the same text share one paragraph.
     fn describe_successes(&self) -> String {
         let group = |(done, names): (&MachineReport, Vec<&str>)| {
             let machines = match names.as_slice() {

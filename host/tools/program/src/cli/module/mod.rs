@@ -239,6 +239,7 @@ async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &Rollba
     roll_back(connection, &from_digest, args.way.discard_since_activation).await
 }
 
+/// Prints an uploaded module. People also get the command that activates it in `machines`.
 fn print_uploaded(uploaded: &UploadedModule, machines: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({
@@ -264,6 +265,8 @@ fn print_activated(activated: &ActivatedModule, output: Output) -> Result<(), Fa
     Ok(())
 }
 
+/// Prints between which modules a rollback went, and what happened to the data. `before` lists the machine's modules
+/// before the rollback, and supplies the name of the one that was left.
 fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -> Result<(), Failure> {
     let from = before.iter().find(|module| module.digest == done.from_digest);
     if output.json {
@@ -291,6 +294,7 @@ fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -
     Ok(())
 }
 
+/// Prints a machine's modules as a table or as JSON. `machine` serves only the advice for an empty list.
 fn print_list(modules: &[ModuleInfo], machine: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({ "modules": modules.iter().map(info_json).collect::<Vec<_>>() }));

@@ -98,6 +98,8 @@ pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Re
     operation.run(connection.modules().prune(request)).await
 }
 
+/// The report, as text and JSON, of the modules that one machine has removed and the rollbacks that it has given up.
+/// With `dry_run`, it says what would happen.
 fn describe_removal(removed: &RemovedModules, dry_run: bool) -> MachineReport {
     let RemovedModules { modules, rollbacks, index } = removed;
     let bytes: u64 = modules.iter().map(|module| module.size).sum();

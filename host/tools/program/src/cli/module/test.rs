@@ -193,6 +193,7 @@ fn tally_json(tally: &Tally) -> Value {
     })
 }
 
+/// Prints the summary of a simulation in which all seeds have passed: its speed, and counts of what happened in it.
 fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(), Failure> {
     let tally = &report.tally;
     if output.json {

@@ -136,6 +136,8 @@ struct Difference {
     write: RehearsalDifference,
 }
 
+/// Collects the events of a rehearsal up to its final report, and shows its progress on `bar`. Fails if the stream ends
+/// without a report.
 async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Rehearsal, Failure> {
     let mut modules = Vec::new();
     let mut differences = Vec::new();
@@ -300,6 +302,8 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
     })
 }
 
+/// Prints for people whether the module would be activated, what the activation did to a copy of the state, and what it
+/// cost.
 fn print_dry_run(report: &DryRunReport, output: Output) {
     let verdict = if report.refused.is_empty() {
         output.verdict("would be activated", true)
@@ -388,6 +392,8 @@ fn print_activation(report: &DryRunReport, output: Output) {
     }
 }
 
+/// A rehearsal for `--json`. Throughout, `before` is the replay with the original modules and `after` that with the new
+/// one. `sides` has the methods that decode requests and answers.
 fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules) -> Value {
     let report = &rehearsal.report;
     let cost = |cost: &Option<RehearsalCost>| {
@@ -435,6 +441,8 @@ fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules) -> Value {
     })
 }
 
+/// Prints a rehearsal for people: the verdict, the costs with the original modules and the new one, the activation, and
+/// the answers that differ. If the activation is refused, only that is printed, with the notes.
 fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, output: Output) {
     let report = &rehearsal.report;
     let activation = report.activation.clone().unwrap_or_default();

@@ -147,6 +147,8 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
     }
 }
 
+/// Fetches one batch of a machine's log lines from one host, continuing at `cursor` if there is one. An empty `machine`
+/// means `main`. A full batch is taken to mean that the host has more.
 async fn fetch_machine_lines(
     connection: &Connection,
     machine: &str,
@@ -247,6 +249,8 @@ pub fn time_text(time_us: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
 }
 
+/// Formats a log line as text or JSON. `is_of_many` says that lines of several machines are shown, so that the text
+/// must name the machine.
 fn format_line(Line { host, machine, logged: line }: &Line, is_of_many: bool, output: Output) -> SafeText {
     let time = time_text(line.time_us);
     let source = match line.source() {

@@ -246,6 +246,8 @@ struct ListedHost {
 }
 
 impl Verdict {
+    /// Judges the cluster and `machine` by the hosts' replies. The command fails as unreachable if no host has
+    /// answered, and as refused if there is any trouble. Notes do not make it fail.
     fn from_replies(replies: &[HostReply], machine: &str) -> Self {
         let mut verdict = Self::default();
         verdict.check_hosts(replies);
@@ -585,6 +587,8 @@ fn role_name(role: Role) -> &'static str {
     }
 }
 
+/// Prints a table with a row for each host, unreachable ones last, and then the verdict's troubles and notes. `digest`
+/// adds a column with the digest of each replica's state.
 fn print(replies: &[HostReply], verdict: &Verdict, digest: bool, output: Output) {
     let mut headings =
         vec!["host", "client address", "role", "term", "commit", "applied", "lag", "verified", "module", "state"];
@@ -637,6 +641,8 @@ fn describe_machine_counts(replies: &[HostReply]) -> Option<String> {
     (machines > 1).then(|| format!("{} machines: {}", format_count(machines), hosts.join(", ")))
 }
 
+/// One host's row, about its replica of the verdict's machine. If the host has not answered or runs no such replica,
+/// the replica's cells are empty, and the last cell says why.
 fn host_row(reply: &HostReply, verdict: &Verdict, output: Output) -> Vec<Cell> {
     let empty = || Cell::new("");
     let status = match &reply.answer {
@@ -696,6 +702,8 @@ fn host_row(reply: &HostReply, verdict: &Verdict, output: Output) -> Vec<Cell> {
     ]
 }
 
+/// The verdict and all hosts' replies for `--json`. A replica's lag is measured against the highest commit index that
+/// any host reports for its machine.
 fn as_json(replies: &[HostReply], verdict: &Verdict) -> Value {
     let mut commits: BTreeMap<&str, u64> = BTreeMap::new();
     for machine in replies.iter().filter_map(|reply| reply.answer.as_ref().ok()).flat_map(|status| &status.machines) {
@@ -722,6 +730,7 @@ fn as_json(replies: &[HostReply], verdict: &Verdict) -> Value {
     })
 }
 
+/// One replica for `--json`. `commit` is the machine's highest commit index on any host, from which the lag follows.
 fn machine_json(machine: &MachineStatus, commit: u64) -> Value {
     let peers: Vec<Value> = machine
         .peers

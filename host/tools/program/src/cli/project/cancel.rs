@@ -47,6 +47,8 @@ fn print_given_up(revision: &Revision, flags: &ClusterFlags, output: Output) {
     output.line(&flags.add_to("the next `telegraft deploy` includes all machines again"));
 }
 
+/// Prints how far a canceled revision had come, and which of its changes stay. If it has a rollout, that is fetched
+/// from `host` and printed too; a failure to fetch it is ignored.
 async fn print_cancellation(host: &Connection, revision: &Revision, flags: &ClusterFlags, output: Output) {
     let progress = progress_of(revision);
     output.line(&format!(

@@ -101,6 +101,8 @@ pub fn upload_method(descriptors: &[u8], name: &str) -> Result<String, String> {
     Err(format!("the request of {name} must have the fields `name` and `type`, which are texts, and the number `size`"))
 }
 
+/// Finds the one method in a module's `descriptors` whose full name, `package.Service/Method`, is `name` or ends with
+/// it after a dot or slash. Returns the full name too. The error is a message for the user.
 fn find_method(descriptors: &[u8], name: &str) -> Result<(String, MethodDescriptor), String> {
     let pool = DescriptorPool::decode(descriptors).map_err(|error| error.to_string())?;
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());

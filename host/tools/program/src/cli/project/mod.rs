@@ -263,6 +263,7 @@ fn derives_a_service(file: &ProjectFile) -> bool {
         .any(|one| service::is_derived(&one))
 }
 
+/// Builds the project without deploying it. With `--json`, it prints the digests of the modules and of the page.
 fn build_only(file: &ProjectFile, output: Output) -> Result<(), Failure> {
     let built = Builder::default().build(file, false, output)?.0.manifest.deployment.unwrap_or_default();
     if output.json {
@@ -331,6 +332,8 @@ async fn submit_and_follow(
     Ok((submitted, steps))
 }
 
+/// Prints the last lines of `telegraft deploy` for the project `name`: the revision that runs, the machines that are
+/// still owed a change, and the URLs. `steps` is the number of steps that were made, or that a dry run would make.
 fn report(
     name: &str,
     args: &DeployArgs,

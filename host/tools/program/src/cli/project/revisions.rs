@@ -96,6 +96,9 @@ impl RevisionClient {
         steps.operation.wait(self.follow(revision.number, progress_of(revision), &steps)).await
     }
 
+    /// Shows the progress of revision `number` until it stops running, and returns its last progress, which may be a
+    /// failure. `known` is the progress seen so far. After an error it tries another host, and gives up only if the
+    /// error is permanent or no host has answered for `SILENCE_MAX`.
     async fn follow(
         &mut self,
         number: u64,

@@ -87,6 +87,7 @@ async fn fetch_drift(host: &Connection, name: &str) -> Result<DeployPlan, Failur
     Ok(compared.map_err(|status| Failure::from_read_status(doing, &status))?.into_inner())
 }
 
+/// Prints how the cluster has drifted from revision `number`. `plan` is what deploying that revision again would do.
 fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: Output) {
     plan.notes.iter_mut().chain(&mut plan.obstacles).for_each(|text| *text = flags.add_to(text));
     output.line(&if plan.steps.is_empty() && plan.obstacles.is_empty() {
@@ -99,6 +100,8 @@ fn print_drift(mut plan: DeployPlan, number: u64, flags: &ClusterFlags, output: 
     plan.obstacles.iter().for_each(|obstacle| output.line(&format!("obstacle: {obstacle}")));
 }
 
+/// Prints one revision for people: its state, origin and differences, and how far it has come unless it is done. Each
+/// list is cut to `lines_max` lines.
 fn print(revision: &Revision, list: &RevisionList, lines_max: usize, flags: &ClusterFlags, output: Output) {
     let Revision { number, origin, author, differences, .. } = revision;
     let progress = progress_of(revision);

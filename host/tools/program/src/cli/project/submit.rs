@@ -168,6 +168,8 @@ impl SubmittedDeployment {
         }
     }
 
+    /// Builds the command's failure for a deployment that has ended as `end`. If a rollout was part of it, this fetches
+    /// the rollout, adds its failed machines to the failure's details, and prints it for people.
     async fn failure(&self, end: &RevisionProgress, flags: &ClusterFlags, output: Output) -> Failure {
         let mut failure = failed_deployment(self.number(), end);
         if end.rollout > 0
@@ -249,6 +251,8 @@ async fn wait_for_replacement_host(target: &Target, address: &str) -> Connection
     }
 }
 
+/// Uploads the modules and the page of the request's manifest, unless one of the cluster's `kept` revisions has them. A
+/// dry run uploads the modules too, but not the page. Without a manifest, as in a rollback, there is nothing to upload.
 async fn upload_files(
     host: &Connection,
     request: &DeployProject,
@@ -264,6 +268,8 @@ async fn upload_files(
     Ok(())
 }
 
+/// Uploads each of the manifest's modules that none of the cluster's `kept` revisions has, for the prefix of the first
+/// entry that uses it.
 async fn upload_modules(
     host: &Connection,
     manifest: &Manifest,

@@ -35,6 +35,7 @@ pub fn json_enum_name(name: &str) -> String {
     name.split_once('_').map_or(name, |(_, rest)| rest).to_lowercase().replace('_', "-")
 }
 
+/// The rollout's state for people, with what a running one is doing, or whether an interrupted one was rolling back.
 fn state_text(rollout: &Rollout) -> String {
     let name = json_enum_name(rollout.state().as_str_name()).replace('-', " ");
     match rollout.state() {
@@ -65,6 +66,8 @@ pub fn summary_json(rollout: &Rollout) -> Value {
     })
 }
 
+/// One JSON object for each machine of the `outcomes`, sorted by name. `ok` says that the machine was changed or needed
+/// no change.
 fn machines_json(outcomes: &[RolloutOutcome]) -> Vec<Value> {
     let mut all: Vec<_> = outcomes.iter().flat_map(|one| one.machines.iter().map(move |name| (name, one))).collect();
     all.sort_by_key(|(name, _)| *name);
@@ -160,6 +163,7 @@ fn print_leftovers(rollout: &Rollout, line: &dyn Fn(&str)) {
     }
 }
 
+/// The commands with which the user can go on from the rollout's state. `None` if it has ended or its state is unknown.
 fn advice(rollout: &Rollout) -> Option<String> {
     let command = |verb: &str| format!("`telegraft rollout {verb} {}`", rollout.number);
     let resume = command("resume");

@@ -64,6 +64,7 @@ pub async fn run(target: &Target, command: &DestinationCommand, output: Output) 
     Ok(())
 }
 
+/// Fetches and prints the destinations that `machines` may call, as a table or as JSON.
 async fn list(connection: &Connection, machines: String, output: Output) -> Result<(), Failure> {
     let listed = connection.destinations().list(connection.request(ListDestinations { machines })).await;
     let listed = listed

@@ -179,6 +179,7 @@ fn read_secret_value(file: &Path) -> Result<String, Failure> {
     Ok(value)
 }
 
+/// Prints what is known about secrets, as a table or as JSON. Their values are not part of it.
 fn print_list(secrets: &[Secret], output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&list_json(secrets));
@@ -205,6 +206,7 @@ fn list_json(secrets: &[Secret]) -> Value {
     json!({ "secrets": secrets.iter().map(to_json).collect::<Vec<_>>() })
 }
 
+/// A secret's description for `--json`. With `basic` false and `oauth` null, the secret is sent as its plain value.
 fn to_json(Secret { machines, name, destinations, key_id, set_us, scheme, old_expires_us }: &Secret) -> Value {
     let oauth = scheme.as_ref().filter(|scheme| !scheme.basic).map(|SecretScheme { token_url, client_id, parameters, .. }| {
         json!({ "token_url": token_url, "client_id": client_id, "parameters": parameters })

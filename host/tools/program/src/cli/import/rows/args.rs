@@ -111,6 +111,7 @@ fn rename(text: &str) -> Result<(String, String), &'static str> {
     Ok((name.to_owned(), column.to_owned()))
 }
 
+/// Parses `ORDER` or `COLUMN=ORDER`. The first result is the column, or `None` if the text names no column.
 fn date_order(text: &str) -> Result<(Option<String>, DateOrder), &'static str> {
     let (column, order) =
         text.rsplit_once('=').map_or((None, text), |(column, order)| (Some(column.to_owned()), order));
@@ -141,6 +142,7 @@ impl RowsArgs {
         }
     }
 
+    /// Translates the flags into the options of the reader of rows.
     pub(super) fn options(&self) -> Options {
         Options {
             encoding: match self.encoding {

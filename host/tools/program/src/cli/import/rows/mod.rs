@@ -67,6 +67,8 @@ pub async fn run(
     result
 }
 
+/// Imports the rows of `file` into a table in batches, and prints the result. Rows that an earlier run of the same
+/// import has sent are skipped. A dry run only reads and checks the remaining rows, and sends none.
 async fn import(
     target: &Target,
     file: &Path,
@@ -198,6 +200,7 @@ async fn open(connection: &Connection, file: &Path, args: &RowsArgs, bar: &Progr
     Ok(OpenImport { source, id, table })
 }
 
+/// Asks the machine for the description of `table`, and for how far the import `id` into it has come.
 async fn fetch_progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
     let request = GetImport {
         machine: connection.machine.clone(),

@@ -218,6 +218,7 @@ fn detect_format(path: &Path, head: &[u8]) -> io::Result<Format> {
     })
 }
 
+/// Converts a value that was read from the file to the API's form, in which NULL is an absent value.
 fn to_sql_value(value: Value) -> SqlValue {
     let value = match value {
         Value::Null => None,

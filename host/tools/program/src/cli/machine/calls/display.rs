@@ -181,6 +181,8 @@ fn payload_text(bytes: &Bytes) -> String {
     DecodedPayload::from_bytes(bytes).text()
 }
 
+/// Describes a module's HTTP request and its retry policy as pairs of a label and a text. The text is empty where there
+/// is nothing to say. A secret in a header appears only by its name.
 fn request_facts(request: &OutgoingRequest) -> Vec<(&'static str, String)> {
     let header = |OutgoingHeader { name, value, secret }: &OutgoingHeader| match &**secret {
         "" => ("header", format!("{name}: {value}")),
@@ -218,6 +220,8 @@ pub fn totals_json(machine: &str, list: &CallList) -> Value {
     })
 }
 
+/// An outgoing call for `--json`, with bytes in Base64. Either `request` is set, for an HTTP call, or `write`, for a
+/// call to a machine. `result` is null while the call has none.
 fn call_json(listed: &ListedCall) -> Value {
     let OutgoingCall { id, index, time_us, handler, value, body, body_bytes, target } =
         listed.call.clone().unwrap_or_default();
@@ -247,6 +251,7 @@ fn call_json(listed: &ListedCall) -> Value {
     })
 }
 
+/// An HTTP request for `--json`. `attempts` is null if their number is not limited.
 fn request_json(request: &OutgoingRequest) -> Value {
     let header = |OutgoingHeader { name, value, secret }: &OutgoingHeader| json!({ "name": name, "value": value, "secret": (!secret.is_empty()).then_some(secret) });
     json!({

@@ -273,6 +273,8 @@ async fn retry_among_many(connection: &Connection, selection: &Selection) -> Res
     Ok(MachineReport::new(if done.held { format!("{text}; held until it is released") } else { text }, done.to_json()))
 }
 
+/// Cancels the selected outgoing calls of the machine `name` if `cancel` is set, and otherwise makes them due now.
+/// Prints what has changed. Fails if the selection is one id that matches no call.
 async fn change(
     target: &Target,
     name: &str,

@@ -63,7 +63,9 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
 /// does now.
 pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
     let serves = |host: &&HostInfo| {
-        !is_drained(host) && answers.iter().any(|status| status.host_id == host.host_id && status.waiting.is_empty())
+        // `waiting` says why a host belongs to no cluster yet, so it is empty once the host has joined.
+        let has_joined = |status: &HostStatus| status.waiting.is_empty();
+        !is_drained(host) && answers.iter().any(|status| status.host_id == host.host_id && has_joined(status))
     };
     let serving: Vec<u64> = best_informed(answers)?.hosts.iter().filter(serves).map(|host| host.host_id).collect();
     let failed = answers.iter().filter(|status| serving.contains(&status.host_id)).flat_map(|status| {

@@ -188,6 +188,7 @@ impl View {
 }
 
 impl HostRow {
+    /// The host's row in the table of `telegraft top`. An unreachable host has dashes instead of figures.
     fn cells(&self, output: Output) -> Vec<Cell> {
         let values = [
             format!("{:.0}%", self.cpu_percent),
@@ -207,6 +208,8 @@ impl HostRow {
 }
 
 impl MachineRow {
+    /// The machine's row in the table of `telegraft top`. Its last figure is the part of the database's size limit that
+    /// is used, or a dash if that limit is given as 0.
     fn cells(&self, output: Output) -> Vec<Cell> {
         let usage = self.database_bytes.saturating_mul(100).checked_div(self.database_bytes_max);
         vec![
