@@ -257,6 +257,7 @@ async fn stay_out_if_unfit(host: &HostState, identity: &Identity, newcomer: &New
     Err(Restart.into())
 }
 
+/// Logs that the host is up, with its id, its cluster and the addresses that it listens on.
 fn log_start(host: &HostState) {
     tracing::info!(
         host = host.id(),

@@ -54,6 +54,8 @@ impl Discovery {
         set.with_context(|| printable_url(&url))
     }
 
+    /// Fetches a JSON document of the issuer, as text. Private addresses are allowed. Any status but 200 is an error,
+    /// also a redirect.
     async fn get(&self, url: &Url) -> anyhow::Result<String> {
         let accepted = HeaderValue::from_static("application/json, application/jwk-set+json");
         let attempt = Attempt {

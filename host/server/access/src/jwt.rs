@@ -223,6 +223,7 @@ fn check_audience(claims: &Map<String, Value>, settings: &IssuerSettings) -> Res
     }
 }
 
+/// Says why a JWT was refused, as a clause about the token: "it has expired".
 fn explain(error: &Error, settings: &IssuerSettings) -> String {
     match error.kind() {
         ErrorKind::InvalidSignature => "its signature is wrong".into(),

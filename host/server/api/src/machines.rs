@@ -246,6 +246,8 @@ impl MachinesApi for Service {
     }
 }
 
+/// Converts a line of a machine's history to the API's form, which has its detail both as text and in parts. The digest
+/// is empty if the line concerns no module.
 fn history_entry(record: HistoryRecord) -> HistoryEntry {
     HistoryEntry {
         index: record.index,

@@ -52,6 +52,8 @@ struct MethodCounters {
 }
 
 impl Counters {
+    /// Copies the current values of the process's cumulative meters. The difference of two such copies gives the rates
+    /// of the time between them. A method's `failed` counts all statuses but OK.
     fn now() -> Self {
         let histograms = [&METERS.writes.time, &METERS.reads.time, &METERS.log_sync, &METERS.apply];
         Self {

@@ -186,6 +186,8 @@ impl<'m> Report<'m> {
         }
     }
 
+    /// Describes the peer `id` for a machine's status. If this host does not know the peer, its addresses are empty and
+    /// it counts as not connected.
     fn peer_status(&self, id: NodeId, match_index: Index) -> PeerStatus {
         let peer = self.machines.shared().host.peer(id);
         PeerStatus {

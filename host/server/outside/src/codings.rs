@@ -40,6 +40,8 @@ pub fn decompress(body: &[u8], codings: &[String], bytes_max: usize) -> Result<V
     })
 }
 
+/// A reader that decompresses a body with the HTTP content coding `coding`, or the error `Unsupported`. It does not
+/// limit the size of the output: the caller must do that.
 fn decoder<'b>(packed: &'b [u8], coding: &str) -> io::Result<Box<dyn Read + 'b>> {
     // A zlib header names the method 8 (deflate), and is a multiple of 31 (RFC 1950, 2.2).
     let is_zlib = || packed.first_chunk().is_some_and(|head| head[0] & 15 == 8 && u16::from_be_bytes(*head) % 31 == 0);

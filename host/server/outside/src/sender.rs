@@ -106,6 +106,8 @@ impl Sender {
     }
 }
 
+/// Converts what the HTTP client has returned to the outcome of a call's attempt. A response of any status is
+/// `Responded`, with its Retry-After in microseconds, or 0 if it has none.
 fn to_attempt(outcome: Result<Response, Failure>) -> Attempt {
     let failure = match outcome {
         Ok(Response { status, headers, body, retry_after }) => {

@@ -116,6 +116,7 @@ impl BlockedLeaderDetector {
 }
 
 impl ProgressMark {
+    /// Notes how far the group has come now. If a later mark differs, the group has made progress in between.
     fn read(host: &HostState, group: &GroupState) -> Self {
         let followers = group.members().voters.into_iter().filter(|id| *id != host.id());
         let commit = group.positions.commit.get();

@@ -310,6 +310,7 @@ impl LeadershipTransfers {
         Some((id, Call::to(&self.host, id).with_timeout(URGENT_TIMEOUT).condition(request).await.ok()?))
     }
 
+    /// The refusal that a client gets when no host, or not the requested one, can take over the leadership.
     fn refusal_for(&self, unfit: TransferError) -> Refusal {
         match unfit {
             TransferError::NotLeader => self.not_transferred_refusal("this host no longer leads: try again"),

@@ -35,16 +35,16 @@ pub struct ClientService {
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
-        let weight = release_message_buffer(&mut request, |call| &mut call.payload)?;
+        let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
         let is_forwarded = has_host_identity(request.metadata().as_ref());
         let (who, timeout, call) = parts(request);
         let caller = who.authorize_call(&self.machines.shared().host, Permission::Write, &call.machine)?;
         Ok(Response::new(match self.machines.resolve_for_calls(&call.machine).await {
-            Ok(machine) => machine.write(call, caller, timeout, weight).await?,
+            Ok(machine) => machine.write(call, caller, timeout, connection_class).await?,
             Err(refusal) => {
                 Box::pin(first_write::write(
                     &self.machines,
-                    UnresolvedWrite { call, refusal, who, is_forwarded, timeout, weight },
+                    UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class },
                 ))
                 .await?
             }
@@ -52,11 +52,11 @@ impl Telegraft for ClientService {
     }
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
-        let weight = release_message_buffer(&mut request, |call| &mut call.payload)?;
+        let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
         let (who, timeout, call) = parts(request);
         let caller = who.authorize_call(&self.machines.shared().host, Permission::Read, &call.machine)?;
         Ok(Response::new(
-            self.machines.resolve_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,
+            self.machines.resolve_for_calls(&call.machine).await?.read(call, caller, timeout, connection_class).await?,
         ))
     }
 

@@ -10,7 +10,7 @@ use telegraft_proto::{
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::{
-    admission::memory::Weight,
+    admission::memory::ConnectionClass,
     refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
 };
 use telegraft_server_cluster::machines::{
@@ -33,8 +33,8 @@ pub struct UnresolvedWrite {
     pub is_forwarded: bool,
     /// The caller's time limit.
     pub timeout: Option<Duration>,
-    /// Its weight in the machine's queue.
-    pub weight: Weight,
+    /// The class of its client's connection, which decides how early the machine's queue refuses it.
+    pub connection_class: ConnectionClass,
 }
 
 /// Whether a write could have created the machine with this name, or could create it now.
@@ -45,7 +45,7 @@ pub fn may_create_machine(machines: &Machines, name: &str) -> bool {
 
 /// Applies a first write, and creates its machine unless that exists by now. Any other write fails with its `refusal`.
 pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallReply, Status> {
-    let UnresolvedWrite { call, refusal, who, is_forwarded, timeout, weight } = write;
+    let UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class } = write;
     let host = &machines.shared().host;
     let name = &call.machine;
     if !may_create_machine(machines, name) {
@@ -64,7 +64,7 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
         && !is_forwarded
         && let Some(peer) = machines.forwarding_target_for_write(name, false)
     {
-        return forward(machines, peer, who, weight, stream_call::Call::Write(call), time_left()).await;
+        return forward(machines, peer, who, connection_class, stream_call::Call::Write(call), time_left()).await;
     }
     let machine = loop {
         match machines.resolve_for_calls(name).await {
@@ -77,7 +77,7 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
             result => break result?,
         }
     };
-    Ok(machine.write(call, caller, time_left(), weight).await?)
+    Ok(machine.write(call, caller, time_left(), connection_class).await?)
 }
 
 /// Checks a first write, and creates its machine. `unknown` is the refusal for a machine that does not exist.

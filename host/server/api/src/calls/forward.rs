@@ -7,7 +7,7 @@ use axum::body::Body;
 use futures::FutureExt as _;
 use telegraft_proto::v1::{CallReply, stream_call::Call, telegraft_client::TelegraftClient};
 use telegraft_server_access::who::Who;
-use telegraft_server_base::admission::memory::Weight;
+use telegraft_server_base::admission::memory::ConnectionClass;
 use telegraft_server_cluster::machines::{
     Machines,
     failover::{Attempt, Effect, Failover},
@@ -22,7 +22,7 @@ pub async fn forward(
     machines: &Machines,
     first: Arc<PeerState>,
     who: Who,
-    weight: Weight,
+    connection_class: ConnectionClass,
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
@@ -30,7 +30,7 @@ pub async fn forward(
         Call::Write(write) => (&write.machine, Effect::Change),
         Call::Read(read) => (&read.machine, Effect::Read),
     };
-    let send = |attempt: Attempt| send_once(machines, attempt, who.clone(), weight, call.clone()).boxed();
+    let send = |attempt: Attempt| send_once(machines, attempt, who.clone(), connection_class, call.clone()).boxed();
     Failover::new(machines, name, effect, timeout).run(first, send).await
 }
 
@@ -40,19 +40,19 @@ async fn send_once(
     machines: &Machines,
     attempt: Attempt,
     who: Who,
-    weight: Weight,
+    connection_class: ConnectionClass,
     call: Call,
 ) -> Result<CallReply, Status> {
     let Attempt { peer, timeout, .. } = attempt;
     if let Call::Write(write) = &call
-        && let Some(answer) = shared_stream::write(machines, &peer, &who, weight, write, timeout).await
+        && let Some(answer) = shared_stream::write(machines, &peer, &who, connection_class, write, timeout).await
     {
         return Ok(answer?);
     }
     let host = machines.shared().host.clone();
     let mut request = Request::new(());
     request.extensions_mut().insert(who);
-    request.extensions_mut().insert(weight);
+    request.extensions_mut().insert(connection_class);
     request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
     let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
         let host = host.clone();

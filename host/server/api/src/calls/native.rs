@@ -10,7 +10,7 @@ use telegraft_proto::{
     v1::{CallReply, ReadCall},
 };
 use telegraft_server_access::who::Who;
-use telegraft_server_base::{admission::memory::Weight, refusal::Refusal};
+use telegraft_server_base::{admission::memory::ConnectionClass, refusal::Refusal};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_server_events::subscriptions::{Subscriptions, watch::StreamingCall};
 use telegraft_server_member::calling::identity::has_host_identity;
@@ -60,7 +60,7 @@ impl NativeService {
 
     /// Runs a method as a subscription, a read or a write, whichever the machine's active module declares it to be.
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
-        let weight = release_message_buffer(&mut request, |payload| payload)?;
+        let connection_class = release_message_buffer(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata().as_ref());
         let who = Who::from_extensions(request.extensions());
         let host = &self.machines.shared().host;
@@ -71,7 +71,7 @@ impl NativeService {
             Err(refusal) if must_be_read => return Err(refusal.into()),
             Err(refusal) => {
                 let machine = machine.to_owned();
-                return Box::pin(self.answer_unknown_machine(machine, method, request, refusal, weight))
+                return Box::pin(self.answer_unknown_machine(machine, method, request, refusal, connection_class))
                     .await
                     .map(response);
             }
@@ -84,7 +84,8 @@ impl NativeService {
         if is_query && calls.is_subscription(&method) {
             let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
             let call = StreamingCall { method, request: request.into_inner(), after: None, caller };
-            let (subscriber, field) = Box::pin(call.subscribe(&self.subscriptions, &calls, timeout, weight)).await?;
+            let (subscriber, field) =
+                Box::pin(call.subscribe(&self.subscriptions, &calls, timeout, connection_class)).await?;
             calls.check_name()?;
             return Ok(respond(subscriber, MessageForm::Payloads(field), deadline));
         }
@@ -94,11 +95,11 @@ impl NativeService {
             let origin = origin.to_owned();
             let payload = request.into_inner();
             let call = ReadCall { machine, method, payload, consistency: consistency.into(), min_index, origin };
-            calls.query(call, caller, timeout, weight).await?
+            calls.query(call, caller, timeout, connection_class).await?
         } else {
             let call = write_call(machine, method, request.metadata(), request.get_ref().clone())?;
             drop(request);
-            calls.write(call, caller, timeout, weight).await?
+            calls.write(call, caller, timeout, connection_class).await?
         };
         Ok(response(reply))
     }
@@ -110,7 +111,7 @@ impl NativeService {
         method: String,
         request: Request<Bytes>,
         refusal: Refusal,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<CallReply, Status> {
         let machines = &*self.machines;
         let template =
@@ -124,6 +125,7 @@ impl NativeService {
         let is_forwarded = has_host_identity(headers);
         let timeout = timeout(headers);
         let call = write_call(machine, method, request.metadata(), request.get_ref().clone())?;
-        first_write::write(machines, UnresolvedWrite { call, refusal, who, is_forwarded, timeout, weight }).await
+        first_write::write(machines, UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class })
+            .await
     }
 }

@@ -257,7 +257,7 @@ async fn execute_call(
         metadata_machine.clone_into(machine);
     }
     memory.detach(payload);
-    let weight = memory.account().weight();
+    let connection_class = memory.account().connection_class();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
     machines.check_directory()?;
     let who = match renewal {
@@ -273,16 +273,19 @@ async fn execute_call(
         }
         .or_else(|| machines.target_if_replica_broken(machine))
     {
-        return forward(machines, peer, who, weight, call, timeout).boxed().await;
+        return forward(machines, peer, who, connection_class, call, timeout).boxed().await;
     }
     Ok(match (machines.resolve_for_calls(machine).await, call) {
-        (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,
+        (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, connection_class).await?,
         (Err(refusal), Call::Write(call)) => {
-            first_write::write(machines, UnresolvedWrite { call, refusal, who, is_forwarded: false, timeout, weight })
-                .boxed()
-                .await?
+            first_write::write(
+                machines,
+                UnresolvedWrite { call, refusal, who, is_forwarded: false, timeout, connection_class },
+            )
+            .boxed()
+            .await?
         }
-        (calls, Call::Read(read)) => calls?.read(read, caller, timeout, weight).await?,
+        (calls, Call::Read(read)) => calls?.read(read, caller, timeout, connection_class).await?,
     })
 }
 

@@ -103,6 +103,8 @@ fn requirement_of_own_method(method: &str) -> Option<Requirement> {
     })
 }
 
+/// What a caller needs in order to call the gRPC `path`. A path that is neither Telegraft's own, nor health or
+/// reflection, is a method of a module.
 fn requirement_of_path(path: &str) -> Requirement {
     match path.strip_prefix("/telegraft.v1.") {
         // A method that was forgotten above is only for admins.

@@ -117,6 +117,8 @@ impl Access for Service {
     }
 }
 
+/// Converts the kind of an access entry from the API's form to the directory's. A request without a known kind is
+/// refused.
 fn access_kind(kind: Kind) -> Result<AccessKind, Refusal> {
     match kind {
         Kind::Unspecified => Err(Refusal::bad_call("`kind` is missing or unknown")),

@@ -102,6 +102,8 @@ impl Compression {
         if plain.len() > bytes_max { Err(too_long(bytes_max)) } else { Ok(plain.into()) }
     }
 
+    /// A reader that decompresses `message`. It limits Zstandard's window, but not the size of the output: the caller
+    /// must do that.
     fn reader(self, message: &[u8]) -> io::Result<Box<dyn Read + '_>> {
         Ok(match self {
             Self::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(message)),
@@ -121,6 +123,7 @@ impl Compression {
         }
     }
 
+    /// Compresses one whole message, with gzip at its fastest level or Zstandard at `ZSTD_LEVEL`.
     fn compress(self, plain: &[u8]) -> io::Result<Vec<u8>> {
         match self {
             Self::Zstd => zstd::bulk::compress(plain, ZSTD_LEVEL),

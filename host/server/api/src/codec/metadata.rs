@@ -62,6 +62,8 @@ pub fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Result<Option<&'a str>,
         .transpose()
 }
 
+/// Reads a call's client id and request id from its metadata. A call without a session has an empty client id and the
+/// request id 0. A client id without a request id is refused.
 fn session(metadata: &MetadataMap) -> Result<(String, u64), Refusal> {
     let client_id = text(metadata, CLIENT_ID)?.unwrap_or_default().to_owned();
     let request_id = match text(metadata, REQUEST_ID)? {

@@ -32,14 +32,15 @@ impl Events for Service {
     type WatchStream = tokio_stream::Empty<Result<Event, Status>>;
 
     async fn watch(&self, mut request: Request<WatchEvents>) -> Result<Response<Self::WatchStream>, Status> {
-        let weight = release_message_buffer(&mut request, |watch| &mut watch.request)?;
+        let connection_class = release_message_buffer(&mut request, |watch| &mut watch.request)?;
         let (who, timeout, request) = parts(request);
         let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
         // Plain topics bypass the module's own checks.
         let permission = if request.method.is_empty() { Permission::Sql } else { Permission::Read };
         let caller = who.authorize_call(&self.host, permission, &request.machine)?;
         let subscriber =
-            watch::begin(&self.machines, &self.features.subscriptions, request, caller, timeout, weight).await?;
+            watch::begin(&self.machines, &self.features.subscriptions, request, caller, timeout, connection_class)
+                .await?;
         Ok(respond::<()>(subscriber, MessageForm::Events, deadline).map(|()| tokio_stream::empty()))
     }
 

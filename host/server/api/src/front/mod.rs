@@ -85,6 +85,8 @@ struct CallPipeline {
 }
 
 impl CallPipeline {
+    /// Takes a request through the pipeline's stages: admission, then authorization and routing, and `serve` if this
+    /// host is to answer it.
     fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
         let inflated_bytes_max = message_bytes_max(&self.machines.shared().host.settings) as u64;
         admission::admit(inflated_bytes_max, request, |request| {

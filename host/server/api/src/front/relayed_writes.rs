@@ -59,7 +59,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
         let under_way = machine.group.positions.begin_forwarded();
         let applied = observed.around_result(async {
             let named = machines.resolve_for_calls(&call.machine).await?;
-            named.write(call, write.caller, Some(timeout), account.weight()).await
+            named.write(call, write.caller, Some(timeout), account.connection_class()).await
         });
         reply(Some(applied.await.map(|reply| (reply.index, reply.encode_to_vec().into())))).await;
         drop((permit, under_way, charge));

@@ -92,6 +92,8 @@ impl Comparison {
         }
     }
 
+    /// Notes the changes of a method that break its callers, and queues its request and reply types for comparison.
+    /// `new` is `None` if the new module lacks the method.
     fn compare_method(&mut self, old: &MethodDescriptor, new: Option<&MethodDescriptor>) {
         let name = format!("the method {}/{}", old.parent_service().name(), old.name());
         let Some(new) = new else { return self.note(&format!("{name} is removed")) };
@@ -105,6 +107,7 @@ impl Comparison {
         self.enqueue(old.output(), new.output());
     }
 
+    /// Notes the breaking changes of a message's fields, including fields that become required.
     fn compare_message(&mut self, old: &MessageDescriptor, new: &MessageDescriptor) {
         for field in old.fields() {
             if let Some(change) = self.compare_field(&field, new) {
@@ -142,6 +145,8 @@ impl Comparison {
         (old.json_name() != new.json_name()).then(|| "changes its name in JSON".to_owned())
     }
 
+    /// Notes the values of an enum that are removed or get another number. Values are matched by name. Does nothing if
+    /// `visit` declines the pair.
     fn compare_enum(&mut self, old: &EnumDescriptor, new: &EnumDescriptor) {
         if !self.visit(old.full_name(), new.full_name(), old.values().len()) {
             return;
@@ -158,6 +163,8 @@ impl Comparison {
     }
 }
 
+/// The word for a method's kind in messages. A method that streams its replies is a subscription, even if it is marked
+/// as having no side effects.
 fn method_kind(method: &MethodDescriptor) -> &'static str {
     let options = method.method_descriptor_proto().options.as_ref();
     if method.is_server_streaming() {

@@ -50,6 +50,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
     }
 }
 
+/// Converts a change of a schema object to the API's form, in which the kind of change is a word.
 fn schema_change(change: trial::SchemaChange) -> SchemaChange {
     let name = match change.change {
         Change::Created => "created",
@@ -74,6 +75,7 @@ pub fn rehearsal_message(report: Report) -> RehearsalEvent {
     RehearsalEvent { event: Some(event) }
 }
 
+/// Converts an event of a running rehearsal to the message that is streamed to the client.
 fn rehearsal_event(event: trial::RehearsalEvent) -> Event {
     match event {
         trial::RehearsalEvent::Progress { stage, done, total } => {
@@ -108,6 +110,8 @@ fn answer(answer: Answer) -> RehearsedAnswer {
     RehearsedAnswer { code, message, reply, reply_bytes, fuel: cost.fuel, sql_steps: cost.sql_steps, time_ns }
 }
 
+/// Converts a finished rehearsal to the API's form. `before` is the replay with the original modules, and `after` that
+/// with the new one.
 fn rehearsal_report(report: Rehearsal) -> RehearsalReport {
     RehearsalReport {
         activation: Some(dry_run_report(report.activation)),

@@ -16,7 +16,7 @@ use telegraft_proto::{
 
 use telegraft_server_access::who::Who;
 use telegraft_server_base::{
-    admission::memory::Weight,
+    admission::memory::ConnectionClass,
     refusal::Refusal,
     telemetry::context::{Context, Trace},
 };
@@ -46,7 +46,7 @@ pub async fn write(
     machines: &Machines,
     to: &PeerState,
     who: &Who,
-    weight: Weight,
+    connection_class: ConnectionClass,
     call: &WriteCall,
     timeout: Option<Duration>,
 ) -> Option<Result<CallReply, Refusal>> {
@@ -61,7 +61,7 @@ pub async fn write(
         caller: who.authorize_call(host, Permission::Write, &call.machine).ok()?,
         call: call.encode_to_vec().into(),
         directory_index: directory.index,
-        is_light: weight == Weight::Light,
+        is_light: connection_class == ConnectionClass::Light,
         request_id: context.id.map(|id| id.to_string()).unwrap_or_default(),
         is_undecided: context.trace == Trace::Undecided,
     };
@@ -121,7 +121,7 @@ async fn respond(
     };
     let account = account_of(&head.extensions).ok()?;
     let who = Who::from_extensions(&head.extensions);
-    let response = match write(machines, to, &who, account.weight(), &call, timeout(&head.headers)).await? {
+    let response = match write(machines, to, &who, account.connection_class(), &call, timeout(&head.headers)).await? {
         Ok(reply) if is_by_name => unary::response(tonic::Response::new(reply.encode_to_vec().into())),
         Ok(reply) => match (unary::response(metadata::response(reply)), Compression::for_grpc_reply(&head.headers)) {
             (response, Some(compression)) => compress_replies(response, compression, account.clone()),

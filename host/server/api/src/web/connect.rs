@@ -140,6 +140,8 @@ impl ConnectCall {
         Ok(())
     }
 
+    /// Records the called method, once the form of the request is found to suit it: GET may only call a read, and the
+    /// request must stream if and only if the method does. A method that was recorded earlier stays.
     fn set_method(&self, method: MethodDescriptor) -> Result<(), Failure> {
         let options = method.method_descriptor_proto().options.as_ref();
         let is_read = options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects);
@@ -262,6 +264,7 @@ impl ConnectCall {
     }
 }
 
+/// Collects a request's body in memory, ignoring trailers. Fails as soon as it exceeds `bytes_max`.
 async fn read_whole(body: &mut Body, bytes_max: usize) -> Result<Bytes, Status> {
     let mut whole = BytesMut::new();
     while let Some(frame) = body.frame().await {

@@ -345,6 +345,7 @@ fn is_grpc(request: &Request<Body>) -> bool {
     request.version() == Version::HTTP_2 && request.method() == Method::POST && matches!(rest, Some([] | [b';', ..]))
 }
 
+/// Refuses a request whose headers and path together exceed `max` bytes, with the status 431, and counts the refusal.
 fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
     let bytes = header_bytes(request.headers()) + request.uri().path().len() as u64;
     if bytes > max {

@@ -30,9 +30,10 @@ pub const COVERED_BYTES: u64 = 1 << 10;
 /// Bytes up to which a connection is light: about 30 small calls.
 const LIGHT_BYTES_MAX: u64 = 128 << 10;
 
-/// How much a connection holds.
+/// The class of a client's connection, by the memory that its waiting calls hold. An overloaded queue refuses the calls
+/// of heavy connections first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weight {
+pub enum ConnectionClass {
     /// A few small calls. They are the last to be refused.
     Light,
     /// More than that.
@@ -81,9 +82,9 @@ impl Account {
         self.is_peer
     }
 
-    /// How much the connection holds now.
-    pub fn weight(&self) -> Weight {
-        if self.held_bytes.load(Relaxed) <= LIGHT_BYTES_MAX { Weight::Light } else { Weight::Heavy }
+    /// The class of the connection, by the memory that it holds now.
+    pub fn connection_class(&self) -> ConnectionClass {
+        if self.held_bytes.load(Relaxed) <= LIGHT_BYTES_MAX { ConnectionClass::Light } else { ConnectionClass::Heavy }
     }
 
     /// Counts `bytes` until the charge is dropped.

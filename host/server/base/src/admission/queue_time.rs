@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     bounds::{Bound, Bounds},
-    memory::Weight,
+    memory::ConnectionClass,
 };
 use crate::refusal::{Cause, Refusal};
 
@@ -88,21 +88,30 @@ impl QueueTime {
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would
     /// wait for more than `overload.queue_time_max`.
-    pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<QueuedCall<'_>, Refusal> {
-        self.admit_at(Instant::now(), bounds, weight, deadline)
+    pub fn admit(
+        &self,
+        bounds: &Bounds,
+        connection_class: ConnectionClass,
+        deadline: Instant,
+    ) -> Result<QueuedCall<'_>, Refusal> {
+        self.admit_at(Instant::now(), bounds, connection_class, deadline)
     }
 
+    /// Does the work of `admit` at the time `now`, which tests can choose. The call counts as waiting until the result
+    /// is dropped. A refusal is counted in `bounds`.
     fn admit_at(
         &self,
         now: Instant,
         bounds: &Bounds,
-        weight: Weight,
+        connection_class: ConnectionClass,
         deadline: Instant,
     ) -> Result<QueuedCall<'_>, Refusal> {
         let ahead = self.waiting.fetch_add(1, Relaxed);
         let admitted = QueuedCall { queue: self, ahead, admitted_at: now, is_ended: false };
         // After a refusal, dropping `admitted` takes the call out of the count again.
-        let Some(refusal) = self.refusal_if_too_slow(ahead, bounds, weight, now, deadline) else { return Ok(admitted) };
+        let Some(refusal) = self.refusal_if_too_slow(ahead, bounds, connection_class, now, deadline) else {
+            return Ok(admitted);
+        };
         bounds.count_refusal(Bound::QueueTime, &refusal.message);
         Err(refusal)
     }
@@ -113,14 +122,14 @@ impl QueueTime {
         &self,
         ahead: u64,
         bounds: &Bounds,
-        weight: Weight,
+        connection_class: ConnectionClass,
         now: Instant,
         deadline: Instant,
     ) -> Option<Refusal> {
         if ahead < SHORT_QUEUE {
             return None;
         }
-        if ahead >= LONG_QUEUE && weight == Weight::Heavy && self.is_stalled() {
+        if ahead >= LONG_QUEUE && connection_class == ConnectionClass::Heavy && self.is_stalled() {
             let message =
                 format!("the machine migrates its data, and {ahead} calls wait for it already: try again later");
             return Some(Refusal::new(Cause::Overloaded, message).with_retry_after(ESTIMATE_LIFETIME_MIN));
@@ -130,7 +139,10 @@ impl QueueTime {
         let expected = Duration::from_nanos(self.current_ns_per_call(now).saturating_mul(calls));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
             "half of its time limit"
-        } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
+        } else if connection_class == ConnectionClass::Heavy
+            && ahead >= LONG_QUEUE
+            && expected > bounds.settings.queue_time_max
+        {
             "overload.queue_time_max"
         } else {
             return None;
@@ -234,10 +246,10 @@ mod tests {
 
     /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it
     /// was late.
-    fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
+    fn admitted(samples: &[(u64, u64, bool)], connection_class: ConnectionClass, seconds: u64) -> usize {
         let queue = QueueTime::for_writes();
         let bounds = Bounds::new(OverloadSettings::default());
-        let admit = |now| queue.admit_at(now, &bounds, weight, now + Duration::from_secs(seconds)).ok();
+        let admit = |now| queue.admit_at(now, &bounds, connection_class, now + Duration::from_secs(seconds)).ok();
         let mut now = Instant::now();
         for (ahead, seconds, is_late) in samples {
             let mut call = admit(now).unwrap();
@@ -253,7 +265,7 @@ mod tests {
         for (answers, is_refused) in [(80, false), (5, true)] {
             let queue = QueueTime::for_writes();
             let bounds = Bounds::new(OverloadSettings::default());
-            let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5));
+            let admit = |now| queue.admit_at(now, &bounds, ConnectionClass::Light, now + Duration::from_secs(5));
             let begun = Instant::now();
             let pause = Duration::from_millis(500);
             let mut calls: Vec<_> = (0..80).map(|_| admit(begun).unwrap()).collect();
@@ -282,7 +294,7 @@ mod tests {
                 queue.waiting.fetch_add(1, Relaxed);
                 QueuedCall { queue: &queue, ahead: 100, admitted_at: now.checked_sub(time).unwrap(), is_ended: true }
                     .record_sample(time, false);
-                queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).is_err()
+                queue.admit_at(now, &bounds, ConnectionClass::Light, now + Duration::from_secs(5)).is_err()
             };
             let refused = (0..10_000).filter(is_refused).count();
             assert!(refused > refused_min, "{refused} with {waiting} waiting");
@@ -291,34 +303,35 @@ mod tests {
 
     #[test]
     fn a_queue_is_as_long_as_its_calls_can_wait() {
-        assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 1_000), 72);
-        assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 5), 16);
-        assert_eq!(admitted(&[(99, 30, false)], Weight::Heavy, 1_000), 1_024);
-        assert_eq!(admitted(&[(99, 30, false)], Weight::Light, 1_000), 1_667);
+        assert_eq!(admitted(&[(9, 70, false)], ConnectionClass::Light, 1_000), 72);
+        assert_eq!(admitted(&[(9, 70, false)], ConnectionClass::Light, 5), 16);
+        assert_eq!(admitted(&[(99, 30, false)], ConnectionClass::Heavy, 1_000), 1_024);
+        assert_eq!(admitted(&[(99, 30, false)], ConnectionClass::Light, 1_000), 1_667);
     }
 
     #[test]
     fn a_migration_keeps_heavy_connections_from_filling_the_host_with_its_calls() {
         let queue = QueueTime::for_writes();
         let bounds = Bounds::new(OverloadSettings::default());
-        let admit = |weight| queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(60)).ok();
+        let admit =
+            |connection_class| queue.admit(&bounds, connection_class, Instant::now() + Duration::from_secs(60)).ok();
         queue.set_stalled(true);
-        let waiting: Vec<_> = std::iter::from_fn(|| admit(Weight::Heavy)).take(5_000).collect();
-        assert!(waiting.len() == 1_024 && admit(Weight::Light).is_some());
+        let waiting: Vec<_> = std::iter::from_fn(|| admit(ConnectionClass::Heavy)).take(5_000).collect();
+        assert!(waiting.len() == 1_024 && admit(ConnectionClass::Light).is_some());
         queue.set_stalled(false);
-        assert!(admit(Weight::Heavy).is_some());
+        assert!(admit(ConnectionClass::Heavy).is_some());
     }
 
     #[test]
     fn one_slow_batch_of_few_calls_does_not_refuse_a_burst() {
-        assert_eq!(admitted(&[(4, 1, false)], Weight::Light, 60), 5_000);
+        assert_eq!(admitted(&[(4, 1, false)], ConnectionClass::Light, 60), 5_000);
     }
 
     #[test]
     fn late_calls_only_raise_the_estimate_and_single_ones_only_lower_it() {
-        assert_eq!(admitted(&[(9, 70, true), (99, 30, true)], Weight::Light, 1_000), 72);
-        assert_eq!(admitted(&[(0, 70, false)], Weight::Heavy, 5), 5_000);
-        assert_eq!(admitted(&[(9, 70, true), (0, 0, false)], Weight::Heavy, 5), 5_000);
+        assert_eq!(admitted(&[(9, 70, true), (99, 30, true)], ConnectionClass::Light, 1_000), 72);
+        assert_eq!(admitted(&[(0, 70, false)], ConnectionClass::Heavy, 5), 5_000);
+        assert_eq!(admitted(&[(9, 70, true), (0, 0, false)], ConnectionClass::Heavy, 5), 5_000);
     }
 
     #[test]
@@ -327,7 +340,7 @@ mod tests {
             let queue = QueueTime::for_writes();
             let bounds = Bounds::new(OverloadSettings::default());
             let now = Instant::now();
-            let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).ok();
+            let admit = |now| queue.admit_at(now, &bounds, ConnectionClass::Light, now + Duration::from_secs(5)).ok();
             let mut call = admit(now.checked_sub(Duration::from_secs(5)).unwrap()).unwrap();
             call.ahead = AHEAD_MIN;
             if is_ended {

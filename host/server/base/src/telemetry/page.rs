@@ -88,6 +88,8 @@ impl Page {
         );
     }
 
+    /// Appends one metric with its help text and all its samples, in Prometheus's text format. A metric without samples
+    /// is left out.
     fn add_family(
         &mut self,
         name: &str,

@@ -11,7 +11,7 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_server_base::{
-    admission::memory::Weight,
+    admission::memory::ConnectionClass,
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
 };
 use telegraft_server_member::host::state::HostState;
@@ -37,7 +37,7 @@ impl ResolvedMachine {
         call: WriteCall,
         caller: Option<Caller>,
         timeout: Option<Duration>,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check_call(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
@@ -45,9 +45,9 @@ impl ResolvedMachine {
         check_session(&call.client_id, call.request_id)?;
         self.check_route(&call.method, caller.as_ref())?;
         if let Some(check) = self.check_read_for(&call) {
-            Box::pin(self.run_check_read(check, &caller, deadline, weight)).await?;
+            Box::pin(self.run_check_read(check, &caller, deadline, connection_class)).await?;
         }
-        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
+        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, connection_class, deadline)?;
         let recording = CallRecorder::begin(self, CallKind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
@@ -79,11 +79,11 @@ impl ResolvedMachine {
         check: ReadCall,
         caller: &Option<Caller>,
         deadline: Instant,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<(), Refusal> {
         let ask = |consistency: Consistency| {
             let call = ReadCall { consistency: consistency.into(), ..check.clone() };
-            self.query(call, caller.clone(), Some(deadline.saturating_duration_since(Instant::now())), weight)
+            self.query(call, caller.clone(), Some(deadline.saturating_duration_since(Instant::now())), connection_class)
         };
         if ask(Consistency::Local).await.is_ok() {
             return Ok(());
@@ -103,12 +103,12 @@ impl ResolvedMachine {
         call: ReadCall,
         caller: Option<Caller>,
         timeout: Option<Duration>,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<CallReply, Refusal> {
         self.check_unary(&call.method)?;
         let generation = self.reader.generation();
         let is_linearizable = call.consistency() == Consistency::Linearizable;
-        let answer = self.query(call, caller, timeout, weight).await;
+        let answer = self.query(call, caller, timeout, connection_class).await;
         // A read that is not linearizable may have missed the activation that added its method. So this host catches
         // up, and has the client retry if the module has changed. That does not apply while this host waits for another
         // engine, because the answer then comes from another host.
@@ -214,7 +214,7 @@ impl ResolvedMachine {
         call: ReadCall,
         caller: Option<Caller>,
         timeout: Option<Duration>,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check_call(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
@@ -228,7 +228,7 @@ impl ResolvedMachine {
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
         let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.newest_applied_index();
-        let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
+        let admit = || self.group.read_queue.admit(&self.host.ports.bounds, connection_class, deadline);
         let admitted = is_queued.then(admit).transpose()?;
         let recording = CallRecorder::begin(self, CallKind::Read, &call.method);
         let read = ModuleRead {

@@ -304,6 +304,8 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcom
     }
 }
 
+/// Builds this host's membership from the cluster's reply to its request to join. The `listed_` fields record what the
+/// host's own settings say, which may differ from what the cluster has assigned.
 fn membership_from_reply(settings: &Settings, reply: JoinReply) -> anyhow::Result<Membership> {
     let address = |host: HostRecord| HostAddress { id: host.id, client: host.client_address, peer: host.peer_address };
     let host = reply.host.context("the cluster's answer does not say who this host is")?;

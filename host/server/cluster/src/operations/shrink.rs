@@ -114,6 +114,7 @@ fn replace_database(
     Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
+/// The refusal that a client gets for a failed shrink. Shrinking reports its failures as those of a trial.
 fn refusal_for(error: TrialError) -> Refusal {
     match error {
         TrialError::Stopped => {

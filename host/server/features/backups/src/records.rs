@@ -51,6 +51,8 @@ fn binding(webhook: &WebhookRecord) -> Rule {
     Rule { machines: WEBHOOK_BINDING.to_owned(), name: webhook.name.clone(), ..Rule::default() }
 }
 
+/// Moves a webhook's URL and secrets out of its record into `saved.encrypted`. Returns `None` if there is no record, or
+/// if `keys` cannot encrypt. In that case too they are removed from the record, so they are never saved in plain text.
 fn encrypt(keys: &Keys, saved: &mut SavedWebhook) -> Option<()> {
     let record = saved.record.as_mut()?;
     let hidden = WebhookRecord {

@@ -30,6 +30,8 @@ pub async fn end_logins(machines: &Weak<Machines>, machine: &Machine, user: &[u8
     }
 }
 
+/// Carries out a module's request to end all logins of `user`, a principal in UTF-8, in the project that `machine`
+/// belongs to. Returns once the directory has applied that.
 async fn submit(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Result<(), Refusal> {
     let Some(user) = str::from_utf8(user).ok().filter(|user| (1..=USER_BYTES_MAX).contains(&user.len())) else {
         return Err(Refusal::bad_call("logins are ended by their user's principal"));

@@ -262,6 +262,8 @@ impl SenderTask {
             && host.directory.current().supports(ClusterFeature::Calls)
     }
 
+    /// Does one task of the sender: attempts an HTTP request, ships calls to another machine, or proposes entries. If
+    /// this host refuses a request or a shipment itself, the outcome is "postponed".
     async fn carry_out(&self, task: Task) -> TaskOutcome {
         match task {
             Task::Request(slot, destination) => {

@@ -157,6 +157,8 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &LeaderCache, requ
     reply
 }
 
+/// Delivers calls to the host `id`, which has the receiving machine, directly if that is this host. If the host does
+/// not answer, the result is an empty reply that says so.
 async fn deliver_to_host(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     if id == host.id() {

@@ -42,6 +42,8 @@ impl CaClient {
         self.retry_after_s.load(Relaxed)
     }
 
+    /// Sends a request of the ACME library to the CA through the host's HTTP client. Stores the response's Retry-After
+    /// in `retry_after_s`, or 0 if it has none, and passes it on as a number of seconds.
     async fn send(self, request: Request<BodyWrapper<Bytes>>) -> Result<BytesResponse> {
         let (head, body) = request.into_parts();
         let url = head.uri.to_string();

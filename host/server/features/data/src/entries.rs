@@ -162,6 +162,7 @@ fn describe(body: &Body) -> (&'static str, String) {
     }
 }
 
+/// A few words about an entry that changes stored files, for the entry's detail in listings of the log.
 fn describe_file_change(change: &change_files::Change) -> String {
     use change_files::Change::{Abandon, Commit, Expire, Forget, Reserve};
     match change {

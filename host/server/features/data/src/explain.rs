@@ -142,6 +142,7 @@ fn notes(explained: &CallExplanation, command: &Command, recorded: Option<&CallO
     notes
 }
 
+/// Converts a traced SQL statement to the API's form. Its `error` is empty if the statement succeeded.
 fn explain_statement(traced: TracedStatement) -> ExplainedStatement {
     let TracedStatement { number, sql, params, first_rows, rows, changed, steps, error, is_cut } = traced;
     ExplainedStatement {
@@ -158,6 +159,9 @@ fn explain_statement(traced: TracedStatement) -> ExplainedStatement {
     }
 }
 
+/// Converts an entry's output to the API's form, with the payload cut to `OUTPUT_BYTES_MAX`. `name` is a topic, an
+/// alarm's name, a file's id or a call's target. `other` is the followed topic or a call's handler. Fields that a kind
+/// does not have are empty or 0.
 fn explain_output(output: Output) -> ExplainedOutput {
     let (kind, name, payload, other, at_us) = match output {
         Output::Emit { topic, payload } => ("event", topic, payload, String::new(), 0),
@@ -183,6 +187,8 @@ fn explain_output(output: Output) -> ExplainedOutput {
     ExplainedOutput { kind: kind.to_owned(), name, payload, payload_bytes, other, at_us }
 }
 
+/// Converts the result of a call that an entry handled to the API's form. The payload is the response's body or the
+/// reply, cut to `OUTPUT_BYTES_MAX`, and is empty for a failure.
 fn explain_result(result: CallResult) -> ExplainedResult {
     let outcome = entries::describe_result(&result);
     let CallResult { id, handler, value, failures, outcome: ended } = result;

@@ -60,6 +60,7 @@ pub async fn cancel(
     Err(Refusal::new(Cause::PreconditionFailed, message))
 }
 
+/// Looks up the revision that `request` names in the up-to-date directory. Refuses if the cluster does not have it.
 async fn current_revision(
     machines: &Machines,
     requester: &Requester<'_>,

@@ -171,6 +171,8 @@ impl<'a> RevisionDriver<'a> {
         }
     }
 
+    /// Stores the revision's progress in the directory whenever it changes, until this future is dropped. It pauses
+    /// first, so that quick changes make one write. A write that fails is tried again.
     async fn keep_reporting(&self, mut changes: watch::Receiver<RevisionProgress>) -> Infallible {
         loop {
             // The sender is a part of `self`.

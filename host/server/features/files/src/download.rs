@@ -99,6 +99,8 @@ pub async fn answer(
     Ok(Response::from_parts(head, stream::try_unfold(sending, DownloadStream::advance).boxed()))
 }
 
+/// Opens a `range` of a stored file's bytes in the storage at `root`. Fails if the object is missing, or if the storage
+/// does not answer within `FIRST_BYTE_TIMEOUT`.
 async fn open_object(root: &Location, row: &FileRow, range: Range<u64>) -> anyhow::Result<Chunks> {
     let (project, origin) = split_location(&row.location).context("a file's location is malformed")?;
     let opened = timeout(FIRST_BYTE_TIMEOUT, streams::read(&root.within(project).within(origin), &row.id, range)).await;

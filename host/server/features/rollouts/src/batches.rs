@@ -55,6 +55,8 @@ enum AttemptOutcome {
 }
 
 impl AttemptOutcome {
+    /// Interprets a host's reply to a rollout's task for one machine. A reply that is neither busy nor refused and has
+    /// no outcome, as that of a dry run, passes and leaves the machine pending.
     fn from_reply(reply: RolloutTaskReply) -> Self {
         let refused = |why: &str| Self::Refused(why.to_owned());
         match reply.taken.map(|taken| taken.outcome()) {
@@ -168,6 +170,8 @@ impl RolloutTurn {
         allowed.checked_sub(self.host().directory.current().tally(&rollout).refused)
     }
 
+    /// Has a host run the rollout's task for one machine, once, and returns `waiting` with the outcome. `task` makes
+    /// the task from the machine's group. The outcome is `Gone` if the directory no longer has the machine.
     async fn attempt(&self, waiting: PendingMachine, task: fn(u64) -> Task) -> (PendingMachine, AttemptOutcome) {
         let Some(machine) = self.host().directory.current().machines.get(&waiting.group).cloned() else {
             return (waiting, AttemptOutcome::Gone);

@@ -200,6 +200,9 @@ fn last_refusal(machine: &ResolvedMachine) -> Result<String, Refusal> {
     Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
+/// Tries the rollout's module on a copy of `machine`, after waiting until the machine has what it inherits from its
+/// prefix. The reply's `refused` is empty if the module would be activated. An error means that the dry run could not
+/// be made.
 async fn dry_run(machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
     until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
     let module = module_of(rollout);

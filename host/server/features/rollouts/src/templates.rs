@@ -126,6 +126,7 @@ pub fn cluster_module_info(module: &ClusterModule) -> ModuleInfo {
     ModuleInfo { digest, name, version, schema, size, reuse, ..ModuleInfo::default() }
 }
 
+/// Converts a template to the API's form, with the number of its machines. A stored 0 for `replicas` means the default.
 fn template_message(directory: &State, template: &TemplateRecord) -> Template {
     Template {
         machines: template.machines.clone(),

@@ -114,6 +114,8 @@ pub fn return_path(requested: &str) -> Result<String, Refusal> {
     Ok(if path.len() > PATH_BYTES_MAX { "/".to_owned() } else { path })
 }
 
+/// A response with the headers that all answers of sign-in need: browsers must not cache or frame it, run scripts in
+/// it, or pass its URL on as a referrer.
 fn response(status: StatusCode, content_type: &'static str, body: String) -> Response<Bytes> {
     let mut response = Response::new(Bytes::from(body));
     *response.status_mut() = status;

@@ -36,6 +36,8 @@ fn is_known_provider(issuer: &str) -> bool {
 }
 
 impl Endpoints {
+    /// GitHub's fixed endpoints. GitHub offers plain OAuth, not OpenID Connect, so it has no keys for ID tokens, and
+    /// the user is fetched from its API instead.
     pub(crate) fn of_github() -> Result<Self> {
         let oauth = format!("{GITHUB}/login/oauth");
         Ok(Self {

@@ -98,6 +98,8 @@ impl SignIn {
         Arc::new(Self { keys, http, endpoints_cache: Mutex::default(), failures: Mutex::default() })
     }
 
+    /// The endpoints of the provider `issuer`, from its OpenID configuration, which is fetched and then cached for
+    /// `CONFIGURATION_CACHE_TIME`. GitHub's are fixed.
     pub(crate) async fn endpoints(&self, issuer: &str) -> Result<Arc<Endpoints>> {
         if issuer == GITHUB {
             return Endpoints::of_github().map(Arc::new);
@@ -210,6 +212,8 @@ impl SignIn {
     }
 }
 
+/// Builds a request to a provider that asks for JSON: a POST of the URL-encoded `form` if there is one, and otherwise a
+/// GET. `authorization` is the whole value of that header.
 fn json_request(url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<Attempt> {
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));

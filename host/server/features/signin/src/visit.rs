@@ -270,6 +270,8 @@ impl SignInRequest<'_> {
         Ok(LoginId { index: directory.index, random: rand::random() })
     }
 
+    /// Builds the login of a `user` who has just signed in, with the claims that the `rules` choose. It lasts the
+    /// rules' days from now, at most `DAYS_MAX`. Nothing is stored.
     fn new_login(&self, id: LoginId, user: &User, rules: &SignInRules) -> Result<Login, Refusal> {
         let began_us = now_us();
         Ok(Login {
@@ -290,6 +292,8 @@ impl SignInRequest<'_> {
         Ok(response)
     }
 
+    /// Clears the browser's login cookie. If its login has not ended yet, this first ends it in the directory, so that
+    /// a copy of the cookie stops working too.
     async fn sign_out(&self) -> HttpResult {
         let directory = self.machines.shared().host.confirmations.recent().await?;
         if let Some(login) = self.login().filter(|login| !directory.has_login_ended(login, directory.confirmation)) {

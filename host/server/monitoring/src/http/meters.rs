@@ -21,6 +21,8 @@ pub fn render(machines: &Machines, overview: &Overview, page: &mut Page) {
     render_grpc_methods(page);
 }
 
+/// Adds the metrics that sum up all machines of this host: how many are in each condition, and the worst lag and
+/// database usage.
 fn render_machine_counts(overview: &Overview, page: &mut Page) {
     page.add_rows([
         ("machines", "Machines that run on this host.", overview.running),
@@ -61,6 +63,7 @@ fn render_log_sizes(machines: &Machines, page: &mut Page) {
     ]);
 }
 
+/// Adds the metrics of clients' calls, of modules' alarms and HTTP requests, and of exported spans.
 fn render_calls(page: &mut Page) {
     let kinds = [("write", &METERS.writes), ("read", &METERS.reads)];
     let ended = kinds.iter().flat_map(|(kind, meters)| {
@@ -88,6 +91,8 @@ fn render_calls(page: &mut Page) {
     ]);
 }
 
+/// Adds the metrics of elections and proposals over all groups, and the durations of fsyncs, of applying, and of round
+/// trips to peers.
 fn render_consensus(page: &mut Page) {
     page.add_counters([
         ("elections", "Elections in which this host was a candidate, in all groups.", &METERS.elections),
@@ -104,6 +109,8 @@ fn render_consensus(page: &mut Page) {
     page.add_histograms("telegraft_peer_round_trip_seconds", "Duration of a small call to another host.", by_peer);
 }
 
+/// Adds the customary `grpc_server_*` metrics for each method that has been called. A status other than OK appears only
+/// once it has occurred.
 fn render_grpc_methods(page: &mut Page) {
     let labeled = |method: Arc<Method>| {
         let (service, name) = method.name.split_once('/').unwrap_or_default();

@@ -116,6 +116,7 @@ fn render_delays(host: &HostState, page: &mut Page) {
     );
 }
 
+/// Adds the metrics that say which peers are connected, and how many connections each port has, allows and has refused.
 fn render_connections(host: &HostState, page: &mut Page) {
     type Value = fn(&Port) -> u64;
     let peers = host.peers.all();

@@ -34,6 +34,8 @@ async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResp
     ready::answer(&machines, uri.query().unwrap_or_default()).await
 }
 
+/// Answers a request for the metrics, in Prometheus's text format. If the host stalls meanwhile, it answers with the
+/// fallback page instead of waiting for the whole one.
 async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
     // Rendering looks at every machine and at files, so it runs on a thread that may block, where it cannot delay
     // Raft's messages. The lock keeps concurrent requests from taking many such threads.

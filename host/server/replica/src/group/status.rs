@@ -106,6 +106,8 @@ impl Conditions {
         })
     }
 
+    /// Derives the replica's status. Of the reasons for a halt, waiting goes first, then a forked log, then unusable
+    /// data. Being unsettled counts only if the replica is not halted.
     fn status(&self) -> ReplicaStatus {
         let Some(why) = self.halted() else {
             return self.unsettled().map_or(ReplicaStatus::Runs, |why| ReplicaStatus::Unsettled(why.into()));
@@ -144,6 +146,9 @@ impl StatusWatch {
         });
     }
 
+    /// Stores the machine's latest report, and wakes the watchers if it differs from the one before. Logs that the
+    /// machine halts, waits or resumes, unless the host has halted it itself. Restarts `missing_since` if what is
+    /// missing has changed.
     fn record(&self, report: MachineReport) {
         self.conditions.send_if_modified(|conditions| {
             if conditions.report == report {

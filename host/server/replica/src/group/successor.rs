@@ -52,6 +52,8 @@ pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) 
     choose_among(raft.id(), raft.configuration(), &voters, to)
 }
 
+/// Chooses the host to which the leader `me` hands over. A requested host `to` must be a voter, and be reachable or
+/// `me` itself. Without a request, the best of the reachable `voters` is chosen.
 fn choose_among(
     me: NodeId,
     configuration: &Configuration,

@@ -105,6 +105,8 @@ pub async fn propose_checkpoints(
     }
 }
 
+/// Collects what the decision about a checkpoint depends on. `lacks_digests` says that not all voters can be expected
+/// to send their digests: one is down, or the cluster does not exchange digests yet.
 fn gather_facts(host: &HostState, group: &GroupState, machine: &MachineReader) -> CheckpointFacts {
     let lacks_voter = group.members().voters.iter().any(|id| host.is_down(*id));
     CheckpointFacts {
@@ -179,6 +181,8 @@ fn worth_proposing(proposals: Vec<Bytes>, host_id: u64) -> Vec<Command> {
     others
 }
 
+/// Submits `command`, up to `ATTEMPTS` times while the refusal allows a retry. A failure is only logged, so the caller
+/// does not learn whether the command was applied.
 async fn propose(writes: &WriteRouter, command: Command) {
     for attempt in 1..=ATTEMPTS {
         match writes.submit(command.clone(), writes.deadline(None)).await {

@@ -60,6 +60,8 @@ pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageErr
     }
 }
 
+/// Halts the group on this host because its log is damaged, with a message for the operator. The replica gets the same
+/// status as one whose log has forked.
 fn halt(group: &GroupState, error: &StorageError) {
     let cause = chain(error);
     group.status.halt_forked(match group.id {

@@ -105,7 +105,8 @@ fn compare_and_announce(host: &HostState, group: &GroupState) {
 }
 
 /// Queues a digest for the next frame to a peer. `agreed` is 0 when a follower reports its own digest.
-fn queue_digest(host: &HostState, to: NodeId, group: u64, (index, digest): DigestPoint, agreed: Index) {
+fn queue_digest(host: &HostState, to: NodeId, group: u64, point: DigestPoint, agreed: Index) {
+    let (index, digest) = point;
     if let Some(peer) = host.peer(to) {
         peer.digests.add(GroupDigest { group, index, digest: Bytes::copy_from_slice(&digest), agreed });
     }

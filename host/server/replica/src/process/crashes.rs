@@ -72,6 +72,8 @@ impl fmt::Display for Crash {
 }
 
 impl Crash {
+    /// Parses one line of the record of crashes, which has five fields separated by spaces. `None` if the line is
+    /// malformed.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let [time_s, group, resumed, work, entry] = line.split(' ').collect::<Vec<_>>().try_into().ok()?;
         Some(Self {

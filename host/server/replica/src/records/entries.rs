@@ -99,6 +99,8 @@ pub fn record_applied<'a>(entries: impl Iterator<Item = &'a Entry> + Clone, time
     add_spans("apply", entries, time, |parents, key| parents.remove(key));
 }
 
+/// Records a span called `name`, which took `time` and ends now, for each of the `entries` that belongs to a traced
+/// call. `find` looks up an entry's parent span, and may remove it from the map.
 fn add_spans<'a>(
     name: &'static str,
     entries: impl Iterator<Item = &'a Entry> + Clone,

@@ -162,6 +162,8 @@ pub fn process_id() -> u64 {
 }
 
 impl LineBuffer {
+    /// Appends a line with the logger's next sequence number. Then it drops the oldest lines, of whichever machine,
+    /// until the buffer is within its limits, and counts them in `removed`.
     fn add(&mut self, logger: &Logger, line: LogLine) {
         self.bytes += line.text.len();
         let sequence = logger.lines.fetch_add(1, Relaxed);

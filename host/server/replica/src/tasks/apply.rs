@@ -447,6 +447,8 @@ impl Applier {
         Ok(())
     }
 
+    /// Replaces the machine's state with a snapshot from another host, advances the group's positions to it, and
+    /// publishes the machine's new status.
     fn replace_state(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
         let Self { machine, group, .. } = self;
         machine.restore(snapshot)?;

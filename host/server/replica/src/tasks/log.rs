@@ -218,6 +218,8 @@ fn write_batch(
     Ok(())
 }
 
+/// Removes a group's log entries up to `through`. If the stored commit index is below that, it is raised first, with a
+/// write of its own.
 fn run_compaction(writer: &mut dyn LogWriter, compaction: Compaction) -> Result<(), Fault> {
     let Compaction { group, through, log } = compaction;
     let _wait = overdue::begin(WaitKind::Log);

@@ -14,7 +14,7 @@ use http::{HeaderMap, header::CONTENT_TYPE};
 use telegraft_server_base::{
     admission::{
         bounds::Bound,
-        memory::{Account, CALL_BYTES, Charge, Weight},
+        memory::{Account, CALL_BYTES, Charge, ConnectionClass},
     },
     refusal::{Cause, Refusal},
     status::HEADER_BYTES_EACH,
@@ -29,7 +29,7 @@ use self::{reply::CountedReplyBody, request::CountedRequestBody};
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
-/// Metadata of a relayed call whose client's connection is [light](Weight::Light): it holds only a few small calls.
+/// Metadata of a relayed call whose client's connection is [light](ConnectionClass::Light): it holds only a few small calls.
 const LIGHT_METADATA: &str = "telegraft-light";
 
 /// What a call holds of its connection's memory. It is in the request's extensions.
@@ -67,7 +67,7 @@ impl CallMemory {
 }
 
 /// Called when a call's message has been decoded. If the message took far more memory than the call's payload, this
-/// releases the difference. Returns the weight of the call's connection.
+/// releases the difference. Returns the class of the call's connection.
 ///
 /// # Errors
 ///
@@ -75,21 +75,21 @@ impl CallMemory {
 pub fn release_message_buffer<T>(
     request: &mut tonic::Request<T>,
     payload: impl Fn(&mut T) -> &mut Bytes,
-) -> Result<Weight, Refusal> {
+) -> Result<ConnectionClass, Refusal> {
     let held = request.extensions_mut().remove::<CallMemory>().ok_or_else(not_counted)?;
     let payload = payload(request.get_mut());
     if held.detach(payload) {
         held.charge.shrink(held.charge.bytes().saturating_sub(held.base_bytes + payload.len() as u64));
     }
-    Ok(held.account().weight())
+    Ok(held.account().connection_class())
 }
 
 /// Tells the host to which a call is relayed whether its client's connection is light.
 pub fn add_weight_metadata(request: &mut http::request::Parts) {
     request.headers.remove(LIGHT_METADATA);
-    // A single call that is forwarded out of a stream has only a `Weight` in its extensions.
-    let of_held = || request.extensions.get::<CallMemory>().map(|held| held.account().weight());
-    if request.extensions.get::<Weight>().copied().or_else(of_held) == Some(Weight::Light) {
+    // A single call that is forwarded out of a stream has only a `ConnectionClass` in its extensions.
+    let of_held = || request.extensions.get::<CallMemory>().map(|held| held.account().connection_class());
+    if request.extensions.get::<ConnectionClass>().copied().or_else(of_held) == Some(ConnectionClass::Light) {
         request.headers.insert(LIGHT_METADATA, http::HeaderValue::from_static("1"));
     }
 }

@@ -138,6 +138,8 @@ impl LiveStream {
     }
 }
 
+/// Prepares an update of live reads for sending: records its delay, and reserves its bytes in the subscribers' memory
+/// until the result is dropped. If the reads have ended instead, returns the refusal that says why.
 fn to_results(
     EventSource { host, subscribers, .. }: &EventSource,
     update: Result<LiveUpdate, LiveEnd>,

@@ -169,6 +169,8 @@ impl Subscriber {
         Ok((self.subscription.position().complete_through() < after).then_some(after))
     }
 
+    /// Reads the subscription's next page of stored events into `ready`, and advances the subscription past them. If
+    /// its topics have changed on the way, `queued_after` is reset.
     async fn read_from_database(&mut self, needed: Index, deadline: Instant) -> Result<(), Refusal> {
         let page = self.hub.stored.read_page(self.subscription.clone(), needed, deadline).await?;
         self.check_module()?;

@@ -11,7 +11,7 @@ use telegraft_proto::{
     v1::{Consistency, ReadCall, TopicSelection, WatchEvents},
 };
 use telegraft_server_base::{
-    admission::memory::Weight,
+    admission::memory::ConnectionClass,
     refusal::{Cause, Refusal},
 };
 use telegraft_server_cluster::{
@@ -32,7 +32,7 @@ pub async fn begin(
     watch: WatchEvents,
     caller: Option<Caller>,
     timeout: Option<Duration>,
-    weight: Weight,
+    connection_class: ConnectionClass,
 ) -> Result<Subscriber, Refusal> {
     let host = &machines.shared().host;
     check_selection(&watch)?;
@@ -49,11 +49,16 @@ pub async fn begin(
         };
         events.subscribe(Subscription::of_topics(topics, prefixes, after), None, deadline).await?
     } else {
-        StreamingCall { method, request, after, caller }.subscribe(subscriptions, &machine, timeout, weight).await?.0
+        StreamingCall { method, request, after, caller }
+            .subscribe(subscriptions, &machine, timeout, connection_class)
+            .await?
+            .0
     };
     machine.check_name().map(|()| subscriber)
 }
 
+/// Refuses a subscription that mixes the two ways to select events, by a module's method or by topics and prefixes, or
+/// that has a name which is too long.
 fn check_selection(watch: &WatchEvents) -> Result<(), Refusal> {
     let mut texts = watch.topics.iter().chain(&watch.prefixes);
     let mistake = if watch.method.is_empty() && !watch.request.is_empty() {
@@ -88,7 +93,7 @@ impl StreamingCall {
         subscriptions: &Subscriptions,
         machine: &ResolvedMachine,
         timeout: Option<Duration>,
-        weight: Weight,
+        connection_class: ConnectionClass,
     ) -> Result<(Subscriber, u32), Refusal> {
         let Self { method, request, after, caller } = self;
         let deadline = machine.writes.deadline(timeout);
@@ -107,8 +112,15 @@ impl StreamingCall {
         }
         let (fields, activated) = stream_fields(machine, &method)?;
         let machine = machine.clone();
-        let selector =
-            Arc::new(TopicSelector { events, machine, method, request, caller, weight, activated_index: activated });
+        let selector = Arc::new(TopicSelector {
+            events,
+            machine,
+            method,
+            request,
+            caller,
+            connection_class,
+            activated_index: activated,
+        });
         let subscription = selector.select(after, None, timeout).await?;
         let mut subscriber = selector.events.subscribe(subscription, Some(activated), deadline).await?;
         subscriber.select = Some(Box::new(move |old: Subscription| {
@@ -126,7 +138,7 @@ struct TopicSelector {
     method: String,
     request: Bytes,
     caller: Option<Caller>,
-    weight: Weight,
+    connection_class: ConnectionClass,
     /// The index at which the module was activated.
     activated_index: u64,
 }
@@ -153,7 +165,7 @@ impl TopicSelector {
             min_index,
             ..ReadCall::default()
         };
-        let reply = machine.query(call, self.caller.clone(), timeout, self.weight).await?;
+        let reply = machine.query(call, self.caller.clone(), timeout, self.connection_class).await?;
         if stream_fields(machine, method)?.1 != self.activated_index {
             return Err(module_changed());
         }

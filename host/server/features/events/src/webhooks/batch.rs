@@ -153,6 +153,8 @@ fn event_head(position: Position, time_us: u64, topic: &str) -> serde_json::Valu
     json!({ "position": position.to_string(), "time_us": time_us, "topic": topic })
 }
 
+/// One event as JSON for a webhook's request. It has `type` and `payload` if the module's `service` can decode the
+/// payload to at most `DECODED_BYTES_MAX` bytes, and otherwise `payload_base64`.
 fn event_json(service: Option<&Service>, position: Position, time_us: u64, event: &StoredEvent) -> Vec<u8> {
     let mut head = event_head(position, time_us, &event.topic);
     if let Some(message) = payload_type(service, &event.topic)

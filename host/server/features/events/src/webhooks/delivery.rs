@@ -391,6 +391,8 @@ impl Delivery {
         }
     }
 
+    /// Makes one attempt to post `request`, with the webhook's record from a recently confirmed directory. Never
+    /// returns if the webhook has been removed or has another URL, because this delivery is then about to be dropped.
     async fn post(&self, request: &Request) -> Result<(), Failure> {
         let now_us = || self.machine.host.clock.now_us();
         let postponed = |_| Failure(Attempt::Postponed("no majority confirms this host's webhooks".to_owned()));
