@@ -49,6 +49,9 @@ impl Core {
         self.try_call(batch, ask, reuse).unwrap_or_else(CallOutcome::from)
     }
 
+    /// Runs `ask` in the active module, within the batch's transaction. With `reuse`, it takes the batch's kept
+    /// instance if there is one, and keeps the instance afterward if it may. The outcome's `worn` and `died` are about
+    /// a reused instance only: it came near its limits, or it is dead.
     fn try_call(&mut self, batch: &mut Batch, ask: &GuestRequest<'_>, reuse: bool) -> Result<CallOutcome, CallAbort> {
         let Some(active) = batch.active().cloned() else {
             return Err(Cause::NoModuleActive.into());

@@ -223,6 +223,8 @@ impl Location {
         self.list_children_where(|path| fs::metadata(path).ok().is_none_or(|found| found.is_dir())).await
     }
 
+    /// Lists the names of the folders directly below this location. On a file system, `is_folder` decides which entries
+    /// count, and names that are not UTF-8 are left out. For a bucket, `is_folder` is not used.
     async fn list_children_where(&self, is_folder: fn(&Path) -> bool) -> anyhow::Result<Vec<String>> {
         let folder = match self {
             Self::Folder(folder) => folder.clone(),

@@ -67,6 +67,9 @@ fn short_hash(hash: &str) -> &str {
     short_digest(hash.rsplit(':').next().unwrap_or(hash))
 }
 
+/// Describes an entry as pairs of a name and a value, such as `quota` and `100`, by which two revisions are compared.
+/// The value is empty where the name says everything, as for a grant. Without `has_hashes`, the hashes of secrets and
+/// of webhooks' URLs are left out.
 fn entry_facts(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)> {
     let mut all =
         Vec::from_iter(entry.module.as_ref().map(|one| ("module".to_owned(), short_digest(&one.digest).to_owned())));

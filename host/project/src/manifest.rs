@@ -54,6 +54,8 @@ pub fn check_manifest(manifest: &Manifest) -> Result<(), String> {
     check_deployment(deployment.as_ref().ok_or("the manifest needs `deployment`")?, all)
 }
 
+/// Checks a manifest's entry for one machine or prefix, without regard to the other entries or the cluster. The error
+/// describes the first mistake. A limit of 0 is one that the entry does not set.
 fn check_entry(entry: &WantedMachines) -> Result<(), String> {
     let is_prefix = Selector(&entry.machines).is_prefix();
     ensure(is_prefix || machine_name_mistake(&entry.machines).is_none(), "that cannot be the name of a machine")?;
@@ -101,6 +103,8 @@ fn check_role(WantedRole { name, permissions }: &WantedRole) -> Result<(), Strin
     ensure(permissions.len() <= known.len() && permissions.iter().all(|one| known.contains(&one.as_str())), rule)
 }
 
+/// Checks what a manifest wants hosts to serve, and that its modules, sign-in, files and routes agree with `all` its
+/// entries of machines. The error describes the first mistake.
 fn check_deployment(deployment: &Deployment, all: &[WantedMachines]) -> Result<(), String> {
     let Deployment { domains, routes, page, values, modules, headers, .. } = deployment;
     Headers::new(headers).map_err(|(_, why)| why)?;

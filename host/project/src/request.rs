@@ -110,6 +110,8 @@ pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, 
     Ok(revision)
 }
 
+/// Checks what can be checked of a request to deploy without the cluster's state, including its manifest. The error
+/// describes the first mistake.
 fn check_request(request: &DeployProject) -> Result<(), String> {
     settings::check_name(&request.project).map_err(|rule| format!("`project`: {rule}"))?;
     if request.environment.len() > settings::NAME_BYTES_MAX || request.environment.chars().any(char::is_control) {

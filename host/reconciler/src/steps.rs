@@ -86,6 +86,8 @@ impl ClusterApi {
         call!(self, CHANGE_TIMEOUT, ProjectsClient.set(record)).map(drop)
     }
 
+    /// Adds and removes grants of the calling `machines`, and keeps their other grants. Their access entry is removed
+    /// if no grant remains. Reading the entry and writing it are separate calls.
     async fn change_grants(&self, machines: &str, added: Vec<String>, removed: &[String]) -> Result<(), Status> {
         let kind = Kind::Machine.into();
         let name = machines.to_owned();
@@ -100,6 +102,8 @@ impl ClusterApi {
             .map(drop)
     }
 
+    /// Sets and unsets settings of a machine or a prefix. For a prefix, it also waits until the prefix's machines have
+    /// applied the change.
     async fn change_settings(&self, machines: String, set: Vec<Setting>, unset: Vec<String>) -> Result<(), Status> {
         if !Selector(&machines).is_prefix() {
             return call!(

@@ -49,6 +49,8 @@ pub(crate) fn full_path(path: &Path) -> Option<PathBuf> {
     (anchor::is_anchored(path) && !path.is_symlink()).then(|| anchor::resolve(path))
 }
 
+/// The VFS's `xFullPathname`. Writes the path that `full_path` gives for `name` into `buffer`, and leaves any other
+/// name to the system's function.
 unsafe extern "C" fn full_pathname(
     vfs: *mut sqlite3_vfs,
     name: *const c_char,

@@ -304,6 +304,7 @@ unsafe extern "C" fn realloc(block: *mut c_void, bytes: c_int) -> *mut c_void {
     unsafe { replace(block, bytes, |system| (system.realloc)(block, bytes)) }
 }
 
+/// SQLite's `xFree`. Credits the block to the current budget, if there is one, and has the system's allocator free it.
 #[allow(unsafe_code, reason = "see `enable_memory_budgets`")]
 unsafe extern "C" fn free(block: *mut c_void) {
     let Some(system) = SYSTEM.get() else { return };

@@ -248,6 +248,8 @@ impl Database {
         opened.map_err(|e| fault(&format!("cannot open {} for reading", path.display()), e))
     }
 
+    /// Configures a newly opened connection for running guests' SQL: its cache, SQLite's defensive settings and limits,
+    /// and the policy. `writable` distinguishes the machine's writer from a connection for queries.
     fn set_up(mut conn: Connection, writable: bool) -> rusqlite::Result<Database> {
         // A WAL checkpoint of the writer may block a reader for a moment.
         conn.busy_timeout(LOCK_TIMEOUT)?;

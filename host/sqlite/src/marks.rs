@@ -37,6 +37,8 @@ const VALUE_BYTES_MAX: usize = 128;
 /// Bytes of a table's name that count.
 const NAME_BYTES_MAX: usize = 126;
 
+/// Hashes a table's name, ignoring ASCII case, with a `kind` of mark and a value. Long names and values are cut, so
+/// those that begin alike get the same mark.
 fn hash(kind: u8, table: &str, value: impl Iterator<Item = u8>) -> Mark {
     let mut bytes = [0_u8; NAME_BYTES_MAX + 2 + VALUE_BYTES_MAX];
     let mut length = 0_usize;

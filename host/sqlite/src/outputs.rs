@@ -63,6 +63,7 @@ impl Output {
         buffer.extend_from_slice(&number.to_le_bytes());
     }
 
+    /// Checks an output's topics or name, and the size of its payload. Calls and files are not checked here.
     fn check(&self) -> Result<(), BadOutput> {
         let size = |payload: &[u8], max: usize| {
             if payload.len() <= max {

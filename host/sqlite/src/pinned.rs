@@ -237,6 +237,8 @@ impl PinnedCommit {
         self.reader.lock().is_none()
     }
 
+    /// Fills `page` with the page at the byte `offset` of the database as of this commit: from its frame in the WAL if
+    /// it has one, and otherwise from the database file. SQLite's lock page reads as zeros.
     fn read_page(&self, reader: &PinReader, offset: u64, page: &mut [u8]) -> rusqlite::Result<()> {
         let number = offset / page.len() as u64 + 1;
         match self.frames.get(&(number as u32)) {

@@ -105,6 +105,8 @@ impl EntrySource {
 }
 
 impl EntryState {
+    /// Fills `out` with the next bytes of the entry's random stream, which is SHA-256 of the entry's entropy and a
+    /// block counter. Unused bytes of a block are kept, so the stream does not depend on the sizes of the draws.
     fn fill(&mut self, mut out: &mut [u8]) {
         while !out.is_empty() {
             if self.rest.is_empty() {

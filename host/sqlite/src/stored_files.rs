@@ -190,6 +190,8 @@ fn number(row: &Row<'_>, column: usize) -> Result<u64> {
     row.get(column).map(i64::cast_unsigned)
 }
 
+/// Reads a stored file from a row whose columns are in the order of the fields below. An unknown state is read as
+/// `Kept`.
 fn file_from_row(row: &Row<'_>) -> Result<StoredFile> {
     let state = number(row, 1)?;
     Ok(StoredFile {

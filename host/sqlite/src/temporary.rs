@@ -102,6 +102,8 @@ unsafe extern "C" fn create(page_bytes: c_int, extra: c_int, purgeable: c_int) -
     cache
 }
 
+/// The page cache's `xFetch`. If the cache is that of a tracked temporary table, its growth is counted first, up to
+/// `CACHE_BYTES_MAX`. Returns null if that does not fit.
 unsafe extern "C" fn fetch(cache: *mut Cache, number: c_uint, creates: c_int) -> *mut Page {
     let Some(inner) = LAYER.get() else { return ptr::null_mut() };
     let fits = with_tables(|tables| {

@@ -84,6 +84,8 @@ impl WatchedFile {
         Ok(WatchedFile::register(resolved(path)?, Some(base)))
     }
 
+    /// Creates the record of the database file at `path`, and enters it in `WATCHED_FILES`, in place of any earlier
+    /// one. The map's reference is weak, so the file is watched only while the result lives.
     fn register(path: PathBuf, base: Option<Arc<dyn Image>>) -> Arc<WatchedFile> {
         let watched = Arc::new(WatchedFile {
             path: path.clone(),

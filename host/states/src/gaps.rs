@@ -23,6 +23,8 @@ impl UsedRanges {
         }
     }
 
+    /// Finds the unused ranges between the used ones, which may overlap and be in any order. The result's `end` is the
+    /// end of the last used range.
     pub(crate) fn into_gaps(mut self) -> Gaps {
         self.0.sort_unstable_by_key(|range| range.start);
         let mut gaps = Gaps::default();

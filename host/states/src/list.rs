@@ -51,6 +51,8 @@ impl ChunkLocation {
         self.offset..self.offset + u64::from(self.bytes)
     }
 
+    /// Decodes a chunk's hash, offset and stored size. `None` if `encoded` is too short, or if the offset or the size
+    /// is beyond what a store can have.
     fn decode(encoded: &[u8]) -> Option<ChunkLocation> {
         let (hash, rest) = encoded.split_first_chunk()?;
         let offset = u64::from_le_bytes(*rest.first_chunk()?);

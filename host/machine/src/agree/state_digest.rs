@@ -35,6 +35,9 @@ pub(crate) fn compute(conn: &Connection, meta: &Meta) -> Result<String, MachineF
     hash_state(conn, meta).map_err(|e| fault("cannot compute the state digest", e))
 }
 
+/// Computes the SHA-256 of a machine's logical state, in hexadecimal: the guest's schema and rows, the sessions that
+/// are still remembered, and the host's replicated tables. Rows are hashed in a fixed order, so that the layout of the
+/// file does not matter. Replicas compare the result, so what is hashed must not change.
 fn hash_state(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
     let mut hasher = Sha256::new();
     hasher.update(b"telegraft state 1");

@@ -59,6 +59,9 @@ impl SqliteMachine {
         on_large_stack(|| self.try_read(method, payload, caller)).inspect_err(|fault| self.core.poison(fault))
     }
 
+    /// Runs a short read inside the open transaction of a run of entries. Returns the applied index and the outcome, or
+    /// `None` if the read cannot be answered here, for example because no run is open or the read was aborted. If the
+    /// read has met a damaged page or ended the transaction, the transaction's entries are applied again.
     fn try_read(
         &mut self,
         method: &str,

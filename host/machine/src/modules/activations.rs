@@ -110,6 +110,7 @@ pub(crate) fn module_before(conn: &Connection) -> Result<Option<Digest>, Machine
     })
 }
 
+/// Reads an activation from a row whose columns are in the order of the fields below.
 fn activation_from_row(row: &Row<'_>) -> rusqlite::Result<Activation> {
     Ok(Activation {
         at: row.get::<_, i64>(0)? as u64,

@@ -293,6 +293,7 @@ pub(crate) fn bytes(
 const SELECT_RECORD: &str = "SELECT m.digest, name, version, schema, size, uploaded, activated, reuse, engine, \
     EXISTS (SELECT 1 FROM _telegraft_active a WHERE a.digest = m.digest) FROM _telegraft_modules m";
 
+/// Reads a module's record from a row whose columns are in the order of the fields below.
 fn record_from_row(row: &Row<'_>) -> rusqlite::Result<ModuleRecord> {
     Ok(ModuleRecord {
         digest: digest_at(row, 0)?,

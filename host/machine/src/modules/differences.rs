@@ -190,6 +190,7 @@ fn are_same(one: &Row<'_>, other: &Row<'_>, columns: usize) -> rusqlite::Result<
     Ok(true)
 }
 
+/// Runs the query `select`, which has no parameters, and calls `visit` for each row. Stops at the first error.
 pub(super) fn for_each_row(
     conn: &Connection,
     select: &str,

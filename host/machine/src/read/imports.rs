@@ -62,6 +62,8 @@ impl MachineReader {
     }
 }
 
+/// Describes `table` for an import: its name as the schema spells it, its columns, and whether it is STRICT. The fields
+/// about progress keep their defaults. `None` if there is no such table.
 fn describe_table(conn: &Connection, table: &str) -> rusqlite::Result<Option<ImportProgress>> {
     let found = conn.query_row(TABLE, [table], |row| Ok((row.get(0)?, row.get(1)?))).optional()?;
     let Some((table, definition)): Option<(String, String)> = found else { return Ok(None) };

@@ -43,6 +43,8 @@ pub struct FileTotals {
 }
 
 impl FileTotals {
+    /// Reads the totals of the stored files in each state, and the earliest time at which a reserved or uploaded file
+    /// expires. Returns the defaults if the machine has no tables of files yet.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         host_sql("the totals of files", || {
             if !stored_files::has_tables(conn)? {

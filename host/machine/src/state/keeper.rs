@@ -112,6 +112,8 @@ impl StateKeeper {
         Ok(StateKeeper::from_parts(dir, WatchedFile::create_overlay(&dir.join(DATABASE_FILE), base)?, kept))
     }
 
+    /// Creates the keeper of the machine in the folder `dir`, with these `forks` and with nothing pinned or waiting to
+    /// be written.
     fn from_parts(dir: &Path, file: Arc<WatchedFile>, forks: BTreeMap<Index, Arc<dyn Image>>) -> Arc<StateKeeper> {
         let (pins, unwritten, changed, lost, is_retired) = Default::default();
         Arc::new(StateKeeper {

@@ -29,6 +29,8 @@ pub(crate) struct ModuleNeeds {
 }
 
 impl ModuleNeeds {
+    /// Reads which modules the state needs compiled, and from the history which modules were pruned at which index.
+    /// Only `PRUNINGS_MAX` prunings are listed by digest; the next one only raises `removed` to its index.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         let mut needs =
             Self { compiled: compiled(conn)?, pruned: Vec::new(), removed: history::modules_removed(conn)? };

@@ -69,6 +69,7 @@ impl InheritedVersion {
         })
     }
 
+    /// Reads which version of its prefix's settings the machine has inherited. `None` if it has inherited none.
     pub(crate) fn read(conn: &Connection) -> Result<Option<Arc<Self>>, MachineFault> {
         host_sql("the settings", || {
             if !has_settings(conn)? {

@@ -53,6 +53,8 @@ impl Trial<'_> {
         retry_if_compacted(|| self.explain_once(log, index))
     }
 
+    /// Makes one attempt to explain the entry at `index`: rebuilds the state before it in a temporary folder, and
+    /// applies the entry there with tracing. Fails if this host's snapshots and log do not reach the entry.
     fn explain_once(&self, log: &dyn Storage, index: Index) -> Result<CallExplanation, TrialError> {
         let reach = self.rebuildable_range(log)?;
         let oldest = reach.oldest + 1;

@@ -72,6 +72,7 @@ pub struct ReplayCost {
 }
 
 impl ReplayCost {
+    /// Adds one replayed command to the totals and maximums. A trap or an exhausted limit also counts as a rejection.
     fn add(&mut self, outcome: &Outcome, cost: &Cost) {
         match outcome {
             Ok(_) => self.replies += 1,

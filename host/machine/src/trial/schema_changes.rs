@@ -38,6 +38,8 @@ pub struct SchemaChange {
 pub(super) struct Schema(BTreeMap<(String, String), String>);
 
 impl Schema {
+    /// Reads the SQL of the guest's tables, indexes, views and triggers, by type and name. The objects of the host and
+    /// of SQLite are left out.
     pub(super) fn read(conn: &Connection) -> Result<Schema, MachineFault> {
         let read = || -> rusqlite::Result<_> {
             let mut statement = conn.prepare(

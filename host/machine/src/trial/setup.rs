@@ -119,6 +119,8 @@ pub enum TrialError {
     Stopped,
 }
 
+/// The part of an error message that says why this host cannot explain the entry at `index`. It can explain those from
+/// `oldest` to `newest`, which are none if `oldest` is the greater.
 fn explainable(index: Index, oldest: Index, newest: Index) -> String {
     if index > newest {
         format!("the newest entry that this host has applied is {newest}")

@@ -14,6 +14,8 @@ use super::{
     project::{FileError, ProjectFile},
 };
 
+/// The text of a TOML value that must be a scalar: a string without its quotes, any other scalar as TOML writes it. The
+/// error is a message for the user.
 fn text_of(value: &Value) -> Result<String, String> {
     match value {
         Value::String(text) => Ok(text.clone()),

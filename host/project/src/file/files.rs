@@ -90,6 +90,8 @@ impl ProjectFile {
         Ok(Some(FileStorage { allow: allow.collect(), ..storage }))
     }
 
+    /// Turns the keys of `[files]` into the storage's description, with defaults for those that are missing. Files go
+    /// to a folder if there is no bucket, or if `telegraft dev` (`for_dev`) leaves the bucket out.
     fn storage_of(&self, keys: &Files, for_dev: bool) -> Result<FileStorage, FileError> {
         let size = |given: &Option<Spanned<Value>>, default: u64| {
             let Some(given) = given else { return Ok(default) };

@@ -82,6 +82,8 @@ impl ProjectFile {
         Ok(DeploymentInput { manifest, values: collector.values, left_out: collector.left_out })
     }
 
+    /// Combines the build's output with the file's page into what hosts serve: routes, modules, page and domains. A
+    /// project that serves no path and names no domain gets no domains.
     fn deployment(&self, built: BuildOutput) -> Result<Deployment, FileError> {
         let modules = built.modules.into_iter().map(|(machines, one)| DeployedModule { machines, digest: one.digest });
         let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
@@ -116,6 +118,8 @@ struct HiddenValueCollector<'a> {
 }
 
 impl HiddenValueCollector<'_> {
+    /// Returns the manifest's description of a secret, and adds its value to the hidden values. The value comes from
+    /// the secret's environment variable, or in `telegraft dev` otherwise from its key `dev`.
     fn secret(&mut self, machines: &str, name: &str, secret: &Secret) -> Result<WantedSecret, FileError> {
         let variable = secret.variable.as_deref().filter(|variable| {
             let otherwise = format!("does not read {variable} for the secret {name}");
@@ -132,6 +136,8 @@ impl HiddenValueCollector<'_> {
         })
     }
 
+    /// Returns the manifest's description of a webhook, and adds its full URL and its signing secret to the hidden
+    /// values. `None` if `telegraft dev` leaves the webhook out, because its URL may be meant for production.
     fn webhook(&mut self, machines: &str, name: &str, webhook: &Webhook) -> Option<WantedWebhook> {
         let url = visible_url(&webhook.url);
         let otherwise = format!("leaves out the webhook {name} to {url}");

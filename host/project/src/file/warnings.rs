@@ -40,6 +40,8 @@ impl ProjectFile {
         warnings
     }
 
+    /// Warns of values in `[files]` that are valid, but whose unit is probably a mistake: a small size without a unit,
+    /// or `m` (minutes) confused with `M` (months).
     fn unit_warnings(&self, files: &Files) -> Vec<FileError> {
         let mut warnings = Vec::new();
         for (key, size) in [("size_max", &files.size_max), ("quota", &files.quota)] {
@@ -73,6 +75,7 @@ fn bare_number(size: &Spanned<Value>) -> Option<i64> {
     size.get_ref().as_integer().or_else(|| size.get_ref().as_str()?.trim().parse().ok())
 }
 
+/// Warns of likely mistakes in a sign-in provider's `issuer`, `allow` and `secret_variable`.
 fn provider_warnings(provider: &Provider) -> Vec<String> {
     let mut warnings = Vec::new();
     if provider.issuer.trim_end_matches('/').ends_with(CONFIGURATION_PATH) {

@@ -73,6 +73,9 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Plans the steps that allow the entry's destinations, and the removal of those that the project has given up.
+    /// Also records that the project owns the entry's destinations. A destination that `spares` leaves as the cluster
+    /// has it gets no step.
     pub(super) fn plan_destinations(&mut self, entry: &WantedMachines) {
         let machines = &entry.machines;
         let listed: Vec<_> = self.observed.destinations.iter().filter(|one| one.machines == *machines).collect();
@@ -165,6 +168,8 @@ impl<'a> Planner<'a> {
         if has_room { self.removals.push(step) } else { self.plan.steps.push(step) }
     }
 
+    /// Plans the steps that set the entry's settings and unset those that the project has given up, and records that
+    /// the project owns the entry's settings. Adds an obstacle if the settings would exceed their limits afterward.
     pub(super) fn plan_settings(&mut self, entry: &'a WantedMachines) {
         let machines = &*entry.machines;
         let is_prefix = Selector(&entry.machines).is_prefix();

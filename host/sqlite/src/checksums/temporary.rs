@@ -80,6 +80,8 @@ unsafe extern "C" fn write(
     unsafe { quota::map_write_error(file, system_write(file, from, amount, offset)) }
 }
 
+/// The `xClose` of a temporary file. Drops this layer's data, releases the disk space that the file has reserved, and
+/// closes the file.
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
     let temporary = unsafe { layer_data::<TemporaryFile>(file).read() };

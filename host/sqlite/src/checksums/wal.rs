@@ -122,6 +122,7 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
     ffi::SQLITE_OK
 }
 
+/// The `xClose` of a WAL file. The file's checksums are forgotten when its last connection closes it.
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
     let sums = unsafe { layer_data::<Arc<WalChecksums>>(file).read() };

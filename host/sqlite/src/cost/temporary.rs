@@ -97,6 +97,8 @@ pub(crate) fn vfs() -> rusqlite::Result<&'static CStr> {
     unsafe_code,
     reason = "SQLite's interface to file systems is one of C functions; rusqlite has no safe form of it"
 )]
+/// Registers the VFS `NAME`, a copy of the system's with this module's `open`. It does not become the default. Returns
+/// SQLite's result code.
 fn register() -> i32 {
     // SAFETY: SQLite itself finds the system's layer, to which checksums have been added. It
     // is never changed or freed, and is copied whole. The copy is identical except for its name and

@@ -31,6 +31,7 @@ struct Graph {
 }
 
 impl Graph {
+    /// Builds the control-flow graph of a compiled statement, with a node for each instruction.
     fn of_program(program: Program<'_>) -> Self {
         let instruction_count = program.instructions.len();
         let mut graph =

@@ -32,6 +32,8 @@ const RANDOM_BYTES_PER_STEP: u64 = 32;
 /// Maximum number of arguments of these functions. SQLite allows a thousand, but no use needs so many.
 const ARGUMENTS_MAX: usize = 64;
 
+/// Replaces SQLite's random or date function `name` with one that takes its randomness or its time from the current
+/// entry, so that all replicas get the same result. `arguments` is the number of its arguments, or -1 for any.
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
@@ -67,6 +69,8 @@ pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>], is_st
     }
 }
 
+/// SQL's `randomblob(N)`: at least one byte from the entry's deterministic random stream. The size is checked against
+/// the limit of values and charged before the blob is allocated.
 fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     // Let SQLite convert the value to a number.
     let wanted = match ctx.get_raw(0) {
@@ -97,6 +101,8 @@ struct DateFunction {
 }
 
 impl DateFunction {
+    /// Describes the date function `name`. `current_date` and `current_time` are `date` and `time`, and any name that
+    /// is not listed, such as `current_timestamp`, is `datetime`.
     fn named(name: &str) -> DateFunction {
         let (original, leading_arguments, time_values) = match name {
             "current_date" | "date" => ("date", 0, 1),

@@ -21,6 +21,7 @@ pub(super) fn install(conn: &Connection) -> rusqlite::Result<()> {
     register(conn, c"RTRIM", compare_without_spaces)
 }
 
+/// Makes `compare` the connection's collation `name` for UTF-8 texts, in place of any that has this name.
 fn register(conn: &Connection, name: &CStr, compare: Compare) -> rusqlite::Result<()> {
     // SAFETY: the handle is that of an open connection, the name ends with a NUL and is copied, and `compare` needs no
     // context. (<https://www.sqlite.org/c3ref/create_collation.html>; rusqlite's safe form copies each text.)
@@ -38,6 +39,8 @@ fn register(conn: &Connection, name: &CStr, compare: Compare) -> rusqlite::Resul
     if code == ffi::SQLITE_OK { Ok(()) } else { Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)) }
 }
 
+/// The collation NOCASE. The result is negative, zero or positive as the left text sorts before, with or after the
+/// right one.
 #[allow(unsafe_code, reason = "SQLite calls it; see `text`")]
 unsafe extern "C" fn compare_without_case(
     _context: *mut c_void,
@@ -50,6 +53,8 @@ unsafe extern "C" fn compare_without_case(
     unsafe { compare_ignoring_case(text(left_bytes, left), text(right_bytes, right)) as c_int }
 }
 
+/// The collation RTRIM, which compares bytes and ignores trailing spaces. The result is negative, zero or positive as
+/// the left text sorts before, with or after the right one.
 #[allow(unsafe_code, reason = "SQLite calls it; see `text`")]
 unsafe extern "C" fn compare_without_spaces(
     _context: *mut c_void,

@@ -27,6 +27,8 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     register_scalar(conn, name, arguments, flags, move |ctx| answer(&call, &function_name, ctx))
 }
 
+/// Has SQLite's own function `name` compute the result, within the limit of values. Steps are charged beforehand for
+/// the arguments' bytes and the format's `%` signs, and afterward for the result's bytes.
 fn answer(call: &GuestCall, name: &str, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let values: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
     let texts = || values.iter().filter_map(|value| value.as_bytes().ok());

@@ -57,6 +57,8 @@ const PRETTY_LEVELS_MAX: usize = 1000;
 /// Default indentation of `json_pretty`.
 const INDENT: &[u8] = b"    ";
 
+/// Replaces SQLite's function `name` with one that charges steps for its work. A name that has no case of its own here
+/// is one of the JSON aggregates.
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8
@@ -138,6 +140,8 @@ fn charge_and_compute(
     call.entry.compute(sql, &arguments)
 }
 
+/// SQL's `json_pretty(JSON, INDENT)`. SQLite normalizes the JSON, and the indenting is done here, within the limit of
+/// values. Steps are charged for the bytes of the input and of the result.
 fn pretty(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let json = ctx.get_raw(0);
     call.meter.charge(1 + size(json) / BYTES_PER_STEP)?;
@@ -266,6 +270,8 @@ impl JsonAggregate {
         Ok(())
     }
 
+    /// The aggregate's current value: the group's elements as a JSON array or object, in text or as JSONB. `group` is
+    /// `None` if there were no rows, which gives an empty array or object.
     fn answer(&self, group: Option<&Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
         let (open, close) = if self.is_object { (b'{', b'}') } else { (b'[', b']') };
         let mut out = vec![open];

@@ -291,6 +291,7 @@ pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Res
     math::register(conn, call)
 }
 
+/// Replaces the function `name` with one that always fails, with the reason why a module may not use it.
 fn register_refused(conn: &Connection, call: &Arc<GuestCall>, name: String, arguments: i32) -> rusqlite::Result<()> {
     let guest_call = Arc::clone(call);
     let function_name = name.clone();

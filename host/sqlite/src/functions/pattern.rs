@@ -53,6 +53,8 @@ impl Pattern {
         Pattern { tokens: Some(tokens), folds_case: true }
     }
 
+    /// Parses a GLOB pattern up to its first NUL. A pattern with a malformed `[` set gets no tokens, and matches
+    /// nothing.
     pub(super) fn glob(pattern: &[u8]) -> Pattern {
         let mut rest = until_nul(pattern);
         let mut tokens = Vec::with_capacity(rest.len());

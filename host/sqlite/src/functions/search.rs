@@ -17,6 +17,8 @@ use telegraft_guest_text::{FUNCTIONS, KEYS, LIFT};
 use super::scalar::register_scalar;
 use crate::call::GuestCall;
 
+/// Registers the SQL functions of text search, `FUNCTIONS`. Each charges its steps before it runs. While the call
+/// postpones words, `KEYS` may only note its words and return an empty list.
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     let is_lifted = Arc::new(AtomicBool::new(false));

@@ -62,6 +62,8 @@ unsafe extern "C" fn drop_function(data: *mut c_void) {
     drop(unsafe { Box::from_raw(data.cast::<Function>()) });
 }
 
+/// SQLite's entry point into a function from `register`. Passes it the arguments and the result of `is_stored`, and
+/// hands its answer to SQLite. A panic becomes an SQL error, since it must not unwind into C.
 unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, values: *mut *mut ffi::sqlite3_value) {
     // SAFETY: SQLite passes the context of a function from `register`, and so many values, which live during this call.
     unsafe {

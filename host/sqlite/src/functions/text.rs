@@ -34,6 +34,8 @@ const PATTERN_BYTES_MAX: usize = 50_000;
 /// The most bytes that a compiled pattern has for each byte of its text. Decides results.
 const COMPILED_BYTES_PER_BYTE: usize = 48;
 
+/// Replaces SQLite's text function `name` with one that charges steps for its work. The names without a case of their
+/// own are `trim`, `ltrim` and `rtrim`.
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
@@ -72,6 +74,8 @@ fn charge_comparisons(call: &GuestCall, comparisons: u64) -> rusqlite::Result<()
     call.meter.charge(comparisons / COMPARISONS_PER_STEP)
 }
 
+/// SQL's `instr`, charged by bytes: the position of the first match, counted from 1, or 0 if there is none. It counts
+/// bytes if both arguments are blobs, and otherwise characters.
 fn instr(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let haystack = ctx.get_raw(0);
     let needle = ctx.get_raw(1);
@@ -98,6 +102,8 @@ fn is_continuation(byte: u8) -> bool {
     byte & 0xc0 == 0x80
 }
 
+/// SQL's `replace`. The result's size is checked against the limit of values and charged before the result is built. A
+/// pattern that is empty or starts with NUL replaces nothing.
 fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResult> {
     let Some(subject) = as_text(call, ctx.get_raw(0))? else { return Ok(FunctionResult::Null) };
     let Some(pattern) = as_text(call, ctx.get_raw(1))? else { return Ok(FunctionResult::Null) };
@@ -125,6 +131,8 @@ fn replace(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<FunctionResu
     Ok(FunctionResult::Text(out))
 }
 
+/// SQL's `trim`, `ltrim` and `rtrim`, charged by bytes and comparisons. Removes the characters of the second argument,
+/// or else spaces, from the chosen ends of the first.
 fn trim(call: &GuestCall, ctx: &Context<'_>, trims_left: bool, trims_right: bool) -> rusqlite::Result<FunctionResult> {
     let value = ctx.get_raw(0);
     let Some(subject) = as_text(call, value)? else { return Ok(FunctionResult::Null) };

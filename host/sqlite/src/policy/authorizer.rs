@@ -361,6 +361,8 @@ impl Policy {
         self.is_alter_table.load(Relaxed) && pragma.eq_ignore_ascii_case("quick_check")
     }
 
+    /// Decides whether a guest's statement may read `column` of `table`. It denies reserved names, the column `path` of
+    /// `json_tree`, and the pragma tables and virtual table modules that guests may not use.
     fn authorize_read(&self, table: &str, column: &str) -> Authorization {
         if is_reserved(table) {
             return self.deny(reserved_name_refusal(table));
@@ -421,6 +423,8 @@ pub(crate) fn install_for_queries(conn: &mut Connection) -> rusqlite::Result<Arc
     install_hooks(conn, Policy { call: Arc::new(GuestCall::for_queries()), ..Policy::default() })
 }
 
+/// Puts the connection under `policy`: installs the replaced functions, the authorizer, the counting of steps, and the
+/// hooks that record changed rows. First it notes which of SQLite's virtual table modules the authorizer must deny.
 fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> {
     let policy = Arc::new(policy);
     {

@@ -247,6 +247,8 @@ impl<'d> StatementContext<'d> {
         Ok(())
     }
 
+    /// Stores the offset of `table` with the host's rights, and drops the cached offsets. If that creates the table of
+    /// offsets, it counts as a change of the schema.
     fn record_offset(&mut self, table: &str, offset: i64) -> Result<(), SqlEnd> {
         let recorded = self.policy.as_host(|| offsets::record(self.conn, table, offset));
         let created = recorded.map_err(|e| SqlEnd::Ended(fault("cannot record the offset of a table", e).into()))?;

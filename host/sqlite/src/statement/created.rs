@@ -64,6 +64,8 @@ fn using_statements(conn: &Connection, created: &CreatedObject) -> rusqlite::Res
     Ok(uses)
 }
 
+/// Drops a view or trigger that a guest's statement has just created, but that is refused. Charges the cost of reading
+/// a schema of the size `before`, and forgets the cached schema.
 fn drop_created(context: &mut StatementContext<'_>, created: &CreatedObject, before: SchemaSize) -> Result<(), SqlEnd> {
     let sql = match created {
         CreatedObject::View { name } => format!("DROP VIEW {} -- _telegraft_", quote(name)),

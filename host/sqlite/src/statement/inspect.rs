@@ -46,6 +46,9 @@ impl Database {
         rows
     }
 
+    /// Does the work of `inspect`, which serves the tools of modules' authors: prepares `sql`, binds `params`, and
+    /// collects the rows within `limits`. The caller has lifted the rules for guests. SQLite's errors are still
+    /// reported as a guest's mistakes, since the statement is the author's.
     fn rows_as_host(&self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
         let invalid = |error: rusqlite::Error| {
             SqlEnd::Guest(

@@ -182,6 +182,8 @@ fn step(
     Ok(StepResult { exceeded, ..stepped })
 }
 
+/// Steps the bound statement and passes each row to `sink`, until the rows end, the sink refuses one, or SQLite fails.
+/// The result keeps the sink's refusal apart from SQLite's error, and has no `exceeded` yet.
 fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> StepResult {
     let mut rows = statement.raw_query();
     loop {

@@ -114,6 +114,8 @@ pub(super) fn measurement<'d>(
     context.read_program(sql, |program| Some(Measurement::by_probes(program, reserve, reach, bound_bytes)))
 }
 
+/// Inserts probes into the statement's compiled program. The statement is first taken out of the cache; if that
+/// compiles it again, `params` are bound again.
 fn insert_probes<'d>(
     context: &mut StatementContext<'d>,
     prepared: &mut PreparedStatement<'d>,

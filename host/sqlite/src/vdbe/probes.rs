@@ -156,6 +156,7 @@ fn with_detours(original: &[Instruction]) -> Vec<Instruction> {
     probed
 }
 
+/// An instruction that jumps to `address` unconditionally.
 fn jump_to(address: usize) -> Instruction {
     // A program that is too long for this is refused before it replaces the original.
     let address = c_int::try_from(address).unwrap_or(c_int::MAX);

@@ -119,6 +119,8 @@ impl<'c> ChunkSources<'c> {
         OpenSources { states, databases: self.database_paths.iter().map(open_database).collect() }
     }
 
+    /// Opens the states in `folder` and all folders below it, and adds those that `states` does not have yet. Folders
+    /// and states that cannot be read are skipped.
     fn open_states_in(&self, folder: &Path, states: &mut Vec<Arc<State>>) {
         for path in sorted_entries(folder).unwrap_or_default().iter().map(std::fs::DirEntry::path) {
             if path.is_dir() {

@@ -135,6 +135,8 @@ impl Store {
         Ok(())
     }
 
+    /// Finds the chunks that a sweep must keep: those of the lists in the machine's folder, and those of states that
+    /// are still open. It holds the lock on names, so that no list moves during the search and is missed.
     fn find_live_set(&self) -> Result<LiveSet, MachineFault> {
         let _nothing_moves = self.names.write();
         let mut live_set = LiveSet::default();

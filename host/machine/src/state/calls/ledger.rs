@@ -81,6 +81,7 @@ pub(crate) fn exchanges_calls(conn: &Connection) -> Result<bool, MachineFault> {
 }
 
 impl Ledger {
+    /// Builds the ledger from the machine's tables of calls. Tables that do not exist yet contribute no facts.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         let calls = Calls::read(conn)?;
         let mut ledger = Self::default();
@@ -165,6 +166,7 @@ impl LedgerSnapshot {
         database.close().map(|()| snapshot)
     }
 
+    /// Reads the ledger, together with the applied index, its time, and the pending calls that belong to a stream.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         let meta = read_meta(conn)?;
         let ledger = Ledger::read(conn)?;

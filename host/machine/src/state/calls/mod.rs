@@ -87,6 +87,8 @@ impl Calls {
         self.write(conn)
     }
 
+    /// Reads the totals of a machine's outgoing calls from the database, or returns the defaults if it has no tables of
+    /// calls yet.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         host_sql("the totals of calls", || {
             if !has_call_tables(conn)? {
@@ -116,6 +118,8 @@ impl Calls {
         })
     }
 
+    /// Stores the totals in the one row of `_telegraft_outbox`, which must exist as a table. `oldest_us` and `next_us`
+    /// are not stored: `read` queries them.
     pub(crate) fn write(&self, conn: &Connection) -> Result<(), MachineFault> {
         let Self { last_id, origin, seed, inherited_through, reply_bytes, .. } = *self;
         let CallTotals { pending, results, parked, first_origin, released_origin, .. } = self.totals;
@@ -181,6 +185,7 @@ impl Calls {
     }
 }
 
+/// Inserts all rows of `table` in `from` into the table of that name in `to`. Both have `columns` columns.
 fn copy_rows(from: &Connection, to: &Connection, table: &str, columns: usize) -> rusqlite::Result<()> {
     let mut insert = to.prepare(&format!("INSERT INTO {table} VALUES ({})", vec!["?"; columns].join(", ")))?;
     let mut select = from.prepare(&format!("SELECT * FROM {table}"))?;

@@ -15,6 +15,7 @@ const ALARM_BYTES: i64 = 32;
 
 const COLUMNS: &str = "name, payload, at_us, failures, due_us, failure";
 
+/// Reads an alarm from a row. The stored due time `PARKED` becomes 0, which means parked outside the database.
 fn alarm_from_row(row: &Row<'_>) -> rusqlite::Result<Alarm> {
     let due_us: i64 = row.get(4)?;
     Ok(Alarm {

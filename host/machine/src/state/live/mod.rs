@@ -107,6 +107,8 @@ impl EventsAndAlarms {
         self.write(conn)
     }
 
+    /// Reads the settings and totals of events and alarms, or returns the defaults if the machine has no tables for
+    /// them yet.
     pub(crate) fn read(conn: &Connection) -> Result<Self, MachineFault> {
         const SQL: &str = "SELECT events_bytes, events_age_us, watched, bytes_used, removed, alarms, parked, \
                            (SELECT time_us FROM _telegraft_events ORDER BY at LIMIT 1) FROM _telegraft_live";
@@ -131,6 +133,8 @@ impl EventsAndAlarms {
         })
     }
 
+    /// Stores the settings and totals in the one row of `_telegraft_live`. The times of the oldest event and the next
+    /// alarm are not stored: `read` queries them.
     pub(crate) fn write(&self, conn: &Connection) -> Result<(), MachineFault> {
         let watched = self.watched.as_deref().unwrap_or_default().join("\n");
         let AlarmSummary { count, parked, .. } = self.alarms;

@@ -129,6 +129,7 @@ fn decode_utf16(bytes: &[u8], decode: ByteOrder) -> Option<String> {
     char::decode_utf16(bytes.as_chunks().0.iter().copied().map(decode)).map(Result::ok).collect()
 }
 
+/// Formats a value for a message. A text or blob is cut after `SHOWN_BYTES_MAX` bytes, and then ends with an ellipsis.
 fn format_value(value: ValueRef<'_>) -> String {
     let more = |bytes: &[u8]| if bytes.len() > SHOWN_BYTES_MAX { "…" } else { "" };
     match value {
