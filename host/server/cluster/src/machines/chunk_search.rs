@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Machine, rebuild::restore_advice};
+use super::{Machine, advice::restore_advice};
 
 /// Maximum number of chunks that a source is asked for at a time: 4 MiB.
 pub(crate) const BATCH_CHUNKS_MAX: usize = 256;

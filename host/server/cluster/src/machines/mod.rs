@@ -15,7 +15,7 @@
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
 //! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
-//! | `chunk_search` | the chunks that a rebuild takes from other hosts and from backups |
+//! | `chunk_search`, `advice` | the chunks that a rebuild takes from other hosts and from backups; what to run if it fails |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `quarantine` | a directory that is too old, or quarantined |
@@ -23,6 +23,7 @@
 //! | `startup` | how far the replicas have come since this host's start |
 //! | `for_peers` | what other hosts ask about replicas |
 
+mod advice;
 mod applied_log;
 mod call_recorder;
 pub mod calls;

@@ -21,7 +21,7 @@ use telegraft_server_base::{
 use telegraft_server_replica::{group::status::ReplicaStatus, integrity::damaged_log};
 use tokio::task::spawn_blocking;
 
-use super::{Logs, Machines};
+use super::{Logs, Machines, advice::restore_advice};
 
 /// Maximum time for which a client waits until data has been copied.
 pub(crate) const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -174,27 +174,6 @@ pub async fn rebuild_on_request(
         }
         tokio::time::sleep(INTERVAL).await;
     }
-}
-
-/// The end of a sentence that says how to replace a machine by its backup. `backups_folder` is empty if the host writes
-/// no scheduled backups.
-pub(super) fn restore_advice(backups_folder: &Path, name: &str) -> String {
-    let source = if backups_folder.as_os_str().is_empty() {
-        "FILE".to_owned()
-    } else {
-        format!("{} --machine {name} --at latest", shell_word(backups_folder))
-    };
-    format!(
-        "restore a backup, which loses the writes that it lacks: `telegraft restore {source} --into {name} --replace \
-         --force` (docs/operating/repair/damaged-data.md)"
-    )
-}
-
-/// A path as one word of a shell's command line.
-fn shell_word(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = text.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-:".contains(letter));
-    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Checks that a machine's data can be rebuilt. Returns the index of the newest snapshot that may be used, which is
