@@ -15,7 +15,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from healing import PATIENCE_SECONDS, CallError, Cluster
+from healing import PATIENCE_SECONDS, Cluster
+from launcher import CallError
 
 # The module of `telegraft new` refuses a read with this text.
 ANSWER = "no such poll"

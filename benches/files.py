@@ -23,7 +23,8 @@ from typing import TypeVar
 from urllib.parse import urlencode
 
 from data import own_memory_mb
-from healing import CallError, Json, until
+from healing import until
+from launcher import CallError, Json
 from seaweed import BUCKET, KEY_ID, SECRET_KEY, Seaweed
 from size import MB, WRITE_PAUSE_SECONDS, Hosts, report
 

@@ -7,7 +7,8 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from healing import CallError, until
+from healing import until
+from launcher import CallError
 
 BUCKET = "papers"
 KEY_ID = "telegraft"

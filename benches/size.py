@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from healing import Cluster, Json, until
+from healing import Cluster, until
+from launcher import Json
 
 STEPS = ("snapshot", "deploy", "dry-run", "migration", "rollback", "disk", "replica", "backup", "restore")
 MB = 1_000_000

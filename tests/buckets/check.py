@@ -7,7 +7,8 @@ from http import HTTPStatus
 from itertools import islice
 
 from files import HOSTS, PREFIX, SETTINGS, Cabinet, arguments, blocks, digest, started
-from healing import CallError, Json, until
+from healing import until
+from launcher import CallError, Json
 from seaweed import SECRET_KEY, Seaweed
 
 # Hosts send larger files in several parts.
