@@ -191,8 +191,8 @@ fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Res
     Ok(())
 }
 
-/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on this
-/// computer. This flag gives them the names that they have without that component.
+/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on
+/// this computer. This flag gives them the names that they have without that component.
 fn remap_standard_library() -> Result<String> {
     let rustc = env::var("RUSTC")?;
     let ask = |arguments: &[&str]| -> Result<String> {

@@ -78,7 +78,8 @@ pub(super) struct PackRange {
     pub content: Bytes,
 }
 
-/// Reads the part of a pack that covers all `ranges`, with a single request. `pack` is a position in the recipe's packs.
+/// Reads the part of a pack that covers all `ranges`, with a single request. `pack` is a position in the recipe's
+/// packs.
 pub(super) async fn read_pack_range(
     location: &Location,
     recipe: &Recipe,

@@ -86,8 +86,8 @@ pub(super) fn memory_reach(context: &StatementContext<'_>, prepared: &PreparedSt
     }
 }
 
-/// The measurement for a run with this [`memory_reach`]; `None` if the estimate of the statement's memory counts alone. Inserts
-/// probes into the statement if the measurement needs them.
+/// The measurement for a run with this [`memory_reach`]; `None` if the estimate of the statement's memory counts alone.
+/// Inserts probes into the statement if the measurement needs them.
 pub(super) fn measurement<'d>(
     context: &mut StatementContext<'d>,
     prepared: &mut PreparedStatement<'d>,

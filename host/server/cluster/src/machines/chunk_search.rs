@@ -6,10 +6,11 @@
 //! other.
 //!
 //! Sound backups may not be enough. A snapshot has the database's pages as they are, with the remains of moved and
-//! deleted rows in their unused space, and its hashes cover those remains. A backup must not keep deleted rows, so it has
-//! zeros there. Snapshots do not clear that space too, for two reasons: only a walk of the whole database tells which
-//! bytes are unused, whereas a snapshot reads only what has changed; and a cleared chunk would no longer equal the
-//! database's, which is the first source for mending it. So the search tells the operator how to restore the backup.
+//! deleted rows in their unused space, and its hashes cover those remains. A backup must not keep deleted rows, so it
+//! has zeros there. Snapshots do not clear that space too, for two reasons: only a walk of the whole database tells
+//! which bytes are unused, whereas a snapshot reads only what has changed; and a cleared chunk would no longer equal
+//! the database's, which is the first source for mending it. So the search tells the operator how to restore the
+//! backup.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

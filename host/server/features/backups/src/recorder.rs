@@ -101,18 +101,21 @@ pub(super) async fn write_rest(backups: &Backups, location: &Location, machines:
         .map(drop)
 }
 
-/// The part of the records that must be written at once when it changes: everything but the positions of webhooks.
+/// The part of the records that must be written at once when it changes.
+///
+/// It has the access records, the rules, the tombstones (`endings`), the records that follow the moment of a restore,
+/// and which machine has each name now. What changes all the time, such as the positions of webhooks, is left out.
 fn essential_records(records: &ClusterRecords) -> ClusterRecords {
-    let mut gist = records::time_dependent_records(records);
-    gist.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
-    gist.tenures = tenures::at(records, None).cloned().collect();
-    gist.tenures.iter_mut().for_each(|tenure| tenure.from_us = 0);
-    gist.tenures.sort_by_key(|tenure| tenure.group);
+    let mut essential = records::time_dependent_records(records);
+    essential.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
+    essential.tenures = tenures::at(records, None).cloned().collect();
+    essential.tenures.iter_mut().for_each(|tenure| tenure.from_us = 0);
+    essential.tenures.sort_by_key(|tenure| tenure.group);
     ClusterRecords {
         access: records.access.clone(),
         rules: records.rules.clone(),
         endings: records.endings.clone(),
-        ..gist
+        ..essential
     }
 }
 

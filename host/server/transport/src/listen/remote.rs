@@ -51,7 +51,8 @@ impl Remote {
         }
     }
 
-    /// Records a peer's call. The first call says how slow the link is, and protects the connection from being replaced.
+    /// Records a peer's call. The first call says how slow the link is, and protects the connection from being
+    /// replaced.
     pub(super) fn note_call(&self, headers: &HeaderMap) {
         self.slowness.get_or_init(|| {
             self.replacement.exempt();

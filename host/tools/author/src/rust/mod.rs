@@ -228,8 +228,8 @@ fn library_of(project: &Path) -> Result<Library, BuildError> {
     })
 }
 
-/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on this
-/// computer. This flag gives them the names that they have without that component.
+/// If rustup's component `rust-src` is installed, the compiler names the standard library's files by their paths on
+/// this computer. This flag gives them the names that they have without that component.
 fn remap_standard_library(project: &Path) -> Result<String, BuildError> {
     let ask_rustc = |arguments: &[&str]| -> Result<String, BuildError> {
         let mut rustc = Command::new("rustc");

@@ -29,7 +29,8 @@ use self::{reply::CountedReplyBody, request::CountedRequestBody};
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
-/// Metadata of a relayed call whose client's connection is [light](ConnectionClass::Light): it holds only a few small calls.
+/// Metadata of a relayed call whose client's connection is [light](ConnectionClass::Light): it holds only a few small
+/// calls.
 const LIGHT_METADATA: &str = "telegraft-light";
 
 /// What a call holds of its connection's memory. It is in the request's extensions.

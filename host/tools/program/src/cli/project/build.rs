@@ -118,6 +118,7 @@ impl Builder {
             let built = build_with_progress(&folder, self.tools.entry(source.clone()).or_default(), output)?;
             component = built.file.clone();
             own_build = Some(built);
+            // Such a module is built again if the project generates files into its folder.
             takes_all_files = manifest.language == Language::Python;
             if manifest.language != Language::Rust {
                 descriptors = service::file_descriptor_set(&folder, &manifest)

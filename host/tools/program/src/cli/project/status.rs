@@ -177,7 +177,8 @@ fn owed_json(progress: &RevisionProgress) -> Vec<Value> {
     progress.owed.iter().map(|owed| json!({ "machine": owed.machine, "why": owed.why })).collect()
 }
 
-/// A revision for programs.
+/// A revision as `--json` prints it. `deferred` lists the machines that the deployment does not wait for, and `owed`
+/// those of them that it has not reached yet.
 pub fn to_json(revision: &Revision) -> Value {
     let progress = progress_of(revision);
     let deployment = display::deployment_of(revision).cloned().unwrap_or_default();
