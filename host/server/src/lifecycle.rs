@@ -27,11 +27,11 @@ use telegraft_server_base::{
     telemetry::{slow, stderr, traces},
 };
 use telegraft_server_cluster::{
-    activations::unneeded,
+    activations::module_collector,
     balance,
     machines::{Machines, copies, directory_data, directory_log, engines, follow, restores, sealing},
     membership::{
-        displaced, duplicates,
+        displaced_folder, duplicates,
         hosts::Hosts,
         joining::{JoinContext, Restart, become_member, check_folder, own_address, own_record, until_folder_replaced},
         migration,
@@ -316,7 +316,7 @@ impl RunningHost {
         spawn_task("idle machines", faults.clone(), pools.open_machines.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
         spawn_task("condition", faults.clone(), condition::run_condition_monitor(host.clone()));
-        spawn_task("data folder", faults.clone(), displaced::stop_when_displaced(host.clone(), faults.clone()));
+        spawn_task("data folder", faults.clone(), displaced_folder::stop_when_displaced(host.clone(), faults.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
@@ -349,8 +349,8 @@ impl RunningHost {
         spawn_task("stored states", faults.clone(), scrubber::run_scrubber(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
         spawn_task("directory's log", faults.clone(), directory_log::run_directory_compaction(machines.clone()));
-        spawn_task("unneeded modules", faults.clone(), unneeded::run_module_cleanup(machines.clone()));
-        spawn_task("compiled modules", faults.clone(), unneeded::run_compiled_code_cleanup(machines.clone()));
+        spawn_task("unneeded modules", faults.clone(), module_collector::run_module_cleanup(machines.clone()));
+        spawn_task("compiled modules", faults.clone(), module_collector::run_compiled_code_cleanup(machines.clone()));
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept_snapshot(group, info, files);
         let fetches = SnapshotFetcher::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));

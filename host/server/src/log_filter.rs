@@ -9,7 +9,13 @@
 /// The targets of the release 0.5.0 that have other names now, and those names.
 const RENAMED_TARGETS: &[(&str, &str)] = &[
     ("telegraft_backup::patience", "telegraft_object_store::retry"),
+    ("telegraft_server_access::fetched", "telegraft_server_access::issuer_keys"),
+    ("telegraft_server_access::watched", "telegraft_server_access::credential_files"),
+    ("telegraft_server_api::front::observed", "telegraft_server_api::front::call_telemetry"),
+    ("telegraft_server_certificates::served", "telegraft_server_certificates::certificate_sync"),
+    ("telegraft_server_cluster::activations::unneeded", "telegraft_server_cluster::activations::module_collector"),
     ("telegraft_server_cluster::snapshots::check", "telegraft_server_cluster::snapshots::scrubber"),
+    ("telegraft_server_replica::blocked", "telegraft_server_replica::blocked_leaders"),
 ];
 
 /// What the log targets of the release 9eb2c300 begin with.
@@ -17,7 +23,7 @@ const RELEASED_PREFIX: &str = "telegraft_server::";
 /// What the log targets of the crates begin with into which that server was split.
 const PRESENT_PREFIX: &str = "telegraft_server_";
 
-/// The modules of that release that log, and their present paths.
+/// The modules of that release that log, and their paths in the release 0.5.0.
 const MOVED_MODULES: &[(&str, &str)] = &[
     ("access", "access"),
     ("access::requester", "cluster::requester"),
@@ -164,6 +170,11 @@ mod tests {
             ("info,telegraft_server_cluster::snapshots::check=debug", scrubber, true),
             ("debug,telegraft_server_cluster::snapshots::check=warn", scrubber, false),
             ("info,telegraft_server_cluster::snapshots::take=debug", scrubber, false),
+            (
+                "info,telegraft_server::modules::unneeded=debug",
+                "telegraft_server_cluster::activations::module_collector",
+                true,
+            ),
         ] {
             let targets: Targets = with_present_targets(filter).parse().unwrap();
             assert_eq!(targets.would_enable(target, &Level::DEBUG), expected, "{filter}");
@@ -173,7 +184,11 @@ mod tests {
     #[test]
     fn every_present_path_exists() {
         let server = Path::new(env!("CARGO_MANIFEST_DIR"));
-        for (_, present) in MOVED_MODULES {
+        let is_renamed =
+            |module: &&str| RENAMED_TARGETS.iter().any(|(old, _)| old.strip_prefix(PRESENT_PREFIX) == Some(module));
+        let moved = MOVED_MODULES.iter().map(|(_, module)| *module).filter(|module| !is_renamed(module));
+        let renamed = RENAMED_TARGETS.iter().filter_map(|(_, target)| target.strip_prefix(PRESENT_PREFIX));
+        for present in moved.chain(renamed) {
             let (package, module) = present.split_once("::").unwrap_or((present, "lib"));
             let exists = |layer: &str| {
                 let path = server.join(layer).join(package).join("src").join(module.replace("::", "/"));

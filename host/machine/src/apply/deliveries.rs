@@ -9,7 +9,7 @@ use telegraft_proto::internal::Delivery;
 
 use crate::{
     core::{Core, batch::Batch},
-    state::calls::{Calls, received::StreamMark},
+    state::calls::{Calls, inbox::StreamMark},
 };
 
 /// Size of a stream's kept outcomes above which its next call waits until the sender has them, in logical bytes.

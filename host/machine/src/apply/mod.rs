@@ -10,10 +10,9 @@
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
 //! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open_run`]), within the limits
-//! of the [`policy`]. Short reads run in it, [`between`] entries.
+//! of the [`policy`]. Short reads run in it, [`short_reads`] entries.
 
 mod alarms;
-pub(crate) mod between;
 mod calls;
 mod checkpoints;
 mod deliveries;
@@ -30,6 +29,7 @@ mod reuse;
 mod rows;
 mod run;
 mod settings;
+pub(crate) mod short_reads;
 
 use std::time::Instant;
 

@@ -24,7 +24,7 @@ use crate::{
     core::{Core, batch::Batch},
     options::{engine_name, is_estimating_engine, is_first_bounded_engine},
     state::{
-        calls::{received::StreamMark, results::UnhandledResult},
+        calls::{inbox::StreamMark, results::UnhandledResult},
         history::{self, HistoryEvent},
         receipts,
     },

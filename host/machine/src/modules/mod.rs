@@ -5,7 +5,7 @@ pub(crate) mod activations;
 pub(crate) mod catalog;
 mod differences;
 pub(crate) mod engine;
-pub(crate) mod kept;
+pub(crate) mod kept_states;
 pub(crate) mod remove;
 pub(crate) mod returns;
 pub(crate) mod rollback;

@@ -14,7 +14,7 @@ use telegraft_raft::Index;
 use telegraft_sqlite::Database;
 use telegraft_wasm::GuestRequest;
 
-use super::{activate::in_migration, activations::Activation, catalog, kept};
+use super::{activate::in_migration, activations::Activation, catalog, kept_states};
 use crate::{
     core::{
         Core,
@@ -152,7 +152,7 @@ impl Core {
         let database = self.database_mut()?;
         // This is called before the restore too, so that it has happened if the restore fails halfway.
         database.schema_replaced();
-        kept::restore_guest_data(database.host(), opened.path(), compares)?;
+        kept_states::restore_guest_data(database.host(), opened.path(), compares)?;
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;

@@ -19,7 +19,7 @@ use super::{reader::MachineReader, select::SelectError};
 use crate::{
     modules::{
         catalog,
-        kept::{self, SchemaObject},
+        kept_states::{self, SchemaObject},
     },
     state::{
         limits::Limits,
@@ -175,7 +175,7 @@ fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Databa
     // The constraints held when the rows were written. Those that depend on the time may not hold now.
     conn.pragma_update(None, "foreign_keys", false)?;
     conn.pragma_update(None, "ignore_check_constraints", true)?;
-    conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, kept::SQL_BYTES_HOST)?;
+    conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, kept_states::SQL_BYTES_HOST)?;
     // The pragma writes the file's header, which a machine without tables needs too.
     conn.execute_batch("BEGIN; PRAGMA user_version = 0")?;
     Ok(copy)
@@ -183,15 +183,15 @@ fn open_copy(path: &Path, cancellation: Cancellation) -> rusqlite::Result<Databa
 
 /// Copies the module's tables and their counters. Returns all its definitions, and the number of rows.
 fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<SchemaObject>, u64)> {
-    let objects = kept::schema_objects(from)?;
+    let objects = kept_states::schema_objects(from)?;
     let before = to.total_changes();
     for SchemaObject { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
         to.execute_batch(sql)?;
-        kept::copy_rows(from, to, name)?;
+        kept_states::copy_rows(from, to, name)?;
     }
     let rows = to.total_changes() - before;
-    if kept::has_sequences(to)? {
-        kept::copy_sequences(from, to)?;
+    if kept_states::has_sequences(to)? {
+        kept_states::copy_sequences(from, to)?;
     }
     Ok((objects, rows))
 }

@@ -21,7 +21,7 @@ use super::{
     results::{FailureCode, encode_result},
     slot::Slot,
 };
-use crate::state::calls::{received::REPLY_BYTES_MAX, routes::Route};
+use crate::state::calls::{inbox::REPLY_BYTES_MAX, routes::Route};
 
 /// Maximum number of calls in a shipment.
 pub const SHIPMENT_CALLS_MAX: usize = 256;

@@ -31,7 +31,7 @@ use telegraft_sqlite::{
 };
 use telegraft_states::{Bundle, EXTENSION, FileImage, Image, IoThrottle, PinnedCommit, State, Store, check_space};
 
-use super::aside::{self, DAMAGED_FOLDER};
+use super::damaged_folder::{self, DAMAGED_FOLDER};
 use crate::state::{
     kept_files,
     schema::{self, DATABASE_FILE},
@@ -240,7 +240,7 @@ impl SnapshotFolder {
     ///
     /// If a file cannot be moved or removed.
     pub fn set_database_aside(&self) -> Result<(), MachineFault> {
-        aside::move_database(&self.machine, &self.store)
+        damaged_folder::move_database(&self.machine, &self.store)
     }
 
     /// Gives a machine whose database is missing or empty the state of a snapshot, so that a log that begins at
@@ -274,7 +274,7 @@ impl SnapshotFolder {
         self.store.stop_sharing_chunks()?;
         let Some(info) = self.oldest_usable(first_index)? else { return Ok(None) };
         self.install(&info)?;
-        aside::remove_surplus(&self.machine)?;
+        damaged_folder::remove_surplus(&self.machine)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
         Ok(Some(info.index))
     }
@@ -312,7 +312,7 @@ impl SnapshotFolder {
             return Ok(());
         }
         let folder = self.machine.display();
-        let databases = aside::closed_databases(&self.machine, &self.folder());
+        let databases = damaged_folder::closed_databases(&self.machine, &self.folder());
         match self.store.scrub_with(&states, live, &databases, 0..usize::MAX, &mut IoThrottle::unthrottled()) {
             Ok(checked) if checked.mended == 0 => {}
             Ok(checked) => {

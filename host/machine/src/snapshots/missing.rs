@@ -9,7 +9,7 @@ use telegraft_states::{
     chunk::{ChunkCopy, ChunkId},
 };
 
-use super::{aside, files::SnapshotFolder};
+use super::{damaged_folder, files::SnapshotFolder};
 use crate::read::reader::MachineReader;
 
 impl SnapshotFolder {
@@ -45,6 +45,6 @@ impl SnapshotFolder {
     }
 
     fn closed_databases(&self) -> Vec<PathBuf> {
-        aside::closed_databases(&self.machine, &self.folder())
+        damaged_folder::closed_databases(&self.machine, &self.folder())
     }
 }

@@ -1,11 +1,11 @@
 //! Snapshots: a machine's whole state, in files, and its restoration on another replica.
 
 pub(crate) mod arrival;
-mod aside;
 pub mod backup;
 pub(crate) mod check;
 pub mod cluster_backup;
 pub(crate) mod compact;
+mod damaged_folder;
 pub mod files;
 pub(crate) mod images;
 mod missing;

@@ -12,7 +12,7 @@ use telegraft_wasm::{Compiler, Inspection};
 use super::{
     candidate::{self, Activation, Candidate},
     copy::{leave_free, open_unsynced},
-    edited::MigrationComparison,
+    edited_migrations::MigrationComparison,
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{ModuleRecord, options::MachineOptions};

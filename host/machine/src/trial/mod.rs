@@ -24,7 +24,7 @@ mod candidate;
 mod changes;
 mod copy;
 mod dry_run;
-mod edited;
+mod edited_migrations;
 mod explain;
 mod import;
 mod live_check;

@@ -18,9 +18,9 @@ use telegraft_server_member::host::confirmations::{ConfirmedDirectory, unconfirm
 use telegraft_server_outside::keys::KeyFile;
 
 use crate::{
+    credential_files::WatchedFile,
     issuers::Issuers,
     test_users::{self, TestUsers},
-    watched::WatchedFile,
 };
 
 // An identity's *proof* names the kind of credentials that it comes from.

@@ -8,9 +8,9 @@ use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
 use crate::{
-    fetched::FetchedKeys,
+    credential_files::WatchedFile,
+    issuer_keys::FetchedKeys,
     jwt::{Keys, UnverifiedJwt},
-    watched::WatchedFile,
 };
 
 /// All issuers of a host's settings.

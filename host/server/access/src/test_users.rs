@@ -8,7 +8,7 @@ use telegraft_config::settings::{DEV_LOCK_FILE, Settings, TEST_USER_PREFIX, TEST
 use telegraft_directory::Grant;
 use telegraft_server_base::refusal::{Cause, Refusal};
 
-use crate::watched::WatchedFile;
+use crate::credential_files::WatchedFile;
 
 /// The proof of a test user's identity.
 pub const PROOF: &str = "test-user";

@@ -34,7 +34,7 @@ use telegraft_directory::State;
 use telegraft_ports::{Digest, chain, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use telegraft_server_base::{
-    process::watched::{ReloadFailure, watch},
+    process::file_watcher::{ReloadFailure, watch},
     refusal::{Cause, Refusal},
 };
 use tokio::{sync::Semaphore, task::spawn_blocking};

@@ -11,14 +11,14 @@
 //! | `messages` | the streams of Raft messages between hosts |
 //! | `snapshots` | how a follower fetches one |
 //! | `members`, `transfer` | the steps by which a group's members follow the directory; transfers of leadership |
-//! | `blocked` | a leader whose entries do not reach the others |
+//! | `blocked_leaders` | a leader whose entries do not reach the others |
 //! | `integrity`, `machine_time` | whether the replica is intact, and agrees with the others; a machine whose time is ahead |
 //! | `process` | threads, and which machine has crashed this process |
 //! | `records` | what is recorded of entries and guests, for operators |
 
 #![deny(unsafe_code)]
 
-mod blocked;
+mod blocked_leaders;
 pub mod given_up;
 pub mod group;
 pub mod integrity;

@@ -25,7 +25,7 @@ use telegraft_server_member::{host::state::HostState, peers::list::STRETCH_MAX};
 use tokio::sync::mpsc;
 
 use crate::{
-    blocked::{self, BlockedLeaderDetector},
+    blocked_leaders::{self, BlockedLeaderDetector},
     group::{inbox::Bell, state::GroupState},
 };
 
@@ -153,7 +153,7 @@ async fn run(
                 window_start = Instant::now();
                 busy_time_at_start = busy_time;
             }
-            if blocked_checked_at.elapsed() >= blocked::CHECK_INTERVAL * host.peers.stretch() {
+            if blocked_checked_at.elapsed() >= blocked_leaders::CHECK_INTERVAL * host.peers.stretch() {
                 blocked_checked_at = Instant::now();
                 blocked.check(&host, awake.values().map(|node| &node.group));
             }

@@ -23,7 +23,7 @@ use telegraft_config::{
     },
 };
 use telegraft_ports::chain;
-use telegraft_server_base::process::watched::{ReloadFailure, watch};
+use telegraft_server_base::process::file_watcher::{ReloadFailure, watch};
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::names::AcmeDomains;

@@ -22,8 +22,8 @@
 //! | `run` | steps through it, again with a longer reach if necessary, and charges for the steps |
 //! | `rows` | collects its rows, unless `stream` passes them on |
 //! | `result` | decides its result |
-//! | `created` | refuses a view or a trigger that no module may use |
-//! | `generated` | refuses a generated column that fails for rows of its table |
+//! | `views_and_triggers` | refuses a view or a trigger that no module may use |
+//! | `generated_columns` | refuses a generated column that fails for rows of its table |
 //! | `text` | writes the words that it has left out of text indexes |
 //!
 //! All of them share `context`, the parts of the [`Database`] that they use; `classify` converts SQLite's errors.
@@ -36,10 +36,9 @@ mod bind;
 mod change;
 mod classify;
 mod context;
-mod created;
 mod ddl;
 mod definition;
-mod generated;
+mod generated_columns;
 mod inspect;
 mod prepare;
 mod references;
@@ -50,6 +49,7 @@ mod sharing;
 mod stream;
 mod text;
 mod uses;
+mod views_and_triggers;
 mod violations;
 mod weigh;
 
@@ -234,7 +234,7 @@ impl Database {
                 if kind.ddl {
                     context.check_schema(schema)?;
                     context.call.keys_unchecked |= without_keys;
-                    created::check(&mut context, schema, sql)?;
+                    views_and_triggers::check(&mut context, schema, sql)?;
                 }
                 if let Some(table) = altered {
                     self.check_generated(&table)?;

@@ -10,18 +10,18 @@
 //! | `pending` | the module's calls without a result, their keys and their streams |
 //! | `results` | the results that their handlers have not taken yet |
 //! | `routes` | to which machine each stream is sent |
-//! | `received` | the streams of other machines, and the outcomes that are kept for them |
+//! | `inbox` | the streams of other machines, and the outcomes that are kept for them |
 //! | `peers` | which machines send these streams, and which have answered its own |
 //! | `ledger` | how far all streams have come, for a restore |
 //! | `list` | the calls that an operator selects |
 //!
 //! The methods that add or remove rows return by how many logical bytes the machine's data has grown.
 
+pub(crate) mod inbox;
 pub(crate) mod ledger;
 pub(crate) mod list;
 pub(crate) mod peers;
 pub(crate) mod pending;
-pub(crate) mod received;
 pub(crate) mod results;
 pub(crate) mod routes;
 

@@ -1,11 +1,11 @@
-//! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the
+//! The steps that every gRPC call of a client takes, in their order: it is recorded (`call_telemetry`), counted against the
 //! bounds (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a
 //! module's. The calls that other hosts forward take them too (`relayed_calls`), except for the writes that share a
 //! stream (`relayed_writes`).
 //!
 //! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
 
-mod observed;
+mod call_telemetry;
 pub mod relayed_calls;
 pub mod relayed_writes;
 
@@ -46,7 +46,7 @@ impl Front {
         subscriptions: Arc<Subscriptions>,
         stopped: ShutdownReceiver,
     ) -> Self {
-        observed::add_own_methods();
+        call_telemetry::add_own_methods();
         let native = NativeService { machines: machines.clone(), subscriptions };
         let of_modules = native.clone();
         let of_modules = move |request| async move { of_modules.serve(request).await };
@@ -55,7 +55,7 @@ impl Front {
         Self(Arc::new(move |request| {
             let steps = steps.clone();
             let request = request.map(axum::body::Body::new);
-            let call = observed::ObservedCall::begin(&steps.machines, &request);
+            let call = call_telemetry::ObservedCall::begin(&steps.machines, &request);
             async move {
                 let answer = pin!(steps.admit(request));
                 Ok(call.around(answer).await.map(Body::new))

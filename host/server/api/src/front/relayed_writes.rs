@@ -17,7 +17,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::host::leading::ShutdownPhase;
 
-use super::observed;
+use super::call_telemetry;
 
 /// Waits for room, and then has a write applied concurrently with the stream's others. `reply` gets the result, or
 /// `None` if the write is not accepted this way. The write counts as in progress until `reply` has finished.
@@ -54,7 +54,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let untraced = if write.is_undecided { Trace::Undecided } else { Trace::Off };
     let trace = || ParentSpan::from_bytes(&request.parent).map_or(untraced, Trace::Below);
     let id = RequestId::Given(InlineStr::truncated(&write.request_id));
-    let observed = observed::ObservedCall::begin_method(&machines, &call.machine, &call.method, id, trace);
+    let observed = call_telemetry::ObservedCall::begin_method(&machines, &call.machine, &call.method, id, trace);
     tokio::spawn(async move {
         let under_way = machine.group.positions.begin_forwarded();
         let applied = observed.around_result(async {

@@ -21,7 +21,7 @@ use telegraft_proto::internal::{
 use telegraft_server_base::admission::memory::CALL_BYTES;
 use telegraft_server_calls::{receiving, requests::PAGE_SIZE_MAX};
 use telegraft_server_cluster::{
-    activations::{services, unneeded},
+    activations::{module_collector, services},
     from_peers::PeerWriteStream,
     healing::survey,
     machines::{engines, for_peers},
@@ -97,7 +97,7 @@ impl Peer for Services {
         request: Request<NeededModulesRequest>,
     ) -> Result<Response<NeededModulesReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        Ok(Response::new(unneeded::needed_here(&self.machines, request.into_inner()).await?))
+        Ok(Response::new(module_collector::needed_here(&self.machines, request.into_inner()).await?))
     }
 
     async fn rollout(&self, request: Request<RolloutTask>) -> Result<Response<RolloutTaskReply>, Status> {

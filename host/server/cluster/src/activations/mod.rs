@@ -7,12 +7,12 @@
 //! | `dry_runs` | the options of dry runs |
 //! | `requests` | the steps of operators' requests |
 //! | `services` | the gRPC services of the active modules |
-//! | `unneeded` | the removal of modules from the directory, and of their compiled code |
+//! | `module_collector` | the removal of modules from the directory, and of their compiled code |
 
 pub mod changes;
 pub mod cluster;
 pub mod dry_runs;
+pub mod module_collector;
 pub mod names;
 pub mod requests;
 pub mod services;
-pub mod unneeded;

@@ -24,7 +24,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{
     Machines,
-    withheld::{DirectoryPublisher, ReleaseCondition},
+    directory_publisher::{DirectoryPublisher, ReleaseCondition},
 };
 
 /// The name under which other hosts send the directory's state, like a file of a snapshot.

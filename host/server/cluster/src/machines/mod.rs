@@ -6,7 +6,7 @@
 //! | `machine` | one machine, with what its calls need |
 //! | `hold` | what a copy of a machine may do before its release |
 //! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
-//! | `follow`, `elsewhere`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
+//! | `follow`, `remote_machines`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
 //! | `failover` | when a forwarded call goes to another replica |
 //! | `resolved`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
 //! | `calls`, `call_recorder`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
@@ -18,7 +18,7 @@
 //! | `chunk_search`, `advice` | the chunks that a rebuild takes from other hosts and from backups; what to run if it fails |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
-//! | `withheld`, `quarantine` | a directory that is too old, or quarantined |
+//! | `directory_publisher`, `quarantine` | a directory that is too old, or quarantined |
 //! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
 //! | `startup` | how far the replicas have come since this host's start |
 //! | `for_peers` | what other hosts ask about replicas |
@@ -33,7 +33,7 @@ mod confirm;
 pub mod copies;
 pub mod directory_data;
 pub mod directory_log;
-mod elsewhere;
+mod directory_publisher;
 pub mod engines;
 pub mod failover;
 pub mod follow;
@@ -50,6 +50,7 @@ pub mod per_machine;
 pub mod problems;
 mod quarantine;
 pub mod rebuild;
+mod remote_machines;
 pub mod resolved;
 pub mod restores;
 pub mod resume;
@@ -59,7 +60,6 @@ mod setup;
 mod space_recovery;
 pub mod startup;
 mod template_services;
-mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -104,11 +104,11 @@ use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 pub use self::machine::Machine;
 use self::{
     chunk_search::{ChunkSearch, ChunkSource},
+    directory_publisher::DirectoryPublisher,
     hold::Hold,
     inheritance::SettingsSync,
     problems::{Problems, Subject},
     template_services::TemplateServices,
-    withheld::DirectoryPublisher,
 };
 use crate::modules::{
     readiness::Readiness,

@@ -5,13 +5,13 @@
 //! | `joining`, `join_request`, `newcomer` | how this host becomes a member; its request to another host; why it waits |
 //! | `hosts` | hosts that join, drain, leave or are replaced |
 //! | `successor`, `claims` | how a damaged host asks to be replaced; whether the cluster does that without an operator |
-//! | `displaced` | that a host stops when another folder takes the place of its data folder |
+//! | `displaced_folder` | that a host stops when another folder takes the place of its data folder |
 //! | `duplicates` | that a copy of a data folder stays out |
 //! | `migration` | the conversion of a data folder from release 21d23c1 |
 //! | `recovery` | a cluster of one host, after the majority is lost |
 
 mod claims;
-pub mod displaced;
+pub mod displaced_folder;
 pub mod duplicates;
 pub mod hosts;
 mod join_request;

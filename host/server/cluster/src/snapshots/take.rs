@@ -23,7 +23,7 @@ use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    activations::unneeded,
+    activations::module_collector,
     machines::{Machine, Machines},
 };
 
@@ -273,7 +273,7 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
 /// Whether activations have pruned so many modules that a snapshot is worth taking, after which the log no longer needs
 /// them.
 fn is_due_for_pruned_modules(machine: &Machine) -> bool {
-    machine.group.status.current() == ReplicaStatus::Runs && unneeded::is_snapshot_due(machine)
+    machine.group.status.current() == ReplicaStatus::Runs && module_collector::is_snapshot_due(machine)
 }
 
 /// Whether a machine needs a snapshot: one is wanted for another host, the log lacks the entries after the newest one,

@@ -8,15 +8,15 @@
 //! | `store` | the records as secrets of the directory |
 //! | `driver` | who makes an attempt, and the record of its outcome |
 //! | `order`, `ca_client` | one attempt's steps; its HTTP requests |
-//! | `served` | what this host presents, and tells operators |
+//! | `certificate_sync` | what this host presents, and tells operators |
 
 #![deny(unsafe_code)]
 
 mod ca_client;
+mod certificate_sync;
 mod driver;
 mod order;
 mod record;
-mod served;
 mod store;
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use telegraft_server_cluster::machines::{
 };
 use telegraft_server_outside::keys::KeyFile;
 
-use self::{served::CertificateLoader, store::Store};
+use self::{certificate_sync::CertificateLoader, store::Store};
 
 /// The certificates of `tls.acme.domains`.
 pub struct Certificates {

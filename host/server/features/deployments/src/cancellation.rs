@@ -12,7 +12,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{machines::Machines, requester::Requester};
 
-use crate::hidden::for_reply;
+use crate::hidden_values::for_reply;
 
 /// Maximum length of a name that a refusal repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 128;

@@ -16,7 +16,7 @@ use telegraft_proto::{
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_outside::{destinations, forms, keys::Keys, redaction::check_secret};
 
-use crate::hidden::rebind_command;
+use crate::hidden_values::rebind_command;
 
 /// Maximum size of the request for a webhook that the API takes, in bytes.
 const REQUEST_BYTES_MAX: usize = 16 << 10;

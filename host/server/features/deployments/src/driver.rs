@@ -30,7 +30,7 @@ use tonic::Status;
 
 use crate::{
     catching_up::CatchUp,
-    hidden::{Hasher, rebind_command, unseal},
+    hidden_values::{Hasher, rebind_command, unseal},
     own_api::Deployments,
 };
 

@@ -5,7 +5,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `own_api` | the calls that this host makes to itself |
-//! | `hidden` | the hashes of hidden values, and how these reach the driver |
+//! | `hidden_values` | the hashes of hidden values, and how these reach the driver |
 //! | `checks` | what would refuse a step, before the first one is made |
 //! | `uploads` | that the files of a new revision outlast its checks |
 //! | `submission` | the way from a request to a stored revision, and its permissions |
@@ -20,7 +20,7 @@ pub mod cancellation;
 mod catching_up;
 mod checks;
 mod driver;
-mod hidden;
+mod hidden_values;
 mod own_api;
 pub mod reports;
 pub mod submission;

@@ -19,7 +19,7 @@ use telegraft_server_member::calling::refusals;
 use tokio::task::block_in_place;
 
 use crate::{
-    hidden::{Hasher, for_reply},
+    hidden_values::{Hasher, for_reply},
     own_api::Deployments,
 };
 

@@ -19,7 +19,7 @@ use tokio::task::block_in_place;
 
 use crate::{
     checks,
-    hidden::{Hasher, for_reply, is_of_secret, seal},
+    hidden_values::{Hasher, for_reply, is_of_secret, seal},
     own_api::Deployments,
     uploads,
 };

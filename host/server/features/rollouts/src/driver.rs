@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::{
     batches::{POLL_INTERVAL, RolloutTurn},
-    first,
+    canaries,
     peers::TurnId,
     tasks::Worker,
 };
@@ -111,7 +111,7 @@ async fn run_canaries(turn: &RolloutTurn, rollout: &RolloutRecord, pending: &[u6
     };
     let surveyed = turn.worker.survey_all(&rollout.machines).await;
     let module = rollout.module.clone().unwrap_or_default();
-    let first = first::choose(pending, &surveyed, &module.digest);
+    let first = canaries::choose(pending, &surveyed, &module.digest);
     if !first.is_empty() {
         if !enter(Stage::Trying, first.clone()).await {
             return false;

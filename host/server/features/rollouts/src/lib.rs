@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `driver` | the order of a rollout's work, on the directory's leader |
 //! | `batches` | many machines at a time: retries, and the reports of their outcomes |
-//! | `first` | the machines on which a module is tried first |
+//! | `canaries` | the machines on which a module is tried first |
 //! | `tasks`, `peers` | what a host does for a driver; how a driver asks it |
 //! | `requests`, `reports`, `metrics` | what operators ask for, and what they see |
 //! | `templates` | operators' changes of the templates, whose modules rollouts replace |
@@ -14,8 +14,8 @@
 #![deny(unsafe_code)]
 
 mod batches;
+mod canaries;
 mod driver;
-mod first;
 mod metrics;
 mod peers;
 mod reports;

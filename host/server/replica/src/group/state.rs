@@ -97,7 +97,7 @@ pub struct GroupState {
     pub change: MemberChange,
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
     pub(crate) is_electing: AtomicBool,
-    /// Whether the node neither leads nor campaigns, as its peers see it ([`crate::blocked`]).
+    /// Whether the node neither leads nor campaigns, as its peers see it ([`crate::blocked_leaders`]).
     pub(crate) is_stepping_down: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,

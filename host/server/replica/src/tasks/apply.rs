@@ -32,7 +32,7 @@ use telegraft_server_base::{
 use tokio::{sync::mpsc, time::Sleep};
 
 use super::{
-    aside::run_on_own_thread,
+    long_entries::run_on_own_thread,
     observers::Observers,
     open::{OpenMachines, OpenSlot, TransactionGuard},
 };

@@ -14,11 +14,11 @@
 //! | `turn` | what a turn does |
 //! | `log`, `reader` | the log thread; the log as a node reads it |
 //! | `apply`, `observers` | how entries get to the machine; the callbacks that run after each change |
-//! | `pool`, `aside`, `open` | the machines' threads, and the limit on open machines |
+//! | `pool`, `long_entries`, `open` | the machines' threads, and the limit on open machines |
 
 mod apply;
-mod aside;
 pub mod log;
+mod long_entries;
 pub mod observers;
 pub mod open;
 mod pool;

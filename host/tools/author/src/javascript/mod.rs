@@ -4,8 +4,8 @@
 //!
 //! It reads `.telegraft/description.js`, which is written here from the manifest and the `.proto`.
 
-mod copied;
-mod imported;
+mod fallback_checker;
+mod imported_methods;
 pub(crate) mod inputs;
 mod older;
 pub(crate) mod packages;
@@ -54,7 +54,7 @@ pub(crate) fn build(
     let mut imported = Vec::new();
     if out.is_some() {
         service = service::file_descriptor_set(project, manifest)?;
-        imported = imported::imported_writes(project, manifest, &service)?;
+        imported = imported_methods::imported_writes(project, manifest, &service)?;
     }
     if has_copy {
         // A copy lists no sources, so this would be the list of another commit.
@@ -74,7 +74,7 @@ pub(crate) fn build(
         return build_component(project, manifest, &out, running, &installation, say);
     }
     let build = || build_component(project, manifest, &out, running, &installation, say);
-    let warnings = copied::check_during(project, &main, checker, &installation, build)?;
+    let warnings = fallback_checker::check_during(project, &main, checker, &installation, build)?;
     for line in &warnings {
         say(line);
     }

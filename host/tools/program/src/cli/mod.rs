@@ -8,7 +8,7 @@ mod default_machine;
 mod dev;
 mod events;
 mod export;
-mod held;
+mod held_machines;
 mod help_groups;
 mod import;
 mod lifecycle;

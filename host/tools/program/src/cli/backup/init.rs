@@ -28,7 +28,7 @@ use super::{
     restore_machine::{LogContinuation, RestoreTarget, restore_backup},
 };
 use crate::cli::{
-    held::{AlarmHold, HeldMachines},
+    held_machines::{AlarmHold, HeldMachines},
     module::compiler::temporary_compiler,
 };
 

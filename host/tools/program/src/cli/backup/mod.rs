@@ -67,7 +67,7 @@ use self::{
     write::{Format, Source},
 };
 use crate::cli::{
-    held::{AlarmHold, HeldMachines},
+    held_machines::{AlarmHold, HeldMachines},
     lifecycle::{self, replicas},
     module::compiler::temporary_compiler,
 };

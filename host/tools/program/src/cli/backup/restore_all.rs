@@ -44,7 +44,7 @@ use super::{
     },
 };
 use crate::cli::{
-    held::{AlarmHold, GroupRanges, HeldMachines, print_new_machines_notice},
+    held_machines::{AlarmHold, GroupRanges, HeldMachines, print_new_machines_notice},
     lifecycle,
     many::{Outcomes, Selection, abbreviate_names},
 };

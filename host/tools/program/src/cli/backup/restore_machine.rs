@@ -25,7 +25,7 @@ use super::{
     cluster::BACKUP_TIMEOUT,
     failures::{escape_line, restore_failure, unusable_backup_failure, warn},
 };
-use crate::cli::{held::AlarmHold, lifecycle};
+use crate::cli::{held_machines::AlarmHold, lifecycle};
 
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;

@@ -33,7 +33,7 @@ use super::{
     restore_machine::{RestoreTarget, unused_interim_name, upload_backup},
 };
 use crate::cli::{
-    held::{AlarmHold, HeldMachines},
+    held_machines::{AlarmHold, HeldMachines},
     lifecycle::{self, ask_to_confirm},
 };
 

@@ -10,7 +10,7 @@ use telegraft_cli_base::{
 use telegraft_ports::chain;
 use telegraft_server::recovery::{SurvivingGroup, Survivor};
 
-use crate::cli::{held::HeldMachines, lifecycle::ask_to_confirm, serve::SettingArgs};
+use crate::cli::{held_machines::HeldMachines, lifecycle::ask_to_confirm, serve::SettingArgs};
 
 /// `telegraft cluster recover`
 #[derive(Args, Debug)]

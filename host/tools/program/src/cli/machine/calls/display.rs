@@ -19,7 +19,7 @@ use telegraft_proto::v1::{
 };
 use tonic::Code;
 
-use crate::cli::{events::DecodedPayload, held::HeldMachines};
+use crate::cli::{events::DecodedPayload, held_machines::HeldMachines};
 
 /// Maximum length of a request or a failure in the table, in bytes. `show` has all of it.
 const CELL_BYTES_MAX: usize = 80;

@@ -19,7 +19,7 @@ use telegraft_proto::{
 
 use super::display::totals_json;
 use crate::cli::{
-    held::{BEFORE_RELEASE, GroupRanges},
+    held_machines::{BEFORE_RELEASE, GroupRanges},
     lifecycle::ask_to_confirm,
     many::{MachineReport, Outcomes, Selection, abbreviate_names, is_prefix},
 };

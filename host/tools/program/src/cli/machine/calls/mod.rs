@@ -16,7 +16,7 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, CallState, ChangeCalls, ListCalls, calls_client::CallsClient};
 
 use crate::cli::{
-    held::{GroupRanges, HeldMachines},
+    held_machines::{GroupRanges, HeldMachines},
     lifecycle::ask_to_confirm,
     many::{self, MachineReport, is_prefix},
 };

@@ -8,7 +8,7 @@ use std::{
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use telegraft_ports::input;
-use telegraft_server_base::process::watched::{ReloadFailure, watch};
+use telegraft_server_base::process::file_watcher::{ReloadFailure, watch};
 
 /// The content of a file that is read again while the host runs.
 pub struct WatchedFile<T> {
