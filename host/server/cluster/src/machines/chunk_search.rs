@@ -21,6 +21,7 @@ use telegraft_machine::{ChunkCopy, ChunkId};
 use telegraft_ports::{MachineFault, WaitReason, chain};
 use telegraft_proto::internal::{SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
+use telegraft_server_base::process::backoff::Backoff;
 use telegraft_server_member::calling::client::Call;
 use telegraft_server_replica::group::damage::DamageTracker;
 use tokio::{
@@ -50,24 +51,6 @@ pub trait ChunkSource: Send + Sync {
     fn supply<'a>(&'a self, search: &'a mut ChunkSearch) -> BoxFuture<'a, anyhow::Result<()>>;
 }
 
-/// A pause that begins at [`PAUSE_MIN`], and doubles up to a maximum.
-struct Backoff {
-    pause: Duration,
-    pause_max: Duration,
-}
-
-impl Backoff {
-    fn up_to(pause_max: Duration) -> Self {
-        Self { pause: PAUSE_MIN, pause_max }
-    }
-
-    fn next_pause(&mut self) -> Duration {
-        let pause = self.pause;
-        self.pause = self.pause_max.min(pause * 2);
-        pause
-    }
-}
-
 /// The search for the chunks that one replica lacks.
 pub struct ChunkSearch {
     machine: Arc<Machine>,
@@ -89,7 +72,7 @@ impl ChunkSearch {
             missing_ids: None,
             mended_count: 0,
             checked_count: None,
-            backup_backoff: Backoff::up_to(BACKUP_PAUSE_MAX),
+            backup_backoff: Backoff::new(PAUSE_MIN, BACKUP_PAUSE_MAX),
             backups_due_at: Instant::now(),
         }
     }
@@ -98,7 +81,7 @@ impl ChunkSearch {
     pub(super) async fn run(mut self, sources: Vec<Arc<dyn ChunkSource>>, damage: Arc<DamageTracker>) {
         let group = self.machine.group.id;
         self.machine.group.status.until_halted().await;
-        let mut backoff = Backoff::up_to(ROUND_PAUSE_MAX);
+        let mut backoff = Backoff::new(PAUSE_MIN, ROUND_PAUSE_MAX);
         while self.waits_for_data() {
             let started_at = Instant::now();
             match self.ask_all_sources(&sources).await {
@@ -197,7 +180,7 @@ impl ChunkSearch {
             }
         }
         if self.mended_count > mended_before {
-            self.backup_backoff = Backoff::up_to(BACKUP_PAUSE_MAX);
+            self.backup_backoff.reset();
         }
         self.backups_due_at = Instant::now() + self.backup_backoff.next_pause();
     }
@@ -280,7 +263,7 @@ mod tests {
     use super::*;
 
     fn rounds_in_a_day(pause_max: Duration) -> usize {
-        let mut backoff = Backoff::up_to(pause_max);
+        let mut backoff = Backoff::new(PAUSE_MIN, pause_max);
         let mut elapsed = Duration::ZERO;
         let mut rounds = 0;
         while elapsed < Duration::from_secs(24 * 3600) {
