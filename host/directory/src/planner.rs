@@ -2,8 +2,9 @@
 //! commands that drain, replace, balance, or change a number of replicas. It is pure, but reads what hosts report. So
 //! one host runs it, and the directory's log has only the result.
 //!
-//! A move only names the voters that a machine should have. Its leader gets there by [steps](crate::Leader::next_step)
-//! that need its majority, and that remove no voter before the new ones have the log.
+//! A move only names the voters that a machine should have. Its leader gets there by
+//! [steps](crate::LeaderView::next_step) that need its majority, and that remove no voter before the new ones have the
+//! log.
 //!
 //! | file | owns |
 //! |---|---|

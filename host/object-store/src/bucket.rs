@@ -392,8 +392,8 @@ impl Bucket {
         self.remove(draft).await
     }
 
-    /// Begins a multipart upload. Write the draft's [marker](Self::mark) first: that write finds out whether the bucket
-    /// demands checksums.
+    /// Begins a multipart upload. Write the draft's [marker](Self::write_marker) first: that write finds out whether
+    /// the bucket demands checksums.
     ///
     /// # Errors
     ///

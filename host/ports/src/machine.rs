@@ -72,7 +72,7 @@ pub trait Machine: Send {
     /// transaction that also advances the applied index. Entries at or below the applied index are
     /// skipped. Returns one outcome for each entry passed, in order; an empty reply for entries
     /// without a command (empty entries of a new leader, configuration changes). Returns fewer only
-    /// where the machine [is halted](Machine::halted) or [lacks a module](Machine::missing).
+    /// where the machine [is halted](Machine::halted) or [lacks a module](Machine::missing_module).
     ///
     /// # Errors
     ///

@@ -50,7 +50,8 @@ impl DraftError {
     }
 }
 
-/// The revision that a request asks for, without its author, its times, and what [`derive`](crate::derive()) adds.
+/// The revision that a request asks for, without its author, its times, and what [`derive`](crate::plan_submission())
+/// adds.
 ///
 /// # Errors
 ///

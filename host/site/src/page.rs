@@ -137,8 +137,8 @@ fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
         && list_items(headers, &header::ACCEPT).all(|one| one.starts_with("*/*"))
 }
 
-/// Whether the [assets of an earlier page](Page::earlier) may answer a request. They never answer that for a service
-/// worker, so that a removed one is not installed again.
+/// Whether the [assets of an earlier page](Page::retained_assets) may answer a request. They never answer that for a
+/// service worker, so that a removed one is not installed again.
 #[must_use]
 pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts) -> bool {
     is_asset(uri.path()) && !asks_for_document(headers) && !headers.contains_key("service-worker")

@@ -49,7 +49,7 @@
 //! | `settings`, `file_uses` | a guest's lookup of a setting; its use of stored files |
 //!
 //! There are two kinds of errors: a [`StoreError`] is reported to the guest, which may continue;
-//! [`telegraft_ports::Ended`] ends its call, with a rejection (the same on every replica) or a fault of this host.
+//! [`telegraft_ports::CallAbort`] ends its call, with a rejection (the same on every replica) or a fault of this host.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs)]

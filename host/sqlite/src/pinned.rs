@@ -104,7 +104,7 @@ impl PinMarker {
     }
 }
 
-/// A commit that can be read until this is dropped or [ended](Pinned::end).
+/// A commit that can be read until this is dropped or [ended](PinnedCommit::end).
 pub struct PinnedCommit {
     file: Arc<WatchedFile>,
     reader: Mutex<Option<PinReader>>,
@@ -231,7 +231,7 @@ impl PinnedCommit {
         *self.reader.lock() = None;
     }
 
-    /// Whether it was [ended](Pinned::end).
+    /// Whether it was [ended](PinnedCommit::end).
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.reader.lock().is_none()

@@ -3,7 +3,7 @@
 //! are built on this.
 //!
 //! Whatever has the bytes of a database is an [`Image`]: a state, a [`PinnedCommit`] commit of the live file, or a
-//! [`FileImage`] file. SQLite can [open](Opened) each of them without a copy.
+//! [`FileImage`] file. SQLite can [open](OpenedImage) each of them without a copy.
 //!
 //! | module | what it is |
 //! |---|---|

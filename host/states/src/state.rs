@@ -83,8 +83,8 @@ impl State {
     }
 
     /// Overwrites a damaged chunk in place, which mends all states that share it. `chunk` must be the
-    /// [right content](State::has). Returns false, and writes nothing, if it compresses to another size than the
-    /// original did, as it may with another version of Zstandard.
+    /// [right content](State::has_content). Returns false, and writes nothing, if it compresses to another size than
+    /// the original did, as it may with another version of Zstandard.
     pub(crate) fn mend(&self, number: usize, chunk: &[u8]) -> Result<bool, MachineFault> {
         let stored = chunk::pack(chunk)?;
         let Some(place) = self.list.places.get(number).filter(|place| place.bytes as usize == stored.len()) else {

@@ -1,5 +1,5 @@
 //! The functions that a guest may call: the WIT imports `store`, `settings`, `files` and `log`, as a thin layer over
-//! [`Database`] and [`Lines`](crate::lines::Lines), and the way to [`outputs`](crate::outputs).
+//! [`Database`] and [`Lines`](crate::lines::CallLog), and the way to [`outputs`](crate::outputs).
 
 use telegraft_ports::Cause;
 use telegraft_sqlite::{Database, FileUse, Rows, SqlEnd, StoreError, Value, stored_files::StoredFile};

@@ -15,7 +15,7 @@ use telegraft_wasm::Cost;
 use super::{
     entry::{DecodedEntry, session_request},
     open::EntryRun,
-    reuse::ReuseTracker,
+    reuse_tracker::ReuseTracker,
 };
 use crate::{
     core::{Core, Halt},

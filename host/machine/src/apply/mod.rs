@@ -9,7 +9,7 @@
 //! [`reuse::audit`].
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
-//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open_run`]), within the limits
+//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]), within the limits
 //! of the [`policy`]. Short reads run in it, [`short_reads`] entries.
 
 mod alarms;
@@ -26,6 +26,7 @@ mod open;
 pub(crate) mod outputs;
 pub(crate) mod policy;
 mod reuse;
+mod reuse_tracker;
 mod rows;
 mod run;
 mod settings;

@@ -110,7 +110,7 @@ impl Batch {
 
 /// The open entry.
 impl Batch {
-    /// Begins an entry. Its entropy is 0 until its command is [read](Batch::stamp).
+    /// Begins an entry. Its entropy is 0 until its command is [read](Batch::set_time_and_entropy).
     pub(crate) fn begin_entry(&mut self, index: Index) {
         self.state.meta.applied = index;
         self.state.meta.entropy = (0, 0);

@@ -60,7 +60,7 @@ pub(super) struct RunRecord {
 
 /// What a client has asked for, and what it has.
 pub(super) struct Client<R> {
-    /// For each of the client's reads: its [name](name_of), and the digest of the result that the client has, if any.
+    /// For each of the client's reads: its [name](read_name), and the digest of the result that the client has, if any.
     pub reads: Vec<(LiveDigest, Option<LiveDigest>)>,
     /// The index that its next results must have at least.
     pub index: Index,

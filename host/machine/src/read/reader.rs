@@ -80,7 +80,7 @@ impl MachineReader {
         MachineReader { inner: Opaque::new(ReaderInner { compiler, options, published, connections, short_reads }) }
     }
 
-    /// Whether a read is worth an [offer](MachineReader::offer). Cheap.
+    /// Whether a read is worth an [offer](MachineReader::offer_short_read). Cheap.
     #[must_use]
     pub fn may_be_short(&self, read: &Read) -> bool {
         self.inner.short_reads.upgrade().is_some_and(|reads| reads.lock().admits(read, Instant::now()))

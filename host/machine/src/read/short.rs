@@ -1,6 +1,7 @@
 //! The *short reads* that wait for the writer. They see the entries of its open transaction, so they need no commit
-//! ([`crate::apply::short_reads`] runs them). This file decides which reads are tried, and how much of the writer's time
-//! they get. Nothing here affects a result: a read that is declined runs on a read-only connection, after a commit.
+//! ([`crate::apply::short_reads`] runs them). This file decides which reads are tried, and how much of the writer's
+//! time they get. Nothing here affects a result: a read that is declined runs on a read-only connection, after a
+//! commit.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -197,7 +197,7 @@ pub struct RewoundSubscription {
 
 impl RewoundSubscription {
     /// Returns the subscription, if its topics at the earlier position are known. `replaced` is the subscription that
-    /// [needs a check](Subscription::needs_check) at that position, and that this one replaces; it is `None` if a
+    /// [needs a check](Subscription::needs_recheck) at that position, and that this one replaces; it is `None` if a
     /// subscriber resumes.
     ///
     /// # Errors

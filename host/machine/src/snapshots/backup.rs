@@ -5,7 +5,7 @@
 //! | entry | what |
 //! |---|---|
 //! | `backup.json` | a [`BackupInfo`], with the size and the SHA-256 of each other entry |
-//! | `machine.db` | the database, [without its free space](super::compact), or with [zeros](Blank) there |
+//! | `machine.db` | the database, [without its free space](super::compact), or with [zeros](SanitizedImage) there |
 //! | `kept-N.db` | the states that are kept for rollbacks |
 //! | `modules/DIGEST.wasm` | the uploaded modules |
 //!

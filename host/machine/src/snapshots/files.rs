@@ -304,7 +304,7 @@ impl SnapshotFolder {
 
     /// Mends the chunks of all snapshots from whatever has a sound copy: the `live` database, those that were set
     /// aside, and the other snapshots and kept states. What remains damaged is found when a snapshot is
-    /// [chosen](SnapshotFolder::usable).
+    /// [chosen](SnapshotFolder::oldest_usable).
     pub(super) fn mend(&self, live: Option<&PinnedCommit>) -> Result<(), MachineFault> {
         let snapshots = self.list()?;
         let states: Vec<_> = snapshots.iter().flat_map(|info| self.states_of(info).unwrap_or_default()).collect();

@@ -26,7 +26,7 @@ pub(crate) fn clear_leftovers(dir: &Path) -> Result<(), MachineFault> {
 }
 
 /// The database of a snapshot, in a file beside the machine's own: checked, marked with its origin, and synced. The
-/// file is removed on drop, unless it was [installed](Beside::install).
+/// file is removed on drop, unless it was [installed](StagedDatabase::install).
 pub(crate) struct StagedDatabase {
     path: PathBuf,
 }

@@ -43,7 +43,7 @@ pub struct CallExplanation {
 
 impl Trial<'_> {
     /// Applies the entry at `index` of `log`, which is the live machine's log, to the state before it. That is rebuilt
-    /// as for [`Trial::at`].
+    /// as for [`Trial::with_state_at`].
     ///
     /// # Errors
     ///

@@ -4,10 +4,10 @@
 //!
 //! - [`Trial::dry_run`]: the activation on a copy of the live state; [`dry_run_on_empty`] needs no machine.
 //! - [`Trial::migration_size`]: the disk space that such an activation needs.
-//! - [`Trial::change`]: an operator's statement on such a copy.
+//! - [`Trial::dry_run_statement`]: an operator's statement on such a copy.
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
-//! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
+//! - [`Trial::with_state_at`]: reads of an older state, which is rebuilt like that of a rehearsal.
 //! - [`Trial::explain`]: one entry, applied again to such a state, with a trace.
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`Trial::shrink`]: a copy without free space, which follows the log and then replaces the live database.

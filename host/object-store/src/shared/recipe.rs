@@ -201,8 +201,8 @@ impl Dependencies {
         Ok(Self::read_if_usable(content).await?.unwrap_or_default())
     }
 
-    /// Like [`Self::of`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup by
-    /// its size.
+    /// Like [`Self::read`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup
+    /// by its size.
     ///
     /// # Errors
     ///

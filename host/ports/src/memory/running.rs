@@ -1,5 +1,5 @@
 //! The memory of the call or statement that a thread is running. Such work cannot give memory back, so it waits before
-//! it takes more. Calls grow within the share of [`Holder::CallMemoryGuard`]. If all of them waited for that share,
+//! it takes more. Calls grow within the share of [`Holder::Running`]. If all of them waited for that share,
 //! none would ever finish. So one call at a time may *overdraw* the share. That call waits only once, for the caches to
 //! shrink.
 

@@ -7,7 +7,7 @@ use crate::value::Value;
 pub struct Row {
     /// The line in which it begins, from 1.
     pub line: u64,
-    /// A value for each of the [filled](Filled) columns. `None` if the row leaves it to the table.
+    /// A value for each of the [filled](FilledColumn) columns. `None` if the row leaves it to the table.
     pub values: Vec<Option<Value>>,
     /// The indexes in `values` that are `None` because the file has an empty value there, not because it lacks the key.
     /// They are ascending.

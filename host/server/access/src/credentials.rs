@@ -97,7 +97,7 @@ pub enum DirectoryRecords {
     Confirmed(ConfirmedDirectory),
     /// The records may be needed, but no majority confirms this host's copy.
     Unconfirmed,
-    /// The caller's credentials do not [depend on the records](Authenticator::may_be_stored).
+    /// The caller's credentials do not [depend on the records](Authenticator::may_need_records).
     Unneeded,
 }
 

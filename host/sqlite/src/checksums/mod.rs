@@ -13,7 +13,7 @@
 //! write-ahead log are checked by `wal`. Neither results nor charges depend on the layout of pages.
 //!
 //! The layer also reports the writes to a [`WatchedFile`] file, refuses those for which that has no
-//! [room](crate::Room), and reads the holes of an overlay from its image.
+//! [room](crate::SpaceGuard), and reads the holes of an overlay from its image.
 
 #![allow(
     unsafe_code,

@@ -1,5 +1,5 @@
 //! Splits a SELECT into its clauses, their items, CTEs and conditions, as far as the cost of compiling needs it
-//! ([`super::written`]). Text that SQLite refuses may be split in any way.
+//! ([`super::expansion`]). Text that SQLite refuses may be split in any way.
 
 use std::mem;
 

@@ -1,7 +1,7 @@
 //! [`Measurement`]: what the frames of a statement really hold. Everything here decides results.
 //!
-//! The frames are read whenever one begins, and in between by one of two [methods](Method). All readings happen at the
-//! same steps on every replica. The sum must also cover what is loaded before the next reading.
+//! The frames are read whenever one begins, and in between by one of two [methods](MeasurementMethod). All readings
+//! happen at the same steps on every replica. The sum must also cover what is loaded before the next reading.
 //!
 //! With probes, each load is announced, so the sum includes an *allowance* for loads. The frames are read when it is
 //! used up.

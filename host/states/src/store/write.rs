@@ -75,7 +75,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// As for [`Store::take_exclusively`].
+    /// As for [`Store::take`].
     pub fn add(
         self: &Arc<Self>,
         image: &dyn Image,
@@ -111,7 +111,7 @@ impl Store {
         Some(commit.changed_bytes(file)? + (differing * CHUNK_BYTES) as u64)
     }
 
-    /// How many bytes [`Store::take_exclusively`] would have to store, before their compression. Reads what may have
+    /// How many bytes [`Store::take`] would have to store, before their compression. Reads what may have
     /// changed, and remembers what has not.
     ///
     /// # Errors

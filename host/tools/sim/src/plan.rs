@@ -62,7 +62,7 @@ pub enum LeaveMode {
     Auto,
     /// The leader leaves it immediately.
     Implicit,
-    /// The operator leaves it with a [`MembershipChange::LeaveMode`].
+    /// The operator leaves it with a [`MembershipChange::Leave`].
     Explicit,
 }
 

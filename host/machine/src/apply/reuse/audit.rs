@@ -65,7 +65,7 @@ pub(crate) enum Audit {
     /// A fresh instance ran; the reused one is to run next. Holds the digest of the undone effects.
     FreshRanFirst(Option<EffectDigest>),
     /// The run aborted the transaction with this rejection. `worn` is that of
-    /// [`CallOutcome`](crate::call_module::CallOutcome).
+    /// [`CallOutcome`](crate::call::CallOutcome).
     Aborted { rejection: Rejection, worn: bool },
 }
 

@@ -96,7 +96,7 @@ impl ObservedCall {
         self.finish(response)
     }
 
-    /// Like [`Self::scope`], for a call that has no HTTP response.
+    /// Like [`Self::around`], for a call that has no HTTP response.
     pub async fn around_result<T>(mut self, answer: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
         let result = self.context.scope(answer).await;
         self.code = result.as_ref().map_or_else(|refusal| refusal.cause.code(), |_| Code::Ok);

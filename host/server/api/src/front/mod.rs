@@ -1,5 +1,5 @@
-//! The steps that every gRPC call of a client takes, in their order: it is recorded (`call_telemetry`), counted against the
-//! bounds (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a
+//! The steps that every gRPC call of a client takes, in their order: it is recorded (`call_telemetry`), counted against
+//! the bounds (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a
 //! module's. The calls that other hosts forward take them too (`relayed_calls`), except for the writes that share a
 //! stream (`relayed_writes`).
 //!

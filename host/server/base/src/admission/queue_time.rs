@@ -81,7 +81,7 @@ impl QueueTime {
     }
 
     /// Sets whether the machine is busy with a migration. While it is, heavy connections cannot make the queue longer
-    /// than [`LONG_QUEUE`], which leaves the host's memory to the calls of other machines.
+    /// than `LONG_QUEUE`, which leaves the host's memory to the calls of other machines.
     pub fn set_stalled(&self, is_stalled: bool) {
         self.is_stalled.store(is_stalled, Relaxed);
     }

@@ -16,7 +16,7 @@ use super::periodic;
 /// Interval at which the files are read.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Calls `reload` with `owner` once in each [`INTERVAL`], on a thread that may block. Never ends.
+/// Calls `reload` with `owner` once in each `INTERVAL`, on a thread that may block. Never ends.
 pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
     loop {
         periodic::wait(INTERVAL).await;

@@ -134,7 +134,7 @@ pub async fn undo(directory: &WriteRouter, fences: Vec<Fence>) {
     }
 }
 
-/// Undoes the intents that have lasted longer than [`INTENT_TIME_MAX`], because the host that began them has probably
+/// Undoes the intents that have lasted longer than `INTENT_TIME_MAX`, because the host that began them has probably
 /// died. Runs on every host, as long as the host runs.
 pub async fn undo_abandoned(host: Arc<HostState>, directory: WriteRouter) {
     let mut states = host.directory.subscribe();

@@ -6,7 +6,7 @@
 //! that does not answer, or whose disk has stalled, stops nothing.
 //!
 //! The replicas are first asked for so much room that any usual migration fits. Only if one lacks that, this host
-//! [measures](super::measurement) the migration, and asks again for what it really needs.
+//! measures the migration, and asks again for what it really needs.
 
 use std::{
     collections::BTreeSet,

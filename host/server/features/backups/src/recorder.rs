@@ -36,7 +36,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its
 /// reading.
 const FAILURES_MAX: u32 = 2;
-/// Maximum number of versions of the [dated](records::dated) records that are kept.
+/// Maximum number of versions of the [dated](records::time_dependent_records) records that are kept.
 const VERSIONS_MAX: usize = 1_000;
 
 /// What this host has found in the location, or written there, at its last look.

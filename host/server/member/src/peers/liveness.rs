@@ -70,7 +70,7 @@ impl Liveness {
         self.streams == 1
     }
 
-    /// Records the end of a stream that was [opened](Self::opened). Returns whether the host is down.
+    /// Records the end of a stream that was [opened](Self::record_stream_opened). Returns whether the host is down.
     pub fn record_stream_closed(&mut self) -> bool {
         self.streams -= 1;
         self.is_down()

@@ -156,7 +156,7 @@ impl PeerState {
         self.reconnected.notified()
     }
 
-    /// Records the end of a stream that was [opened](Self::opened). Returns whether the peer is down.
+    /// Records the end of a stream that was [opened](Self::record_stream_opened). Returns whether the peer is down.
     pub fn record_stream_closed(&self) -> bool {
         self.inbound.lock().liveness.record_stream_closed()
     }

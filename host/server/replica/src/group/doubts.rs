@@ -2,7 +2,7 @@
 //! them to operators.
 //!
 //! A doubt is only the claim of one peer, which may itself be wrong. It is logged, counted and reported, but halts
-//! nothing; `integrity::forks` decides about that. The exception is a [loss](Doubts::loss).
+//! nothing; `integrity::forks` decides about that. The exception is a loss.
 
 use std::{
     mem::discriminant,
@@ -54,7 +54,7 @@ impl Doubts {
         self.comparison_index.send_replace(index);
     }
 
-    /// Changes whenever a comparison is [requested](Self::ask).
+    /// Changes whenever a comparison is [requested](Self::request_comparison).
     pub(crate) fn watch_comparison_requests(&self) -> watch::Receiver<Index> {
         self.comparison_index.subscribe()
     }

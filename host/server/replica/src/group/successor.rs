@@ -34,7 +34,7 @@ struct Voter {
     is_fit: bool,
 }
 
-/// Chooses the next leader: `to`, or else the best reachable voter, by the order in [`choose_among`].
+/// Chooses the next leader: `to`, or else the best reachable voter, by the order in `choose_among`.
 /// Must run on the current leader.
 pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, TransferError> {
     if raft.role() != Role::Leader {

@@ -160,9 +160,9 @@ impl Crashes {
     /// run. Crashes from before the newest resumption do not count. The machine halts after:
     ///
     /// - one oversized entry;
-    /// - [`KILLS_MAX`] kills in the same large entry;
+    /// - `KILLS_MAX` kills in the same large entry;
     /// - a crash at an entry, if the crash before it was at the same entry or in a commit;
-    /// - any other two crashes within [`REPEATED_WITHIN_S`]. No entry is to blame then, so the result names none.
+    /// - any other two crashes within `REPEATED_WITHIN_S`. No entry is to blame then, so the result names none.
     pub fn halting_crash(&self, group: u64, resumed: u64) -> Option<Crash> {
         let all = self.0.read();
         let newest_first = || all.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);

@@ -66,7 +66,8 @@ pub struct HostPorts {
     to_machine: mpsc::UnboundedSender<MachineWork>,
     /// Whether the node's messages are dropped, because this host's log has forked.
     drops_all_messages: bool,
-    /// Whether the messages are dropped with which the node would stay the leader, or become it ([`crate::blocked_leaders`]).
+    /// Whether the messages are dropped with which the node would stay the leader, or become it
+    /// ([`crate::blocked_leaders`]).
     is_stepping_down: bool,
     /// Reports for the next turn about peers whose queue was full.
     reports: Vec<Input<Waiter>>,

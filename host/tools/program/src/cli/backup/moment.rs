@@ -73,8 +73,8 @@ pub async fn restored_before(
         .collect()
 }
 
-/// [Aligns](moment::align) a plan, so that its machines agree about the calls between them. Prints which entries that
-/// leaves out, and warns of the disagreements that remain.
+/// [Aligns](alignment::align) a plan, so that its machines agree about the calls between them. Prints which entries
+/// that leaves out, and warns of the disagreements that remain.
 pub async fn align(plan: &mut Plan, compiler: &Compiler, restored: BTreeMap<String, Ledger>) {
     let bar = many::machines_bar("comparing the calls between machines", plan.machines.len() as u64);
     let show = |progress: Progress| match progress {
