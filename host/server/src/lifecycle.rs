@@ -20,7 +20,7 @@ use telegraft_server_base::{
     disk::diagnosis,
     process::{
         faults::{Fault, Faults, spawn_task},
-        priority,
+        panics, priority,
         signals::{StopSignal, exit_at_once},
         systemd,
     },
@@ -42,6 +42,7 @@ use telegraft_server_cluster::{
     snapshots::{scrubber, take},
     stop_check::startup,
 };
+use telegraft_server_controllers::Controllers;
 use telegraft_server_member::{
     calling::{certificate_names, round_trips},
     folder::{
@@ -102,6 +103,7 @@ pub fn serve(settings: Settings) -> anyhow::Result<()> {
         // RocksDB and SQLite do not use F_FULLFSYNC, so the disk's cache keeps what they have synced.
         tracing::warn!("on macOS, a power failure can lose acknowledged writes: run hosts here only for development");
     }
+    panics::start_recording();
     HOST.set_total(settings.memory_budget());
     telegraft_machine::keep_less_memory();
     telegraft_machine::follow_anchors();
@@ -156,6 +158,8 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListe
 async fn run(mut settings: Settings) -> anyhow::Result<()> {
     raise_open_files();
     let mut stop = StopSignal::listen().context("cannot listen for signals")?;
+    let (faults, mut fault_inbox) = mpsc::unbounded_channel();
+    let controllers = Controllers::new(faults.clone());
     let (authenticator, keys) = read_credentials(&settings).await?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
@@ -206,7 +210,6 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     }
     newcomer.mark_as_member(&member, newcomer_requests);
 
-    let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
     let host = HostState::new(settings, identity.folder_id, member, address, ports);
     // The file of the keys must not be inside the data folder. That is checked again, because only now is it certain
@@ -218,7 +221,7 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         () = until_folder_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
-    let host = RunningHost::start(host.clone(), authenticator, keys, &identity, faults)
+    let host = RunningHost::start(host.clone(), authenticator, keys, &identity, faults, controllers)
         .map_err(|error| successor::after_failed_start(&host, &identity, error))?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
@@ -298,6 +301,7 @@ impl RunningHost {
         keys: Arc<KeyFile>,
         identity: &Identity,
         faults: Faults,
+        controllers: Controllers,
     ) -> anyhow::Result<Self> {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
@@ -334,14 +338,14 @@ impl RunningHost {
             moves,
         };
         let (all_features, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
-        let machines = Machines::start(shared, logs, compiler.clone(), all_features)?;
-        let directory = machines.directory();
+        let machines = Machines::start(shared, logs, compiler.clone(), controllers, all_features)?;
+        let directory = &machines.directory.replica;
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
         spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
         let directory = directory.writes.clone();
         let hosts = Hosts::new(machines.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
-        spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
+        spawn_task("confirmations", faults.clone(), machines.directory.clone().serve_confirmations());
         spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
         spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
         spawn_task("leaders", faults.clone(), balance::run_leader_balancer(machines.clone()));
@@ -352,7 +356,8 @@ impl RunningHost {
         spawn_task("unneeded modules", faults.clone(), module_collector::run_module_cleanup(machines.clone()));
         spawn_task("compiled modules", faults.clone(), module_collector::run_compiled_code_cleanup(machines.clone()));
         let accepting = machines.clone();
-        let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept_snapshot(group, info, files);
+        let accept =
+            move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.running.accept_snapshot(group, info, files);
         let fetches = SnapshotFetcher::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
         spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
         spawn_task("engines", faults.clone(), engines::run_engine_changes(machines.clone(), fetches.clone()));
@@ -401,9 +406,9 @@ impl RunningHost {
     /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started,
     /// the host's other machines do not wait for it.
     async fn until_main(&self, newcomer: &Newcomer) {
-        while self.services.machines.main().is_none() {
-            if let Some(failed) = self.services.machines.main_start_failure() {
-                if self.services.machines.has_others_than_main() {
+        while self.services.machines.running.main().is_none() {
+            if let Some(failed) = self.services.machines.running.main_start_failure() {
+                if self.services.machines.running.has_others_than_main() {
                     return;
                 }
                 newcomer.set_wait_reason(format!("this host cannot start yet, and tries again: {failed}"));
@@ -460,7 +465,7 @@ impl RunningHost {
         }
         // After a failure of the log, nothing more can be made durable, so the nodes stop at once.
         if matches!(fault, Some(Fault::Log(_))) {
-            machines.replicas().iter().for_each(|replica| replica.end_turns());
+            machines.running.replicas().iter().for_each(|replica| replica.end_turns());
         }
         let fault = match fault {
             Some(fault) => Some(diagnose_fault(fault, &host.settings.data_dir).await),
@@ -488,6 +493,7 @@ impl RunningHost {
         };
         let grace = if fault.is_none() { host.settings.shutdown.grace } else { STOP_GRACE };
         let _ = tokio::time::timeout(grace, ended).await;
+        machines.controllers.stop();
         if fault.is_none() {
             Archiver::new(&features.backups, machines).before_stop().await;
         }
@@ -504,7 +510,7 @@ impl RunningHost {
     async fn stop(self, has_failed: bool) -> anyhow::Result<()> {
         let Self { services, log_thread, .. } = self;
         let stopped = tokio::task::spawn_blocking(move || {
-            let replicas = services.machines.replicas();
+            let replicas = services.machines.running.replicas();
             replicas.iter().for_each(|replica| replica.end_turns());
             replicas.iter().for_each(|replica| replica.stop());
             services.machines.shared().log.stop();

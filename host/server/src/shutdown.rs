@@ -36,7 +36,7 @@ pub async fn delay(host: &HostState, stop: &StopSignal) {
 
 /// Transfers the leadership of all groups that this host leads. Returns whether there were any.
 pub async fn hand_over(machines: &Machines) -> bool {
-    let replicas = machines.replicas();
+    let replicas = machines.running.replicas();
     let handed = replicas.iter().map(|replica| replica.transfers.transfer_before_stop());
     futures::future::join_all(handed).await.into_iter().any(|led| led)
 }
@@ -54,13 +54,13 @@ pub async fn answer_forwarded(services: &Services, has_led: bool) {
 }
 
 fn has_unanswered_writes(machines: &Machines) -> bool {
-    machines.replicas().iter().any(|replica| replica.group.positions.has_unanswered_writes())
+    machines.running.replicas().iter().any(|replica| replica.group.positions.has_unanswered_writes())
 }
 
 /// Waits until no write has been forwarded here for as long as the other hosts need to learn of a new leader.
 async fn until_no_writes_arrive(machines: &Machines) {
     let count_arrivals =
-        || machines.replicas().iter().map(|replica| replica.group.positions.all_forwarded.get()).sum::<u64>();
+        || machines.running.replicas().iter().map(|replica| replica.group.positions.all_forwarded.get()).sum::<u64>();
     let mut arrivals = count_arrivals();
     let mut quiet_since = Instant::now();
     while quiet_since.elapsed() < machines.shared().host.settings.raft.heartbeat {

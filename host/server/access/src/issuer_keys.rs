@@ -14,7 +14,8 @@ use std::{
 use sha2::{Digest as _, Sha256};
 use telegraft_config::settings::IssuerSettings;
 use telegraft_ports::{anchor, chain};
-use telegraft_server_base::{disk::files::replace_file, process::backoff::Backoff};
+use telegraft_retry::Backoff;
+use telegraft_server_base::disk::files::replace_file;
 use tokio::{
     sync::watch,
     task::spawn_blocking,

@@ -93,7 +93,7 @@ impl MachinesApi for Service {
             if prefix.is_empty() && !who.may_everywhere(host, Permission::Inspect) {
                 return Err(who.refusal(Permission::Inspect, Scope::Cluster).into());
             }
-            self.machines.until_all_are_known(requester.deadline()).await?;
+            self.machines.directory.until_all_are_known(requester.deadline()).await?;
         }
         let (page, next_page_token) =
             requests::page(&requester, &prefix, &page_token, page_size(limit, PAGE_DEFAULT, PAGE_MAX)?);

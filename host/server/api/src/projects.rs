@@ -42,7 +42,7 @@ impl Projects for Service {
     async fn list(&self, request: Request<ListProjects>) -> Result<Response<ProjectList>, Status> {
         let (requester, _) = self.split_request(request);
         Ok(Response::new(ProjectList {
-            projects: self.machines.current_directory(requester.deadline()).await?.projects().collect(),
+            projects: self.machines.directory.current_state(requester.deadline()).await?.projects().collect(),
         }))
     }
 

@@ -83,7 +83,7 @@ impl PeerWriteStream {
         let machines = self.machines.clone();
         tokio::spawn(async move {
             // A host on which the group does not run cannot lead it.
-            let replica = machines.wait_for_replica(group).await;
+            let replica = machines.running.wait_for_replica(group).await;
             let under_way = replica.as_ref().map(|replica| replica.group.positions.begin_forwarded());
             let answer = match &replica {
                 Some(replica) => context.scope(replica.writes.submit_if_leader(command, deadline)).await,

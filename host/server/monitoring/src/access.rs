@@ -6,21 +6,21 @@ use telegraft_server_access::{expiry::DueTokens, issuers::Issuers};
 use telegraft_server_base::telemetry::page::{Page, labels};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 /// Reports tokens that expire, and issuers that fail.
 pub struct Access(pub Arc<Issuers>);
 
 impl Feature for Access {
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
         match subject {
-            Subject::Host => problems.warnings.extend(self.0.alarms()),
-            Subject::Cluster => problems
+            ReportScope::Host => problems.warnings.extend(self.0.alarms()),
+            ReportScope::Cluster => problems
                 .warnings
                 .extend(DueTokens::find(&host.directory.current(), host.settings.access.expiry_alarm).alarms()),
-            Subject::Machine(_) => {}
+            ReportScope::Machine(_) => {}
         }
     }
 

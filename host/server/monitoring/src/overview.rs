@@ -9,7 +9,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{
     Machine, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 use crate::process;
@@ -53,13 +53,13 @@ pub struct Overview {
 impl Overview {
     /// Looks at all machines, and chooses at most `shown_max` of them.
     pub fn collect(machines: &Machines, shown_max: usize) -> Self {
-        let main = machines.main_group();
-        let failed = machines.start_failures().len() as u64;
+        let main = machines.running.main_group();
+        let failed = machines.running.start_failures().len() as u64;
         let mut overview = Self { failed, ..Self::default() };
         let mut ranked = Vec::new();
         overview.contradicted =
-            machines.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
-        for machine in machines.all() {
+            machines.running.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
+        for machine in machines.running.all() {
             let group = &machine.group;
             let is_open = group.files.are_open();
             let lag = group.apply_lag();
@@ -79,7 +79,7 @@ impl Overview {
             let has_problem = not_ready
                 || usage > USAGE_NOTABLE
                 || has_warning
-                || !machines.problems(Subject::Machine(&machine)).all().is_empty();
+                || !machines.problems(ReportScope::Machine(&machine)).all().is_empty();
             // The lower its rank, the sooner a machine is shown. An idle one without a problem is never shown.
             if Some(group.id) == main {
                 ranked.push((0, machine));
@@ -122,7 +122,7 @@ pub fn activity(machines: &Machines) -> HostActivity {
 
 /// What the features report of a machine, if this host leads it.
 pub fn feature_problems(machines: &Machines, machine: &Machine) -> Problems {
-    if machine.group.leads() { machines.problems(Subject::Machine(machine)) } else { Problems::default() }
+    if machine.group.leads() { machines.problems(ReportScope::Machine(machine)) } else { Problems::default() }
 }
 
 /// What a machine has done so far.

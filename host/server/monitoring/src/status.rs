@@ -16,7 +16,7 @@ use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     activations::requests::module_info,
-    machines::{Machine, Machines, group_members::is_joining, problems::Subject},
+    machines::{Machine, Machines, group_members::is_joining, problems::ReportScope},
     switches,
 };
 
@@ -40,7 +40,7 @@ impl<'m> Report<'m> {
     pub async fn status(&self, who: &Who, request: &GetStatus) -> Result<HostStatus, Refusal> {
         let host = &self.machines.shared().host;
         let mut machines = Vec::new();
-        let mut all = self.machines.all();
+        let mut all = self.machines.running.all();
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
         for machine in all {
@@ -49,7 +49,8 @@ impl<'m> Report<'m> {
             let digest = if request.digest && wants_this_digest() { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
-        let failed = self.machines.start_failures().into_iter().map(|(group, why)| self.failed_status(group, &why));
+        let failed =
+            self.machines.running.start_failures().into_iter().map(|(group, why)| self.failed_status(group, &why));
         let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
         // A machine may have started between the two looks, and must not be listed twice.
         machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
@@ -67,7 +68,7 @@ impl<'m> Report<'m> {
     /// The status and the activity of those of the named machines that run here, and that `who` may see.
     pub async fn replica_list(&self, who: &Who, names: &[String]) -> ReplicaList {
         let permitted = names.iter().filter(|name| who.may(&self.machines.shared().host, Permission::Inspect, name));
-        let machines: Vec<_> = permitted.filter_map(|name| self.machines.by_name(name)).collect();
+        let machines: Vec<_> = permitted.filter_map(|name| self.machines.running.by_name(name)).collect();
         futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
         let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
         ReplicaList {
@@ -80,9 +81,9 @@ impl<'m> Report<'m> {
     fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
         let host = &self.machines.shared().host;
         let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
-        let of_cluster = self.machines.directory().group.leads().then_some(Subject::Cluster).into_iter();
+        let of_cluster = self.machines.directory.replica.group.leads().then_some(ReportScope::Cluster).into_iter();
         // The summary of failed starts would only repeat the machines that are listed as failed.
-        let failed_starts = self.machines.start_failures_summary();
+        let failed_starts = self.machines.running.start_failures_summary();
         let not_started = if lists_failed { None } else { failed_starts };
         // Only a caller who gets the host's alarms, or the troubles of some machine, learns of a stalled disk.
         let sees_problems = !machines.is_empty() || who.may_everywhere(host, Permission::Inspect);
@@ -102,7 +103,7 @@ impl<'m> Report<'m> {
             test_switches: switches::in_use(),
             // They may name any machine.
             alarms: if who.may_everywhere(host, Permission::Inspect) {
-                alarms(self.machines.shared(), self.machines.problems(Subject::Host).all())
+                alarms(self.machines.shared(), self.machines.problems(ReportScope::Host).all())
                     .into_iter()
                     .chain(not_started)
                     .chain(self.machines.unreachable_machines_warning())

@@ -264,13 +264,14 @@ impl LeadershipTransfers {
         Some(*tokio::time::timeout_at(end.into(), moved).await.ok()?.ok()?)
     }
 
-    /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
-    pub async fn offer_to(&self, id: NodeId) {
+    /// Transfers leadership to a voter, if its machine runs and has kept up. Returns whether the transfer has
+    /// begun, and does not wait for its result.
+    pub async fn offer_to(&self, id: NodeId) -> bool {
         let needed = self.group.newest_applied_index().saturating_sub(OFFER_LAG_MAX).max(1);
         let has_kept_up = |(_, other): (NodeId, ConditionReply)| self.can_lead(&other) && other.applied_index >= needed;
-        if self.group.match_index(id) >= needed && self.request_condition(id).await.is_some_and(has_kept_up) {
-            let _ = self.node.transfer_leadership(Some(id)).await;
-        }
+        self.group.match_index(id) >= needed
+            && self.request_condition(id).await.is_some_and(has_kept_up)
+            && matches!(self.node.transfer_leadership(Some(id)).await, Ok(Ok(_)))
     }
 
     /// Whether a transfer to this voter would end within an election timeout. It needs a sync there, and then one here.

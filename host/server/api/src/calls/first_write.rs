@@ -52,7 +52,7 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
         return Err(refusal.into());
     }
     let caller = who.authorize_call(host, Permission::Write, name)?;
-    let deadline = machines.directory().writes.deadline(timeout);
+    let deadline = machines.directory.replica.writes.deadline(timeout);
     // Another first write may have created it meanwhile.
     let known = host.directory.current().machine(name).map(|record| MachineRecord::clone(record));
     let (is_new, record) = match known {
@@ -70,7 +70,7 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
         match machines.resolve_for_calls(name).await {
             // Machines that are created at the same time start one after the other, so a new one may not run yet.
             Err(Refusal { cause: Cause::StartingOrStopping, .. })
-                if is_new && machines.will_run(record.group) && Instant::now() < deadline =>
+                if is_new && machines.running.will_run(record.group) && Instant::now() < deadline =>
             {
                 tokio::task::yield_now().await;
             }

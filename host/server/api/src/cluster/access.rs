@@ -51,7 +51,7 @@ impl Access for Service {
 
     async fn rotate_token(&self, request: Request<TokenRotation>) -> Result<Response<CreatedToken>, Status> {
         let (requester, request) = self.split_request(request);
-        let level = self.machines.current_directory(requester.deadline()).await?.level;
+        let level = self.machines.directory.current_state(requester.deadline()).await?.level;
         let (token, record) = requester.rotate_token(request, level).await?;
         Ok(Response::new(CreatedToken { token, entry: Some(access_entry(&record)) }))
     }

@@ -65,7 +65,7 @@ impl ObservedCall {
         trace: impl FnOnce() -> Trace,
     ) -> Self {
         let method = METHODS.get(name, || {
-            let active = machines.by_name(machine)?.reader.active()?;
+            let active = machines.running.by_name(machine)?.reader.active()?;
             active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
         method.started.add(1);

@@ -29,7 +29,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let Some(permit) = peer.acquire_permit().await else { return };
     let write = request.relayed.unwrap_or_default();
     let call = WriteCall::decode(write.call.clone()).ok();
-    let machine_and_call = call.and_then(|call| Some((peer.machines.by_name(&call.machine)?, call)));
+    let machine_and_call = call.and_then(|call| Some((peer.machines.running.by_name(&call.machine)?, call)));
     let Some((machine, call)) = machine_and_call else { return reply(None).await };
     if !is_acceptable(peer, &machine, &call.method, write.directory_index) {
         // This counts as a forwarded write too, so a host that is stopping waits until the others no longer send it

@@ -138,7 +138,7 @@ impl Peer for Services {
     async fn state_for(&self, request: Request<StateForRequest>) -> Result<Response<SnapshotInfo>, Status> {
         identify(request.metadata(), &self.host)?;
         let StateForRequest { group, engine, first_index } = request.into_inner();
-        let machine = self.machines.by_group(group);
+        let machine = self.machines.running.by_group(group);
         Ok(Response::new(
             machine.and_then(|machine| engines::state_for(&machine, &engine, first_index)).unwrap_or_default(),
         ))

@@ -226,7 +226,7 @@ fn may_write(host: &HostState, path: &str) -> bool {
 
 /// The value of [`HINT`] for the answer to a forwarded call; `None` if there is nothing to tell.
 fn hint(machines: &Machines, name: &str, path: &str) -> Option<HeaderValue> {
-    let machine = machines.by_name(name)?;
+    let machine = machines.running.by_name(name)?;
     if machine.reader.active().is_some_and(|active| active.is_query(path.trim_start_matches('/')) == Some(true)) {
         return Some(HeaderValue::from_static(READ_HINT));
     }

@@ -71,7 +71,7 @@ impl Reporter {
         let mut startup = self.machines.startup.subscribe();
         loop {
             // `main` is looked up again each time, because a rebuild after damage replaces it.
-            let main = self.machines.main();
+            let main = self.machines.running.main();
             let watched = main.map(|main| (main.group.watch_leadership(), main.group.status.subscribe()));
             self.publish();
             let changed = async {
@@ -79,7 +79,7 @@ impl Reporter {
                 tokio::select! { _ = leadership.changed() => {}, _ = status.changed() => {} }
             };
             tokio::select! {
-                _ = tokio::time::timeout_at(periodic::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed) => {}
+                _ = tokio::time::timeout_at(periodic::next(self.machines.running.scan_interval(HEALTH_INTERVAL)), changed) => {}
                 _ = phase.changed() => {}
                 _ = startup.changed() => {}
             }
@@ -94,7 +94,7 @@ impl Reporter {
         // does.
         let mut modules = BTreeMap::new();
         let serves = self.machines.check_directory().is_ok() && !self.machines.shared().host.leading.is_stopping();
-        for machine in self.machines.all() {
+        for machine in self.machines.running.all() {
             if let Some(active) = machine.reader.active() {
                 let (_, status) = modules.entry(active.record.digest).or_insert((active, ServingStatus::NotServing));
                 if serves && *status != ServingStatus::Serving {

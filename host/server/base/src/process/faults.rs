@@ -44,7 +44,8 @@ pub enum Fault {
 /// The channel that receives faults. The first one stops the host.
 pub type Faults = mpsc::UnboundedSender<Fault>;
 
-/// Starts a task. If it panics, the host stops. The task runs until it is aborted or the host stops.
+/// Starts a task that the host cannot serve without. If it panics, the host stops. The task runs until it is aborted or the host stops.
+#[expect(clippy::disallowed_methods, reason = "this is the supervision")]
 pub fn spawn_task(name: &'static str, faults: Faults, body: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
     // An async block would have room for `body` twice, and each group has several tasks.
     let task = tokio::spawn(AssertUnwindSafe(body).catch_unwind().map(move |ended| {

@@ -2,21 +2,23 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `faults` | what stops the host, and how tasks are started |
+//! | `faults` | what stops the host, and the tasks whose panics do |
+//! | `tasks`, `panics` | the tasks of requests; the panics that the host has survived |
 //! | `signals`, `systemd` | the order to stop; what the service manager is told |
 //! | `priority`, `work_queue`, `periodic` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
-//! | `backoff`, `file_watcher` | the pauses between attempts; files that are read again |
+//! | `file_watcher` | files that are read again |
 //! | `simulated` | conditions that tests simulate |
 //! | `thread_safe` | the proof that large structs may be shared by threads |
 
-pub mod backoff;
 pub mod faults;
 pub mod file_watcher;
+pub mod panics;
 pub mod periodic;
 pub mod priority;
 pub mod signals;
 pub mod simulated;
 pub mod systemd;
+pub mod tasks;
 pub mod thread_safe;
 pub mod work_queue;
 

@@ -2,12 +2,31 @@
 //! nothing unless the variable `TELEGRAFT_TEST_CONDITIONS` names a file, and then says so in its log. The file is TOML,
 //! and is read again and again, so that a test can change it while the host runs.
 
-use std::{fs, num::NonZero, path::PathBuf, sync::LazyLock};
+use std::{collections::BTreeMap, fs, num::NonZero, path::PathBuf, sync::LazyLock, time::Duration};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 /// The environment variable with the file's path.
 const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
+
+/// Time after which a step counts as hanging if a test has made it hang.
+const SIMULATED_STALL_LIMIT: Duration = Duration::from_secs(1);
+
+/// The faults of controllers as they were last read. Controllers run on I/O threads, which must not read the file.
+static CONTROLLER_FAULTS: Mutex<BTreeMap<String, ControllerFault>> = Mutex::new(BTreeMap::new());
+
+/// What a test does to each step of a controller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ControllerFault {
+    /// The step makes no progress.
+    Hang,
+    /// The step returns an error.
+    Fail,
+    /// The step panics.
+    Panic,
+}
 
 /// The simulated conditions. Those that are absent are real.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -37,6 +56,8 @@ pub struct SimulatedConditions {
     pub live_load: u32,
     /// Whether each call gets a new instance, and none is restored.
     pub fresh_instances: bool,
+    /// The faults of controllers, by their names.
+    pub controllers: BTreeMap<String, ControllerFault>,
 }
 
 impl SimulatedConditions {
@@ -62,7 +83,19 @@ impl SimulatedConditions {
 
     /// The conditions as they are now. A file with mistakes simulates nothing.
     pub fn now() -> Self {
-        read(file()).unwrap_or_default()
+        let conditions = read(file()).unwrap_or_default();
+        CONTROLLER_FAULTS.lock().clone_from(&conditions.controllers);
+        conditions
+    }
+
+    /// The fault of a controller, as of the last call of [`Self::now`].
+    pub fn controller_fault(name: &str) -> Option<ControllerFault> {
+        CONTROLLER_FAULTS.lock().get(name).copied()
+    }
+
+    /// A short stall limit for a controller that a test has made hang, so that the test need not wait for the real one.
+    pub fn stall_limit(name: &str) -> Option<Duration> {
+        (Self::controller_fault(name) == Some(ControllerFault::Hang)).then_some(SIMULATED_STALL_LIMIT)
     }
 }
 

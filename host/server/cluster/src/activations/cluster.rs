@@ -142,7 +142,7 @@ pub(super) async fn find_bytes(
 
 /// Reads a module from a machine on this host whose modules the caller manages. The first release kept them only there.
 fn bytes_from_local_machine(machines: &Machines, requester: &Requester<'_>, digest: &Digest) -> Option<Bytes> {
-    let holder = machines.all().into_iter().find(|machine| {
+    let holder = machines.running.all().into_iter().find(|machine| {
         machine.reader.module_digests().contains(digest)
             && requester.who.may(requester.host, Permission::Modules, &requester.host.machine_name(machine.group.id))
     })?;
@@ -156,7 +156,8 @@ fn bytes_from_local_machine(machines: &Machines, requester: &Requester<'_>, dige
 /// that.
 fn may_use(machines: &Machines, state: &State, requester: &Requester<'_>, digest: &Digest, target: &str) -> bool {
     let manages = |name: &str| requester.who.may(requester.host, Permission::Modules, name);
-    let mut holders = machines.all().into_iter().filter(|machine| machine.reader.module_digests().contains(digest));
+    let mut holders =
+        machines.running.all().into_iter().filter(|machine| machine.reader.module_digests().contains(digest));
     matches!(requester.who, Who::Host)
         || state.prefixes_with(digest).any(|prefix| Selector(prefix).covers(target) || manages(prefix))
         || holders.any(|machine| state.machines.get(&machine.group.id).is_some_and(|record| manages(&record.name)))

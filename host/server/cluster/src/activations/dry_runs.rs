@@ -43,7 +43,7 @@ pub async fn prepare(
         (BTreeMap::new(), effective_limits(machine)?.limits)
     } else {
         check_machines(name).map_err(Refusal::bad_call)?;
-        let directory = machines.current_directory(requester.deadline()).await?;
+        let directory = machines.directory.current_state(requester.deadline()).await?;
         let inherited = directory.settings(name).into_iter().map(|rule| (rule.name.clone(), rule.value.clone()));
         let inherited: BTreeMap<_, _> = inherited.collect();
         let (limits, _) = directory.template_limits(name).unwrap_or_default();

@@ -64,7 +64,7 @@ fn modules_needed_by(machine: &Machine) -> Vec<Digest> {
 pub async fn run_compiled_code_cleanup(machines: Arc<Machines>) {
     let mut in_use = ModulesInUse::default();
     loop {
-        periodic::wait(machines.scan_interval(COMPILED_INTERVAL)).await;
+        periodic::wait(machines.running.scan_interval(COMPILED_INTERVAL)).await;
         let directory = machines.shared().host.directory.current();
         let Some(all) = machines.trial_workspace.all_machines() else { continue };
         // Hosts of earlier releases do not have a module compiled again before they propose its entry, so its code must
@@ -91,7 +91,7 @@ pub async fn run_module_cleanup(machines: Arc<Machines>) {
     let mut logged_failure = None;
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
-        if !machines.directory().group.leads() {
+        if !machines.directory.replica.group.leads() {
             retirements.clear();
             continue;
         }
@@ -114,9 +114,9 @@ async fn retire_or_remove_unneeded(
     in_flight_time_max: Duration,
 ) -> anyhow::Result<()> {
     let state = machines.shared().host.directory.current();
-    let directory = &machines.directory().writes;
+    let directory = &machines.directory.replica.writes;
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
-    for machine in machines.all() {
+    for machine in machines.running.all() {
         let needed = modules_needed_by(&machine);
         unneeded.retain(|digest| !needed.contains(digest));
     }
@@ -179,7 +179,7 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
     let mut may_need_any = tokio::task::block_in_place(|| restores().is_ok_and(|mut backups| backups.next().is_some()));
     let mut digests = BTreeSet::new();
     for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
-        let Some(machine) = machines.by_group(record.group) else {
+        let Some(machine) = machines.running.by_group(record.group) else {
             may_need_any |=
                 has_replica(record, host.id()) || machines.stored_on_host(record.group) == StoredReplica::Data;
             continue;
@@ -191,7 +191,7 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
             // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it only
             // if the modules are large compared with the log's limit or with the database.
             may_need_any = true;
-            if candidate_bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {
+            if candidate_bytes >= host.settings.snapshots.log_bytes.min(machines.running.database_bytes(record.group)) {
                 machine.group.snapshots.request_full_compaction();
             }
         }

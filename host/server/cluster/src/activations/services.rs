@@ -22,7 +22,7 @@ pub fn module_service(module: &ActiveModule) -> ModuleService {
 
 /// The services of those of the groups that run on this host, each once.
 pub fn services_of_groups(machines: &Machines, groups: &BTreeSet<u64>) -> Vec<ModuleService> {
-    let modules = machines.active_modules(|group| groups.contains(&group));
+    let modules = machines.running.active_modules(|group| groups.contains(&group));
     modules.iter().take(MODULES_MAX).map(|module| module_service(module)).collect()
 }
 

@@ -64,8 +64,8 @@ pub async fn run_leader_balancer(machines: Arc<Machines>) {
     let host = &machines.shared().host;
     let mut rates = Rates { window_started_at: Instant::now(), are_known: false, by_group: BTreeMap::new() };
     loop {
-        periodic::wait(machines.scan_interval(INTERVAL)).await;
-        let mut led = machines.replicas();
+        periodic::wait(machines.running.scan_interval(INTERVAL)).await;
+        let mut led = machines.running.replicas();
         let moves_busy = rates.update(&led);
         led.retain(|replica| replica.group.leads());
         let load = led.iter().map(|replica| rates.rate_of(replica)).fold(0, u32::saturating_add);

@@ -32,7 +32,7 @@ use telegraft_server_base::{
 use self::progress::ProgressMonitor;
 use crate::machines::{
     Feature, Machine, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 /// Healing, as a feature of a host.
@@ -51,11 +51,11 @@ impl Feature for HealingFeature {
         progress::note_start(&machine.group);
     }
 
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         match subject {
-            Subject::Machine(machine) => problems.troubles.extend(self.progress.describe(machine)),
-            Subject::Cluster => problems.warnings.extend(notes::cluster_notes(&machines.shared().host)),
-            Subject::Host => {}
+            ReportScope::Machine(machine) => problems.troubles.extend(self.progress.describe(machine)),
+            ReportScope::Cluster => problems.warnings.extend(notes::cluster_notes(&machines.shared().host)),
+            ReportScope::Host => {}
         }
     }
 

@@ -83,7 +83,7 @@ impl ProgressMonitor {
         let host = &machines.shared().host;
         let mut failures = Failures::new(host.settings.heal.after);
         loop {
-            let interval = machines.scan_interval(INTERVAL);
+            let interval = machines.running.scan_interval(INTERVAL);
             periodic::wait(interval).await;
             let observations = self.check(&machines);
             if is_isolated(&machines) {
@@ -110,7 +110,7 @@ impl ProgressMonitor {
             observations: BTreeMap::new(),
         };
         check.observe_failed_starts();
-        for replica in machines.replicas() {
+        for replica in machines.running.replicas() {
             check.observe_own_replica(&replica.group);
             if replica.group.leads() {
                 check.observe_followers(&replica.group);
@@ -150,7 +150,7 @@ pub(super) fn note_start(group: &GroupState) {
 
 /// Whether this host is without the others. What it sees then says nothing about them, nor about its own replicas.
 pub(super) fn is_isolated(machines: &Machines) -> bool {
-    let directory = &machines.directory().group;
+    let directory = &machines.directory.replica.group;
     directory.leader() == 0 || directory.is_cut_off(&machines.shared().host)
 }
 
@@ -166,7 +166,7 @@ struct ProgressCheck<'m> {
 impl ProgressCheck<'_> {
     /// Records the replicas that this host cannot start.
     fn observe_failed_starts(&mut self) {
-        for group in self.machines.start_failures().into_keys() {
+        for group in self.machines.running.start_failures().into_keys() {
             let crashes_host = self.machines.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
             let cause = if crashes_host { Cause::Halted } else { Cause::CannotStart };
             self.observations.insert(ReplicaId { group, host: self.host.id() }, Observation::Fails(cause));

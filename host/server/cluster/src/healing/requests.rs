@@ -28,7 +28,7 @@ pub(super) async fn submit_plan(
     deadline: Instant,
 ) -> Result<u32, Refusal> {
     let (index, reply) =
-        machines.directory().writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
+        machines.directory.replica.writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
     machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;
     BalancedReplicas::decode(reply).map(|reply| reply.moved).map_err(|e| Refusal::undecodable("the directory's", e))
 }
@@ -82,7 +82,11 @@ pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline:
 
 /// Pauses healing, or resumes it.
 pub async fn pause(machines: &Machines, requester: &Requester<'_>, is_paused: bool) -> Result<(), Refusal> {
-    check_feature(ClusterFeature::Healing, machines.current_directory(requester.deadline()).await?.level, "healing")?;
+    check_feature(
+        ClusterFeature::Healing,
+        machines.directory.current_state(requester.deadline()).await?.level,
+        "healing",
+    )?;
     requester.change_directory(Body::PauseHealing(PauseHealing { is_paused })).await.map(drop)
 }
 
@@ -103,7 +107,7 @@ pub async fn set_replicas(
         )));
     }
     check_machines(&selector).map_err(Refusal::bad_call)?;
-    let state = machines.current_directory(requester.deadline()).await?;
+    let state = machines.directory.current_state(requester.deadline()).await?;
     check_feature(ClusterFeature::Healing, state.level, "a change of the number of replicas")?;
     if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
         return Err(requester.host.unknown_machine(&selector));

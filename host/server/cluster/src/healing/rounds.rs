@@ -47,8 +47,9 @@ pub(super) async fn run(machines: Arc<Machines>) {
         presence.advance(time, state.active_hosts().map(|record| observe_host(host, record.id)));
         host.findings.set_long_absent_hosts(presence.long_absent_hosts());
 
-        let may_heal =
-            state.supports(ClusterFeature::Healing) && !state.is_healing_paused && machines.directory().group.leads();
+        let may_heal = state.supports(ClusterFeature::Healing)
+            && !state.is_healing_paused
+            && machines.directory.replica.group.leads();
         if !may_heal || Instant::now() < next_plan {
             continue;
         }
@@ -60,7 +61,7 @@ pub(super) async fn run(machines: Arc<Machines>) {
             if Instant::now() < next_comparison {
                 continue;
             }
-            next_comparison = Instant::now() + machines.scan_interval(idle_pause);
+            next_comparison = Instant::now() + machines.running.scan_interval(idle_pause);
             if !block_in_place(|| goal::is_goal_missed(&state, &history.steady)) {
                 continue;
             }
@@ -128,11 +129,11 @@ async fn heal(machines: &Machines, presence: &PresenceTracker, history: &HostHis
 /// than this one.
 async fn pass_on_leadership(machines: &Machines, survey: &Survey) {
     let own_id = machines.shared().host.id();
-    let voters = machines.directory().group.members().voters;
+    let voters = machines.directory.replica.group.members().voters;
     let candidates = survey.missed.iter().filter(|(id, _)| voters.contains(*id));
     let best = candidates.min_by_key(|(id, missed)| (missed.now.len(), **id != own_id)).map(|(id, _)| *id);
     if let Some(id) = best.filter(|id| *id != own_id) {
-        machines.directory().transfers.offer_to(id).await;
+        machines.directory.replica.transfers.offer_to(id).await;
     }
 }
 

@@ -19,13 +19,13 @@ use crate::machines::Machines;
 pub fn answer(machines: &Machines) -> SurveyReply {
     let host = &machines.shared().host;
     let headroom = |level| host.space.headroom_bytes(level, &host.settings.disk);
-    let groups = machines.replicas().into_iter().map(|replica| replica.group.clone());
+    let groups = machines.running.replicas().into_iter().map(|replica| replica.group.clone());
     let led =
         groups.filter(|group| group.leads() && !group.is_cut_off(host) && group.status.current().unsound().is_none());
     let groups = led.map(|group| {
         let members = group.members();
         let voters: BTreeSet<NodeId> = members.voters.into_iter().chain(members.voters_outgoing).collect();
-        let bytes = machines.by_group(group.id).map_or(0, |machine| machine.reader.data_bytes());
+        let bytes = machines.running.by_group(group.id).map_or(0, |machine| machine.reader.data_bytes());
         LedGroup {
             group: group.id,
             term: group.leadership().term,

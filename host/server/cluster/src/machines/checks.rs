@@ -48,11 +48,12 @@ impl Machines {
             return (name == MAIN_NAME)
                 .then(|| vec![("started", Some("the machine main is being started".to_owned()))]);
         };
-        if let Some(machine) = self.by_group(record.group) {
+        if let Some(machine) = self.running.by_group(record.group) {
             return Some([("started", None)].into_iter().chain(machine.group.checks(host)).collect());
         }
         if has_replica(&record, host.id()) {
             let why = self
+                .running
                 .start_failure(record.group)
                 .unwrap_or_else(|| format!("the machine {} is being started", record.name));
             return Some(vec![("started", Some(why))]);
@@ -76,7 +77,7 @@ impl Machines {
         let host = &self.shared.host;
         self.shared.damage.until_log_table_is_damaged().await;
         let directory = host.directory.current();
-        let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
+        let replicas = directory.machines.values().filter_map(|record| self.running.replica(record.group));
         replicas.for_each(|replica| replica.check_log(&self.shared));
     }
 

@@ -21,7 +21,7 @@ use telegraft_machine::{ChunkCopy, ChunkId};
 use telegraft_ports::{MachineFault, WaitReason, chain};
 use telegraft_proto::internal::{SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::backoff::Backoff;
+use telegraft_retry::Backoff;
 use telegraft_server_member::calling::client::Call;
 use telegraft_server_replica::group::damage::DamageTracker;
 use tokio::{

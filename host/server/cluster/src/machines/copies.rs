@@ -24,7 +24,7 @@ const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// Reports the voters of the restored machines that this host leads, whenever that would change their records. Runs as
 /// long as the host, and sleeps while no restored machine lacks voters.
 pub async fn report_voters(machines: Arc<Machines>) {
-    let directory = &machines.directory.writes;
+    let directory = &machines.directory.replica.writes;
     let mut states = machines.shared.host.directory.subscribe();
     let mut known = Arc::<State>::default();
     // The restored machines that lack voters, by group, each with the time of its last progress toward them.
@@ -59,7 +59,7 @@ pub async fn report_voters(machines: Arc<Machines>) {
 /// The report about a machine, if this host leads it and the report would change its record. Advances `progressed_at`
 /// while a missing voter is sent a snapshot, and while this host cannot tell because it does not lead.
 fn pending_report(machines: &Machines, record: &MachineRecord, progressed_at: &mut Instant) -> Option<ReportVoters> {
-    let Some(replica) = machines.replica(record.group).filter(|replica| replica.group.leads()) else {
+    let Some(replica) = machines.running.replica(record.group).filter(|replica| replica.group.leads()) else {
         *progressed_at = Instant::now();
         return None;
     };

@@ -122,10 +122,10 @@ impl Machines {
 
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
     pub fn directory_rebuild_message(&self) -> Option<String> {
-        if self.withheld.release_condition() != Some(ReleaseCondition::Confirmed) {
+        if self.directory.publisher.release_condition() != Some(ReleaseCondition::Confirmed) {
             return None;
         }
-        let status = &self.directory.group.status;
+        let status = &self.directory.replica.group.status;
         let why = if status.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
              folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
@@ -142,7 +142,7 @@ impl Machines {
 
     /// Waits until the directory is no longer withheld.
     pub async fn until_directory_is_published(&self) {
-        while self.withheld.release_condition().is_some() {
+        while self.directory.publisher.release_condition().is_some() {
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -156,9 +156,9 @@ fn mark_rebuilding(folder: &Path) -> std::io::Result<()> {
 
 /// Brings a directory that is withheld up to date, and then publishes it.
 pub async fn catch_up(machines: Arc<Machines>) {
-    let Some(until) = machines.withheld.release_condition() else { return };
+    let Some(until) = machines.directory.publisher.release_condition() else { return };
     let host = &machines.shared.host;
-    let group = &machines.directory.group;
+    let group = &machines.directory.replica.group;
     loop {
         let is_done = match until {
             ReleaseCondition::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
@@ -166,9 +166,11 @@ pub async fn catch_up(machines: Arc<Machines>) {
                 seek_state(host, group).await;
                 false
             }
-            ReleaseCondition::Confirmed => {
-                machines.current_directory(Instant::now() + host.majority_timeout(REBUILD_STEP_TIMEOUT)).await.is_ok()
-            }
+            ReleaseCondition::Confirmed => machines
+                .directory
+                .current_state(Instant::now() + host.majority_timeout(REBUILD_STEP_TIMEOUT))
+                .await
+                .is_ok(),
         };
         if is_done {
             break;
@@ -178,8 +180,8 @@ pub async fn catch_up(machines: Arc<Machines>) {
     let ended = spawn_blocking(move || {
         let host = &machines.shared.host;
         // If this fails, the next start tries again.
-        let _ = machines.clear_dropped(&machines.withheld.newest());
-        machines.withheld.release(host);
+        let _ = machines.clear_dropped(&machines.directory.publisher.newest());
+        machines.directory.publisher.release(host);
         let folder = anchor::resolve(&host.settings.data_dir.join(DIRECTORY_FOLDER));
         if fs::remove_file(folder.join(REBUILDING_FILE)).is_ok() {
             tracing::info!("the cluster's directory is rebuilt");

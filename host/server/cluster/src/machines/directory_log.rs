@@ -32,7 +32,7 @@ pub async fn run_directory_compaction(machines: Arc<Machines>) {
 /// between the two stay, so that a follower that is a little behind needs no snapshot.
 async fn compact(machines: &Machines) {
     let state = machines.shared.host.directory.current();
-    let group = &machines.directory.group;
+    let group = &machines.directory.replica.group;
     let snapshots = &group.snapshots;
     let positions = &group.positions;
     let previous_index = snapshots.index();
@@ -60,7 +60,7 @@ async fn compact(machines: &Machines) {
         Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
         Err(_) => return,
     };
-    let Some(meta) = machines.directory.node.snapshot_meta(state.index).await else { return };
+    let Some(meta) = machines.directory.replica.node.snapshot_meta(state.index).await else { return };
     snapshots.publish(Snapshot { meta, data }, applied_bytes);
     let through = if is_overdue { state.index - entries / 2 } else { previous_index };
     if through > 0 {

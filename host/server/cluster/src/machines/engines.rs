@@ -35,12 +35,15 @@ const JOBS_MAX: usize = 16;
 /// Moves the machines of this host, as long as the host runs.
 pub async fn run_engine_changes(machines: Arc<Machines>, fetches: SnapshotFetcher) {
     loop {
-        periodic::wait(machines.scan_interval(INTERVAL)).await;
+        periodic::wait(machines.running.scan_interval(INTERVAL)).await;
         let is_another = |engine: Arc<str>| *engine != *engine_name();
         let engines_differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
         // There may be thousands, and almost always there is nothing to do.
-        let concerned =
-            machines.all().into_iter().filter(|machine| engines_differ || machine.group.status.waits_for().is_some());
+        let concerned = machines
+            .running
+            .all()
+            .into_iter()
+            .filter(|machine| engines_differ || machine.group.status.waits_for().is_some());
         futures::stream::iter(concerned)
             .for_each_concurrent(JOBS_MAX, |machine| {
                 let fetches = fetches.clone();

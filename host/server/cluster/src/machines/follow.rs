@@ -83,7 +83,7 @@ impl ReplicaReconciler {
         // The directory's newest state is awaited first, because this host's may be old. Otherwise hosts that come back
         // together could revive a machine that was replaced while they were down.
         if !self.waiting.is_empty() {
-            let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_TIMEOUT).await;
+            let _ = self.machines.directory.current_state(std::time::Instant::now() + DIRECTORY_TIMEOUT).await;
         }
         let mut space_available = Box::pin(self.machines.clone().until_space_is_available());
         loop {
@@ -119,7 +119,7 @@ impl ReplicaReconciler {
             let (DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _)) =
                 change;
             if let DiffItem::Remove(_, record) = change
-                && self.machines.replica(*group).is_some()
+                && self.machines.running.replica(*group).is_some()
             {
                 self.dropped.insert(*group, record.clone());
             }
@@ -134,7 +134,7 @@ impl ReplicaReconciler {
         self.failed.remove(&group);
         self.elsewhere.remove(&group);
         let host = &self.machines.shared.host;
-        let runs = self.machines.replica(group).is_some();
+        let runs = self.machines.running.replica(group).is_some();
         // The directory's own replica runs as long as the host, and is neither rebuilt nor resumed here.
         let record = if group == DIRECTORY_GROUP { None } else { self.known.machines.get(&group) };
         let job = match record {
@@ -151,7 +151,7 @@ impl ReplicaReconciler {
         };
         if job.is_none() && !runs {
             // A replica that could not be started has gone to another host.
-            self.machines.start_failures.lock().remove(&group);
+            self.machines.running.clear_start_failure(group);
         }
         match job {
             Some(job) => self.waiting.insert(group, job),
@@ -161,7 +161,8 @@ impl ReplicaReconciler {
 
     /// Queues the restart of a replica that has halted for lack of disk space, unless its group has another job.
     fn queue_restart_for_space(&mut self, group: u64) {
-        let is_halted = self.machines.by_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
+        let is_halted =
+            self.machines.running.by_group(group).is_some_and(|machine| machine.reader.needed_bytes().is_some());
         if is_halted && !self.busy.contains(&group) {
             self.waiting.entry(group).or_insert(Job::Resume);
         }

@@ -20,7 +20,7 @@ use super::Machines;
 /// The replica that another host asks for.
 pub fn replica(machines: &Machines, group: u64) -> Result<Arc<Replica>, Refusal> {
     let missing = || Refusal::new(Cause::NoSuchTarget, format!("group {group} does not run on this host"));
-    machines.replica(group).ok_or_else(missing)
+    machines.running.replica(group).ok_or_else(missing)
 }
 
 /// Answers another host's question about a replica: whether it runs, how far it has applied, whether a module is
@@ -30,18 +30,18 @@ pub async fn condition(
     compiler: &Compiler,
     request: ConditionRequest,
 ) -> Result<ConditionReply, Refusal> {
-    let prepared = match machines.by_group(request.group) {
+    let prepared = match machines.running.by_group(request.group) {
         Some(machine) => machine.readiness.prepare(&machine.reader, &request).await,
         None => ConditionReply::default(),
     };
     let ConditionRequest { group, module, entry_index, entry_term, .. } = request;
     // Only a host that waits for a module asks without an entry. If the replica does not run, that host is told "not
     // ready" or "halted" instead of being refused.
-    if entry_index == 0 && machines.replica(group).is_none() && machines.will_run(group) {
+    if entry_index == 0 && machines.running.replica(group).is_none() && machines.running.will_run(group) {
         return Ok(ConditionReply::default());
     }
     let standing = machines.standing(group);
-    if entry_index == 0 && standing.is_some() && machines.replica(group).is_none() {
+    if entry_index == 0 && standing.is_some() && machines.running.replica(group).is_none() {
         return Ok(ConditionReply { halted: true, standing, ..ConditionReply::default() });
     }
     let replica = replica(machines, group)?;
@@ -60,7 +60,7 @@ pub async fn condition(
 /// The members of those groups in which this host votes, if their majorities confirm them before the deadline.
 pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Instant) -> Vec<GroupMembers> {
     let host = &machines.shared().host;
-    let replicas = groups.into_iter().filter_map(|group| machines.replica(group));
+    let replicas = groups.into_iter().filter_map(|group| machines.running.replica(group));
     // Learners are left out, because a replica that is still catching up would delay the answer.
     let confirmations = replicas.filter(|replica| replica.is_voter(host.id())).map(|replica| async move {
         replica.until_current(host, deadline).await.ok()?;
@@ -74,7 +74,8 @@ pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Insta
 /// where this host does not vote, or its log has forked.
 pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
     let own = machines.shared().host.id();
-    let voter = |group| machines.replica(group).filter(|one| one.is_voter(own) && !one.group.status.has_forked());
+    let voter =
+        |group| machines.running.replica(group).filter(|one| one.is_voter(own) && !one.group.status.has_forked());
     let ends = groups.iter().map(|group| voter(*group).map_or(0, |replica| replica.group.positions.last.get()));
     LogEndsReply { last_indexes: ends.collect() }
 }
@@ -84,7 +85,7 @@ pub fn log_ends(machines: &Machines, groups: &[u64]) -> LogEndsReply {
 pub async fn read(machines: &Machines, request: ReadRequest) -> Result<ReadReply, Refusal> {
     let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = request;
     let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
-    let machine = machines.by_group(group).ok_or_else(missing)?;
+    let machine = machines.running.by_group(group).ok_or_else(missing)?;
     if let Some(why) = machine.group.status.halted() {
         return Err(Refusal::halted(&why));
     }

@@ -11,10 +11,8 @@ use telegraft_directory::{ClusterFeature, State};
 use telegraft_machine::{InheritedVersion, MachineReader};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, InheritSettings, InheritedLimits, Setting, command::Body};
-use telegraft_server_base::{
-    process::backoff::Backoff,
-    refusal::{Cause, Refusal},
-};
+use telegraft_retry::Backoff;
+use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     group::{inbox::NodeHandle, state::GroupState},

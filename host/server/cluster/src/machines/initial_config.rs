@@ -166,7 +166,7 @@ impl InitialConfig {
             ..ModuleChunk::default()
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
-        machine.replicate_module(&machines.directory.writes, &head, self.limits, bytes, timeout).await?;
+        machine.replicate_module(&machines.directory.replica.writes, &head, self.limits, bytes, timeout).await?;
         let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
         machine.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }

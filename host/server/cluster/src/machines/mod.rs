@@ -3,6 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `running` | the replicas that run, by name and by group |
 //! | `machine` | one machine, with what its calls need |
 //! | `hold` | what a copy of a machine may do before its release |
 //! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
@@ -17,7 +18,7 @@
 //! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
 //! | `chunk_search`, `advice` | the chunks that a rebuild takes from other hosts and from backups; what to run if it fails |
 //! | `directory_data`, `directory_log` | the directory's file and log |
-//! | `confirm` | the directory's current state, and its answers to commands |
+//! | `directory_handle`, `duties` | the directory's current state, and its answers to commands; which controllers run here |
 //! | `directory_publisher`, `quarantine` | a directory that is too old, or quarantined |
 //! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
 //! | `startup` | how far the replicas have come since this host's start |
@@ -29,11 +30,12 @@ mod call_recorder;
 pub mod calls;
 mod checks;
 pub mod chunk_search;
-mod confirm;
 pub mod copies;
 pub mod directory_data;
+mod directory_handle;
 pub mod directory_log;
 mod directory_publisher;
+mod duties;
 pub mod engines;
 pub mod failover;
 pub mod follow;
@@ -54,6 +56,7 @@ mod remote_machines;
 pub mod resolved;
 pub mod restores;
 pub mod resume;
+mod running;
 pub mod sealing;
 pub mod settings;
 mod setup;
@@ -62,24 +65,22 @@ pub mod startup;
 mod template_services;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, RwLock};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, StoredReplica, has_replica};
 use telegraft_log::{MemoryStore, Store};
-use telegraft_machine::{ActiveModule, SnapshotFolder};
+use telegraft_machine::SnapshotFolder;
 use telegraft_ports::{FaultKind, LogReader, Machine as _, MachineFault, WaitReason, chain};
-use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
+use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{
     process::{
@@ -89,6 +90,7 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
     telemetry::page::{Page, Row},
 };
+use telegraft_server_controllers::{Controllers, Ownership};
 use telegraft_server_replica::{
     Replica, ReplicaServices, ReplicaSetup,
     given_up::{self, RemovedReplica},
@@ -101,32 +103,24 @@ use telegraft_server_replica::{
 use telegraft_wasm::Compiler;
 use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
-pub use self::machine::Machine;
 use self::{
     chunk_search::{ChunkSearch, ChunkSource},
     directory_publisher::DirectoryPublisher,
     hold::Hold,
     inheritance::SettingsSync,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
     template_services::TemplateServices,
 };
+pub use self::{directory_handle::DirectoryHandle, machine::Machine, running::RunningMachines};
 use crate::modules::{
     readiness::Readiness,
     stored::DirectoryModules,
     trials::{TrialWorkspace, Trials},
 };
 
-/// Maximum time for which a call waits until its machine runs.
-const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which such a call checks whether the machine runs.
-const START_INTERVAL: Duration = Duration::from_millis(5);
-
 /// Maximum time for which a replica that stops waits for the work in its folder. That may hang, and other machines wait
 /// meanwhile.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Number of machines that a periodic task looks at in its usual interval.
-const SCANNED_PER_INTERVAL: usize = 1_250;
 
 /// The logs of all groups.
 pub enum Logs {
@@ -166,7 +160,7 @@ pub trait Feature: Send + Sync {
 
     /// Adds what an operator should know of a subject now. Runs on an I/O thread, and for each machine that is shown,
     /// so it must be cheap.
-    fn report(&self, _machines: &Machines, _subject: Subject<'_>, _problems: &mut Problems) {}
+    fn report(&self, _machines: &Machines, _subject: ReportScope<'_>, _problems: &mut Problems) {}
 
     /// Adds the feature's metrics of the whole host.
     fn metrics(&self, _machines: &Machines, _page: &mut Page) {}
@@ -189,16 +183,18 @@ pub struct Machines {
     /// Lets only one task at a time take or remove snapshots, or compact a log.
     snapshot_lock: Arc<tokio::sync::Mutex<()>>,
     checkpoint_turn: checkpoints::CheckpointThrottle,
-    /// The directory's replica, which runs as long as the host.
-    pub(crate) directory: Arc<Replica>,
-    running: RwLock<BTreeMap<u64, Arc<Machine>>>,
+    /// The cluster's directory.
+    pub directory: DirectoryHandle,
+    /// The replicas that run on this host.
+    pub running: Arc<RunningMachines>,
+    /// The runtime of background work.
+    pub controllers: Controllers,
+    /// The runtime has only a weak reference to this.
+    _duties: Arc<dyn Ownership>,
     /// Whether some machines up to the group `last_examined_group` have no replica on this host.
     some_are_elsewhere: AtomicBool,
     /// The directory's newest group that `follow` has examined.
     last_examined_group: AtomicU64,
-    /// Why machines could not be started on this host, by group.
-    start_failures: Mutex<BTreeMap<u64, String>>,
-    withheld: Arc<DirectoryPublisher>,
     /// How far the replicas have come since this host's start.
     pub startup: tokio::sync::watch::Sender<startup::StartupPhase>,
     pub(crate) template_services: TemplateServices,
@@ -207,7 +203,7 @@ pub struct Machines {
 
 thread_safe!(
     Machines: shared, logs, compiler, modules, read_threads, trial_workspace, snapshot_lock,
-    checkpoint_turn, directory, running, some_are_elsewhere, last_examined_group, start_failures, withheld, startup, template_services, features
+    checkpoint_turn, directory, running, some_are_elsewhere, last_examined_group, controllers, _duties, startup, template_services, features
 );
 
 impl Machines {
@@ -221,6 +217,7 @@ impl Machines {
         shared: ReplicaServices,
         logs: Logs,
         compiler: Compiler,
+        controllers: Controllers,
         features: Vec<Arc<dyn Feature>>,
     ) -> anyhow::Result<Arc<Self>> {
         let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
@@ -230,6 +227,10 @@ impl Machines {
         let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
         let withheld = Arc::default();
         let directory = Arc::new(start_directory(&shared, &logs, &withheld)?);
+        let running = Arc::new(RunningMachines::new(&shared, directory.clone()));
+        let directory = DirectoryHandle::new(shared.host.clone(), directory, withheld);
+        let duties: Arc<dyn Ownership> = Arc::new(duties::DirectoryDuties::new(directory.clone(), running.clone()));
+        controllers.set_ownership(&duties);
         let machines = Self {
             shared,
             logs,
@@ -240,11 +241,11 @@ impl Machines {
             snapshot_lock: Arc::default(),
             checkpoint_turn: checkpoints::CheckpointThrottle::default(),
             directory,
-            running: RwLock::default(),
+            running,
+            controllers,
+            _duties: duties,
             some_are_elsewhere: AtomicBool::new(false),
             last_examined_group: AtomicU64::new(0),
-            start_failures: Mutex::default(),
-            withheld,
             startup: Default::default(),
             template_services: TemplateServices::default(),
             features,
@@ -261,9 +262,10 @@ impl Machines {
         {
             // A damaged module is set aside when it is read, so it is missing now, and will be fetched. The host also
             // keeps running if it has other machines to serve, or only lacks disk space.
-            let may_continue = !has_all_modules() || machines.has_others_than_main() || is_lack_of_space(&error);
+            let may_continue =
+                !has_all_modules() || machines.running.has_others_than_main() || is_lack_of_space(&error);
             ensure!(may_continue, error);
-            machines.set_failed(main, chain(&*error));
+            machines.running.set_failed(main, chain(&*error));
         }
         let machines = Arc::new(machines);
         machines.features.iter().for_each(|feature| feature.clone().start(&machines));
@@ -281,7 +283,7 @@ impl Machines {
         let started =
             spawn_blocking(move || prepare(&machines, &own_record).and_then(|()| machines.start_one(&own_record)));
         let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
-        self.set_failed(&record, chain(&*error));
+        self.running.set_failed(&record, chain(&*error));
         false
     }
 
@@ -299,17 +301,6 @@ impl Machines {
             Logs::Memory(logs) => self.start_machine(record, given_up, logs.group(record.group)),
         };
         started.with_context(|| format!("the machine {}", record.name))
-    }
-
-    /// Records why a machine does not run on this host.
-    fn set_failed(&self, record: &MachineRecord, why: String) {
-        let group = record.group;
-        self.shared.groups.forget(group);
-        let mut failed = self.start_failures.lock();
-        if failed.get(&group) != Some(&why) {
-            tracing::error!("a machine cannot be started on this host, which will try again: {why}");
-        }
-        failed.insert(group, why);
     }
 
     /// Opens a machine's data, starts its replica and its tasks, tells the features, and lets calls find it. `given_up`
@@ -387,7 +378,7 @@ impl Machines {
         let turn = self.checkpoint_turn.clone();
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, reader, writes, turn);
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
-        self.start_failures.lock().remove(&record.group);
+        self.running.clear_start_failure(record.group);
         let machine = Arc::new(machine);
         self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
         if lacks_data {
@@ -395,7 +386,7 @@ impl Machines {
             let search = ChunkSearch::new(machine.clone()).run(sources, self.shared.damage.clone());
             replica.add_task(spawn_task("chunk search", faults.clone(), search));
         }
-        self.running.write().insert(record.group, machine);
+        self.running.insert(machine);
         Ok(())
     }
 
@@ -417,8 +408,8 @@ impl Machines {
     /// Stops a machine's replica if it runs, and forgets that its start has failed. Keeps its data. Blocks.
     fn stop_one(&self, group: u64) {
         self.shared.groups.forget(group);
-        let running = self.running.write().remove(&group);
-        self.start_failures.lock().remove(&group);
+        let running = self.running.remove(group);
+        self.running.clear_start_failure(group);
         if let Some(machine) = running {
             self.features.iter().for_each(|feature| feature.replica_stops(&machine));
             self.shared.groups.remove(group);
@@ -469,11 +460,6 @@ impl Machines {
         })
     }
 
-    /// The size of a machine's database on this host.
-    pub fn database_bytes(&self, group: u64) -> u64 {
-        start::database_bytes(&self.shared.host.settings, group)
-    }
-
     fn machines_folder(&self) -> PathBuf {
         telegraft_ports::anchor::resolve(&self.shared.host.settings.data_dir.join(MACHINES_FOLDER))
     }
@@ -516,152 +502,18 @@ impl Machines {
         self.snapshot_lock.clone().lock_owned().await
     }
 
-    /// All machines that run on this host, without the directory.
-    pub fn all(&self) -> Vec<Arc<Machine>> {
-        self.running.read().values().cloned().collect()
-    }
-
-    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones
-    /// cost little.
-    pub fn scan_interval(&self, usual: Duration) -> Duration {
-        let running = self.running.read().len();
-        usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
-    }
-
-    /// The active modules of all machines that run on this host, each once, with that of `main` first.
-    pub fn active_modules(&self, includes_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
-        let mut digests = BTreeSet::new();
-        let machines = self.all().into_iter().filter(|machine| includes_group(machine.group.id));
-        let active = machines.filter_map(|machine| machine.reader.active());
-        active.filter(|active| digests.insert(active.record.digest)).collect()
-    }
-
-    /// All groups that run on this host, with the directory's.
-    pub fn replicas(&self) -> Vec<Arc<Replica>> {
-        let running = self.running.read();
-        [&self.directory].into_iter().chain(running.values().map(|machine| &machine.replica)).cloned().collect()
-    }
-
-    /// The replica of one group, if it runs on this host.
-    pub fn replica(&self, group: u64) -> Option<Arc<Replica>> {
-        match group {
-            DIRECTORY_GROUP => Some(self.directory.clone()),
-            _ => self.running.read().get(&group).map(|machine| machine.replica.clone()),
-        }
-    }
-
-    /// The directory's replica.
-    pub fn directory(&self) -> &Arc<Replica> {
-        &self.directory
-    }
-
-    /// The machine `main`, which every cluster has. `None` until this host has learned of it.
-    pub fn main(&self) -> Option<Arc<Machine>> {
-        self.by_name(MAIN_NAME)
-    }
-
-    /// The group of the machine `main`.
-    pub fn main_group(&self) -> Option<u64> {
-        self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
-    }
-
-    /// The machine with this name, if it runs on this host now.
-    pub fn by_name(&self, name: &str) -> Option<Arc<Machine>> {
-        self.by_group(self.shared.host.directory.current().machine(name)?.group)
-    }
-
-    /// The machine of a group, if it runs on this host.
-    pub fn by_group(&self, group: u64) -> Option<Arc<Machine>> {
-        self.running.read().get(&group).cloned()
-    }
-
-    /// Moves the complete files of another host's snapshot to a machine, and checks them.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the machine does not run here, or cannot continue with this state.
-    pub fn accept_snapshot(&self, group: u64, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
-        let machine = self.by_group(group).ok_or_else(|| MachineFault::new("the machine has stopped"))?;
-        machine.snapshots.accept(&machine.reader, info, files)
-    }
-
     /// The machine of a record. After a start of the host, waits until it runs here.
     async fn wait_for_machine(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
-        if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
+        if !has_replica(record, self.shared.host.id()) && self.running.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));
         }
-        self.until_running(record.group).await.ok_or_else(|| {
-            let message = match self.start_failure(record.group) {
+        self.running.until_running(record.group).await.ok_or_else(|| {
+            let message = match self.running.start_failure(record.group) {
                 Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
                 None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
             };
             Refusal::new(Cause::StartingOrStopping, message)
         })
-    }
-
-    /// The replica of a group. After a start of the host, waits until it runs.
-    pub async fn wait_for_replica(&self, group: u64) -> Option<Arc<Replica>> {
-        match group {
-            DIRECTORY_GROUP => Some(self.directory.clone()),
-            _ => self.until_running(group).await.map(|machine| machine.replica.clone()),
-        }
-    }
-
-    /// The machine of a group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
-    async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
-        let started_at = Instant::now();
-        loop {
-            if let Some(machine) = self.by_group(group) {
-                return Some(machine);
-            }
-            if !self.will_run(group) || started_at.elapsed() > START_TIMEOUT {
-                return None;
-            }
-            // This puts the group's start ahead of the other machines that wait for theirs.
-            self.shared.groups.request_start(group, None);
-            tokio::time::sleep(START_INTERVAL).await;
-        }
-    }
-
-    /// Why the machine `main` could not be started on this host.
-    pub fn main_start_failure(&self) -> Option<String> {
-        self.start_failure(self.main_group()?)
-    }
-
-    /// Whether this host has a replica of another machine than `main`.
-    pub fn has_others_than_main(&self) -> bool {
-        let directory = self.shared.host.directory.current();
-        let own = self.shared.host.id();
-        let is_other = |record: &MachineRecord| record.group != DIRECTORY_GROUP && record.name != MAIN_NAME;
-        directory.machines.values().any(|record| is_other(record) && has_replica(record, own))
-    }
-
-    /// Describes the machines that could not be started on this host. `None` if there are none.
-    pub fn start_failures_summary(&self) -> Option<String> {
-        let failed = self.start_failures.lock();
-        let why = failed.values().next()?;
-        Some(format!(
-            "{} of this host's machines cannot be started, among them {why}; see docs/operating/repair/halted-machine.md",
-            failed.len()
-        ))
-    }
-
-    /// The machines that could not be started on this host: their groups, and why.
-    pub fn start_failures(&self) -> BTreeMap<u64, String> {
-        self.start_failures.lock().clone()
-    }
-
-    /// Why a machine could not be started on this host.
-    pub fn start_failure(&self, group: u64) -> Option<String> {
-        self.start_failures.lock().get(&group).cloned()
-    }
-
-    /// Whether a group runs on this host, or is about to.
-    pub fn will_run(&self, group: u64) -> bool {
-        let has_failed = self.start_failures.lock().contains_key(&group);
-        let directory = self.shared.host.directory.current();
-        let own = self.shared.host.id();
-        !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
     }
 
     /// The parts that all groups of this host share.
@@ -675,7 +527,7 @@ impl Machines {
     }
 
     /// What the features report of a subject now.
-    pub fn problems(&self, subject: Subject<'_>) -> Problems {
+    pub fn problems(&self, subject: ReportScope<'_>) -> Problems {
         let mut problems = Problems::default();
         self.features.iter().for_each(|feature| feature.report(self, subject, &mut problems));
         problems

@@ -67,7 +67,9 @@ impl Machines {
     /// before the order, and has halted, is going to halt at an entry that has crashed the host, or would treat entries
     /// differently.
     pub(super) fn needs_restart_to_resume(&self, record: &MachineRecord) -> bool {
-        let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
+        let (Some(replica), Some(newest)) = (self.running.replica(record.group), &record.resumption) else {
+            return false;
+        };
         let group = &replica.group;
         let own = &replica.group.resumption;
         let may_halt =

@@ -36,7 +36,7 @@ fn quarantine_refusal() -> Refusal {
 impl Machines {
     /// Why this host serves no clients, and what to do; `None` unless its directory is quarantined.
     pub fn directory_quarantine(&self) -> Option<String> {
-        let status = &self.directory.group.status;
+        let status = &self.directory.replica.group.status;
         let why = status.has_forked().then(|| status.halted().unwrap_or_default())?;
         Some(format!(
             "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
@@ -46,7 +46,7 @@ impl Machines {
     /// Why the directory has halted on this host, for the status of the machine of `group`. `None` for all machines but
     /// `main`: the directory has no status of its own, and all hosts have `main`.
     pub fn directory_trouble(&self, group: &GroupState) -> Option<String> {
-        let why = self.directory.group.status.halted()?;
+        let why = self.directory.replica.group.status.halted()?;
         (self.shared.host.machine_name(group.id) == MAIN_NAME).then(|| {
             self.directory_quarantine().unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
         })
@@ -54,7 +54,7 @@ impl Machines {
 
     /// Refuses a client's call if the directory is quarantined.
     pub fn check_directory(&self) -> Result<(), Refusal> {
-        if self.directory.group.status.has_forked() { Err(quarantine_refusal()) } else { Ok(()) }
+        if self.directory.replica.group.status.has_forked() { Err(quarantine_refusal()) } else { Ok(()) }
     }
 
     /// Like [`Self::check_directory`], but lets the methods for health and rescue pass. Returns the guard that then
@@ -70,7 +70,7 @@ impl Machines {
 
     /// Waits until the directory is quarantined, and returns the refusal that ends a subscription.
     pub fn until_quarantined(&self) -> impl Future<Output = Refusal> + use<> {
-        let group = self.directory.group.clone();
+        let group = self.directory.replica.group.clone();
         async move {
             group.status.until_forked().await;
             quarantine_refusal()

@@ -57,7 +57,7 @@ impl Machines {
     pub(super) async fn rebuild(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
         let group = record.group;
         let Some(trusted) = self.shared.damage.begin_rebuild(group) else { return true };
-        if let Some(replica) = self.replica(group) {
+        if let Some(replica) = self.running.replica(group) {
             // Reads that have begun must not be answered from older data.
             replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
             replica.transfers.transfer_before_stop().await;
@@ -66,7 +66,7 @@ impl Machines {
         let replace = move |machines: &Self, record: &MachineRecord| {
             // After a failed attempt nothing runs. Stopping would forget its reason, which would then be logged again
             // and again.
-            if machines.replica(group).is_some() || machines.start_failure(group).is_none() {
+            if machines.running.replica(group).is_some() || machines.running.start_failure(group).is_none() {
                 machines.stop_one(group);
             }
             machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.retry_rebuild(group, trusted))
@@ -91,9 +91,9 @@ impl Machines {
         if self.shared.damage.log_table_damage().is_some() {
             return Some("a table of its log is damaged".to_owned());
         }
-        let quarantined = self.replicas().into_iter().filter(|replica| replica.group.status.has_forked());
+        let quarantined = self.running.replicas().into_iter().filter(|replica| replica.group.status.has_forked());
         let quarantined: Vec<u64> = quarantined.map(|it| it.group.id).collect();
-        let failed = self.start_failures();
+        let failed = self.running.start_failures();
         if quarantined.is_empty() && failed.is_empty() {
             return None;
         }
@@ -140,12 +140,12 @@ pub async fn rebuild_on_request(
     if !has_replica(record, host.id()) {
         return Err(machines.refuse_elsewhere(record));
     }
-    let before = machines.by_group(group).map(|machine| machine.group.clone());
+    let before = machines.running.by_group(group).map(|machine| machine.group.clone());
     let checking = machines.clone();
     let own_record = record.clone();
     let trusted = spawn_blocking(move || check_rebuild(&checking, &own_record)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
-    if let Some(machine) = machines.by_group(group)
+    if let Some(machine) = machines.running.by_group(group)
         && matches!(machine.group.status.current(), ReplicaStatus::Halted(_))
         && record.voters.len() > 1
         && machine.replica.transfers.runs_elsewhere().await != Some(true)
@@ -156,7 +156,7 @@ pub async fn rebuild_on_request(
     }
     machines.shared.damage.request_rebuild(group, trusted);
     loop {
-        let rebuilt = machines.by_group(group).filter(|machine| {
+        let rebuilt = machines.running.by_group(group).filter(|machine| {
             let is_new = before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &machine.group));
             is_new
                 && !machines.shared.damage.needs_rebuild(group)
@@ -169,7 +169,7 @@ pub async fn rebuild_on_request(
             return Err(Refusal::new(Cause::NoSuchTarget, format!("the machine {name} was dropped meanwhile")));
         }
         if Instant::now() >= deadline {
-            let why = machines.start_failure(group).unwrap_or_else(|| "see `telegraft status`".to_owned());
+            let why = machines.running.start_failure(group).unwrap_or_else(|| "see `telegraft status`".to_owned());
             return Err(Refusal::new(Cause::Deadline, format!("the data is not rebuilt yet: {why}")));
         }
         tokio::time::sleep(INTERVAL).await;
@@ -194,7 +194,7 @@ fn check_rebuild(machines: &Machines, record: &MachineRecord) -> Result<Index, R
             needed_bytes.div_ceil(1 << 20)
         ));
     }
-    let machine = machines.by_group(record.group);
+    let machine = machines.running.by_group(record.group);
     let live = machine.as_ref().map(|machine| &machine.reader);
     let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));
     if record.voters == [machines.shared.host.id()] && first_index > 1 && !has_snapshot()? {

@@ -31,7 +31,7 @@ impl Machines {
         if state.machine(name).is_some() {
             return state;
         }
-        let _ = Box::pin(self.current_directory(Instant::now() + DIRECTORY_TIMEOUT)).await;
+        let _ = Box::pin(self.directory.current_state(Instant::now() + DIRECTORY_TIMEOUT)).await;
         self.shared.host.directory.current()
     }
 
@@ -41,7 +41,8 @@ impl Machines {
         if unknown.cause != Cause::NoSuchTarget {
             return unknown;
         }
-        let current = self.current_directory(Instant::now() + self.shared.host.majority_timeout(UNKNOWN_TIMEOUT)).await;
+        let current =
+            self.directory.current_state(Instant::now() + self.shared.host.majority_timeout(UNKNOWN_TIMEOUT)).await;
         if current.is_ok_and(|state| state.machine(name).is_none()) {
             return unknown;
         }
@@ -65,7 +66,7 @@ impl Machines {
     /// Whether this host may have to forward a call: it lacks a replica of some machine, cannot start one, or has
     /// halted one.
     pub fn may_forward(&self) -> bool {
-        self.some_are_elsewhere() || !self.start_failures.lock().is_empty() || self.shared.host.hints.has_own_halt()
+        self.some_are_elsewhere() || self.running.has_start_failures() || self.shared.host.hints.has_own_halt()
     }
 
     /// The host to which a call of the machine `name` is forwarded first. An empty name stands for `main`.
@@ -77,7 +78,7 @@ impl Machines {
         let host = &self.shared.host;
         let directory = host.directory.current();
         let record = directory.machine(name)?;
-        let replica = self.replica(record.group);
+        let replica = self.running.replica(record.group);
         if is_on_all_hosts(record) && replica.is_some() {
             return None;
         }
@@ -140,15 +141,15 @@ impl Machines {
         let has_halted = |replica: Arc<Replica>| {
             replica.group.status.halted().is_some() && replica.group.status.waits_for().is_none()
         };
-        let is_broken =
-            self.start_failure(record.group).is_some() || self.replica(record.group).is_some_and(has_halted);
+        let is_broken = self.running.start_failure(record.group).is_some()
+            || self.running.replica(record.group).is_some_and(has_halted);
         if is_broken { self.other_replica(name, &[]) } else { None }
     }
 
     /// The leader of a machine that has halted on this host, if that is another host.
     pub fn leader_if_halted(&self, name: &str) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
-        let replica = self.replica(host.directory.current().machine(name)?.group)?;
+        let replica = self.running.replica(host.directory.current().machine(name)?.group)?;
         let leader = replica.group.leader();
         let peer = host.peer(leader)?;
         if leader != host.id() && replica.group.status.halted().is_some() { Some(peer) } else { None }
@@ -162,7 +163,7 @@ impl Machines {
         let directory = host.directory.current();
         // The hints are used only without a replica here. With one, `elsewhere` has already returned the leader if it
         // is known.
-        let record = directory.machine(name).filter(|record| self.replica(record.group).is_none());
+        let record = directory.machine(name).filter(|record| self.running.replica(record.group).is_none());
         let leader = record.and_then(|record| host.hints.leader(record)).filter(|id| host.verdict(*id) == Verdict::Up);
         // A host that is stopping has passed its leadership on, and a call that reaches it as it ends would be lost.
         let leader = leader.filter(|id| !host.is_stopping(*id));
@@ -217,7 +218,7 @@ impl Machines {
     /// knows who should be one.
     pub fn members(&self) -> Vec<GroupMembers> {
         let directory = self.shared.host.directory.current();
-        let members_of_record = |record: &Arc<MachineRecord>| match self.replica(record.group) {
+        let members_of_record = |record: &Arc<MachineRecord>| match self.running.replica(record.group) {
             Some(replica) => GroupMembers { group: record.group, members: replica.group.members() },
             None => GroupMembers::wanted(record),
         };
@@ -241,7 +242,7 @@ impl Machines {
         deadline: Instant,
     ) -> Result<Vec<GroupMembers>, Refusal> {
         let host = &self.shared.host;
-        let state = self.current_directory(deadline).await?;
+        let state = self.directory.current_state(deadline).await?;
         let mut replicas = Vec::new();
         let mut elsewhere = Vec::new();
         for record in state.machines.values().filter(|record| is_selected(record)) {
@@ -256,7 +257,7 @@ impl Machines {
             let is_stuck = |one: &Replica| {
                 one.group.status.halted().is_some() && one.group.applied_index() < one.group.positions.commit.get()
             };
-            match self.replica(record.group).filter(|one| is_informed(one) && !is_stuck(one)) {
+            match self.running.replica(record.group).filter(|one| is_informed(one) && !is_stuck(one)) {
                 Some(replica) => replicas.push(replica),
                 None => elsewhere.push(record),
             }
@@ -288,7 +289,7 @@ impl Machines {
     /// Fails if the replica's promises cannot be written, or its data cannot be removed.
     pub(super) async fn remove_replaced_replica(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         // The log of a replica that has forked may have writes that the others lack.
-        let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
+        let has_forked = self.running.replica(group).is_some_and(|replica| replica.group.status.has_forked());
         if has_forked || self.is_needed(group).await {
             return Ok(false);
         }

@@ -185,8 +185,8 @@ impl Machines {
         };
         // Only a directory that a majority has confirmed proves that the seal is orphaned. The first look avoids asking
         // in vain.
-        if is_lost() && self.current_directory(deadline).await.is_ok() && is_lost() {
-            sealing::undo(&self.directory.writes, vec![fence]).await;
+        if is_lost() && self.directory.current_state(deadline).await.is_ok() && is_lost() {
+            sealing::undo(&self.directory.replica.writes, vec![fence]).await;
         }
     }
 

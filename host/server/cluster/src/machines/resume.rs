@@ -50,7 +50,7 @@ impl Machines {
     pub fn standing(&self, group: u64) -> Option<ReplicaStanding> {
         let ReplicaServices { host, crashes, .. } = &self.shared;
         let base = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
-        let Some(replica) = self.replica(group) else {
+        let Some(replica) = self.running.replica(group) else {
             let resumed = host.directory.current().machines.get(&group)?.resumed();
             crashes.halting_crash(group, resumed).filter(|crash| crash.work == Work::Open)?;
             return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..base });
@@ -86,7 +86,7 @@ impl Machines {
     async fn standings(&self, record: &MachineRecord) -> Standings {
         let host = &self.shared.host;
         let group = record.group;
-        let members = self.replica(group).map(|replica| replica.group.members()).unwrap_or_default();
+        let members = self.running.replica(group).map(|replica| replica.group.members()).unwrap_or_default();
         let directory = host.directory.current();
         let leaving = members.voters.iter().chain(&members.learners).filter(|id| directory.host(**id).is_some());
         let ids: BTreeSet<NodeId> = record.voters.iter().chain(&record.learners).chain(leaving).copied().collect();
@@ -120,13 +120,13 @@ pub async fn resume(
 ) -> Result<ResumeMachine, Refusal> {
     let host = &machines.shared.host;
     let refuse = |message: String| Refusal::new(Cause::PreconditionFailed, message);
-    let state = machines.current_directory(deadline).await?;
+    let state = machines.directory.current_state(deadline).await?;
     let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
     if !state.supports(ClusterFeature::Resumption) {
         return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
     }
     let order = plan_order(record, mode, &machines.standings(record).await).map_err(refuse)?;
-    machines.directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
+    machines.directory.replica.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
     let has_followed =
         |it: &ReplicaStanding| it.resumed > order.count || (mode == ResumeMode::Again && it.halt() == Halt::None);
     while Instant::now() + SHORT_TIMEOUT < deadline {

@@ -55,11 +55,11 @@ impl Machines {
         let host = &self.shared.host;
         let started_at = Instant::now();
         let knows_fences = |state: Arc<State>| state.supports(ClusterFeature::Sealing);
-        if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
+        if !knows_fences(host.directory.current()) && !knows_fences(self.directory.current_state(deadline).await?) {
             return Ok(SealResult::default());
         }
         let intent = directory_command::Body::BeginSealing(BeginSealing { change: Some(change) });
-        let fences: Fences = self.ask_directory(None, intent, deadline).await?;
+        let fences: Fences = self.directory.ask(None, intent, deadline).await?;
         // The other half of the time is for the directory.
         let seal_deadline = Instant::now() + SEAL_TIME_MAX.min(deadline.saturating_duration_since(started_at) / 2);
         let mut unsealed = Vec::new();
@@ -74,7 +74,7 @@ impl Machines {
             for fence in &fences.fences {
                 if !self.apply_fence(*fence, seal_deadline).await {
                     let refusal = not_sealed(&host.machine_name(fence.group));
-                    undo(&self.directory.writes, fences.fences.clone()).await;
+                    undo(&self.directory.replica.writes, fences.fences.clone()).await;
                     return Err(refusal);
                 }
             }
@@ -102,7 +102,7 @@ impl Machines {
         loop {
             let is_applied = if id != host.id() {
                 matches!(self.shared.forward.call(group, id, command, end).await, ForwardResult::Answered(Ok(_)))
-            } else if let Some(replica) = self.wait_for_replica(group).await {
+            } else if let Some(replica) = self.running.wait_for_replica(group).await {
                 matches!(replica.writes.submit_if_leader(command.clone(), end).await, Some(Ok(_)))
             } else {
                 false

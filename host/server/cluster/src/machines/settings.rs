@@ -75,7 +75,7 @@ pub async fn prefix_settings(
 ) -> Result<SettingList, Refusal> {
     permit_prefix(requester, Permission::Inspect, pattern)?;
     Ok(SettingList {
-        settings: settings_for_pattern(&*machines.current_directory(requester.deadline()).await?, pattern),
+        settings: settings_for_pattern(&*machines.directory.current_state(requester.deadline()).await?, pattern),
         index: 0,
     })
 }

@@ -79,8 +79,8 @@ impl Machines {
             Some(WaitingReplica { group: machine.group.id, needed_bytes, applied: machine.reader.applied_index() })
         };
         loop {
-            periodic::wait(self.scan_interval(INTERVAL)).await;
-            let waiting: Vec<_> = self.all().iter().filter_map(waiting_replica).collect();
+            periodic::wait(self.running.scan_interval(INTERVAL)).await;
+            let waiting: Vec<_> = self.running.all().iter().filter_map(waiting_replica).collect();
             let machines = self.clone();
             if !waiting.is_empty()
                 && let Ok(groups) = spawn_blocking(move || machines.groups_that_fit(waiting)).await

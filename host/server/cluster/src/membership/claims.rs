@@ -278,7 +278,7 @@ async fn remove(
         reason: format!("to be replaced: {}", truncate_text(&claim.reason, REASON_BYTES_MAX)),
         plan: healing::requests::plan_vacating(machines, None, id, deadline).await?,
     };
-    machines.directory().writes.submit(command(Body::SetHostState(set)), deadline).await.map(drop)
+    machines.directory.replica.writes.submit(command(Body::SetHostState(set)), deadline).await.map(drop)
 }
 
 /// Finds a group that relies on the member `id`: its other voters with an intact log are no majority. This is needed

@@ -164,7 +164,7 @@ impl Hosts {
                 HostRecord { certificate_name: certificate_names::name_to_record(&self.host, &state), ..own.clone() };
             let done = match (&creation, state.hosts.get(&own.id)) {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
-                    self.machines.directory().writes.submit(command(creation.clone()), deadline).await.map(drop)
+                    self.machines.directory.replica.writes.submit(command(creation.clone()), deadline).await.map(drop)
                 }
                 // The record is announced if it differs, or if the cluster's feature level could be higher. Only that
                 // command raises the level, and it must also rise after the last older host was removed.
@@ -215,7 +215,7 @@ impl Hosts {
 
     /// Writes a host's record to the directory. Returns the record as the directory has it now.
     async fn announce(&self, host: HostRecord, deadline: Instant) -> Result<HostRecord, Refusal> {
-        self.machines.ask_directory(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
+        self.machines.directory.ask(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
     }
 
     /// Changes a host's part in the cluster, and returns what is left to do.
@@ -423,7 +423,7 @@ impl Hosts {
             return healing::requests::balance(&self.machines, self.actor.clone(), deadline).await;
         }
         let balance = Body::BalanceReplicas(BalanceReplicas {});
-        let reply: BalancedReplicas = self.machines.ask_directory(self.actor.clone(), balance, deadline).await?;
+        let reply: BalancedReplicas = self.machines.directory.ask(self.actor.clone(), balance, deadline).await?;
         Ok(reply.moved)
     }
 
@@ -467,7 +467,8 @@ impl Hosts {
             plan,
             ..SetHostState::default()
         });
-        let (index, _) = self.machines.directory().writes.submit(command_by(self.actor.clone(), set), deadline).await?;
+        let (index, _) =
+            self.machines.directory.replica.writes.submit(command_by(self.actor.clone(), set), deadline).await?;
         // Only then does this host know where the replicas are to be.
         self.host.directory.wait_until(deadline, |state| state.index >= index).await;
         Ok(())

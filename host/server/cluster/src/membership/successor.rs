@@ -84,7 +84,8 @@ pub async fn until_replacement_due(machines: &Arc<Machines>) {
     let host = &machines.shared().host;
     let mut logged_obstacle = String::new();
     loop {
-        periodic::wait(if logged_obstacle.is_empty() { machines.scan_interval(INTERVAL) } else { INTERVAL }).await;
+        periodic::wait(if logged_obstacle.is_empty() { machines.running.scan_interval(INTERVAL) } else { INTERVAL })
+            .await;
         let removal = host.removal_message();
         let reason =
             if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.describe_log_damage().await };
@@ -99,7 +100,7 @@ pub async fn until_replacement_due(machines: &Arc<Machines>) {
             let data_dir = host.settings.data_dir.clone();
             spawn_blocking(move || check_folder_is_replaceable(&checked)).await??;
             // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
-            let bytes: u64 = machines.all().iter().map(|machine| machine.reader.data_bytes()).sum();
+            let bytes: u64 = machines.running.all().iter().map(|machine| machine.reader.data_bytes()).sum();
             let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
             ensure!(
                 room > replica_bytes(bytes),

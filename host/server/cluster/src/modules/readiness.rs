@@ -19,10 +19,8 @@ use telegraft_machine::{MachineReader, trial::SpaceDemand};
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{ConditionReply, ConditionRequest, MigrationSize};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::{
-    process::backoff::Backoff,
-    refusal::{Cause, Refusal},
-};
+use telegraft_retry::Backoff;
+use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
 use telegraft_server_replica::group::state::GroupState;
 use telegraft_wasm::Compiler;

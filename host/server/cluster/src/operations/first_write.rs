@@ -144,7 +144,7 @@ impl Machines {
         let unknown = || Actor { address: "unknown".to_owned(), ..Actor::default() };
         let actor = who.actor().map(|actor| if actor == Actor::default() { unknown() } else { actor });
         let created: MachineRecord = loop {
-            match self.ask_directory(actor.clone(), Body::CreateMachine(create.clone()), deadline).await {
+            match self.directory.ask(actor.clone(), Body::CreateMachine(create.clone()), deadline).await {
                 Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + PAUSE < deadline => {
                     tokio::time::sleep(PAUSE).await;
                 }

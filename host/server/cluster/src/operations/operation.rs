@@ -148,7 +148,7 @@ impl Operation {
         check_restore(host, &name)?;
         let mut level = host.directory.current().level;
         if !ClusterFeature::Calls.is_enabled_at(level) {
-            level = self.machines.current_directory(self.deadline()).await?.level;
+            level = self.machines.directory.current_state(self.deadline()).await?.level;
         }
         if hold_alarms {
             // A leader of an earlier release would fire them.
@@ -191,7 +191,7 @@ impl Operation {
             let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
             let bytes = bytes::Bytes::from(bytes);
             check_restored_module(host, self.machines.compiler(), &bytes).await?;
-            store_in_directory(host, &self.machines.directory.writes, digest, bytes, timeout).await?;
+            store_in_directory(host, &self.machines.directory.replica.writes, digest, bytes, timeout).await?;
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
@@ -205,7 +205,7 @@ impl Operation {
         let mut level = host.directory.current().level;
         // This host's directory may be behind, so a level that seems too low is confirmed first.
         if !ClusterFeature::CallPeers.is_enabled_at(level) || level < needed_level {
-            level = self.machines.current_directory(self.deadline()).await?.level;
+            level = self.machines.directory.current_state(self.deadline()).await?.level;
         }
         // Hosts of an earlier release would have other digests, and halt at a change of these tables.
         check_at_least(needed_level, level, "a backup of a machine with settings, calls, imports or files")?;
@@ -255,7 +255,7 @@ impl Operation {
             let is_refused = changed.as_ref().is_err_and(|refusal| refusal.applied == AppliedStatus::No);
             if is_refused && let Some(fences) = sealed.fences {
                 let machines = self.machines.clone();
-                tokio::spawn(async move { sealing::undo(&machines.directory.writes, fences.fences).await });
+                tokio::spawn(async move { sealing::undo(&machines.directory.replica.writes, fences.fences).await });
             }
             let changed = changed?;
             if changed.named_at > 0 && sealed.warning.is_none() {
@@ -291,13 +291,13 @@ impl Operation {
     }
 
     fn deadline(&self) -> Instant {
-        self.machines.directory.writes.deadline(self.timeout)
+        self.machines.directory.replica.writes.deadline(self.timeout)
     }
 
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
         let command = command_for_tenant(self.who.actor(), String::new(), self.who.fence(), body.clone());
-        match self.machines.directory().writes.submit(command, self.deadline()).await {
+        match self.machines.directory.replica.writes.submit(command, self.deadline()).await {
             Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
             Err(refusal) => Err(self.explain(refusal, &body).await),
         }
@@ -334,7 +334,7 @@ impl Operation {
         if !self.who.may_everywhere(&self.machines.shared.host, Permission::Audit) {
             return None;
         }
-        self.machines.current_directory(self.deadline()).await.ok()?.who_changed(name)
+        self.machines.directory.current_state(self.deadline()).await.ok()?.who_changed(name)
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
@@ -355,10 +355,10 @@ impl Operation {
         timeout: Option<Duration>,
         ready: impl Fn(&Replica) -> bool,
     ) {
-        let deadline = self.machines.directory.writes.deadline(timeout);
+        let deadline = self.machines.directory.replica.writes.deadline(timeout);
         let here = has_replica(created, self.machines.shared.host.id());
         while here
-            && !self.machines.replica(created.group).is_some_and(|replica| ready(&replica))
+            && !self.machines.running.replica(created.group).is_some_and(|replica| ready(&replica))
             && Instant::now() < deadline
         {
             tokio::time::sleep(PAUSE).await;
@@ -376,7 +376,7 @@ async fn until_templates_applied(
     let machine = created.name.clone();
     let Some(peer) = machines.forwarding_target(&machine, false) else {
         let machine = machines.resolve_for_calls(&machine).await?;
-        let deadline = machines.directory.writes.deadline(timeout);
+        let deadline = machines.directory.replica.writes.deadline(timeout);
         until_inherited(host, &machine.group, &machine.reader, deadline).await?;
         return machine.until_set_up(deadline).await;
     };

@@ -21,7 +21,7 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
     let applied: Vec<Index> = futures::future::join_all(calls).await.into_iter().flatten().collect();
     let newest = applied.iter().copied().max().unwrap_or(0);
     // A restored machine begins as a group of one, and the others join it.
-    let members = machines.replica(record.group).map(|replica| replica.group.members().voters);
+    let members = machines.running.replica(record.group).map(|replica| replica.group.members().voters);
     // A voter that is down need not have joined. It may be lost, and its replacement may be waiting for this change.
     let host = &machines.shared().host;
     let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_down_or_stalled(*id));
@@ -43,7 +43,7 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
 async fn applied_on(machines: &Machines, record: &MachineRecord, id: NodeId) -> Option<Index> {
     let host = &machines.shared().host;
     if id == host.id() {
-        let group = &machines.by_group(record.group)?.group;
+        let group = &machines.running.by_group(record.group)?.group;
         return group.status.halted().is_none().then(|| group.newest_applied_index());
     }
     let request = ConditionRequest { group: record.group, ..ConditionRequest::default() };

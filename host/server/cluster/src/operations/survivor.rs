@@ -20,7 +20,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let host = &machines.shared().host;
     let record = host.directory.current().machine(name).cloned().ok_or_else(|| host.unknown_machine(name))?;
-    match (machines.by_group(record.group), machines.start_failure(record.group)) {
+    match (machines.running.by_group(record.group), machines.running.start_failure(record.group)) {
         (Some(machine), _) => Ok(machine),
         // Its files may have the newest log.
         (None, Some(why)) => Err(Refusal::new(Cause::Halted, format!("its replica cannot be started: {why}"))),

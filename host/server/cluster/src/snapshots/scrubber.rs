@@ -29,10 +29,10 @@ pub async fn run_scrubber(machines: Arc<Machines>) {
     let simulated = SimulatedConditions::at_start().check_interval_ms.map(Duration::from_millis);
     sleep(simulated.unwrap_or(FIRST_DELAY)).await;
     loop {
-        let mut groups: Vec<u64> = machines.all().iter().map(|machine| machine.group.id).collect();
+        let mut groups: Vec<u64> = machines.running.all().iter().map(|machine| machine.group.id).collect();
         // A random order gives each machine its chance, even on a host that always restarts before a round ends.
         groups.shuffle(&mut rand::rng());
-        for machine in groups.into_iter().filter_map(|group| machines.by_group(group)) {
+        for machine in groups.into_iter().filter_map(|group| machines.running.by_group(group)) {
             scrub_machine(machine, RATE).await;
         }
         sleep(simulated.unwrap_or(INTERVAL)).await;

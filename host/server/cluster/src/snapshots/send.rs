@@ -34,13 +34,13 @@ pub async fn send_requested_file(machines: &Machines, to: NodeId, request: Snaps
     let SnapshotRequest { group, index, name, offset, chunks } = request;
     let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
     if !chunks.is_empty() {
-        return send_chunks(machines.by_group(group).ok_or_else(missing)?, &chunks).await;
+        return send_chunks(machines.running.by_group(group).ok_or_else(missing)?, &chunks).await;
     }
-    let replica = machines.replica(group).ok_or_else(missing)?;
+    let replica = machines.running.replica(group).ok_or_else(missing)?;
     if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
         return Ok(send_bytes(&directory_data::state_for(&replica.group, index).ok_or_else(missing)?.into()));
     }
-    let machine = machines.by_group(group);
+    let machine = machines.running.by_group(group);
     let opened = match machine.as_ref().map(|machine| (machine.clone(), name.clone())) {
         Some((own, name)) => blocking(move || own.group.folder.run(|| own.snapshots.open(index, &name))).await,
         None => {

@@ -66,14 +66,14 @@ pub async fn run_snapshot_task(machines: Arc<Machines>) {
     // The groups that may have data which a rebuild has replaced. A rebuild always starts its machine again.
     let mut rebuilt = BTreeSet::new();
     loop {
-        periodic::wait(machines.scan_interval(INTERVAL)).await;
+        periodic::wait(machines.running.scan_interval(INTERVAL)).await;
         if cleared_at.elapsed() >= CLEARING_INTERVAL {
             clear_abandoned_transfers(&machines).await;
             cleared_at = Instant::now();
         }
         failed_at.retain(|_, at| at.elapsed() < RETRY_PAUSE);
         let mut releasing_count = 0;
-        for machine in machines.all() {
+        for machine in machines.running.all() {
             let group = machine.group.id;
             // The machine may have stopped and started since the last pass. The new replica has not published its
             // snapshot yet.
@@ -158,7 +158,7 @@ fn is_replaced_data_due(machine: &Machine, age: Duration) -> bool {
 
 /// Removes the partial files of snapshots whose transfer to this host was abandoned.
 async fn clear_abandoned_transfers(machines: &Machines) {
-    for machine in machines.all() {
+    for machine in machines.running.all() {
         if let Err(error) = in_folder(&machine, SnapshotFolder::clear_abandoned_incoming).await
             && !machine.group.folder.is_closed()
         {
@@ -243,7 +243,7 @@ async fn sweep(machine: &Machine) -> Result<(), MachineFault> {
 
 /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
 async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
-    let taken = match take_snapshot(machine, machines.database_bytes(machine.group.id)).await {
+    let taken = match take_snapshot(machine, machines.running.database_bytes(machine.group.id)).await {
         Ok(Some(info)) => compact(machines, machine, SNAPSHOTS_KEPT).await.map(|()| Some(info)),
         taken => taken,
     };
@@ -253,7 +253,10 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
     let group = machine.group.id;
     if !machines.shared().host.directory.current().machines.contains_key(&group) {
         // It was dropped meanwhile. A replica that still runs needs its data, which goes when it has stopped.
-        if machine.group.status.has_stopped() && !machine.group.folder.is_used() && machines.replica(group).is_none() {
+        if machine.group.status.has_stopped()
+            && !machine.group.folder.is_used()
+            && machines.running.replica(group).is_none()
+        {
             let machines = machines.clone();
             let _ = spawn_blocking(move || machines.remove_data(group)).await;
         }
@@ -298,7 +301,7 @@ fn is_snapshot_due(machines: &Machines, machine: &Machine) -> bool {
     let is_missing = first > 1 && snapshots.index() + 1 < first;
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
     let data_bytes = || {
-        let changed = machine.reader.changed_bytes().unwrap_or_else(|| machines.database_bytes(group.id));
+        let changed = machine.reader.changed_bytes().unwrap_or_else(|| machines.running.database_bytes(group.id));
         if host.directory.current().supports(ClusterFeature::ChunkedStates) {
             changed.min(CHANGED_BYTES_MAX)
         } else {
@@ -433,7 +436,7 @@ fn run_pending_compaction(machines: &Machines, machine: &Machine) {
         tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
     }
     // The machine may have left this host meanwhile, and returned with a new log.
-    if machines.by_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
+    if machines.running.by_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
         machines.shared().log.compact(group.id, through, Some(machine.log.clone()));
         group.positions.compacted(through);
     }

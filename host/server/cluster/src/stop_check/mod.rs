@@ -59,7 +59,7 @@ pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<
 async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
     machines.check_directory().map_err(|refusal| refusal.message)?;
     let deadline = Instant::now() + machines.shared().host.majority_timeout(DIRECTORY_TIMEOUT);
-    let directory = machines.current_directory(deadline).await.map_err(|_| {
+    let directory = machines.directory.current_state(deadline).await.map_err(|_| {
         "no majority confirms that this host knows all machines: start the hosts that are down, or ask another host"
             .to_owned()
     })?;

@@ -25,8 +25,9 @@ pub async fn own_report(machines: &Arc<Machines>) -> Option<ReplicasReply> {
     let machines = machines.clone();
     let reply = spawn_blocking(move || {
         let host = &machines.shared().host;
-        let mut replicas: Vec<_> = machines.replicas().iter().map(|replica| describe(host, &replica.group)).collect();
-        let failed = machines.start_failures().into_keys();
+        let mut replicas: Vec<_> =
+            machines.running.replicas().iter().map(|replica| describe(host, &replica.group)).collect();
+        let failed = machines.running.start_failures().into_keys();
         let activity = Activity::CannotStart.into();
         replicas.extend(failed.map(|group| ReplicaReport { group, activity, ..ReplicaReport::default() }));
         let is_catching_up = *machines.startup.borrow() != StartupPhase::Done;

@@ -14,7 +14,7 @@ use std::{
 
 use telegraft_directory::has_replica;
 use telegraft_raft::NodeId;
-use telegraft_server_base::process::backoff::Backoff;
+use telegraft_retry::Backoff;
 
 use super::{
     answer,
@@ -57,7 +57,7 @@ pub async fn advance(machines: Arc<Machines>) {
         if *machines.startup.borrow() != stage {
             machines.startup.send_replace(stage);
         }
-        tokio::time::sleep(machines.scan_interval(backoff.next_pause())).await;
+        tokio::time::sleep(machines.running.scan_interval(backoff.next_pause())).await;
     }
     machines.startup.send_replace(StartupPhase::Done);
 }
@@ -77,7 +77,8 @@ pub async fn until_done(machines: &Machines, deadline: Instant) -> Result<(), St
 async fn find_obstacle(machines: &Arc<Machines>) -> Option<StartupObstacle> {
     let own_id = machines.shared().host.id();
     let directory = machines.shared().host.directory.current();
-    let is_starting = |group| machines.replica(group).is_none() && machines.start_failure(group).is_none();
+    let is_starting =
+        |group| machines.running.replica(group).is_none() && machines.running.start_failure(group).is_none();
     let starting =
         directory.machines.values().filter(|record| has_replica(record, own_id) && is_starting(record.group));
     let names: Vec<&str> = starting.map(|record| &*record.name).collect();
@@ -89,7 +90,7 @@ async fn find_obstacle(machines: &Arc<Machines>) -> Option<StartupObstacle> {
         Ok(assessment) => obstacle_in_assessment(own_id, &assessment),
         Err(reason) => {
             // If only the directory lacks a majority, the machines can still be served.
-            let is_main_ready = machines.main().is_some_and(|main| main.group.not_ready(&main.host).is_none());
+            let is_main_ready = machines.running.main().is_some_and(|main| main.group.not_ready(&main.host).is_none());
             Some(StartupObstacle { unable_replicas: usize::from(!is_main_ready), reason })
         }
     }

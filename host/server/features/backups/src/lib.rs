@@ -48,7 +48,7 @@ use telegraft_server_base::{
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
     chunk_search::ChunkSource,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 pub use self::state::Backups;
@@ -86,8 +86,8 @@ impl Feature for Backups {
         Some(Arc::new(BackupChunkSource::new(self.location.clone()?)))
     }
 
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        if let Subject::Host = subject {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Host = subject {
             problems.warnings.extend(self.status.alarms(&machines.shared().host.settings));
         }
     }

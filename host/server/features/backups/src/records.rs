@@ -88,7 +88,7 @@ pub async fn records_file(
     let state = if survivor {
         requester.host.directory.current()
     } else {
-        machines.current_directory(requester.deadline()).await?
+        machines.directory.current_state(requester.deadline()).await?
     };
     check_feature(ClusterFeature::RecordBackups, state.level, "a backup of the cluster's records")?;
     let host = machines.shared().host.clone();
@@ -131,7 +131,7 @@ pub async fn restore(
     file: Bytes,
     replace: bool,
 ) -> Result<RestoredRecords, Refusal> {
-    let state = machines.current_directory(requester.deadline()).await?;
+    let state = machines.directory.current_state(requester.deadline()).await?;
     check_feature(ClusterFeature::RecordBackups, state.level, "restoring the cluster's records")?;
     let read = move || {
         let saved = records::decode(&file).map_err(|bad| Refusal::bad_call(bad.to_string()))?;

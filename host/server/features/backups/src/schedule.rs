@@ -155,7 +155,8 @@ async fn write_if_changed(
     let earlier = if is_sharing { Some(writing.read_previous(last.as_deref()).await?) } else { None };
     let read_from = earlier.as_ref().filter(|last| !last.recipe.packs.is_empty()).map(|last| last.recipe.source);
     let preferred = read_from.filter(|id| *id != source.host()).and_then(|id| BackupSource::on_host(host, record, id));
-    let leads = record.voters.len() > 1 && machines.by_group(record.group).is_some_and(|machine| machine.group.leads());
+    let leads =
+        record.voters.len() > 1 && machines.running.by_group(record.group).is_some_and(|machine| machine.group.leads());
     // The host whose replica is read goes first, so the state need not cross the network. If any replica will do,
     // followers go first: the leader has the most work.
     if may_wait && (preferred.is_some() || (leads && read_from != Some(host.id()))) {
@@ -187,7 +188,7 @@ async fn write_if_changed(
     if !is_archived
         && newest.is_some()
         && host.settings.backups.archives_logs()
-        && machines.by_group(record.group).is_none()
+        && machines.running.by_group(record.group).is_none()
     {
         tracing::warn!(
             machine = name,

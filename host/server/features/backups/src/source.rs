@@ -57,7 +57,7 @@ impl BackupSource {
     pub fn of_machine(machines: &Machines, record: &MachineRecord) -> Option<Self> {
         match machines.forwarding_target(&record.name, false) {
             Some(peer) => Some(Self::Elsewhere(peer.address.id, peer.channel.clone())),
-            None => machines.by_group(record.group).map(Self::Here),
+            None => machines.running.by_group(record.group).map(Self::Here),
         }
     }
 

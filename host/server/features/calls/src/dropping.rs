@@ -21,7 +21,7 @@ const UPGRADE_UNFINISHED: &str =
 pub async fn step(machines: Arc<Machines>, sender: &Machine, shipment: &Shipment) -> Result<ShipmentOutcome, Refusal> {
     let name = &*shipment.name;
     let deadline = sender.writes.deadline(None);
-    let directory = machines.current_directory(deadline).await?;
+    let directory = machines.directory.current_state(deadline).await?;
     let who = authorize_drop(sender, name).await?;
     // The machine that has the name now, if any, or why the call is refused.
     let holder = if !directory.supports(ClusterFeature::MachineDrops) {

@@ -44,7 +44,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines, hold,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 pub use self::state::Calls;
@@ -69,14 +69,14 @@ impl Feature for Calls {
         self.machines.remove(machine);
     }
 
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
         match subject {
-            Subject::Host => {
+            ReportScope::Host => {
                 problems.warnings.extend(self.keys.current().missing_keys_warning(&host.directory.current()))
             }
-            Subject::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
-            Subject::Machine(machine) => {
+            ReportScope::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
+            ReportScope::Machine(machine) => {
                 let backlog = Backlog::of_machine(machine);
                 let name = || host.machine_name(machine.group.id);
                 problems.troubles.extend(backlog.parked_results_problem(name));
@@ -87,7 +87,7 @@ impl Feature for Calls {
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let mut all = BacklogTotals::default();
-        machines.all().iter().for_each(|machine| all.add(&Backlog::of_machine(machine)));
+        machines.running.all().iter().for_each(|machine| all.add(&Backlog::of_machine(machine)));
         page.add_rows([
             (
                 "machines_with_stuck_calls",

@@ -39,7 +39,7 @@ async fn submit(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Re
     let machines =
         machines.upgrade().ok_or_else(|| Refusal::new(Cause::StartingOrStopping, "this host is stopping"))?;
     let deadline = machine.writes.deadline(None);
-    let directory = machines.current_directory(deadline).await?;
+    let directory = machines.directory.current_state(deadline).await?;
     let name = name_in(machine, &directory)?;
     let project =
         directory.projects().find(|project| project.machines.iter().any(|selector| Selector(selector).covers(name)));
@@ -49,5 +49,5 @@ async fn submit(machines: &Weak<Machines>, machine: &Machine, user: &[u8]) -> Re
     };
     let time_us = machine.host.clock.now_us();
     let end = EndLogins { project: project.name, principal: user.to_owned(), only: None, time_us };
-    machines.directory().writes.submit(command(Body::EndLogins(end)), deadline).await.map(drop)
+    machines.directory.replica.writes.submit(command(Body::EndLogins(end)), deadline).await.map(drop)
 }

@@ -183,7 +183,7 @@ async fn submit_audited(
     body: Body,
 ) -> Result<ChangedCalls, Refusal> {
     machine.check_not_halted()?;
-    let level = machines.current_directory(requester.deadline()).await?.level;
+    let level = machines.directory.current_state(requester.deadline()).await?.level;
     check_feature(ClusterFeature::Calls, level, "a change of calls")?;
     let submitted = machine.change(body, requester.deadline());
     let (index, reply) = requester.audited(audit.action, audit.machine, audit.detail, submitted).await?;

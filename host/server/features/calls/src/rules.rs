@@ -44,7 +44,7 @@ pub async fn list<T>(
     selector: &str,
     to_message: fn(&Rule) -> T,
 ) -> Result<Vec<T>, Refusal> {
-    let directory = machines.current_directory(requester.deadline()).await?;
+    let directory = machines.directory.current_state(requester.deadline()).await?;
     let selector = if selector.is_empty() { None } else { Some(selector) };
     selector.map(telegraft_directory::check_machines).transpose().map_err(Refusal::bad_call)?;
     Ok(directory.rules_for_operators(kind, selector).into_iter().map(to_message).collect())
@@ -169,7 +169,7 @@ pub async fn reencrypt(
     keys: &Arc<KeyFile>,
     requester: &Requester<'_>,
 ) -> Result<Vec<Secret>, Refusal> {
-    let directory = machines.current_directory(requester.deadline()).await?;
+    let directory = machines.directory.current_state(requester.deadline()).await?;
     let keys = keys.fresh().await?;
     let mut changed = Vec::new();
     let mut secrets = directory.rules_for_operators(RuleKind::Secret, None);

@@ -35,7 +35,7 @@ pub async fn ship(
     // This host's copy of the directory is enough for an ordinary delivery. Everything else needs the current state.
     let step = match next_step(from, &from.host.directory.current(), shipment).await? {
         deliver @ Step::Deliver(_) if !shipment.is_doubted() => deliver,
-        _ => next_step(from, &*machines.current_directory(deadline).await?, shipment).await?,
+        _ => next_step(from, &*machines.directory.current_state(deadline).await?, shipment).await?,
     };
     let step = match step {
         Step::Refuse(FailureCode::NotFound, why) => create_receiver(machines, from, shipment, why).await?,
@@ -141,7 +141,8 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &LeaderCache, requ
         voters.retain(|id| !host.is_down(*id));
         voters.get(rand::random_range(0..voters.len().max(1))).copied()
     };
-    let known_leader = machines.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
+    let known_leader =
+        machines.running.replica(group).map(|replica| replica.group.leader()).filter(|leader| *leader != 0);
     let cached_leader = leaders.0.lock().remove(&group);
     let Some(mut target) = known_leader.or(cached_leader).or_else(any_voter) else {
         return empty_reply("no host of the receiver is connected");

@@ -63,7 +63,7 @@ pub async fn drive(store: Store) {
 
 /// The record of a domain for which this host should begin an attempt.
 fn record_needing_attempt(store: &Store, state: &State, domain: &str) -> Option<Record> {
-    if !store.machines.directory().group.leads() || ordering_obstacle(state).is_some() {
+    if !store.machines.directory.replica.group.leads() || ordering_obstacle(state).is_some() {
         return None;
     }
     store
@@ -75,7 +75,7 @@ fn record_needing_attempt(store: &Store, state: &State, domain: &str) -> Option<
 /// Records that an attempt begins. Returns the time until the next one.
 async fn begin_attempt(store: &Store, domain: &str) -> Result<(Record, Duration)> {
     let state = store.current_state().await?;
-    let writes = &store.machines.directory().writes;
+    let writes = &store.machines.directory.replica.writes;
     let mut record = record_needing_attempt(store, &state, domain).context("it is no longer wanted")?;
     if record.account.is_empty() {
         // CAs also limit the rate of new accounts, so all domains share one.

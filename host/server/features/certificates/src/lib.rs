@@ -24,7 +24,7 @@ use std::sync::Arc;
 use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 use telegraft_server_outside::keys::KeyFile;
 
@@ -53,9 +53,9 @@ impl Feature for Certificates {
         }
     }
 
-    fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+    fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         // Each host says so, because a caller from outside may reach only one.
-        if let Subject::Host = subject {
+        if let ReportScope::Host = subject {
             problems.warnings.extend(self.served.warnings());
         }
     }

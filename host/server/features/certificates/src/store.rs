@@ -43,7 +43,8 @@ impl Store {
 
     /// The directory's state, as a majority confirms it.
     pub async fn current_state(&self) -> Result<Arc<State>> {
-        let state = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
+        let state =
+            self.machines.directory.current_state(self.machines.directory.replica.writes.deadline(None)).await?;
         // Without the newest keys, storing a record could undo `telegraft secret reencrypt`. If the file is broken, its
         // earlier keys stay in use.
         let _ = self.keys.reload().await;
@@ -80,7 +81,7 @@ impl Store {
     /// or if the secret was removed.
     pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
         let state = self.current_state().await?;
-        let writes = &self.machines.directory().writes;
+        let writes = &self.machines.directory.replica.writes;
         if self.decrypt_record(secret(&state, domain))?.began_s != record.began_s {
             return Ok(false);
         }

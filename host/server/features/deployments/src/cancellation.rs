@@ -66,7 +66,7 @@ async fn current_revision(
     requester: &Requester<'_>,
     request: &CancelRevision,
 ) -> Result<Revision, Refusal> {
-    let state = machines.current_directory(requester.deadline()).await?;
+    let state = machines.directory.current_state(requester.deadline()).await?;
     state.revision(&request.project, request.number).ok_or_else(|| {
         let project = truncate_text(&request.project, NAME_BYTES_SHOWN_MAX);
         Refusal::new(Cause::NoSuchTarget, format!("the cluster has no revision {} of {project}", request.number))

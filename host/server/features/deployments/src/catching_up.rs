@@ -52,8 +52,8 @@ impl<'a> CatchUp<'a> {
         number: u64,
     ) -> Option<Self> {
         let host = &*machines.shared().host;
-        let directory = &machines.directory().writes;
-        let state = machines.current_directory(directory.deadline(None)).await.ok()?;
+        let directory = &machines.directory.replica.writes;
+        let state = machines.directory.current_state(directory.deadline(None)).await.ok()?;
         let record = state.owing_revisions().find(|one| one.project == project && one.number == number)?;
         let actor = record.catch_up.as_ref()?.actor.clone();
         let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });

@@ -42,12 +42,12 @@ const WHY_BYTES_MAX: usize = 8 << 10;
 /// Sleeps while it has no revision to drive.
 pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
     let mut states = machines.shared().host.directory.subscribe();
-    let mut leadership = machines.directory().group.watch_leadership();
+    let mut leadership = machines.directory.replica.group.watch_leadership();
     let mut driven = BTreeSet::new();
     let mut drivers = FuturesUnordered::new();
     loop {
         let state = states.borrow_and_update().clone();
-        if machines.directory().group.leads() {
+        if machines.directory.replica.group.leads() {
             for record in state.running_revisions().chain(state.owing_revisions()) {
                 let id = (record.project.clone(), record.number);
                 if driven.insert(id.clone()) {
@@ -124,9 +124,9 @@ impl<'a> RevisionDriver<'a> {
         number: u64,
     ) -> Option<Self> {
         let host = &*machines.shared().host;
-        let directory = &machines.directory().writes;
+        let directory = &machines.directory.replica.writes;
         // A new leader may not have applied the last reports of the one before.
-        let state = machines.current_directory(directory.deadline(None)).await.ok()?;
+        let state = machines.directory.current_state(directory.deadline(None)).await.ok()?;
         let record = state.running_revisions().find(|one| one.project == project && one.number == number)?;
         let RevisionRun { actor, sealed } = record.run.clone()?;
         let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use telegraft_server_base::process::faults::spawn_task;
 use telegraft_server_cluster::machines::{
     Feature, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 use tokio::sync::watch;
 
@@ -54,8 +54,8 @@ impl Deployments {
 }
 
 impl Feature for Deployments {
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        if let Subject::Cluster = subject {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Cluster = subject {
             problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
         }
     }

@@ -38,7 +38,7 @@ pub async fn list(
     let ListRevisions { project, number, known, since } = request;
     let deadline = requester.deadline();
     requester.require_feature(ClusterFeature::Revisions, "revisions").await?;
-    machines.current_directory(deadline).await?;
+    machines.directory.current_state(deadline).await?;
     let has_news = |state: &State| {
         !state.is_running(&project, number) || state.revision(&project, number).is_none_or(|one| one.progress != known)
     };
@@ -89,7 +89,7 @@ pub async fn drift(
     project: &str,
 ) -> Result<DeployPlan, Refusal> {
     requester.require_feature(ClusterFeature::Revisions, "revisions").await?;
-    let state = machines.current_directory(requester.deadline()).await?;
+    let state = machines.directory.current_state(requester.deadline()).await?;
     let history = state.revisions(project);
     let newest = history.first().ok_or_else(|| not_found("revision", project))?;
     // The caller need not be allowed to list roles and grants: the steps name only those of the project.

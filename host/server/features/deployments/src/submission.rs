@@ -93,7 +93,7 @@ impl Submission<'_> {
     }
 
     async fn history(&self, project: &str) -> Result<Vec<Revision>, Refusal> {
-        Ok(self.machines.current_directory(self.requester.deadline()).await?.revisions(project))
+        Ok(self.machines.directory.current_state(self.requester.deadline()).await?.revisions(project))
     }
 
     /// Plans the drafted revision against the cluster, rehearses the steps on a copy of the directory, and makes dry
@@ -214,7 +214,7 @@ impl Submission<'_> {
 
     /// The note about held machines, as far as this host has their replicas. They take a deployment like all others.
     fn held_machine_note(&self, observed: &ObservedCluster) -> Option<String> {
-        let is_held = |name: &&String| self.machines.by_name(name).is_some_and(|one| one.call_summary().held);
+        let is_held = |name: &&String| self.machines.running.by_name(name).is_some_and(|one| one.call_summary().held);
         let name = observed.machines.keys().find(is_held)?;
         Some(format!(
             "{name} is held, and sends no calls and no webhooks until `telegraft machine calls release --machine {name}`"

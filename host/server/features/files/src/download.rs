@@ -61,7 +61,7 @@ pub async fn answer(
     // This host may not know a new machine yet.
     let state = match host.directory.current() {
         state if link.group <= state.last_group => state,
-        _ => machines.current_directory(machines.directory().writes.deadline(None)).await?,
+        _ => machines.directory.current_state(machines.directory.replica.writes.deadline(None)).await?,
     };
     let is_own = |name: &str| project.machines.iter().any(|selector| Selector(selector).covers(name));
     let record = state.machines.get(&link.group).filter(|record| is_own(&record.name)).ok_or(TransferError::Gone)?;

@@ -35,7 +35,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 use self::links::Signer;
@@ -51,8 +51,8 @@ impl Feature for Files {
         machine.reader.set_linker(Arc::new(signer));
     }
 
-    fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        if let Subject::Host = subject {
+    fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Host = subject {
             problems.warnings.extend(self.warnings());
         }
     }

@@ -41,7 +41,7 @@ pub async fn drive(files: Arc<Files>, machines: Arc<Machines>) {
             rules = directory.records_version();
             wanted = directory.projects().filter_map(|one| Some((one.name, one.current?.files?))).collect();
         }
-        let leads = machines.directory().group.leads();
+        let leads = machines.directory.replica.group.leads();
         running.retain(|project, (storage, task)| {
             let stays = leads && wanted.get(project) == Some(&*storage);
             if !stays {
@@ -132,7 +132,7 @@ impl RemovalTask {
     async fn round(&mut self, removes: bool) -> Result<()> {
         let machines = &*self.machines;
         let host = &self.machines.shared().host;
-        let directory = machines.current_directory(machines.directory().writes.deadline(None)).await?;
+        let directory = machines.directory.current_state(machines.directory.replica.writes.deadline(None)).await?;
         let project = directory.project(&self.project).context("it was removed")?;
         let confirmed = host.confirmations.recent().await?;
         let location = storage::open(&self.files, host, &confirmed, &project).await?.within(&project.name);

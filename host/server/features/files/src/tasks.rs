@@ -103,7 +103,7 @@ pub async fn carry_out(
     let host = &machines.shared().host;
     let mut reply = FileTaskReply::default();
     let directory = host.directory.current();
-    let replica = machines.by_group(group).zip(directory.machines.get(&group));
+    let replica = machines.running.by_group(group).zip(directory.machines.get(&group));
     let found = if directory.supports(ClusterFeature::Files) { replica } else { None };
     let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
     match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {

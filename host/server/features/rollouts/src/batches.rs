@@ -89,7 +89,7 @@ impl RolloutTurn {
 
     /// The rollout's record, as long as the turn lasts and this host leads.
     pub fn record(&self) -> Option<Arc<RolloutRecord>> {
-        let leads = self.worker.machines.directory().group.leads();
+        let leads = self.worker.machines.directory.replica.group.leads();
         let directory = self.host().directory.current();
         directory.rollouts.get(&self.id.rollout).filter(|rollout| leads && rollout.runs_in(self.id.turn)).cloned()
     }
@@ -222,7 +222,7 @@ impl RolloutTurn {
     /// Reports to the directory. Returns whether this host has applied the report.
     pub async fn report(&self, report: ReportRollout) -> bool {
         let TurnId { rollout: number, turn } = self.id;
-        let directory = &self.worker.machines.directory().writes;
+        let directory = &self.worker.machines.directory.replica.writes;
         let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
         let deadline = directory.deadline(None);
         match directory.submit(command(Body::ReportRollout(report)), deadline).await {

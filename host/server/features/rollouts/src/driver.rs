@@ -20,7 +20,7 @@ use crate::{
 /// Runs as long as the host, and sleeps while it has no rollout to drive.
 pub async fn drive_rollouts(worker: Worker) {
     let mut states = worker.machines.shared().host.directory.subscribe();
-    let mut leadership = worker.machines.directory().group.watch_leadership();
+    let mut leadership = worker.machines.directory.replica.group.watch_leadership();
     let mut driven = BTreeSet::new();
     let mut drivers = FuturesUnordered::new();
     loop {

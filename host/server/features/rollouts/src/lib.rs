@@ -28,7 +28,7 @@ use std::sync::Arc;
 use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 use self::tasks::Worker;
@@ -42,8 +42,8 @@ impl Feature for Rollouts {
         spawn_task("rollouts", machines.shared().faults.clone(), driver::drive_rollouts(worker));
     }
 
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        if let Subject::Cluster = subject {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Cluster = subject {
             problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
         }
     }

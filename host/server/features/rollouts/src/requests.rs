@@ -96,7 +96,7 @@ async fn submit(requester: &Requester<'_>, body: Body) -> Result<Rollout, Refusa
 pub async fn revert(worker: &Worker, requester: &Requester<'_>, request: RevertMachines) -> Result<Rollout, Refusal> {
     let RevertMachines { machines, from_digest, discard_since_activation: discards } = request;
     permit_prefix(requester, &machines).await?;
-    let state = worker.machines.current_directory(requester.deadline()).await?;
+    let state = worker.machines.directory.current_state(requester.deadline()).await?;
     let newest = state.rollouts.values().rev().find(|rollout| prefixes_overlap(&rollout.machines, &machines));
     let active = worker.survey_all(&machines).await.into_values().filter_map(|machine| machine.module);
     let active: BTreeMap<_, _> = active.map(|module| (module.digest.clone(), module)).collect();

@@ -88,7 +88,7 @@ impl Worker {
         let state = self.machines.shared().host.directory.current();
         let here = state
             .machines_with_prefix(Selector(prefix).stem(), None)
-            .filter_map(|one| self.machines.by_group(one.group));
+            .filter_map(|one| self.machines.running.by_group(one.group));
         let surveyed = here.map(|machine| SurveyedMachine {
             group: machine.group.id,
             data_bytes: machine.reader.data_bytes(),
@@ -168,7 +168,12 @@ impl Worker {
                 Err(refusal) => return Ok(refusal_reply(refusal.full_message())),
             }
             let digest = machine
-                .add_cluster_module(&self.machines.directory().writes, &module, effective_limits(machine)?.limits, None)
+                .add_cluster_module(
+                    &self.machines.directory.replica.writes,
+                    &module,
+                    effective_limits(machine)?.limits,
+                    None,
+                )
                 .await?;
             Body::Activate(Activate {
                 step: Some(step),

@@ -49,7 +49,7 @@ pub async fn set(
         }
     };
     let change = ChangeTemplate { machines: pattern.clone(), module, limits, unset_limits, quota, replicas };
-    check_module_size(&*machines.current_directory(requester.deadline()).await?, requester, &change)?;
+    check_module_size(&*machines.directory.current_state(requester.deadline()).await?, requester, &change)?;
     let (version, _) = requester.change_directory(Body::ChangeTemplate(change)).await?;
     let directory = requester.host.directory.current();
     if directory.index < version {
@@ -101,7 +101,7 @@ fn check_module_size(directory: &State, requester: &Requester<'_>, change: &Chan
 
 /// The templates that the caller may inspect, by prefix.
 pub async fn list(machines: &Machines, requester: &Requester<'_>) -> Result<Vec<Template>, Refusal> {
-    let directory = machines.current_directory(requester.deadline()).await?;
+    let directory = machines.directory.current_state(requester.deadline()).await?;
     let visible = directory
         .templates
         .values()
@@ -113,7 +113,7 @@ pub async fn list(machines: &Machines, requester: &Requester<'_>) -> Result<Vec<
 pub async fn remove(machines: &Machines, requester: &Requester<'_>, pattern: String) -> Result<Template, Refusal> {
     permit_prefix(requester, Permission::Machines, &pattern)?;
     requester.require_templates().await?;
-    let directory = machines.current_directory(requester.deadline()).await?;
+    let directory = machines.directory.current_state(requester.deadline()).await?;
     let removed = directory.templates.get(&pattern).map(|template| template_message(&directory, template));
     requester.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
     Ok(removed.unwrap_or_default())

@@ -12,7 +12,7 @@ use telegraft_proto::v1::SignInProvider;
 use telegraft_server_access::jwt::{Keys, UnverifiedJwt};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 use telegraft_server_outside::{
     addresses::Reach,
@@ -53,8 +53,8 @@ pub struct SignIn {
 }
 
 impl Feature for SignIn {
-    fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        if let Subject::Host = subject {
+    fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Host = subject {
             let failures = self.failures.lock();
             let recent = failures.values().filter(|(at, _)| at.elapsed() < REPORT_TIME);
             problems.warnings.extend(recent.map(|(_, text)| text.clone()));

@@ -266,7 +266,8 @@ impl SignInRequest<'_> {
 
     /// The id of a new login. It has the directory's current index, so no earlier sign-out of the user applies to it.
     async fn new_id(&self) -> Result<LoginId, Refusal> {
-        let directory = self.machines.current_directory(self.machines.directory().writes.deadline(None)).await?;
+        let directory =
+            self.machines.directory.current_state(self.machines.directory.replica.writes.deadline(None)).await?;
         Ok(LoginId { index: directory.index, random: rand::random() })
     }
 
@@ -299,7 +300,7 @@ impl SignInRequest<'_> {
         if let Some(login) = self.login().filter(|login| !directory.has_login_ended(login, directory.confirmation)) {
             let end =
                 EndLogins { project: login.project, principal: login.principal, only: login.id, time_us: now_us() };
-            let writes = &self.machines.directory().writes;
+            let writes = &self.machines.directory.replica.writes;
             let deadline = writes.deadline(None);
             let (index, _) = writes.submit(command(Body::EndLogins(end)), deadline).await?;
             self.machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;

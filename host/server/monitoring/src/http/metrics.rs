@@ -17,7 +17,7 @@ use crate::{overview::Overview, process};
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
 pub fn render(machines: &Machines) -> String {
     let host = &*machines.shared().host;
-    let directory = machines.replica(DIRECTORY_GROUP);
+    let directory = machines.running.replica(DIRECTORY_GROUP);
     let directory = directory.as_ref().map(|replica| &*replica.group);
     let overview = Overview::collect(machines, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
@@ -188,7 +188,7 @@ fn size_rows(machines: &Machines, machine: &Machine) -> [Row; 6] {
     [
         ("database_bytes", "Logical size of the machine's data.", bytes),
         ("database_max_bytes", "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
-        ("database_file_bytes", "Size of the machine's database file.", machines.database_bytes(group.id)),
+        ("database_file_bytes", "Size of the machine's database file.", machines.running.database_bytes(group.id)),
         (
             "log_since_snapshot_bytes",
             "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",

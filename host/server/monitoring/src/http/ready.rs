@@ -141,7 +141,7 @@ async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String
     let timeout = parameters.timeout.min(host.settings.requests.timeout_max);
     let deadline = Instant::now() + timeout;
     let until_current = async |group, what: &str| {
-        let Some(replica) = machines.replica(group) else { return Ok(()) };
+        let Some(replica) = machines.running.replica(group) else { return Ok(()) };
         // A halted machine applies nothing. It fails another check, unless it waits for an upgrade of the other hosts,
         // which must not wait for it in turn.
         if replica.group.status.halted().is_some() {
@@ -158,7 +158,7 @@ async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String
     };
     machines.check_directory().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
-    if let Some(machine) = machines.by_name(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
+    if let Some(machine) = machines.running.by_name(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
         until_current(machine.group.id, "the machine").await?;
     }
     if parameters.machine.is_none() {

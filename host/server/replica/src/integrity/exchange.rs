@@ -11,7 +11,7 @@ use bytes::Bytes;
 use telegraft_machine::MachineReader;
 use telegraft_proto::internal::GroupDigest;
 use telegraft_raft::{ConfState, Index, NodeId};
-use telegraft_server_base::process::backoff::Backoff;
+use telegraft_retry::Backoff;
 use telegraft_server_member::host::state::HostState;
 
 use crate::group::{

@@ -15,10 +15,8 @@ use telegraft_directory::ClusterFeature;
 use telegraft_node::Input;
 use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
 use telegraft_raft::{MessageKind, NodeId};
-use telegraft_server_base::{
-    process::backoff::Backoff,
-    refusal::{Cause, ORIGINAL_KEY, REMOVED_KEY, Refusal},
-};
+use telegraft_retry::Backoff;
+use telegraft_server_base::refusal::{Cause, ORIGINAL_KEY, REMOVED_KEY, Refusal};
 use telegraft_server_member::{
     calling::{
         client::{Call, Failure},

@@ -86,7 +86,7 @@ pub(super) async fn run_archiver(backups: &Backups, location: &Location, machine
         }
         progress_by_group
             .extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
-        progress_by_group.retain(|group, _| machines.by_group(*group).is_some());
+        progress_by_group.retain(|group, _| machines.running.by_group(*group).is_some());
         backups.status.archives.keep_only(|group| progress_by_group.contains_key(&group));
         backups.status.archives.log_failures();
     }

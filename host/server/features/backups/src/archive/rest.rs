@@ -13,7 +13,8 @@ use telegraft_object_store::names::{last_reachable_index, segments_after};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as NameChange};
 use telegraft_raft::Index;
-use telegraft_server_base::{process::backoff::Backoff, refusal::Refusal};
+use telegraft_retry::Backoff;
+use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
     operations::operation::Operation,
@@ -144,7 +145,7 @@ impl<'a> Archiver<'a> {
         let (Some(location), Some(record)) = (&self.backups.archive_location, record) else {
             return Ok((change.await?, None));
         };
-        let local_replica = self.machines.by_group(record.group);
+        let local_replica = self.machines.running.by_group(record.group);
         let before = newest_write(self.machines, &record, started_at + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
         // A machine that never had a module has no data to archive, such as the `main` of a new cluster that a restore

@@ -10,8 +10,8 @@ use futures::future::join_all;
 use telegraft_machine::MachineReader;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, FireAlarm, HandleResult, command::Body};
+use telegraft_retry::Backoff;
 use telegraft_server_base::{
-    process::backoff::Backoff,
     refusal::{Cause, Refusal},
     telemetry::meters::METERS,
 };

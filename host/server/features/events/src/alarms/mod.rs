@@ -14,7 +14,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 
 use self::{firing::AlarmTask, next::NextAlarm};
@@ -43,8 +43,8 @@ impl Feature for Alarms {
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
     }
 
-    fn report(&self, _: &Machines, subject: Subject<'_>, problems: &mut Problems) {
-        let Subject::Machine(machine) = subject else { return };
+    fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+        let ReportScope::Machine(machine) = subject else { return };
         let parked = machine.reader.alarm_summary().parked;
         let held = held_alarm_count(machine);
         let name = || machine.host.machine_name(machine.group.id);
@@ -67,7 +67,7 @@ impl Feature for Alarms {
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        let all = machines.all();
+        let all = machines.running.all();
         let count = |has: fn(&Machine) -> bool| all.iter().filter(|machine| has(machine)).count() as u64;
         let parked = count(|machine| machine.reader.alarm_summary().parked > 0);
         let held = count(|machine| held_alarm_count(machine) > 0);

@@ -91,7 +91,7 @@ impl Subscriptions {
 
     /// Ends all subscriptions, and refuses further ones, because the host stops.
     pub fn close(&self) {
-        self.machines.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
+        self.machines.running.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
     }
 }
 
@@ -113,7 +113,7 @@ impl Feature for Subscriptions {
     fn metrics(&self, _: &Machines, page: &mut Page) {
         page.add_rows(self.subscribers.metrics());
         let count = |events: &MachineEvents| events.live_hub().map_or(0, |hub| hub.reads.count() as u64);
-        let reads = self.machines.all().iter().map(|(_, events)| count(events)).sum();
+        let reads = self.machines.running.all().iter().map(|(_, events)| count(events)).sum();
         page.add_rows([("live_reads", "Different reads that are live on this host.", reads)]);
         let help = "Time from applying a change until a waiting client's live results are ready.";
         page.add_histograms("telegraft_live_delay_seconds", help, [(Labels::new(), &self.subscribers.live_delays)]);

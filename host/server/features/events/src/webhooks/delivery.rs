@@ -91,7 +91,8 @@ impl Deliveries {
 pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookRecord) -> bool {
     let host = &machine.host;
     let is_in_copy = webhook.is_restored
-        && (host.directory.current().holds_new_machines || machines.main().is_none_or(|main| main.call_summary().held));
+        && (host.directory.current().holds_new_machines
+            || machines.running.main().is_none_or(|main| main.call_summary().held));
     machine.hold.holds_back(Activity::Webhook(webhook, is_in_copy), &machine.reader.call_totals())
         && webhook.origin == host.origin(webhook.group)
 }

@@ -32,7 +32,7 @@ use telegraft_raft::{Role, Term};
 use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
-    problems::{Problems, Subject},
+    problems::{Problems, ReportScope},
 };
 use telegraft_server_outside::sender::Sender;
 use telegraft_server_replica::routing::writes::WriteRouter;
@@ -108,16 +108,21 @@ impl Feature for Webhooks {
         let faults = machines.shared().faults.clone();
         let machines = machines.clone();
         spawn_task("webhooks", faults, async move {
-            tokio::join!(follow_leadership(&machines, &self.0), report_progress(&self.0, &machines.directory().writes));
+            tokio::join!(
+                follow_leadership(&machines, &self.0),
+                report_progress(&self.0, &machines.directory.replica.writes)
+            );
         });
     }
 
-    fn report(&self, machines: &Machines, subject: Subject<'_>, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         let host = &machines.shared().host;
         match subject {
-            Subject::Host => {}
-            Subject::Cluster => problems.warnings.extend(requests::held_warnings(machines, &host.directory.current())),
-            Subject::Machine(machine) => report_failing(machine, problems),
+            ReportScope::Host => {}
+            ReportScope::Cluster => {
+                problems.warnings.extend(requests::held_warnings(machines, &host.directory.current()))
+            }
+            ReportScope::Machine(machine) => report_failing(machine, problems),
         }
     }
 
@@ -145,7 +150,7 @@ async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
         let mut interval = POLL_INTERVAL;
         // A prefix may have thousands of machines, and the directory changes often while they are created.
         if state.webhooks.values().any(|webhook| !webhook.machines.is_empty()) {
-            interval = machines.scan_interval(POLL_INTERVAL);
+            interval = machines.running.scan_interval(POLL_INTERVAL);
             sleep(interval / 4).await;
         }
         tokio::select! {
@@ -169,7 +174,7 @@ fn reconcile_tasks(
         let mut tasks = before.remove(id).unwrap_or_else(new);
         let mut earlier = std::mem::take(&mut tasks.running);
         for record in state.webhook_machines(webhook) {
-            let Some(machine) = machines.by_group(record.group) else { continue };
+            let Some(machine) = machines.running.by_group(record.group) else { continue };
             let leadership = machine.group.leadership();
             let replica = Arc::downgrade(&machine);
             if leadership.role != Role::Leader || is_held(machines, &machine, webhook) {

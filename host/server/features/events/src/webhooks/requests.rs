@@ -68,7 +68,7 @@ pub async fn create(
 
 /// All webhooks by name, or only those of the machine `of_machine`.
 pub async fn list(machines: &Machines, requester: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
-    let directory = machines.current_directory(requester.deadline()).await?;
+    let directory = machines.directory.current_state(requester.deadline()).await?;
     let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
         ("", _) => directory.webhooks.values().map(|record| webhook_summary(machines, record)).collect(),
         (_, None) => Vec::new(),
@@ -112,7 +112,8 @@ pub async fn update(
 /// Removes a webhook. Returns what it was.
 pub async fn remove(machines: &Machines, requester: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
     let removed = machines
-        .current_directory(requester.deadline())
+        .directory
+        .current_state(requester.deadline())
         .await?
         .webhook(&name)
         .map(|record| webhook_summary(machines, record));
@@ -122,7 +123,7 @@ pub async fn remove(machines: &Machines, requester: &Requester<'_>, name: String
 
 /// Refuses what hosts of an earlier release would halt at.
 async fn require_webhook_options(machines: &Machines, requester: &Requester<'_>) -> Result<(), Refusal> {
-    if machines.current_directory(requester.deadline()).await?.supports(ClusterFeature::WebhookOptions) {
+    if machines.directory.current_state(requester.deadline()).await?.supports(ClusterFeature::WebhookOptions) {
         return Ok(());
     }
     let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \
@@ -169,7 +170,7 @@ pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
 /// Whether this host's replica of a machine shows that a webhook waits for a release.
 fn waits_for_release(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
     (record.needs_release || webhook.is_restored)
-        && machines.by_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
+        && machines.running.by_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
 }
 
 /// A webhook with its progress in one machine, and without its secrets.

@@ -7,45 +7,60 @@ use prost::Message;
 use telegraft_directory::{State, command_by};
 use telegraft_proto::internal::{Actor, directory_command::Body};
 use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::Replica;
 
-use super::Machines;
+use super::directory_publisher::DirectoryPublisher;
 
-impl Machines {
+/// The cluster's directory, as this host reads and changes it. Cheap to clone.
+#[derive(Clone)]
+pub struct DirectoryHandle {
+    pub(super) host: Arc<HostState>,
+    /// The directory's replica, which runs as long as the host.
+    pub replica: Arc<Replica>,
+    pub(super) publisher: Arc<DirectoryPublisher>,
+}
+
+impl DirectoryHandle {
+    pub(super) fn new(host: Arc<HostState>, replica: Arc<Replica>, publisher: Arc<DirectoryPublisher>) -> Self {
+        Self { host, replica, publisher }
+    }
+
     /// The directory's state, with all changes that were committed before this call. Fails if no majority confirms it
     /// in time.
-    pub async fn current_directory(&self, deadline: Instant) -> Result<Arc<State>, Refusal> {
-        self.directory.until_current(&self.shared.host, deadline).await?;
-        Ok(self.shared.host.directory.current())
+    pub async fn current_state(&self, deadline: Instant) -> Result<Arc<State>, Refusal> {
+        self.replica.until_current(&self.host, deadline).await?;
+        Ok(self.host.directory.current())
     }
 
     /// Has the directory apply a command, and returns its answer. `actor` is for the audit log.
-    pub async fn ask_directory<T: Message + Default>(
+    pub async fn ask<T: Message + Default>(
         &self,
         actor: Option<Actor>,
         body: Body,
         deadline: Instant,
     ) -> Result<T, Refusal> {
-        let (_, reply) = self.directory.writes.submit(command_by(actor, body), deadline).await?;
+        let (_, reply) = self.replica.writes.submit(command_by(actor, body), deadline).await?;
         T::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
     }
 
     /// Confirms the directory whenever a call asks for it.
-    pub async fn confirm_directory(self: Arc<Self>) {
-        self.shared.host.confirmations.serve(|deadline| self.is_directory_current(deadline)).await;
+    pub async fn serve_confirmations(self) {
+        self.host.confirmations.serve(|deadline| self.is_current(deadline)).await;
     }
 
     /// Waits until this host knows all machines that the cluster had before this call.
     pub async fn until_all_are_known(&self, deadline: Instant) -> Result<(), Refusal> {
-        if let Some(why) = self.directory.group.status.halted() {
+        if let Some(why) = self.replica.group.status.halted() {
             let message = format!("the cluster's directory has halted on this host; ask another host. {why}");
             return Err(Refusal::new(Cause::Halted, message));
         }
-        self.current_directory(deadline).await.map(drop)
+        self.current_state(deadline).await.map(drop)
     }
 
     /// Makes one linearizable read of the directory. Returns whether the copy that calls see is current afterwards.
-    async fn is_directory_current(&self, deadline: Instant) -> bool {
+    async fn is_current(&self, deadline: Instant) -> bool {
         // While states are withheld, calls see an older one than the replica has.
-        self.current_directory(deadline).await.is_ok() && self.withheld.release_condition().is_none()
+        self.current_state(deadline).await.is_ok() && self.publisher.release_condition().is_none()
     }
 }

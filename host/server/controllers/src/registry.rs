@@ -1,0 +1,95 @@
+//! All controllers of a host: starts and stops them, and collects their records.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, Weak},
+};
+
+use parking_lot::Mutex;
+use telegraft_conditions::Condition;
+use telegraft_server_base::process::faults::{Faults, spawn_task};
+use tokio::sync::watch;
+
+use crate::{
+    controller::Controller,
+    ownership::Ownership,
+    record::{AnyRecord, ControllerStatus, Failure, Record},
+    runner::Runner,
+    spec::Scope,
+};
+
+/// The controllers of a host. Cheap to clone.
+#[derive(Clone)]
+pub struct Controllers(Arc<Registry>);
+
+struct Registry {
+    faults: Faults,
+    stop: watch::Sender<bool>,
+    /// Weak, because the replicas that implement it have a handle of the controllers.
+    ownership: OnceLock<Weak<dyn Ownership>>,
+    records: Mutex<BTreeMap<&'static str, Arc<dyn AnyRecord>>>,
+}
+
+impl Controllers {
+    /// Creates a runtime without controllers. A panic of the runtime itself is one of the `faults`.
+    #[must_use]
+    pub fn new(faults: Faults) -> Self {
+        let stop = watch::Sender::new(false);
+        Self(Arc::new(Registry { faults, stop, ownership: OnceLock::new(), records: Mutex::default() }))
+    }
+
+    /// Tells the controllers that start from now on which work is this host's. The caller keeps `ownership` alive.
+    pub fn set_ownership(&self, ownership: &Arc<dyn Ownership>) {
+        self.0.ownership.get_or_init(|| Arc::downgrade(ownership));
+    }
+
+    /// Starts a controller, which runs until the host stops. Must be called within Tokio's runtime.
+    ///
+    /// # Panics
+    ///
+    /// Panics if its name is taken, or if its scope needs an [ownership](Self::set_ownership) that is not set. Either
+    /// is a bug that every start of a host shows.
+    pub fn start(&self, controller: impl Controller) {
+        self.start_shared(Arc::new(controller));
+    }
+
+    /// Like [`Self::start`], for a controller that other code uses too.
+    ///
+    /// # Panics
+    ///
+    /// Panics as [`Self::start`] does.
+    pub fn start_shared(&self, controller: Arc<impl Controller>) {
+        let spec = controller.spec();
+        let name = spec.name;
+        let ownership = self.0.ownership.get().and_then(Weak::upgrade);
+        assert!(spec.scope == Scope::Host || ownership.is_some(), "the controller {name} has started too early");
+        let record = Arc::new(Mutex::new(Record::new(name, spec.scope, spec.failure_kind)));
+        let namesake = self.0.records.lock().insert(name, record.clone());
+        assert!(namesake.is_none(), "two controllers have the name {name}");
+        let runner = Runner::new(controller, spec, ownership, record);
+        spawn_task(name, self.0.faults.clone(), runner.run(self.0.stop.subscribe()));
+    }
+
+    /// Has all controllers begin no further step, and cancel the running ones that allow it.
+    pub fn stop(&self) {
+        self.0.stop.send_replace(true);
+    }
+
+    /// What operators see of each controller, in the order of the names.
+    #[must_use]
+    pub fn statuses(&self) -> Vec<ControllerStatus> {
+        self.0.records.lock().values().map(|record| record.status()).collect()
+    }
+
+    /// One condition for each key of any controller whose steps keep failing.
+    #[must_use]
+    pub fn conditions(&self) -> Vec<Condition> {
+        self.0.records.lock().values().flat_map(|record| record.conditions()).collect()
+    }
+
+    /// The failures of the controller with this name that are conditions. Empty if it does not run.
+    #[must_use]
+    pub fn failures_of(&self, name: &str) -> Vec<Failure> {
+        self.0.records.lock().get(name).map(|record| record.failures()).unwrap_or_default()
+    }
+}
