@@ -13,6 +13,7 @@ mod prefixes;
 mod queries;
 mod removal;
 mod streams;
+mod stuck_replicas;
 mod texts;
 
 use std::{

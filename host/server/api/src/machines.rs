@@ -21,13 +21,11 @@ use telegraft_server_backups::{archive::rest::Archiver, send};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     healing,
-    machines::{
-        initial_config,
-        limits::to_reply,
-        rebuild,
-        resume::{self, ResumeMode},
+    machines::{initial_config, limits::to_reply, rebuild, resume::ResumeMode},
+    operations::{
+        operation::{MachineOperations, Operation},
+        requests, shrink, survivor,
     },
-    operations::{operation::Operation, requests, shrink, survivor},
     requester::Requester,
     snapshots::take,
 };
@@ -49,7 +47,7 @@ impl Service {
 
     /// The work on the directory for one request.
     fn operation(&self, Requester { who, timeout, .. }: Requester<'_>) -> Operation {
-        Operation { machines: self.machines.clone(), who, timeout }
+        MachineOperations::new(&self.machines).begin(who, timeout)
     }
 }
 
@@ -178,7 +176,7 @@ impl MachinesApi for Service {
     async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Backup, &request.name)?;
-        Ok(Response::new(survivor::describe(&self.machines, &request.name).await?))
+        Ok(Response::new(survivor::describe(&self.machines.running, &request.name).await?))
     }
 
     type SalvageStream = ErrInto<send::Parts, Status>;
@@ -217,7 +215,8 @@ impl MachinesApi for Service {
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.name)?;
-        let applied_index = rebuild::rebuild_on_request(&self.machines, &request.name, requester.timeout).await?;
+        let applied_index =
+            rebuild::rebuild_on_request(&self.machines.storage, &request.name, requester.timeout).await?;
         Ok(Response::new(RebuiltMachine { host_id: self.host.id(), applied_index }))
     }
 
@@ -230,7 +229,7 @@ impl MachinesApi for Service {
             (index, false) => ResumeMode::Skip(index),
             (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
         };
-        let order = resume::resume(&self.machines, &machine, way, requester.who.actor(), requester.deadline()).await?;
+        let order = self.machines.resumer.resume(&machine, way, requester.who.actor(), requester.deadline()).await?;
         let answer = |stand_in: StandIn| v1::ResumedMachine {
             host_id: stand_in.host,
             first_index: stand_in.after + 1,

@@ -11,7 +11,7 @@ use crate::service::Service;
 
 impl Service {
     fn worker(&self) -> Worker {
-        Worker { machines: self.machines.clone(), compiler: self.compiler.clone() }
+        Worker::new(&self.machines)
     }
 }
 
@@ -19,7 +19,7 @@ impl Service {
 impl Rollouts for Service {
     async fn start(&self, request: Request<StartRollout>) -> Result<Response<Rollout>, Status> {
         let (requester, request) = self.split_request(request);
-        Ok(Response::new(requests::start(&self.worker(), &requester, request).await?))
+        Ok(Response::new(requests::start(&self.machines, &requester, request).await?))
     }
 
     async fn revert(&self, request: Request<RevertMachines>) -> Result<Response<Rollout>, Status> {

@@ -33,7 +33,7 @@ impl Settings for Service {
 
     async fn get_of_prefix(&self, request: Request<GetPrefixSettings>) -> Result<Response<SettingList>, Status> {
         let (requester, request) = self.split_request(request);
-        Ok(Response::new(settings::prefix_settings(&self.machines, &requester, &request.machines).await?))
+        Ok(Response::new(settings::prefix_settings(&self.machines.directory, &requester, &request.machines).await?))
     }
 
     async fn change_of_prefix(
@@ -47,7 +47,7 @@ impl Settings for Service {
     async fn wait(&self, request: Request<AwaitSettings>) -> Result<Response<AwaitedSettings>, Status> {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.machine)?;
-        settings::until_taken(&self.machines, &requester, request).await?;
+        settings::until_taken(&self.machines.resolver, &requester, request).await?;
         Ok(Response::new(AwaitedSettings {}))
     }
 }

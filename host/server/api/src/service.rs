@@ -56,7 +56,7 @@ impl Service {
         machine: &str,
     ) -> Result<ResolvedMachine, Refusal> {
         requester.permit(permission, machine)?;
-        self.machines.resolve_for_reading(machine).await
+        self.machines.resolver.resolve_for_reading(machine).await
     }
 
     /// Finds the machine that a request inspects. For a linearizable one, waits until this host's replica is current.

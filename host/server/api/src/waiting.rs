@@ -15,7 +15,10 @@ use telegraft_proto::v1::{
     cluster_server::{Cluster, ClusterServer},
 };
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_cluster::membership::newcomer::Newcomer;
 use telegraft_server_member::calling::identity::{claimed_address, has_host_identity};
 use telegraft_server_transport::{
@@ -94,14 +97,14 @@ impl WaitingServers {
         let refuse = move |request| ready(service.refuse_peer(request));
         let for_peers = Routes::from(Router::new().fallback(refuse)).prepare();
         let tasks = vec![
-            tokio::spawn(listen::serve_clients(
+            spawn_request_task(listen::serve_clients(
                 clients,
                 Web::new(Front::from_routes(Routes::from(router)), settings, None),
                 stopped.clone(),
             )),
-            tokio::spawn(listen::serve_http(monitoring, health, stopped)),
+            spawn_request_task(listen::serve_http(monitoring, health, stopped)),
         ];
-        let peer_tasks = vec![tokio::spawn(listen::serve_clients(others, for_peers, peers_stopped))];
+        let peer_tasks = vec![spawn_request_task(listen::serve_clients(others, for_peers, peers_stopped))];
         let peers = Some(Servers { stop: stop_peers, tasks: peer_tasks });
         Self { servers: Servers { stop, tasks }, peers }
     }

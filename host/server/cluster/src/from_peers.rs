@@ -15,6 +15,7 @@ use telegraft_server_base::{
         bounds::Bound,
         memory::{Account, CALL_BYTES},
     },
+    process::tasks::spawn_request_task,
     refusal::{Cause, Refusal},
     telemetry::context::{Context, ParentSpan, Trace},
 };
@@ -75,13 +76,13 @@ impl PeerWriteStream {
         let context =
             Context { id: None, trace: ParentSpan::from_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
         let bytes = CALL_BYTES + request.command.len() as u64;
-        let command = decode_forwarded_command(&self.machines.shared().host, self.from, request);
+        let command = decode_forwarded_command(&self.machines.host, self.from, request);
         let (command, charge) = match command.and_then(|command| Ok((command, self.account.charge(bytes)?))) {
             Ok(admitted) => admitted,
             Err(refusal) => return reply(Some(Err(refusal))).await,
         };
         let machines = self.machines.clone();
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             // A host on which the group does not run cannot lead it.
             let replica = machines.running.wait_for_replica(group).await;
             let under_way = replica.as_ref().map(|replica| replica.group.positions.begin_forwarded());

@@ -27,7 +27,10 @@ use telegraft_server_access::{
     credentials::{hash_token, new_token, now_us},
     who::Who,
 };
-use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{AppliedStatus, Cause, Refusal},
+};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::writes::WriteRouter;
 
@@ -236,7 +239,7 @@ impl Requester<'_> {
         };
         // The caller does not wait for this: its action is over, whatever happens to the record.
         let directory = self.directory.clone();
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             let end = command(Body::EndAction(EndAction { number, outcome: outcome.to_owned() }));
             if let Err(refusal) = directory.submit(end, directory.deadline(None)).await {
                 tracing::warn!(number, outcome, refusal = %chain(&refusal), "the audit log may lack an action's outcome");

@@ -38,8 +38,8 @@ impl Telegraft for ClientService {
         let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
         let is_forwarded = has_host_identity(request.metadata().as_ref());
         let (who, timeout, call) = parts(request);
-        let caller = who.authorize_call(&self.machines.shared().host, Permission::Write, &call.machine)?;
-        Ok(Response::new(match self.machines.resolve_for_calls(&call.machine).await {
+        let caller = who.authorize_call(&self.machines.host, Permission::Write, &call.machine)?;
+        Ok(Response::new(match self.machines.resolver.resolve_for_calls(&call.machine).await {
             Ok(machine) => machine.write(call, caller, timeout, connection_class).await?,
             Err(refusal) => {
                 Box::pin(first_write::write(
@@ -54,23 +54,28 @@ impl Telegraft for ClientService {
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
         let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
         let (who, timeout, call) = parts(request);
-        let caller = who.authorize_call(&self.machines.shared().host, Permission::Read, &call.machine)?;
+        let caller = who.authorize_call(&self.machines.host, Permission::Read, &call.machine)?;
         Ok(Response::new(
-            self.machines.resolve_for_calls(&call.machine).await?.read(call, caller, timeout, connection_class).await?,
+            self.machines
+                .resolver
+                .resolve_for_calls(&call.machine)
+                .await?
+                .read(call, caller, timeout, connection_class)
+                .await?,
         ))
     }
 
     async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
         let name = &request.get_ref().machine;
         let who = Who::from_extensions(request.extensions());
-        who.permit(&self.machines.shared().host, Permission::Describe, name)?;
+        who.permit(&self.machines.host, Permission::Describe, name)?;
         let principal = who.actor().unwrap_or_default().principal;
-        let machine = match self.machines.resolve_for_calls(name).await {
+        let machine = match self.machines.resolver.resolve_for_calls(name).await {
             Ok(machine) => machine,
             // Clients locate a machine before they write. If a first write would create it, the reply is an empty
             // location.
             Err(unknown) => {
-                self.machines.permit_first_write(&who, name, unknown)?;
+                self.machines.first_writes.permit_first_write(&who, name, unknown)?;
                 return Ok(Response::new(MachineLocation { principal, ..MachineLocation::default() }));
             }
         };

@@ -39,14 +39,14 @@ pub struct UnresolvedWrite {
 
 /// Whether a write could have created the machine with this name, or could create it now.
 pub fn may_create_machine(machines: &Machines, name: &str) -> bool {
-    let directory = machines.shared().host.directory.current();
+    let directory = machines.host.directory.current();
     directory.creating_template(name).is_some() && directory.machine(name).is_none_or(|record| record.takes_module)
 }
 
 /// Applies a first write, and creates its machine unless that exists by now. Any other write fails with its `refusal`.
 pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallReply, Status> {
     let UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class } = write;
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let name = &call.machine;
     if !may_create_machine(machines, name) {
         return Err(refusal.into());
@@ -62,12 +62,12 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
     let time_left = || Some(deadline.saturating_duration_since(Instant::now()));
     if !has_replica(&record, host.id())
         && !is_forwarded
-        && let Some(peer) = machines.forwarding_target_for_write(name, false)
+        && let Some(peer) = machines.forwarding.forwarding_target_for_write(name, false)
     {
         return forward(machines, peer, who, connection_class, stream_call::Call::Write(call), time_left()).await;
     }
     let machine = loop {
-        match machines.resolve_for_calls(name).await {
+        match machines.resolver.resolve_for_calls(name).await {
             // Machines that are created at the same time start one after the other, so a new one may not run yet.
             Err(Refusal { cause: Cause::StartingOrStopping, .. })
                 if is_new && machines.running.will_run(record.group) && Instant::now() < deadline =>
@@ -88,8 +88,8 @@ async fn create(
     unknown: Refusal,
     deadline: Instant,
 ) -> Result<MachineRecord, Refusal> {
-    machines.permit_first_write(who, &call.machine, unknown)?;
-    check_form(&machines.shared().host, &call.method, call.payload.len())?;
+    machines.first_writes.permit_first_write(who, &call.machine, unknown)?;
+    check_form(&machines.host, &call.method, call.payload.len())?;
     check_session(&call.client_id, call.request_id)?;
     if !call.origin.is_empty() {
         // A call with an origin was meant for an earlier machine of this name, which may have applied it before it was
@@ -101,5 +101,5 @@ async fn create(
             .with_metadata(INDEX_KEY, 0));
     }
     let first = Call { method: call.method.clone(), payload: call.payload.clone() };
-    machines.create_by_write(who, &call.machine, &first, 0, deadline).await
+    machines.first_writes.create_by_write(who, &call.machine, &first, 0, deadline).await
 }

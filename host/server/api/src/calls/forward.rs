@@ -10,7 +10,7 @@ use telegraft_server_access::who::Who;
 use telegraft_server_base::admission::memory::ConnectionClass;
 use telegraft_server_cluster::machines::{
     Machines,
-    failover::{Attempt, Effect, Failover},
+    failover::{Attempt, Effect},
 };
 use telegraft_server_member::peers::peer::PeerState;
 use tonic::{Request, Status};
@@ -31,7 +31,7 @@ pub async fn forward(
         Call::Read(read) => (&read.machine, Effect::Read),
     };
     let send = |attempt: Attempt| send_once(machines, attempt, who.clone(), connection_class, call.clone()).boxed();
-    Failover::new(machines, name, effect, timeout).run(first, send).await
+    machines.forwarding.failover(name, effect, timeout).run(first, send).await
 }
 
 /// Makes one attempt at one host. A write tries the stream that relayed writes share, before it gets a gRPC call of its
@@ -49,7 +49,7 @@ async fn send_once(
     {
         return Ok(answer?);
     }
-    let host = machines.shared().host.clone();
+    let host = machines.host.clone();
     let mut request = Request::new(());
     request.extensions_mut().insert(who);
     request.extensions_mut().insert(connection_class);

@@ -44,7 +44,7 @@ impl NativeService {
         let method = request.uri().path().trim_start_matches('/').to_owned();
         let compression = Compression::for_grpc_reply(request.headers())
             .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
-        let request = match unary::read(request, message_bytes_max(&self.machines.shared().host.settings)).await {
+        let request = match unary::read(request, message_bytes_max(&self.machines.host.settings)).await {
             Ok(request) => request,
             Err(failed) => return failed,
         };
@@ -63,10 +63,10 @@ impl NativeService {
         let connection_class = release_message_buffer(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata().as_ref());
         let who = Who::from_extensions(request.extensions());
-        let host = &self.machines.shared().host;
+        let host = &self.machines.host;
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
         let must_be_read = request.metadata().contains_key(MUST_BE_READ);
-        let calls = match self.machines.resolve_for_calls(machine).await {
+        let calls = match self.machines.resolver.resolve_for_calls(machine).await {
             Ok(calls) => calls,
             Err(refusal) if must_be_read => return Err(refusal.into()),
             Err(refusal) => {
@@ -114,8 +114,11 @@ impl NativeService {
         connection_class: ConnectionClass,
     ) -> Result<CallReply, Status> {
         let machines = &*self.machines;
-        let template =
-            if may_create_machine(machines, &machine) { machines.template_module(&machine).await? } else { None };
+        let template = if may_create_machine(machines, &machine) {
+            machines.first_writes.template_module(&machine).await?
+        } else {
+            None
+        };
         let is_first_write = template.is_some_and(|template| template.service.is_query(&method) == Some(false));
         if !is_first_write {
             return Err(refusal.into());

@@ -25,6 +25,7 @@ use telegraft_proto::v1::{
 use telegraft_server_access::{guard::StreamCredentials, who::Who};
 use telegraft_server_base::{
     admission::memory::{CALL_BYTES, Charge},
+    process::tasks::spawn_in,
     refusal::{Cause, Refusal},
     telemetry::context::Context,
 };
@@ -86,11 +87,14 @@ pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: Shut
     let filled = outbox.clone();
     let watched = outbox.clone();
     let mut tasks = JoinSet::new();
-    tasks.spawn(Context::current().scope(async move {
-        let answer = |call| answer(&context, call).map(|reply| filled.add(reply));
-        run(calls, answer, replies, stopped, TIME_SLICE).await;
-    }));
-    tasks.spawn(async move {
+    spawn_in(
+        &mut tasks,
+        Context::current().scope(async move {
+            let answer = |call| answer(&context, call).map(|reply| filled.add(reply));
+            run(calls, answer, replies, stopped, TIME_SLICE).await;
+        }),
+    );
+    spawn_in(&mut tasks, async move {
         loop {
             tokio::time::sleep(UNREAD_INTERVAL).await;
             watched.end_if_unread();
@@ -259,23 +263,23 @@ async fn execute_call(
     memory.detach(payload);
     let connection_class = memory.account().connection_class();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
-    machines.check_directory()?;
+    machines.directory.check_not_quarantined()?;
     let who = match renewal {
         Some(renewal) => renewal.who().await?,
         None => Who::ANONYMOUS,
     };
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
-    let caller = who.authorize_call(&machines.shared().host, permission, machine)?;
-    if machines.may_forward()
+    let caller = who.authorize_call(&machines.host, permission, machine)?;
+    if machines.forwarding.may_forward()
         && let Some(peer) = match permission {
-            Permission::Write => machines.forwarding_target_for_write(machine, false),
-            _ => machines.forwarding_target(machine, false),
+            Permission::Write => machines.forwarding.forwarding_target_for_write(machine, false),
+            _ => machines.forwarding.forwarding_target(machine, false),
         }
-        .or_else(|| machines.target_if_replica_broken(machine))
+        .or_else(|| machines.forwarding.target_if_replica_broken(machine))
     {
         return forward(machines, peer, who, connection_class, call, timeout).boxed().await;
     }
-    Ok(match (machines.resolve_for_calls(machine).await, call) {
+    Ok(match (machines.resolver.resolve_for_calls(machine).await, call) {
         (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, connection_class).await?,
         (Err(refusal), Call::Write(call)) => {
             first_write::write(

@@ -79,6 +79,9 @@ impl Cluster for Service {
                 .into());
             }
         };
+        if matches!(change, Change::Remove | Change::Replace) {
+            telegraft_server_files::check_removal(&self.machines, host_id).await?;
+        }
         let remaining = hosts.change(host_id, change, continues, deadline).await?;
         let [votes_left, groups_short] =
             [remaining.votes, remaining.short_groups].map(|count| u32::try_from(count).unwrap_or(u32::MAX));

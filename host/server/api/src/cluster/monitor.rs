@@ -34,7 +34,7 @@ impl Monitor for Service {
         let (requester, GetLogs { machine, cursor, limit }) = self.split_request(request);
         requester.permit(Permission::Inspect, &machine)?;
         let limit = page_size(limit, LINES_DEFAULT, LINES_MAX)?;
-        let machine = self.machines.resolve_for_calls(&machine).await?;
+        let machine = self.machines.resolver.resolve_for_calls(&machine).await?;
         Ok(Response::new(LogLines {
             host_id: machine.host.id(),
             ..guests::lines(machine.group.logger(), cursor, limit)
@@ -59,7 +59,7 @@ impl Monitor for Service {
             let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
             return Err(Refusal::bad_call(message).into());
         }
-        Ok(Response::new(Report::new(&self.machines).replica_list(&who, names).await))
+        Ok(Response::new(Report::new(&self.machines).replica_list(&who, request.get_ref()).await?))
     }
 
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {

@@ -13,6 +13,7 @@ use telegraft_machine::Position;
 use telegraft_server_access::guard::Permit;
 use telegraft_server_base::{
     admission::{bounds::Bound, memory::Account},
+    process::tasks::spawn_in,
     refusal::{Cause, POSITION_KEY, Refusal, subscription_ended},
 };
 use telegraft_server_events::subscriptions::Subscriptions;
@@ -95,7 +96,7 @@ fn relay_stream(
 ) -> Body {
     let (sender, mut receiver) = mpsc::channel(1);
     let mut task = JoinSet::new();
-    task.spawn(async move {
+    spawn_in(&mut task, async move {
         let frames = FrameReader::new(tonic::body::Body::new(body), usize::MAX);
         let end = tokio::select! {
             end = forward_messages(frames, &sender, &mut position, &host, account.as_ref()) => end,

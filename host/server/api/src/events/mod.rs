@@ -58,14 +58,14 @@ impl Events for Service {
     async fn settings(&self, request: Request<GetEventSettings>) -> Result<Response<EventSettings>, Status> {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Inspect, &request.machine)?;
-        let machine = self.machines.resolve_for_calls(&request.machine).await?;
+        let machine = self.machines.resolver.resolve_for_calls(&request.machine).await?;
         Ok(Response::new(settings::read(&machine, Consistency::Local, 0, requester.deadline()).await?))
     }
 
     async fn configure(&self, request: Request<ConfigureEvents>) -> Result<Response<EventSettings>, Status> {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Machines, &request.machine)?;
-        let machine = self.machines.resolve_for_calls(&request.machine).await?;
+        let machine = self.machines.resolver.resolve_for_calls(&request.machine).await?;
         Ok(Response::new(settings::configure(&machine, &requester, request).await?))
     }
 }

@@ -8,6 +8,7 @@ use prost::Message as _;
 use telegraft_proto::{internal::ForwardRequest, v1::WriteCall};
 use telegraft_server_base::{
     admission::memory::CALL_BYTES,
+    process::tasks::spawn_request_task,
     refusal::{Cause, Refusal},
     telemetry::context::{InlineStr, ParentSpan, RequestId, Trace},
 };
@@ -55,10 +56,10 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let trace = || ParentSpan::from_bytes(&request.parent).map_or(untraced, Trace::Below);
     let id = RequestId::Given(InlineStr::truncated(&write.request_id));
     let observed = call_telemetry::ObservedCall::begin_method(&machines, &call.machine, &call.method, id, trace);
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         let under_way = machine.group.positions.begin_forwarded();
         let applied = observed.around_result(async {
-            let named = machines.resolve_for_calls(&call.machine).await?;
+            let named = machines.resolver.resolve_for_calls(&call.machine).await?;
             named.write(call, write.caller, Some(timeout), account.connection_class()).await
         });
         reply(Some(applied.await.map(|reply| (reply.index, reply.encode_to_vec().into())))).await;
@@ -73,7 +74,7 @@ fn is_acceptable(peer: &PeerWriteStream, machine: &Machine, method: &str, direct
     directory.index >= directory_index
         // The stream may be older than the sender's removal.
         && directory.present_hosts().any(|host| host.id == peer.from)
-        && peer.machines.check_directory().is_ok()
+        && peer.machines.directory.check_not_quarantined().is_ok()
         && machine.group.leads()
         && machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false))
 }

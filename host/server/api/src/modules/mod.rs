@@ -22,8 +22,7 @@ use telegraft_server_cluster::{
         cluster, dry_runs,
         requests::{self, module_info},
     },
-    machines::resolved::ResolvedMachine,
-    operations::first_write::TemplateModule,
+    machines::{first_write::TemplateModule, resolved::ResolvedMachine},
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -160,7 +159,8 @@ impl Modules for Service {
         let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|value| value == "linearizable");
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Describe, &request.machine)?;
-        if let Some(TemplateModule { module, service }) = self.machines.module_for_first_write(&request.machine).await?
+        if let Some(TemplateModule { module, service }) =
+            self.machines.first_writes.module_for_first_write(&request.machine).await?
         {
             let module = Some(cluster_module_info(&module));
             let service = Bytes::copy_from_slice(&service.bytes);

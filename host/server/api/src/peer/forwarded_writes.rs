@@ -4,7 +4,10 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use telegraft_proto::internal::{ForwardFailure, ForwardReply, ForwardRequest, forward_reply::Outcome};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_cluster::from_peers::{ForwardAnswer, PeerWriteStream};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
@@ -18,7 +21,7 @@ pub type Replies = Pin<Box<dyn Stream<Item = Result<ForwardReply, Status>> + Sen
 /// Serves a stream of writes that a host forwards, and sends each reply as soon as it is known.
 pub fn serve(peer: PeerWriteStream, mut stream: Streaming<ForwardRequest>) -> Replies {
     let (replies, receiver) = mpsc::channel(256);
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         while let Some(request) = stream.next().await {
             let request = match request {
                 Ok(request) => request,

@@ -47,7 +47,7 @@ impl Peer for Services {
         if let Some(peer) = self.host.peer(caller.address.id) {
             peer.set_engine(engine(request.metadata()));
         }
-        let groups = &self.machines.shared().groups;
+        let groups = &self.machines.shared.groups;
         streams::run_inbound(&self.host, groups, &self.fetches, caller.address.id, request.into_inner()).await?;
         Ok(Response::new(RaftEnd {}))
     }
@@ -68,13 +68,16 @@ impl Peer for Services {
 
     async fn condition(&self, request: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {
         self.roster.record_caller(&identify(request.metadata(), &self.host)?)?;
-        Ok(Response::new(for_peers::condition(&self.machines, &self.compiler, request.into_inner()).await?))
+        Ok(Response::new(
+            for_peers::condition(&self.machines.running, &self.machines.resumer, &self.compiler, request.into_inner())
+                .await?,
+        ))
     }
 
     async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<TransferReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let TransferRequest { group, to, timeout_ms } = request.into_inner();
-        let replica = for_peers::replica(&self.machines, group)?;
+        let replica = for_peers::replica(&self.machines.running, group)?;
         let done = replica.transfers.transfer_if_leader((to != 0).then_some(to), deadline_in(timeout_ms)).await;
         let reply = match done.transpose()? {
             None => TransferReply { not_leader: true, ..TransferReply::default() },
@@ -102,7 +105,7 @@ impl Peer for Services {
 
     async fn rollout(&self, request: Request<RolloutTask>) -> Result<Response<RolloutTaskReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        let worker = Worker { machines: self.machines.clone(), compiler: self.compiler.clone() };
+        let worker = Worker::new(&self.machines);
         Ok(Response::new(worker.carry_out(request.into_inner()).await?))
     }
 
@@ -115,13 +118,14 @@ impl Peer for Services {
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let MembersRequest { groups, timeout_ms } = request.into_inner();
-        let groups = for_peers::members(&self.machines, groups.into_iter().collect(), deadline_in(timeout_ms)).await;
+        let groups =
+            for_peers::members(&self.machines.running, groups.into_iter().collect(), deadline_in(timeout_ms)).await;
         Ok(Response::new(MembersReply { groups }))
     }
 
     async fn log_ends(&self, request: Request<LogEndsRequest>) -> Result<Response<LogEndsReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        Ok(Response::new(for_peers::log_ends(&self.machines, &request.get_ref().groups)))
+        Ok(Response::new(self.machines.running.log_ends(&request.get_ref().groups)))
     }
 
     async fn replicas(&self, request: Request<ReplicasRequest>) -> Result<Response<ReplicasReply>, Status> {
@@ -147,7 +151,7 @@ impl Peer for Services {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let _charge = account_of(request.extensions())?.charge(CALL_BYTES + request.get_ref().payload.len() as u64)?;
-        Ok(Response::new(for_peers::read(&self.machines, request.into_inner()).await?))
+        Ok(Response::new(for_peers::read(&self.machines.running, request.into_inner()).await?))
     }
 
     async fn deliver(&self, request: Request<DeliverRequest>) -> Result<Response<DeliverReply>, Status> {
@@ -169,6 +173,7 @@ impl Peer for Services {
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
+        telegraft_server_files::check_join(&self.host, request.get_ref())?;
         let deadline = Instant::now() + JOIN_TIMEOUT;
         let name = certificate::name(request.extensions());
         Ok(Response::new(self.hosts.join(request.into_inner(), name.as_deref(), deadline).await?))

@@ -1,7 +1,6 @@
 //! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between
-//! hosts, to a host that has one, and so are the answers. Writes try the `shared` stream first. [`Failover`] decides
-//! when a call goes to a host that has one, and so are the answers. Writes try `shared_stream` first. [`Failover`]
-//! decides when a call goes
+//! hosts, to a host that has one, and so are the answers. Writes try `shared_stream` first. `machines::failover`
+//! decides when a call goes to another host.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use telegraft_server_base::{
 use telegraft_server_cluster::{
     machines::{
         Machines,
-        failover::{Attempt, Effect, Failover},
+        failover::{Attempt, Effect},
     },
     modules::descriptors,
 };
@@ -79,7 +78,7 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
 ) -> Response {
     // The state of this host's directory is checked before the credentials. With an outdated directory, the guard would
     // refuse a new token as wrong, and its client would not try another host.
-    let for_rescue = match machines.guard_for_rescue(guard, request.uri().path()) {
+    let for_rescue = match machines.directory.guard_for_rescue(guard, request.uri().path()) {
         Ok(for_rescue) => for_rescue,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
@@ -90,7 +89,7 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
     };
     let headers = request.headers();
     // Most calls cannot need forwarding and name no machine in their metadata, so their messages need not be examined.
-    let is_plain = !machines.may_forward()
+    let is_plain = !machines.forwarding.may_forward()
         && !has_host_identity(headers)
         && !headers.contains_key(MACHINE_METADATA)
         && !is_of_deployment(&request);
@@ -98,13 +97,13 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
     let revoked = |proven| {
         let permit = guard.permit(&proven);
         let changed = guard.until_changed(proven);
-        let quarantined = machines.until_quarantined();
+        let quarantined = machines.directory.until_quarantined();
         let revoked = async move {
             tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
         };
         (revoked, permit)
     };
-    delivery::attach_stream(response, &machines.shared().host, subscriptions, || proven.map(revoked), stopped)
+    delivery::attach_stream(response, &machines.host, subscriptions, || proven.map(revoked), stopped)
 }
 
 /// Finds a call's machine, and relays the call to another host or passes it to `next`. A call is forwarded at most
@@ -116,24 +115,24 @@ async fn route_call<F: Future<Output = Response>>(
 ) -> Response {
     let comes_from_host = has_host_identity(request.headers());
     let hops = if request.headers().contains_key(FORWARDED_AGAIN) { 2 } else { u8::from(comes_from_host) };
-    let (mut request, name) = match naming::resolve_machine(request, &machines.shared().host.settings).await {
+    let (mut request, name) = match naming::resolve_machine(request, &machines.host.settings).await {
         Ok(settled) => settled,
         Err(refused) => return refused,
     };
     let Some(name) = name else { return next(request).await };
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let uri = request.uri().clone();
     let may_write = may_write(host, uri.path());
-    let mut next_host = machines.next_hop(&name, hops, may_write).await;
+    let mut next_host = machines.forwarding.next_hop(&name, hops, may_write).await;
     // A deployment is routed around any halted replica, because unlike a client it cannot turn to another host itself.
     let is_of_deployment = is_of_deployment(&request);
     if next_host.is_none() && hops < 2 && is_of_deployment {
-        next_host = machines.leader_if_halted(&name);
+        next_host = machines.forwarding.leader_if_halted(&name);
     }
     // Applications are routed around a broken replica. An operator who asks this host about the machine is not, and so
     // learns that the replica is broken.
     if next_host.is_none() && hops == 0 && (is_of_deployment || is_of_application(uri.path())) {
-        next_host = machines.target_if_replica_broken(&name);
+        next_host = machines.forwarding.target_if_replica_broken(&name);
     }
     let mut response = match next_host {
         None => next(request).await,
@@ -153,7 +152,7 @@ async fn route_call<F: Future<Output = Response>>(
 
 /// Forwards a client's call to the host `first`, and to other replicas if that fails.
 async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, request: Request) -> Response {
-    let host = &*machines.shared().host;
+    let host = &*machines.host;
     let (head, body) = request.into_parts();
     let charge = match account_of(&head.extensions) {
         Ok(account) => account.empty_charge(),
@@ -181,7 +180,7 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
         .boxed()
     };
     let is_whole = || recording.is_complete();
-    let failover = Failover::new(machines, name, effect(host, head.uri.path()), timeout(&head.headers));
+    let failover = machines.forwarding.failover(name, effect(host, head.uri.path()), timeout(&head.headers));
     failover.only_while(&is_whole).run(first, send).await
 }
 

@@ -50,7 +50,7 @@ pub async fn write(
     call: &WriteCall,
     timeout: Option<Duration>,
 ) -> Option<Result<CallReply, Refusal>> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let directory = host.directory.current();
     if !directory.supports(ClusterFeature::SharedRelayStream) || call.encoded_len() > CALL_BYTES_MAX {
         return None;
@@ -66,7 +66,7 @@ pub async fn write(
         is_undecided: context.trace == Trace::Undecided,
     };
     drop(directory);
-    Some(match machines.shared().forward.relay(to.address.id, write, deadline(&host.settings, timeout)).await {
+    Some(match machines.shared.forward.relay(to.address.id, write, deadline(&host.settings, timeout)).await {
         ForwardResult::NotSent | ForwardResult::NotLeader | ForwardResult::TimedOut { sent: false } => return None,
         ForwardResult::Answered(Ok((_, reply))) => {
             CallReply::decode(reply).map_err(|e| failures::after_sending().caused_by(e))
@@ -90,7 +90,7 @@ pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Re
     if let Some(encoding) = head.headers.remove(GRPC_ENCODING) {
         bare.headers_mut().insert(GRPC_ENCODING, encoding);
     }
-    let message = match unary::read(bare, message_bytes_max(&machines.shared().host.settings)).await {
+    let message = match unary::read(bare, message_bytes_max(&machines.host.settings)).await {
         Ok(read) => read.into_inner(),
         Err(failed) => return Ok(explain_oversize(failed)),
     };

@@ -67,8 +67,8 @@ impl Reporter {
 
     /// Updates the health at every [`HEALTH_INTERVAL`], forever.
     pub async fn run(self) {
-        let mut phase = self.machines.shared().host.leading.watch_phase();
-        let mut startup = self.machines.startup.subscribe();
+        let mut phase = self.machines.host.leading.watch_phase();
+        let mut startup = self.machines.checks.startup.subscribe();
         loop {
             // `main` is looked up again each time, because a rebuild after damage replaces it.
             let main = self.machines.running.main();
@@ -88,12 +88,13 @@ impl Reporter {
 
     /// Computes the health of all services, and notifies the watchers if it has changed.
     fn publish(&self) {
-        let of_host = status(self.machines.not_ready_reason());
+        let of_host = status(self.machines.checks.not_ready_reason());
         let own = self.host_services.iter().map(|name| (name.clone(), of_host));
         // Thousands of machines may have the same module, so they are grouped by it. A module serves if one of them
         // does.
         let mut modules = BTreeMap::new();
-        let serves = self.machines.check_directory().is_ok() && !self.machines.shared().host.leading.is_stopping();
+        let serves =
+            self.machines.directory.check_not_quarantined().is_ok() && !self.machines.host.leading.is_stopping();
         for machine in self.machines.running.all() {
             if let Some(active) = machine.reader.active() {
                 let (_, status) = modules.entry(active.record.digest).or_insert((active, ServingStatus::NotServing));

@@ -46,11 +46,12 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
     /// The reflection service for the module that is now active on a machine, or on any of the caller's machines if
     /// none is named.
     async fn current(&self, who: &Who, machine: Option<&str>) -> Result<Routes, Refusal> {
-        let host = &self.machines.shared().host;
+        let host = &self.machines.host;
         let modules: Vec<ModuleService> = match machine {
             Some(name) => {
                 who.permit(host, Permission::Describe, name)?;
                 self.machines
+                    .resolver
                     .resolve_for_reading(name)
                     .await?
                     .reader
@@ -61,7 +62,7 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
                     .collect()
             }
             None => {
-                let asks_others = self.machines.some_are_elsewhere();
+                let asks_others = self.machines.forwarding.some_are_elsewhere();
                 let _permit = if asks_others { Some(host.ports.bounds.begin_inspection().await?) } else { None };
                 services::services_of_cluster(&self.machines, |name| who.may(host, Permission::Describe, name)).await
             }

@@ -115,7 +115,8 @@ impl FileTransfer<'_> {
             return Err(Failure::with_http_status(StatusCode::PAYLOAD_TOO_LARGE, message));
         }
         let record = machines
-            .directory_after_lookup(&offer.machine)
+            .directory
+            .state_after_lookup(&offer.machine)
             .await
             .machine(&offer.machine)
             .cloned()

@@ -12,9 +12,8 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_proto::v1::{DescribeModule, ModuleDescription};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
-    machines::Machines,
+    machines::{Machines, first_write::TemplateModule},
     modules::{descriptors, json::check_maps},
-    operations::first_write::TemplateModule,
 };
 use telegraft_server_member::calling::refusals;
 use telegraft_server_rollouts::templates::cluster_module_info;
@@ -139,8 +138,8 @@ impl Methods {
         }
         let machine = naming::machine_in_metadata(&request.headers)?.to_owned();
         let is_elsewhere = self.machines.as_ref().is_some_and(|machines| {
-            machines.forwarding_target(&machine, false).is_some()
-                || machines.target_if_replica_broken(&machine).is_some()
+            machines.forwarding.forwarding_target(&machine, false).is_some()
+                || machines.forwarding.target_if_replica_broken(&machine).is_some()
         });
         let elsewhere = is_elsewhere.then(|| Box::new((request.clone(), inside.clone())));
         let module = ModuleSource { methods: self.clone(), machine, describe_with: elsewhere };
@@ -172,11 +171,11 @@ impl Methods {
     async fn find_locally(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
         let machines = self.machines.as_ref().ok_or_else(starting)?;
-        if let Some(TemplateModule { module, service }) = machines.module_for_first_write(machine).await? {
+        if let Some(TemplateModule { module, service }) = machines.first_writes.module_for_first_write(machine).await? {
             let digest = cluster_module_info(&module).digest;
             return method_in(&self.cached_descriptors(digest, move || Ok(service.pool.clone())).await?, method);
         }
-        let calls = machines.resolve_for_calls(machine).await?;
+        let calls = machines.resolver.resolve_for_calls(machine).await?;
         if catches_up {
             calls.catch_up(None).await?;
         }

@@ -104,7 +104,7 @@ impl Web {
         let machines = services.map(|services| services.machines.clone());
         let shared = WebState {
             routes: services.map(RouteServer::new),
-            browsers: OriginPolicy::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
+            browsers: OriginPolicy::new(settings, machines.as_ref().map(|machines| machines.host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
@@ -157,7 +157,7 @@ impl Web {
     /// The directory, once a majority has recently confirmed that it is current.
     async fn confirmed_directory(&self) -> Result<ConfirmedDirectory, Failure> {
         let message = "no majority confirms that this host's routes and domains are current: try again";
-        let confirmed = self.routes()?.machines.shared().host.confirmations.recent().await;
+        let confirmed = self.routes()?.machines.host.confirmations.recent().await;
         confirmed.map_err(|_| Status::unavailable(message).into())
     }
 

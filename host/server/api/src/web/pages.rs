@@ -71,7 +71,7 @@ impl Pages {
         if response.is_some() || !page::asks_for_asset(request) {
             return Ok(response);
         }
-        let directory = machines.shared().host.directory.current();
+        let directory = machines.host.directory.current();
         let mut newer = Vec::new();
         for stored in self.earlier.get_or_init(|| earlier_pages(&self.project, &directory)) {
             // Its revision may be gone by now, and a backup may have lacked it.
@@ -122,7 +122,7 @@ impl LazyPage {
         project: &str,
         prepare: impl FnOnce(Vec<PageFile>) -> Page + Send + 'static,
     ) -> Result<Arc<Page>, Refusal> {
-        let files = machines.module_files().clone();
+        let files = machines.modules.files.clone();
         let project = project.to_owned();
         let digest = self.digest;
         let read = move || {

@@ -157,8 +157,7 @@ impl RouteServer {
         let machines = services.machines.clone();
         let guard = services.guard.clone();
         let features = services.features.clone();
-        let proxies =
-            machines.shared().host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
+        let proxies = machines.host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
         Self { machines, guard, features, proxies, client_id: rand::random(), last_request_id: AtomicU64::new(0) }
     }
 
@@ -167,7 +166,7 @@ impl RouteServer {
         let route =
             route.map(|Route { definition: of, .. }| format!(" for {} {}", of.http_method, of.path.escape_debug()));
         let line = format!("a request to {project}{} was refused: {why:?}", route.unwrap_or_default());
-        self.machines.shared().host.ports.bounds.count_refusal(bound, &line);
+        self.machines.host.ports.bounds.count_refusal(bound, &line);
     }
 
     /// Answers a request that no module has seen. Such an answer has no data, so any page may read it.
@@ -275,7 +274,7 @@ impl RouteServer {
             limited.check_rate(sender)?;
         }
         let host_bytes_max =
-            usize::try_from(self.machines.shared().host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
+            usize::try_from(self.machines.host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
         let body = read_body(bridge, body, route.body_bytes().min(host_bytes_max))
             .await
             .map_err(|failure| RouteRefusal(Bound::RouteBody, failure))?;
@@ -288,7 +287,8 @@ impl RouteServer {
             // own.
             limited.check_rate(Sender::new(&machine, address))?;
         }
-        if !route.definition.creates && self.machines.directory_after_lookup(&machine).await.machine(&machine).is_none()
+        if !route.definition.creates
+            && self.machines.directory.state_after_lookup(&machine).await.machine(&machine).is_none()
         {
             return Err(unknown());
         }
@@ -308,8 +308,8 @@ impl RouteServer {
         let project = matched.project.clone();
         let params = matched.params.clone();
         // The directory is confirmed again, because the body may have taken long to arrive.
-        let directory = self.machines.shared().host.confirmations.recent().await?;
-        let now_us = self.machines.shared().host.clock.now_us();
+        let directory = self.machines.host.confirmations.recent().await?;
+        let now_us = self.machines.host.clock.now_us();
         let secrets = self.secrets(&directory, &limited.route, machine, now_us)?;
         offload::run(body.len(), move || {
             let route = &limited.route;

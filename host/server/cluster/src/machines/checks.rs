@@ -1,25 +1,38 @@
-//! What the machines of this host say of its health: their checks, how far they have come since the start, and the
-//! state of their logs.
+//! Whether this host is ready for requests: the checks of its machines, and how far they have come since the start.
 
 use std::sync::Arc;
 
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
+use telegraft_directory::{MAIN_NAME, has_replica};
 use telegraft_server_replica::group::checks::Check;
+use tokio::sync::watch;
 
-use super::{Logs, Machines, startup::StartupPhase};
+use super::{directory_handle::DirectoryHandle, running::RunningMachines, startup::StartupPhase};
 
-impl Machines {
+/// The checks behind `/readyz` and the health service. Cheap to clone.
+#[derive(Clone)]
+pub struct ReadinessChecks {
+    directory: DirectoryHandle,
+    running: Arc<RunningMachines>,
+    /// How far the replicas have come since this host's start.
+    pub startup: watch::Sender<StartupPhase>,
+}
+
+impl ReadinessChecks {
+    pub(super) fn new(directory: DirectoryHandle, running: Arc<RunningMachines>) -> Self {
+        Self { directory, running, startup: watch::Sender::default() }
+    }
+
     /// The checks of a machine on this host; `None` if no machine has this name.
-    pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
-        let of_machine = self.checks_of_machine(name);
-        let quarantine = self.directory_quarantine();
+    pub fn of_machine(&self, name: &str) -> Option<Vec<Check>> {
+        let of_replica = self.of_replica(name);
+        let quarantine = self.directory.quarantine_message();
         // A quarantined directory does not know which machines exist.
-        if of_machine.is_none() && quarantine.is_none() {
+        if of_replica.is_none() && quarantine.is_none() {
             return None;
         }
-        let stopping = self.shared.host.leading.is_stopping().then(|| "this host is stopping".to_owned());
+        let stopping = self.directory.host.leading.is_stopping().then(|| "this host is stopping".to_owned());
         let mut checks = vec![("host", stopping)];
-        checks.extend(of_machine.into_iter().flatten());
+        checks.extend(of_replica.into_iter().flatten());
         if quarantine.is_some() {
             checks.push(("directory", quarantine));
         }
@@ -27,8 +40,8 @@ impl Machines {
     }
 
     /// The checks of this host as a whole: those of `main`, and after a start those of its other machines.
-    pub fn checks_of_host(&self) -> Vec<Check> {
-        let mut checks = self.checks(MAIN_NAME).unwrap_or_default();
+    pub fn of_host(&self) -> Vec<Check> {
+        let mut checks = self.of_machine(MAIN_NAME).unwrap_or_default();
         if let StartupPhase::Starting(why) = &*self.startup.borrow() {
             checks.push(("machines", Some(why.clone())));
         }
@@ -37,13 +50,13 @@ impl Machines {
 
     /// Why this host should not get requests now; `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<String> {
-        self.checks_of_host().into_iter().find_map(|(_, why)| why)
+        self.of_host().into_iter().find_map(|(_, why)| why)
     }
 
     /// The checks of one machine; `None` if no machine has this name. If the machine's replicas are on other hosts,
     /// this host forwards its calls, and so only checks whether it reaches those hosts.
-    fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
-        let host = &self.shared.host;
+    fn of_replica(&self, name: &str) -> Option<Vec<Check>> {
+        let host = &self.directory.host;
         let Some(record) = host.directory.current().machine(name).cloned() else {
             return (name == MAIN_NAME)
                 .then(|| vec![("started", Some("the machine main is being started".to_owned()))]);
@@ -69,23 +82,5 @@ impl Machines {
             None
         };
         Some(vec![("forwarding", why)])
-    }
-
-    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say
-    /// whose entries the damaged block has.
-    pub async fn check_logs_after_damage(self: Arc<Self>) {
-        let host = &self.shared.host;
-        self.shared.damage.until_log_table_is_damaged().await;
-        let directory = host.directory.current();
-        let replicas = directory.machines.values().filter_map(|record| self.running.replica(record.group));
-        replicas.for_each(|replica| replica.check_log(&self.shared));
-    }
-
-    /// The size of the logs of all groups, in bytes; 0 if they are in memory.
-    pub fn log_bytes(&self) -> u64 {
-        match &self.logs {
-            Logs::Durable(logs) => logs.group(DIRECTORY_GROUP).map_or(0, |log| log.stats().stored_bytes),
-            Logs::Memory(_) => 0,
-        }
     }
 }

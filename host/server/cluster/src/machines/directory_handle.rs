@@ -1,7 +1,10 @@
 //! Asks the directory's majority: for its current state, and for the answer to a command. Also makes the reads that
 //! confirm that this host's copy of the directory is current (`host::confirmations`).
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use prost::Message;
 use telegraft_directory::{State, command_by};
@@ -12,10 +15,14 @@ use telegraft_server_replica::Replica;
 
 use super::directory_publisher::DirectoryPublisher;
 
+/// Time limit for learning whether a machine that this host does not know exists.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The cluster's directory, as this host reads and changes it. Cheap to clone.
 #[derive(Clone)]
 pub struct DirectoryHandle {
-    pub(super) host: Arc<HostState>,
+    /// This host.
+    pub host: Arc<HostState>,
     /// The directory's replica, which runs as long as the host.
     pub replica: Arc<Replica>,
     pub(super) publisher: Arc<DirectoryPublisher>,
@@ -31,6 +38,22 @@ impl DirectoryHandle {
     pub async fn current_state(&self, deadline: Instant) -> Result<Arc<State>, Refusal> {
         self.replica.until_current(&self.host, deadline).await?;
         Ok(self.host.directory.current())
+    }
+
+    /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the
+    /// machine may have been created through another host just now.
+    pub async fn state_after_lookup(&self, name: &str) -> Arc<State> {
+        let state = self.host.directory.current();
+        if state.machine(name).is_some() {
+            return state;
+        }
+        let _ = Box::pin(self.current_state(Instant::now() + LOOKUP_TIMEOUT)).await;
+        self.host.directory.current()
+    }
+
+    /// Waits until the directory's states are no longer withheld from the rest of the host.
+    pub async fn until_published(&self) {
+        self.publisher.until_released().await;
     }
 
     /// Has the directory apply a command, and returns its answer. `actor` is for the audit log.

@@ -7,11 +7,15 @@ use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_raft::Index;
 use telegraft_server_member::host::state::HostState;
+use tokio::sync::Notify;
 
 /// Passes the directory's states on to the rest of the host. While it withholds them, it has the newest one, and the
 /// condition that ends the withholding.
 #[derive(Default)]
-pub struct DirectoryPublisher(Mutex<Option<(ReleaseCondition, Arc<State>)>>);
+pub struct DirectoryPublisher {
+    withheld: Mutex<Option<(ReleaseCondition, Arc<State>)>>,
+    released: Notify,
+}
 
 /// How long the directory's states are withheld.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +29,7 @@ pub enum ReleaseCondition {
 impl DirectoryPublisher {
     /// Publishes a new state, or keeps it.
     pub fn offer(&self, host: &HostState, state: &State) {
-        match &mut *self.0.lock() {
+        match &mut *self.withheld.lock() {
             Some((_, newest)) => *newest = Arc::new(state.clone()),
             None => publish(host, Arc::new(state.clone())),
         }
@@ -33,26 +37,36 @@ impl DirectoryPublisher {
 
     /// Publishes the newest state, and all later ones. The lock keeps them in order.
     pub fn release(&self, host: &HostState) {
-        let mut withheld = self.0.lock();
+        let mut withheld = self.withheld.lock();
         if let Some((_, newest)) = withheld.take() {
             publish(host, newest);
+        }
+        self.released.notify_waiters();
+    }
+
+    /// Waits until the states are published.
+    pub async fn until_released(&self) {
+        // Created before the check, so that a release between the two is not missed.
+        let released = self.released.notified();
+        if self.release_condition().is_some() {
+            released.await;
         }
     }
 
     /// Withholds all states from now on.
     pub fn withhold(&self, until: ReleaseCondition) {
         let newest = self.newest();
-        *self.0.lock() = Some((until, newest));
+        *self.withheld.lock() = Some((until, newest));
     }
 
     /// The state that is withheld; an empty one if there is none.
     pub fn newest(&self) -> Arc<State> {
-        self.0.lock().as_ref().map(|(_, newest)| newest.clone()).unwrap_or_default()
+        self.withheld.lock().as_ref().map(|(_, newest)| newest.clone()).unwrap_or_default()
     }
 
     /// How long the states are withheld; `None` if they are published.
     pub fn release_condition(&self) -> Option<ReleaseCondition> {
-        self.0.lock().as_ref().map(|(until, _)| *until)
+        self.withheld.lock().as_ref().map(|(until, _)| *until)
     }
 }
 

@@ -12,52 +12,75 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures::StreamExt as _;
+use anyhow::Context as _;
 use telegraft_machine::{decode_snapshot_info, engine_name, is_first_engine};
 use telegraft_node::engines::ReplicaEngineState;
 use telegraft_ports::{WaitReason, chain};
 use telegraft_proto::internal::{SnapshotInfo, StateForRequest};
 use telegraft_raft::Index;
-use telegraft_server_base::process::periodic;
+use telegraft_server_controllers::{Cancellation, Controller, MachineKey, Next, Progress, Scope, Spec};
 use telegraft_server_member::calling::client::Call;
 use telegraft_server_replica::{group::engines::engine_of_majority, snapshots::fetch::SnapshotFetcher};
 
 use super::{
-    Machine, Machines,
-    resume::{ResumeMode, resume},
+    machine::Machine,
+    resume::{ResumeMode, Resumer},
+    running::RunningMachines,
 };
 
 /// Interval at which the machines are checked.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of machines that are moved at once.
 const JOBS_MAX: usize = 16;
+/// The longest pause before a state is fetched again. It is short, because the replica applies nothing meanwhile.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Time after which a step is reported as hanging. It may fetch a large database, and the fetch itself fails if its
+/// source falls silent.
+const STALL_LIMIT: Duration = Duration::from_hours(1);
 
-/// Moves the machines of this host, as long as the host runs.
-pub async fn run_engine_changes(machines: Arc<Machines>, fetches: SnapshotFetcher) {
-    loop {
-        periodic::wait(machines.running.scan_interval(INTERVAL)).await;
+/// The controller that moves the machines of this host.
+pub(super) struct EngineChanges {
+    pub(super) running: Arc<RunningMachines>,
+    pub(super) resumer: Resumer,
+    pub(super) fetcher: SnapshotFetcher,
+}
+
+impl Controller for EngineChanges {
+    type Key = MachineKey;
+
+    fn spec(&self) -> Spec {
+        Spec::new("engine_changes", Scope::Host)
+            .scan_every(INTERVAL)
+            .concurrency(JOBS_MAX)
+            .retry_pause_max(RETRY_PAUSE_MAX)
+            .stall_limit(STALL_LIMIT)
+            .cancellation(Cancellation::Never)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        self.running.scan_stretch()
+    }
+
+    fn keys(&self) -> Vec<MachineKey> {
         let is_another = |engine: Arc<str>| *engine != *engine_name();
-        let engines_differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
+        let engines_differ = self.running.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
         // There may be thousands, and almost always there is nothing to do.
-        let concerned = machines
-            .running
-            .all()
-            .into_iter()
-            .filter(|machine| engines_differ || machine.group.status.waits_for().is_some());
-        futures::stream::iter(concerned)
-            .for_each_concurrent(JOBS_MAX, |machine| {
-                let fetches = fetches.clone();
-                let machines = machines.clone();
-                async move {
-                    if with_standing(&machine, |replica| replica.seeks_state()) {
-                        seek_state(&machine, &fetches).await;
-                        Box::pin(leave_first_engine(&machines, &machine)).await;
-                    } else {
-                        propose_engine_change(&machine).await;
-                    }
-                }
-            })
-            .await;
+        let is_concerned = |machine: &Arc<Machine>| {
+            machine.group.status.waits_for().is_some() || (engines_differ && machine.group.leads())
+        };
+        self.running.all().into_iter().filter(is_concerned).map(|machine| MachineKey(machine.group.id)).collect()
+    }
+
+    async fn reconcile(&self, key: &MachineKey, _: &Progress) -> anyhow::Result<Next> {
+        let Some(machine) = self.running.by_group(key.0) else { return Ok(Next::AtNextScan) };
+        if with_standing(&machine, |replica| replica.seeks_state()) {
+            let fetched = seek_state(&machine, &self.fetcher).await;
+            Box::pin(leave_first_engine(&self.resumer, &machine)).await;
+            fetched?;
+        } else {
+            propose_engine_change(&machine).await;
+        }
+        Ok(Next::AtNextScan)
     }
 }
 
@@ -106,7 +129,7 @@ async fn propose_engine_change(machine: &Machine) {
 
 /// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can
 /// continue. No host of that release can do it, so there is nothing for an operator to decide.
-async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
+async fn leave_first_engine(resumer: &Resumer, Machine { host, group, reader, writes, .. }: &Machine) {
     let needs_it = match group.status.waits_for() {
         Some(WaitReason::Named(engine)) => is_first_engine(&engine),
         Some(WaitReason::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
@@ -114,7 +137,7 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
     };
     if needs_it && group.leads() {
         let name = host.machine_name(group.id);
-        match resume(machines, &name, ResumeMode::NewEngine, None, writes.deadline(None)).await {
+        match resumer.resume(&name, ResumeMode::NewEngine, None, writes.deadline(None)).await {
             Ok(order) => {
                 tracing::warn!(group = group.id, by = ?order.stand_in, "no host of the release 21d23c1 has applied these entries: one replica applies them with its own engine")
             }
@@ -124,8 +147,10 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
 }
 
 /// Asks the other hosts for a state with which this host's machine can continue, and continues from the first one.
-async fn seek_state(machine: &Machine, fetches: &SnapshotFetcher) {
+/// Fails if states were offered, and none could be fetched.
+async fn seek_state(machine: &Machine, fetcher: &SnapshotFetcher) -> anyhow::Result<()> {
     let group = &machine.group;
+    let mut fetched = Ok(());
     for id in machine.host.peer_ids() {
         let engine = engine_name().to_owned();
         let first_index = group.positions.first.get();
@@ -134,14 +159,13 @@ async fn seek_state(machine: &Machine, fetches: &SnapshotFetcher) {
         if !with_standing(machine, |replica| replica.can_use(info.index)) {
             continue;
         }
-        match fetches.continue_from(group.id, id, info).await {
-            Ok(()) => return,
-            Err(_) if group.folder.is_closed() => return,
-            Err(error) => {
-                tracing::warn!(group = group.id, from = id, error = %chain(&*error), "a state could not be fetched: this host tries again");
-            }
+        let continued = fetcher.continue_from(group.id, id, info).await;
+        if continued.is_ok() || group.folder.is_closed() {
+            return Ok(());
         }
+        fetched = continued.with_context(|| format!("a state could not be fetched from host {id}"));
     }
+    fetched
 }
 
 /// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one

@@ -20,7 +20,7 @@ use telegraft_server_member::{
 use telegraft_server_replica::routing::deadline::deadline;
 use tonic::{Code, Status, codegen::http};
 
-use super::Machines;
+use super::forwarding::Forwarding;
 
 /// The shortest silence that counts against a replica. A caller with a shorter time limit says nothing about its
 /// health.
@@ -93,7 +93,7 @@ fn failure_of(cause: &Cause) -> Option<ReplicaFailure> {
 
 /// One forwarded call.
 pub struct Failover<'a> {
-    machines: &'a Machines,
+    forwarding: &'a Forwarding,
     name: &'a str,
     effect: Effect,
     timeout: Option<Duration>,
@@ -103,13 +103,23 @@ pub struct Failover<'a> {
     can_be_resent: &'a (dyn Fn() -> bool + Sync),
 }
 
-impl<'a> Failover<'a> {
-    /// Begins a call of the machine `name`, with its caller's time limit.
-    pub fn new(machines: &'a Machines, name: &'a str, effect: Effect, timeout: Option<Duration>) -> Self {
-        let deadline = deadline(&machines.shared().host.settings, timeout);
-        Self { machines, name, effect, timeout, started_at: Instant::now(), deadline, can_be_resent: &|| true }
+impl Forwarding {
+    /// Begins a forwarded call of the machine `name`, with its caller's time limit.
+    pub fn failover<'a>(&'a self, name: &'a str, effect: Effect, timeout: Option<Duration>) -> Failover<'a> {
+        let deadline = deadline(&self.host.settings, timeout);
+        Failover {
+            forwarding: self,
+            name,
+            effect,
+            timeout,
+            started_at: Instant::now(),
+            deadline,
+            can_be_resent: &|| true,
+        }
     }
+}
 
+impl<'a> Failover<'a> {
     /// Makes further attempts only while this host still has the whole request.
     pub fn only_while(self, can_be_resent: &'a (dyn Fn() -> bool + Sync)) -> Self {
         Self { can_be_resent, ..self }
@@ -178,7 +188,7 @@ impl<'a> Failover<'a> {
         send: &impl Fn(Attempt) -> F,
     ) -> (A, Option<Refusal>) {
         let mut outcome = AttemptOutcome {
-            host: &self.machines.shared().host,
+            host: &self.forwarding.host,
             name: self.name,
             peer_id: peer.address.id,
             sent_at: Instant::now(),
@@ -198,7 +208,7 @@ impl<'a> Failover<'a> {
         if Instant::now() >= self.deadline || !(self.can_be_resent)() {
             return None;
         }
-        self.machines.other_replica(self.name, tried)
+        self.forwarding.other_replica(self.name, tried)
     }
 
     /// How long a read waits for one host before it is also sent to others.

@@ -24,10 +24,12 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::{Status, transport::Channel};
 
 use super::{
-    Machine, Machines,
-    failover::{Attempt, Effect, Failover},
+    Machine,
+    failover::{Attempt, Effect},
+    forwarding::Forwarding,
     inheritance::until_inherited,
     limits::to_client,
+    resolved::MachineResolver,
     settings,
 };
 
@@ -126,25 +128,26 @@ impl InitialConfig {
     /// Gives a new machine the limits, the settings and the module.
     pub async fn apply(
         mut self,
-        machines: &Machines,
+        resolver: &MachineResolver,
+        forwarding: &Forwarding,
         who: &Who,
         name: &str,
         timeout: Option<Duration>,
     ) -> Result<(), Refusal> {
-        let template_limits = machines.shared().host.directory.current().template_limits(name);
+        let template_limits = forwarding.host.directory.current().template_limits(name);
         if let Some((limits, _)) = &template_limits {
             self.limits = Limits::from(limits).or(self.limits);
         }
-        if let Some(peer) = machines.forwarding_target(name, false) {
-            let host = &*machines.shared().host;
+        if let Some(peer) = forwarding.forwarding_target(name, false) {
+            let host = &*forwarding.host;
             // Each attempt repeats all changes, which is harmless: they set values.
             let send = |attempt: Attempt| {
                 self.apply_elsewhere(host, who, attempt.peer.channel.clone(), name, attempt.timeout).boxed()
             };
-            let applied = Failover::new(machines, name, Effect::Change, timeout).run(peer, send).await;
+            let applied = forwarding.failover(name, Effect::Change, timeout).run(peer, send).await;
             return applied.map_err(|status| refusals::for_client(&status));
         }
-        let machine = machines.resolve_for_reading(name).await?.fenced_for(who).await?;
+        let machine = resolver.resolve_for_reading(name).await?.fenced_for(who).await?;
         if !self.settings.is_empty() {
             let change = ChangeSettings { set: self.settings, unset: Vec::new() };
             settings::submit(&machine, change, machine.writes.deadline(timeout)).await?;
@@ -166,7 +169,7 @@ impl InitialConfig {
             ..ModuleChunk::default()
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
-        machine.replicate_module(&machines.directory.replica.writes, &head, self.limits, bytes, timeout).await?;
+        machine.replicate_module(&resolver.directory.replica.writes, &head, self.limits, bytes, timeout).await?;
         let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
         machine.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }

@@ -1,45 +1,58 @@
 //! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as
 //! the directory says, tells the features, and finds machines for calls.
 //!
+//! [`Machines`] has one handle for each of these jobs. Code that does one job takes only the handles that it needs.
+//!
 //! | file | owns |
 //! |---|---|
-//! | `running` | the replicas that run, by name and by group |
-//! | `machine` | one machine, with what its calls need |
-//! | `hold` | what a copy of a machine may do before its release |
-//! | `per_machine`, `problems` | a feature's state of each machine; what it reports to operators |
-//! | `follow`, `remote_machines`, `group_members` | starts and stops as the directory changes; machines that have no replica here, and their members |
-//! | `failover` | when a forwarded call goes to another replica |
-//! | `resolved`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
+//! | `machine`, `running` | one machine, with what its calls need; the replicas that run, by name and by group |
+//! | `per_machine`, `problems`, `observer` | a feature's state of each machine; what it reports; what it is told |
+//! | `background`, `duties` | the start of this folder's controllers; which controllers run on this host |
+//! | **calls** | |
+//! | `resolved`, `first_write` | a machine that a call has found by its name; the machine that a write creates |
+//! | `forwarding`, `failover` | the host that answers a call in this one's place; when the call goes to another |
 //! | `calls`, `call_recorder`, `methods` | the checks that every write and read passes, and what is recorded of it; which methods the active module has |
+//! | `sealing`, `abandoned_seals` | how a machine loses its name; how it keeps it if that is interrupted |
+//! | `hold` | what a copy of a machine may do before its release |
+//! | **replicas** | |
+//! | `follow`, `replica_jobs`, `stuck_jobs` | which replicas must change as the directory does; those changes; the ones that hang |
+//! | `starter`, `storage`, `snapshot_locks` | the start of one replica; its log and its folder; who may change its snapshots |
+//! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
+//! | `chunk_search`, `advice` | the chunks that a rebuild takes from other hosts and from backups; what to run if it fails |
+//! | `applied_log`, `damaged_table` | a log as it was applied; the checks of logs after damage |
+//! | `checks`, `startup` | the checks of `/readyz`; how far the replicas have come since this host's start |
+//! | `group_members`, `for_peers` | the members of all groups; what other hosts ask about replicas |
+//! | **new machines and settings** | |
 //! | `setup`, `template_services` | how a new machine gets its template's module; the methods that it will have |
 //! | `initial_config`, `limits` | what a new machine begins with; limits |
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
-//! | `restores`, `copies` | the backups from which machines are being created; the voters that these have so far |
-//! | `rebuild`, `resume`, `orders`, `space_recovery`, `engines` | replicas that start again: after damage, by an operator's order, with more disk space, with another engine |
-//! | `chunk_search`, `advice` | the chunks that a rebuild takes from other hosts and from backups; what to run if it fails |
+//! | `restores`, `restore_cleanup`, `copies` | the backups from which machines are being created; those that are left over; the voters that the machines have so far |
+//! | **the directory** | |
+//! | `directory_handle` | the directory's current state, and its answers to commands |
 //! | `directory_data`, `directory_log` | the directory's file and log |
-//! | `directory_handle`, `duties` | the directory's current state, and its answers to commands; which controllers run here |
 //! | `directory_publisher`, `quarantine` | a directory that is too old, or quarantined |
-//! | `applied_log`, `checks` | a log as it was applied; the checks of `/readyz`, and of logs after damage |
-//! | `startup` | how far the replicas have come since this host's start |
-//! | `for_peers` | what other hosts ask about replicas |
 
+mod abandoned_seals;
 mod advice;
 mod applied_log;
+pub mod background;
 mod call_recorder;
 pub mod calls;
 mod checks;
 pub mod chunk_search;
-pub mod copies;
+mod copies;
+mod damaged_table;
 pub mod directory_data;
 mod directory_handle;
-pub mod directory_log;
+mod directory_log;
 mod directory_publisher;
 mod duties;
 pub mod engines;
 pub mod failover;
-pub mod follow;
+pub mod first_write;
+mod follow;
 pub mod for_peers;
+mod forwarding;
 pub mod group_members;
 pub mod hold;
 pub mod inheritance;
@@ -47,93 +60,74 @@ pub mod initial_config;
 pub mod limits;
 mod machine;
 mod methods;
+mod observer;
 mod orders;
 pub mod per_machine;
 pub mod problems;
 mod quarantine;
 pub mod rebuild;
-mod remote_machines;
+mod replica_jobs;
 pub mod resolved;
+mod restore_cleanup;
 pub mod restores;
 pub mod resume;
 mod running;
 pub mod sealing;
 pub mod settings;
 mod setup;
+mod snapshot_locks;
 mod space_recovery;
+mod starter;
 pub mod startup;
+mod storage;
+mod stuck_jobs;
 mod template_services;
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
 
-use anyhow::{Context as _, ensure};
 use futures::future::BoxFuture;
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, StoredReplica, has_replica};
-use telegraft_log::{MemoryStore, Store};
-use telegraft_machine::SnapshotFolder;
-use telegraft_ports::{FaultKind, LogReader, Machine as _, MachineFault, WaitReason, chain};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{
-    process::{
-        faults::{Faults, spawn_task},
-        thread_safe::thread_safe,
-    },
-    refusal::{Cause, Refusal},
+    process::{faults::Faults, thread_safe::thread_safe},
     telemetry::page::{Page, Row},
 };
 use telegraft_server_controllers::{Controllers, Ownership};
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
-    Replica, ReplicaServices, ReplicaSetup,
-    given_up::{self, RemovedReplica},
-    integrity::{checkpoints, exchange},
-    machine_time,
-    process::{blame::Blame, crashes::Work},
-    routing::reads::{ReadRouter, ReadThreads},
-    start::{self, MACHINES_FOLDER},
+    ReplicaServices, integrity::checkpoints::CheckpointThrottle, routing::reads::ReadThreads, start,
 };
 use telegraft_wasm::Compiler;
-use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
+pub use self::{
+    checks::ReadinessChecks,
+    directory_handle::DirectoryHandle,
+    first_write::FirstWrites,
+    forwarding::Forwarding,
+    group_members::MemberLookup,
+    machine::Machine,
+    resolved::MachineResolver,
+    resume::Resumer,
+    running::RunningMachines,
+    snapshot_locks::SnapshotLocks,
+    storage::{Logs, ReplicaStorage},
+};
 use self::{
-    chunk_search::{ChunkSearch, ChunkSource},
-    directory_publisher::DirectoryPublisher,
-    hold::Hold,
-    inheritance::SettingsSync,
+    chunk_search::ChunkSource,
+    duties::DirectoryDuties,
+    observer::ReplicaObserver,
     problems::{Problems, ReportScope},
+    replica_jobs::ReplicaJobs,
+    starter::ReplicaStarter,
+    stuck_jobs::StuckJobs,
     template_services::TemplateServices,
 };
-pub use self::{directory_handle::DirectoryHandle, machine::Machine, running::RunningMachines};
-use crate::modules::{
-    readiness::Readiness,
-    stored::DirectoryModules,
-    trials::{TrialWorkspace, Trials},
-};
-
-/// Maximum time for which a replica that stops waits for the work in its folder. That may hang, and other machines wait
-/// meanwhile.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The logs of all groups.
-pub enum Logs {
-    /// In RocksDB, on disk.
-    Durable(Store),
-    /// In memory. They are lost when the process ends.
-    Memory(MemoryStore),
-}
+use crate::modules::{stored::DirectoryModules, trials::TrialWorkspace};
 
 /// What runs on top of the replicas of a host, such as backups or webhooks. A feature owns its state, and is told what
 /// happens to the machines. It keeps no `Machines` in that state, which would keep both alive.
 pub trait Feature: Send + Sync {
-    /// Starts the feature's tasks, once the directory runs.
+    /// Starts the feature's controllers, once the directory runs. Each gets the handles that it needs from `machines`.
     fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
 
     /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to
@@ -141,7 +135,7 @@ pub trait Feature: Send + Sync {
     fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
 
     /// A machine's replica is about to be removed from this host, with its data. That waits for the result.
-    fn before_removal<'a>(&'a self, _machines: &'a Machines, _record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+    fn before_removal<'a>(&'a self, _record: &'a MachineRecord) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -171,39 +165,90 @@ pub trait Feature: Send + Sync {
     }
 }
 
-/// All machines that run on this host, and what they share.
+/// All features of this host. Cheap to clone.
+#[derive(Clone)]
+pub struct FeatureList(Arc<[Arc<dyn Feature>]>);
+
+impl FeatureList {
+    /// Each feature.
+    pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Feature>> {
+        self.0.iter()
+    }
+
+    /// The index after which any feature still needs a machine's log.
+    pub fn needs_log_after(&self, machine: &Machine) -> Option<Index> {
+        self.iter().filter_map(|feature| feature.needs_log_after(machine)).min()
+    }
+}
+
+impl ReplicaObserver for FeatureList {
+    fn replica_starts(&self, machine: &Arc<Machine>, faults: &Faults) {
+        self.iter().for_each(|feature| feature.replica_starts(machine, faults));
+    }
+
+    fn before_removal<'a>(&'a self, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            for feature in &*self.0 {
+                feature.before_removal(record).await;
+            }
+        })
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        self.iter().for_each(|feature| feature.replica_stops(machine));
+    }
+
+    fn chunk_sources(&self) -> Vec<Arc<dyn ChunkSource>> {
+        self.iter().filter_map(|feature| feature.clone().chunk_source()).collect()
+    }
+}
+
+/// The handles of everything that concerns this host's machines. Each is cheap to clone. The code that assembles a host,
+/// its features and its API has all of them, and passes on only those that a job needs.
 pub struct Machines {
-    pub(crate) shared: ReplicaServices,
-    logs: Logs,
-    compiler: Compiler,
-    pub(crate) modules: Arc<DirectoryModules>,
-    read_threads: ReadThreads,
-    /// The slot and the folder for trials, in which backups are prepared too.
-    pub trial_workspace: Arc<TrialWorkspace>,
-    /// Lets only one task at a time take or remove snapshots, or compact a log.
-    snapshot_lock: Arc<tokio::sync::Mutex<()>>,
-    checkpoint_turn: checkpoints::CheckpointThrottle,
+    /// This host.
+    pub host: Arc<HostState>,
+    /// The parts that all groups of this host share.
+    pub shared: ReplicaServices,
+    /// The runtime of background work.
+    pub controllers: Controllers,
     /// The cluster's directory.
     pub directory: DirectoryHandle,
     /// The replicas that run on this host.
     pub running: Arc<RunningMachines>,
-    /// The runtime of background work.
-    pub controllers: Controllers,
-    /// The runtime has only a weak reference to this.
+    /// Finds the machines of calls.
+    pub resolver: MachineResolver,
+    /// Finds the hosts to which calls are forwarded.
+    pub forwarding: Forwarding,
+    /// Creates machines for their first writes.
+    pub first_writes: FirstWrites,
+    /// Finds the members of groups.
+    pub members: MemberLookup,
+    /// The logs and folders of the replicas.
+    pub storage: ReplicaStorage,
+    /// The locks on the machines' snapshots.
+    pub snapshot_locks: SnapshotLocks,
+    /// Resumes halted machines.
+    pub resumer: Resumer,
+    /// Says whether this host is ready.
+    pub checks: ReadinessChecks,
+    /// Compiles modules.
+    pub compiler: Compiler,
+    /// The directory's modules.
+    pub modules: Arc<DirectoryModules>,
+    /// The slot and the folder for trials, in which backups are prepared too.
+    pub trial_workspace: Arc<TrialWorkspace>,
+    /// What runs on top of the replicas.
+    pub features: FeatureList,
+    jobs: Arc<ReplicaJobs>,
+    stuck_jobs: Arc<StuckJobs>,
+    /// The runtime of controllers has only a weak reference to this.
     _duties: Arc<dyn Ownership>,
-    /// Whether some machines up to the group `last_examined_group` have no replica on this host.
-    some_are_elsewhere: AtomicBool,
-    /// The directory's newest group that `follow` has examined.
-    last_examined_group: AtomicU64,
-    /// How far the replicas have come since this host's start.
-    pub startup: tokio::sync::watch::Sender<startup::StartupPhase>,
-    pub(crate) template_services: TemplateServices,
-    features: Vec<Arc<dyn Feature>>,
 }
 
 thread_safe!(
-    Machines: shared, logs, compiler, modules, read_threads, trial_workspace, snapshot_lock,
-    checkpoint_turn, directory, running, some_are_elsewhere, last_examined_group, controllers, _duties, startup, template_services, features
+    Machines: host, shared, controllers, directory, running, resolver, forwarding, first_writes, members, storage,
+    snapshot_locks, resumer, checks, compiler, modules, trial_workspace, features, jobs, stuck_jobs, _duties
 );
 
 impl Machines {
@@ -220,364 +265,72 @@ impl Machines {
         controllers: Controllers,
         features: Vec<Arc<dyn Feature>>,
     ) -> anyhow::Result<Arc<Self>> {
-        let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
-        let trial_room = Arc::new(TrialWorkspace::new(&shared.host, compiler.clone())?);
+        let host = shared.host.clone();
+        let read_threads = ReadThreads::start(&host, &shared.faults)?;
+        let trial_workspace = Arc::new(TrialWorkspace::new(&host, compiler.clone())?);
         compiler.clear_leftovers();
-        let files = start::module_files(&shared.host.settings.data_dir);
-        let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
-        let withheld = Arc::default();
-        let directory = Arc::new(start_directory(&shared, &logs, &withheld)?);
-        let running = Arc::new(RunningMachines::new(&shared, directory.clone()));
-        let directory = DirectoryHandle::new(shared.host.clone(), directory, withheld);
-        let duties: Arc<dyn Ownership> = Arc::new(duties::DirectoryDuties::new(directory.clone(), running.clone()));
+        let files = start::module_files(&host.settings.data_dir);
+        let template_services = TemplateServices::new(compiler.clone(), files.clone());
+        let modules = Arc::new(DirectoryModules { files, directory: host.directory.subscribe() });
+
+        let publisher = Arc::default();
+        let directory_replica = Arc::new(directory_data::start_directory(&shared, &logs, &publisher)?);
+        let running = Arc::new(RunningMachines::new(&shared, directory_replica.clone()));
+        let directory = DirectoryHandle::new(host.clone(), directory_replica, publisher);
+        let duties: Arc<dyn Ownership> = Arc::new(DirectoryDuties::new(directory.clone(), running.clone()));
         controllers.set_ownership(&duties);
-        let machines = Self {
-            shared,
-            logs,
-            compiler,
-            modules: Arc::new(modules),
+
+        let features = FeatureList(features.into());
+        let storage = ReplicaStorage { shared: shared.clone(), logs: Arc::new(logs), running: running.clone() };
+        let starter = ReplicaStarter {
+            shared: shared.clone(),
+            storage: storage.clone(),
+            running: running.clone(),
+            compiler: compiler.clone(),
+            modules: modules.clone(),
             read_threads,
-            trial_workspace: trial_room,
-            snapshot_lock: Arc::default(),
-            checkpoint_turn: checkpoints::CheckpointThrottle::default(),
+            trial_workspace: trial_workspace.clone(),
+            checkpoint_throttle: CheckpointThrottle::default(),
+            features: Arc::new(features.clone()),
+        };
+        let state = host.directory.current();
+        storage.clear_dropped(&state)?;
+        starter.start_main(&state)?;
+
+        let snapshot_locks = SnapshotLocks::default();
+        let machines = Arc::new(Self {
+            resolver: MachineResolver::new(directory.clone(), running.clone()),
+            forwarding: Forwarding::new(directory.clone(), running.clone()),
+            first_writes: FirstWrites::new(directory.clone(), template_services),
+            members: MemberLookup::new(directory.clone(), running.clone()),
+            resumer: Resumer::new(directory.clone(), running.clone(), shared.crashes.clone()),
+            checks: ReadinessChecks::new(directory.clone(), running.clone()),
+            jobs: Arc::new(ReplicaJobs::new(starter, snapshot_locks.clone())),
+            stuck_jobs: Arc::default(),
+            _duties: duties,
+            host,
+            shared,
+            controllers,
             directory,
             running,
-            controllers,
-            _duties: duties,
-            some_are_elsewhere: AtomicBool::new(false),
-            last_examined_group: AtomicU64::new(0),
-            startup: Default::default(),
-            template_services: TemplateServices::default(),
+            storage,
+            snapshot_locks,
+            compiler,
+            modules,
+            trial_workspace,
             features,
-        };
-        let state = machines.shared.host.directory.current();
-        machines.clear_dropped(&state)?;
-        // The host is ready once `main` runs, so that is started here, and `follow_directory` starts the other
-        // machines. If modules must be fetched first, `follow_directory` starts `main` too.
-        let has_all_modules =
-            || state.modules.iter().all(|(digest, module)| machines.modules.files.has(digest, module));
-        if let Some(main) = state.machine(MAIN_NAME)
-            && has_all_modules()
-            && let Err(error) = machines.start_one(main)
-        {
-            // A damaged module is set aside when it is read, so it is missing now, and will be fetched. The host also
-            // keeps running if it has other machines to serve, or only lacks disk space.
-            let may_continue =
-                !has_all_modules() || machines.running.has_others_than_main() || is_lack_of_space(&error);
-            ensure!(may_continue, error);
-            machines.running.set_failed(main, chain(&*error));
-        }
-        let machines = Arc::new(machines);
+        });
         machines.features.iter().for_each(|feature| feature.clone().start(&machines));
         Ok(machines)
     }
 
-    /// Runs `prepare`, and then starts a machine, both on a thread that may block. Returns whether the machine runs.
-    async fn prepare_and_start(
-        self: &Arc<Self>,
-        record: Arc<MachineRecord>,
-        prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
-    ) -> bool {
-        let machines = self.clone();
-        let own_record = record.clone();
-        let started =
-            spawn_blocking(move || prepare(&machines, &own_record).and_then(|()| machines.start_one(&own_record)));
-        let Err(error) = started.await.unwrap_or_else(|panic| Err(panic.into())) else { return true };
-        self.running.set_failed(&record, chain(&*error));
-        false
-    }
-
-    /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
-    fn start_one(&self, record: &MachineRecord) -> anyhow::Result<()> {
-        let given_up = RemovedReplica::read(&self.shared.host.settings.data_dir, record.group)?;
-        if let Some(given_up) = given_up.filter(|given_up| !given_up.is_removed) {
-            self.remove_given_up(record.group, given_up)?;
-        }
-        let started = match &self.logs {
-            Logs::Durable(logs) => logs
-                .group_lazily(record.group)
-                .map_err(anyhow::Error::from)
-                .and_then(|log| self.start_machine(record, given_up, log)),
-            Logs::Memory(logs) => self.start_machine(record, given_up, logs.group(record.group)),
-        };
-        started.with_context(|| format!("the machine {}", record.name))
-    }
-
-    /// Opens a machine's data, starts its replica and its tasks, tells the features, and lets calls find it. `given_up`
-    /// has the promises of an earlier replica of the machine on this host.
-    fn start_machine<S: LogReader>(
-        &self,
-        record: &MachineRecord,
-        given_up: Option<RemovedReplica>,
-        log: S,
-    ) -> anyhow::Result<()> {
-        let host = &self.shared.host;
-        let faults = &self.shared.faults;
-        let folder = self.machine_folder(record.group);
-        if given_up.is_some() && log.last_index() == 0 {
-            // The new replica begins empty, but a snapshot may have arrived in the folder while the earlier replica
-            // stopped.
-            remove_folder(&folder)?;
-            if !has_replica(record, host.id()) {
-                return Ok(());
-            }
-        } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
-            // This is the first start of a machine that was restored from a backup on this host.
-            restores::move_into_place(host, record, &folder)?;
-        }
-        let blame = Blame::begin(record.group, record.resumed(), Work::Open);
-        let options = self.options_for(record, log.last_index())?;
-        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
-        drop(blame);
-        let lacks_data = machine.waits_for() == Some(WaitReason::Data);
-        let setup = ReplicaSetup {
-            group_id: record.group,
-            first_voters: &record.first_voters,
-            given_up,
-            resumption: record.resumption.clone(),
-        };
-        let replica = Replica::start(&self.shared, setup, log.clone(), Box::new(machine))?;
-        let replica = Arc::new(replica);
-        let group = replica.group.clone();
-        let node = replica.node.clone();
-        let writes = replica.writes.clone();
-        let reads =
-            ReadRouter::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
-        let log = Arc::new(applied_log::AppliedLog { storage: log, group: group.clone() });
-        let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
-        let settings_sync = SettingsSync {
-            host: host.clone(),
-            group: group.clone(),
-            reader: reader.clone(),
-            node: node.clone(),
-            writes: writes.clone(),
-            readiness: readiness.clone(),
-        };
-        replica.add_task(spawn_task("settings", faults.clone(), settings_sync.run()));
-        let machine = Machine {
-            host: host.clone(),
-            group: group.clone(),
-            origin: host.origin(record.group),
-            reads,
-            hold: Hold::from_record(host, record),
-            renaming: tokio::sync::Mutex::default(),
-            snapshots: SnapshotFolder::new(&folder),
-            node,
-            log: log.clone(),
-            replica: replica.clone(),
-            trials: Trials::new(self.trial_workspace.clone(), host.clone(), reader.clone(), log, record.group),
-            readiness,
-            writes: writes.clone(),
-            reader: reader.clone(),
-        };
-
-        let digests = exchange::share_digests(host.clone(), group.clone(), reader.clone());
-        replica.add_task(spawn_task("digests", faults.clone(), digests));
-        let clock = machine_time::watch(reader.clone(), group.watch_applied());
-        replica.add_task(spawn_task("clock", faults.clone(), clock));
-        let turn = self.checkpoint_turn.clone();
-        let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, reader, writes, turn);
-        replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
-        self.running.clear_start_failure(record.group);
-        let machine = Arc::new(machine);
-        self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
-        if lacks_data {
-            let sources = self.features.iter().filter_map(|feature| feature.clone().chunk_source()).collect();
-            let search = ChunkSearch::new(machine.clone()).run(sources, self.shared.damage.clone());
-            replica.add_task(spawn_task("chunk search", faults.clone(), search));
-        }
-        self.running.insert(machine);
-        Ok(())
-    }
-
-    /// Lets the features finish with a replica that is about to be removed, if the machine's record is known.
-    async fn before_removal(&self, record: Option<Arc<MachineRecord>>) {
-        let Some(record) = record else { return };
-        for feature in &self.features {
-            feature.before_removal(self, &record).await;
-        }
-    }
-
-    /// Stops a machine that was dropped, and removes its data.
-    fn drop_one(&self, group: u64) {
-        self.stop_one(group);
-        self.remove_data(group);
-        tracing::info!(group, "the machine was dropped");
-    }
-
-    /// Stops a machine's replica if it runs, and forgets that its start has failed. Keeps its data. Blocks.
-    fn stop_one(&self, group: u64) {
-        self.shared.groups.forget(group);
-        let running = self.running.remove(group);
-        self.running.clear_start_failure(group);
-        if let Some(machine) = running {
-            self.features.iter().for_each(|feature| feature.replica_stops(&machine));
-            self.shared.groups.remove(group);
-            self.trial_workspace.forget(group);
-            machine.group.folder.close();
-            machine.reader.retire();
-            machine.replica.stop();
-            machine.group.folder.wait_until_unused(STOP_TIMEOUT);
-            // Its last writes may still be queued, and a replica that starts again must not read its log before them.
-            self.shared.log.flush();
-        }
-    }
-
-    /// Removes the data of a stopped replica whose machine is now on other hosts. Its promises are kept.
-    fn give_up(&self, group: u64) -> anyhow::Result<()> {
-        let data_dir = &self.shared.host.settings.data_dir;
-        let earlier = RemovedReplica::read(data_dir, group)?;
-        let given_up = match &self.logs {
-            Logs::Durable(logs) => RemovedReplica::from_log(&logs.group(group)?, earlier)?,
-            Logs::Memory(logs) => RemovedReplica::from_log(&logs.group(group), earlier)?,
-        };
-        given_up.write(data_dir, group)?;
-        self.remove_given_up(group, given_up)?;
-        tracing::info!(group, "the machine's replica on this host was removed: others have it now");
-        Ok(())
-    }
-
-    /// Removes the log and the folder of a replica whose promises are recorded in `given_up`, and then records that
-    /// they are gone.
-    fn remove_given_up(&self, group: u64, given_up: RemovedReplica) -> anyhow::Result<()> {
-        ensure!(self.shared.log.remove(group), "the host is stopping");
-        remove_folder(&self.machine_folder(group))?;
-        RemovedReplica { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
-    }
-
-    /// What this host has of a machine, which may be on other hosts now.
-    pub fn stored_on_host(&self, group: u64) -> StoredReplica {
-        tokio::task::block_in_place(|| {
-            let given_up = RemovedReplica::read(&self.shared.host.settings.data_dir, group);
-            if self.machine_folder(group).is_dir() {
-                return StoredReplica::Data;
-            }
-            match given_up {
-                Ok(None) => StoredReplica::Nothing,
-                // A record that cannot be read may have promises too.
-                Ok(Some(_)) | Err(_) => StoredReplica::Promises,
-            }
-        })
-    }
-
-    fn machines_folder(&self) -> PathBuf {
-        telegraft_ports::anchor::resolve(&self.shared.host.settings.data_dir.join(MACHINES_FOLDER))
-    }
-
-    fn machine_folder(&self, group: u64) -> PathBuf {
-        self.machines_folder().join(group.to_string())
-    }
-
-    /// Removes the data of a dropped machine that has been stopped.
-    pub fn remove_data(&self, group: u64) {
-        self.shared.log.remove(group);
-        if let Err(error) = remove_folder(&self.machine_folder(group)) {
-            // The next start of the host tries again.
-            tracing::warn!(error = %chain(&*error), "the data of a dropped machine cannot be removed");
-        }
-        given_up::forget(&self.shared.host.settings.data_dir, group);
-    }
-
-    /// Removes the data of machines that were dropped while this host was down or could not remove it.
-    fn clear_dropped(&self, state: &State) -> anyhow::Result<()> {
-        let is_dropped =
-            |group: &u64| (MAIN_GROUP..=state.last_group).contains(group) && !state.machines.contains_key(group);
-        let mut groups: Vec<u64> = match &self.logs {
-            Logs::Durable(logs) => logs.groups()?,
-            Logs::Memory(_) => Vec::new(),
-        };
-        if let Ok(folders) = fs::read_dir(self.machines_folder()) {
-            groups.extend(folders.flatten().filter_map(|folder| folder.file_name().to_str()?.parse::<u64>().ok()));
-        }
-        groups.extend(given_up::groups(&self.shared.host.settings.data_dir));
-        groups.sort_unstable();
-        groups.dedup();
-        groups.into_iter().filter(is_dropped).for_each(|group| self.remove_data(group));
-        Ok(())
-    }
-
-    /// Waits for the lock on snapshots. Until the result is dropped, no other task takes or removes a snapshot, or
-    /// compacts a log.
-    pub async fn lock_snapshots(&self) -> OwnedMutexGuard<()> {
-        self.snapshot_lock.clone().lock_owned().await
-    }
-
-    /// The machine of a record. After a start of the host, waits until it runs here.
-    async fn wait_for_machine(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
-        if !has_replica(record, self.shared.host.id()) && self.running.replica(record.group).is_none() {
-            return Err(self.refuse_elsewhere(record));
-        }
-        self.running.until_running(record.group).await.ok_or_else(|| {
-            let message = match self.running.start_failure(record.group) {
-                Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
-                None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
-            };
-            Refusal::new(Cause::StartingOrStopping, message)
-        })
-    }
-
-    /// The parts that all groups of this host share.
-    pub fn shared(&self) -> &ReplicaServices {
-        &self.shared
-    }
-
-    /// What runs on top of the replicas.
-    pub fn features(&self) -> &[Arc<dyn Feature>] {
-        &self.features
-    }
-
-    /// What the features report of a subject now.
+    /// What the features report of a subject now. The host's own problems include the replicas that it cannot change.
     pub fn problems(&self, subject: ReportScope<'_>) -> Problems {
         let mut problems = Problems::default();
+        if matches!(subject, ReportScope::Host) {
+            self.stuck_jobs.conditions().into_iter().for_each(|condition| problems.add(condition));
+        }
         self.features.iter().for_each(|feature| feature.report(self, subject, &mut problems));
         problems
     }
-
-    /// The compiler of this host.
-    pub fn compiler(&self) -> &Compiler {
-        &self.compiler
-    }
-
-    /// The files of the directory's modules.
-    pub fn module_files(&self) -> &ModuleFiles {
-        &self.modules.files
-    }
-}
-
-/// Opens the directory, and starts its replica. The first voter of its group is the host that has founded the cluster.
-fn start_directory(
-    shared: &ReplicaServices,
-    logs: &Logs,
-    withheld: &Arc<DirectoryPublisher>,
-) -> anyhow::Result<Replica> {
-    let founder = [shared.host.member.founder];
-    match logs {
-        Logs::Durable(logs) => {
-            let log = logs.group(DIRECTORY_GROUP)?;
-            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
-            directory.recover_modules_from_log(&log)?;
-            Replica::start(shared, ReplicaSetup::for_directory(&founder), log, directory)
-        }
-        Logs::Memory(logs) => {
-            let log = logs.group(DIRECTORY_GROUP);
-            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
-            Replica::start(shared, ReplicaSetup::for_directory(&founder), log, directory)
-        }
-    }
-}
-
-/// Removes a machine's folder, if it exists.
-fn remove_folder(folder: &Path) -> anyhow::Result<()> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Whether a machine could not be started only because the disk has no room for it. The host then runs, and tries
-/// again.
-fn is_lack_of_space(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::NoSpace)
 }

@@ -10,10 +10,11 @@ use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{disk::space::Space, process::simulated::SimulatedConditions};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::process::crashes::Work;
+use telegraft_server_replica::{Replica, ReplicaServices, process::crashes::Work};
 use telegraft_server_transport::connections;
 
-use super::{Machines, space_recovery};
+use super::space_recovery;
+use crate::modules::stored::DirectoryModules;
 
 /// What a machine needs to know of this host.
 struct HostSurroundings(Arc<HostState>);
@@ -34,59 +35,48 @@ impl fmt::Debug for HostSurroundings {
     }
 }
 
-impl Machines {
-    /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has
-    /// crashed the host repeatedly.
-    pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
-        let host = &self.shared.host;
-        let crash = self.shared.crashes.halting_crash(record.group, record.resumed());
-        if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
-            bail!(crash.stop(&record.name).why);
-        }
-        // A stand-in is the one replica that an order to resume allows to apply a range of entries with its own engine.
-        let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
-        let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
-        Ok(MachineOptions {
-            idle_readers_max: connections::idle_readers(&host.settings.machine),
-            checkpoint_bytes: Some(SimulatedConditions::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
-            modules: Some(self.modules.clone()),
-            host: Some(Arc::new(HostSurroundings(host.clone()))),
-            crash_halt: crash.map(|crash| crash.stop(&record.name)),
-            stands_in: stand_in.map(|by| by.after + 1..=by.through),
-            commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
-            session_entries: SimulatedConditions::at_start().session_entries.unwrap_or(SESSION_ENTRIES),
-            failpoint: failpoint(),
-            free_bytes: space_recovery::free_bytes,
-            reserve_bytes: Space::reserve_bytes_for_transactions(&host.settings.disk),
-            writable_bytes: Space::bytes_needed_for_writes(&host.settings.disk),
-            ..MachineOptions::default()
-        })
+/// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has
+/// crashed the host repeatedly.
+pub(super) fn options_for(
+    shared: &ReplicaServices,
+    modules: &Arc<DirectoryModules>,
+    record: &MachineRecord,
+    last_index: Index,
+) -> anyhow::Result<MachineOptions> {
+    let host = &shared.host;
+    let crash = shared.crashes.halting_crash(record.group, record.resumed());
+    if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
+        bail!(crash.stop(&record.name).why);
     }
+    // A stand-in is the one replica that an order to resume allows to apply a range of entries with its own engine.
+    let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
+    let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
+    Ok(MachineOptions {
+        idle_readers_max: connections::idle_readers(&host.settings.machine),
+        checkpoint_bytes: Some(SimulatedConditions::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
+        modules: Some(modules.clone()),
+        host: Some(Arc::new(HostSurroundings(host.clone()))),
+        crash_halt: crash.map(|crash| crash.stop(&record.name)),
+        stands_in: stand_in.map(|by| by.after + 1..=by.through),
+        commits_singly_through: if shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
+        session_entries: SimulatedConditions::at_start().session_entries.unwrap_or(SESSION_ENTRIES),
+        failpoint: failpoint(),
+        free_bytes: space_recovery::free_bytes,
+        reserve_bytes: Space::reserve_bytes_for_transactions(&host.settings.disk),
+        writable_bytes: Space::bytes_needed_for_writes(&host.settings.disk),
+        ..MachineOptions::default()
+    })
+}
 
-    /// Whether the replica of a machine must be restarted for the newest order to resume. That is so if it was started
-    /// before the order, and has halted, is going to halt at an entry that has crashed the host, or would treat entries
-    /// differently.
-    pub(super) fn needs_restart_to_resume(&self, record: &MachineRecord) -> bool {
-        let (Some(replica), Some(newest)) = (self.running.replica(record.group), &record.resumption) else {
-            return false;
-        };
-        let group = &replica.group;
-        let own = &replica.group.resumption;
-        let may_halt =
-            group.status.halted().is_some() || self.shared.crashes.halting_crash(group.id, own.count).is_some();
-        own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
-    }
-
-    /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
-    pub(super) async fn restart(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
-        let _snapshot_lock = self.lock_snapshots().await;
-        tracing::info!(group = record.group, "the machine starts again, because it was resumed");
-        let stop = |machines: &Self, record: &MachineRecord| {
-            machines.stop_one(record.group);
-            Ok(())
-        };
-        self.prepare_and_start(record, stop).await
-    }
+/// Whether the replica of a machine must be restarted for the newest order to resume. That is so if it was started
+/// before the order, and has halted, is going to halt at an entry that has crashed the host, or would treat entries
+/// differently.
+pub(super) fn needs_restart_to_resume(shared: &ReplicaServices, replica: &Replica, record: &MachineRecord) -> bool {
+    let Some(newest) = &record.resumption else { return false };
+    let group = &replica.group;
+    let own = &replica.group.resumption;
+    let may_halt = group.status.halted().is_some() || shared.crashes.halting_crash(group.id, own.count).is_some();
+    own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
 }
 
 /// The failpoint that tests simulate for a machine that starts now.

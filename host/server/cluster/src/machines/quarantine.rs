@@ -2,12 +2,10 @@
 //! revoked tokens, and send writes to machines that have been renamed. Owns that it is not ready, and the refusal of
 //! its clients.
 
-use telegraft_directory::MAIN_NAME;
 use telegraft_server_access::guard::Guard;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_replica::group::state::GroupState;
 
-use super::Machines;
+use super::directory_handle::DirectoryHandle;
 use crate::modules::descriptors;
 
 /// What an operator does about such a host.
@@ -33,34 +31,25 @@ fn quarantine_refusal() -> Refusal {
     Refusal::new(Cause::Halted, message)
 }
 
-impl Machines {
+impl DirectoryHandle {
     /// Why this host serves no clients, and what to do; `None` unless its directory is quarantined.
-    pub fn directory_quarantine(&self) -> Option<String> {
-        let status = &self.directory.replica.group.status;
+    pub fn quarantine_message(&self) -> Option<String> {
+        let status = &self.replica.group.status;
         let why = status.has_forked().then(|| status.halted().unwrap_or_default())?;
         Some(format!(
             "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
         ))
     }
 
-    /// Why the directory has halted on this host, for the status of the machine of `group`. `None` for all machines but
-    /// `main`: the directory has no status of its own, and all hosts have `main`.
-    pub fn directory_trouble(&self, group: &GroupState) -> Option<String> {
-        let why = self.directory.replica.group.status.halted()?;
-        (self.shared.host.machine_name(group.id) == MAIN_NAME).then(|| {
-            self.directory_quarantine().unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
-        })
-    }
-
     /// Refuses a client's call if the directory is quarantined.
-    pub fn check_directory(&self) -> Result<(), Refusal> {
-        if self.directory.replica.group.status.has_forked() { Err(quarantine_refusal()) } else { Ok(()) }
+    pub fn check_not_quarantined(&self) -> Result<(), Refusal> {
+        if self.replica.group.status.has_forked() { Err(quarantine_refusal()) } else { Ok(()) }
     }
 
-    /// Like [`Self::check_directory`], but lets the methods for health and rescue pass. Returns the guard that then
+    /// Like [`Self::check_not_quarantined`], but lets the methods for health and rescue pass. Returns the guard that then
     /// replaces `guard`: a quarantined directory is never confirmed.
     pub fn guard_for_rescue(&self, guard: &Guard, path: &str) -> Result<Option<Guard>, Refusal> {
-        match self.check_directory() {
+        match self.check_not_quarantined() {
             Err(_) if RESCUE_METHODS.contains(&path) || descriptors::is_health(path) => {
                 Ok(Some(guard.without_confirmations()))
             }
@@ -70,7 +59,7 @@ impl Machines {
 
     /// Waits until the directory is quarantined, and returns the refusal that ends a subscription.
     pub fn until_quarantined(&self) -> impl Future<Output = Refusal> + use<> {
-        let group = self.directory.replica.group.clone();
+        let group = self.replica.group.clone();
         async move {
             group.status.until_forked().await;
             quarantine_refusal()

@@ -9,14 +9,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_directory::State;
+use telegraft_directory::{State, has_replica};
 use telegraft_proto::internal::{Command, Fence, MachineRecord, RevisionTurn};
 use telegraft_raft::Index;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
 
-use super::{Machine, Machines, sealing};
+use super::{
+    directory_handle::DirectoryHandle, forwarding::refuse_elsewhere, machine::Machine, running::RunningMachines,
+    sealing,
+};
 use crate::requester::check_fence;
 
 /// How long a call waits for a change of its machine's record that is under way. Usually that takes a few commits.
@@ -24,6 +27,9 @@ const RECORD_CHANGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a call waits until a renamed machine has the settings of its new name.
 const SETTINGS_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Time limit for confirming that a machine does not exist.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A machine, and what the directory said when its name was resolved.
 #[derive(Clone)]
@@ -98,7 +104,18 @@ impl Machine {
     }
 }
 
-impl Machines {
+/// Finds the machines of calls by their names. Cheap to clone.
+#[derive(Clone)]
+pub struct MachineResolver {
+    pub(super) directory: DirectoryHandle,
+    running: Arc<RunningMachines>,
+}
+
+impl MachineResolver {
+    pub(super) fn new(directory: DirectoryHandle, running: Arc<RunningMachines>) -> Self {
+        Self { directory, running }
+    }
+
     /// Like [`Self::resolve_for_calls`], for a caller that reads through the machine's reader itself. Also makes the
     /// writes that this host has applied visible to that reader.
     pub async fn resolve_for_reading(&self, name: &str) -> Result<ResolvedMachine, Refusal> {
@@ -152,7 +169,7 @@ impl Machines {
     /// Such a directory never learns of a new epoch, and a backup is the only way to save a machine that has no other
     /// replica.
     async fn resolve_for_backup(&self, name: &str) -> Result<ResolvedMachine, Refusal> {
-        if self.check_directory().is_ok() {
+        if self.directory.check_not_quarantined().is_ok() {
             return self.resolve_for_reading(name).await;
         }
         let (machine, _) = self.resolve_once(name).await?;
@@ -163,7 +180,7 @@ impl Machines {
     /// Resolves a name again after its machine `old` was found sealed, or being sealed. First waits a moment for the
     /// directory to record the result, such as a rename, with a new epoch.
     async fn resolve_after_seal(&self, name: &str, old: ResolvedMachine) -> Result<ResolvedMachine, Refusal> {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let group = old.group.id;
         let fence = old.reader.fence();
         let has_ended = until_record(host, group, RECORD_CHANGE_TIMEOUT, |record| record.epoch > old.epoch).await;
@@ -177,7 +194,7 @@ impl Machines {
     /// Unseals a machine with a fence of which the directory knows nothing, so that nobody would ever finish or undo
     /// the seal. That happens if the cluster was recovered from a host whose directory was behind.
     async fn undo_orphaned_seal(&self, fence: Fence) {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let deadline = Instant::now() + RECORD_CHANGE_TIMEOUT;
         let is_lost = || {
             let state = host.directory.current();
@@ -192,7 +209,7 @@ impl Machines {
 
     /// The machine that has a name in this host's directory, and whether it is being sealed.
     async fn resolve_once(&self, name: &str) -> Result<(ResolvedMachine, bool), Refusal> {
-        let state = self.directory_after_lookup(name).await;
+        let state = self.directory.state_after_lookup(name).await;
         let Some(record) = state.machine(name) else {
             return Err(Box::pin(self.refuse_unknown(name)).await);
         };
@@ -207,6 +224,37 @@ impl Machines {
             },
             record.sealing,
         ))
+    }
+
+    /// The machine of a record. After a start of the host, waits until it runs here.
+    async fn wait_for_machine(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
+        if !has_replica(record, self.directory.host.id()) && self.running.replica(record.group).is_none() {
+            return Err(refuse_elsewhere(&self.directory.host, record));
+        }
+        self.running.until_running(record.group).await.ok_or_else(|| {
+            let message = match self.running.start_failure(record.group) {
+                Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
+                None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
+            };
+            Refusal::new(Cause::StartingOrStopping, message)
+        })
+    }
+
+    /// The refusal of a call to a machine that this host does not know. It is final only if this host is not behind.
+    async fn refuse_unknown(&self, name: &str) -> Refusal {
+        let unknown = self.directory.host.unknown_machine(name);
+        if unknown.cause != Cause::NoSuchTarget {
+            return unknown;
+        }
+        let current =
+            self.directory.current_state(Instant::now() + self.directory.host.majority_timeout(UNKNOWN_TIMEOUT)).await;
+        if current.is_ok_and(|state| state.machine(name).is_none()) {
+            return unknown;
+        }
+        Refusal::new(
+            Cause::NotCaughtUp,
+            format!("this host knows no machine {name}, but may be behind: ask another host"),
+        )
     }
 }
 

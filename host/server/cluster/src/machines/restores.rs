@@ -1,11 +1,10 @@
-//! Backups from which machines are being created on this host: receives and checks them, moves their files to the
-//! machines, and removes those that no machine needs.
+//! Backups from which machines are being created on this host: receives and checks them, and moves their files to
+//! the machines.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -19,17 +18,13 @@ use telegraft_proto::{
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::{Replica, start::MACHINES_FOLDER};
-use tokio::{io::AsyncWriteExt as _, task::spawn_blocking, time::Instant};
+use telegraft_server_replica::start::MACHINES_FOLDER;
+use tokio::{io::AsyncWriteExt as _, task::spawn_blocking};
 
 use super::hold;
 
 /// The folder for their files.
 pub const RESTORES_FOLDER: &str = "restores";
-/// How long to wait for the directory before the next attempt.
-const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for entries that were proposed before this host's start.
-const IN_FLIGHT_GRACE: Duration = Duration::from_secs(5);
 
 /// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that
 /// machine still applies meanwhile, and make the writes that are in doubt there expire.
@@ -61,7 +56,7 @@ pub fn move_into_place(host: &HostState, record: &MachineRecord, folder: &Path) 
 }
 
 /// The folder for unfinished copies, if the machines are on another disk than the rest of the data folder.
-fn drafts_folder(host: &HostState) -> PathBuf {
+pub(super) fn drafts_folder(host: &HostState) -> PathBuf {
     anchor::resolve(&host.settings.data_dir.join(MACHINES_FOLDER)).join(RESTORES_FOLDER)
 }
 
@@ -103,42 +98,6 @@ fn copy_durably(from: &Path, to: &Path, reserve_bytes: u64) -> anyhow::Result<()
         }
     }
     Ok(fs::File::open(to)?.sync_all()?)
-}
-
-/// Removes the backups that an earlier process has left, unless a machine was created from them. The folders are listed
-/// at once, before this host takes requests, so that the returned task cannot remove the backup of a new restore.
-pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Future<Output = ()> {
-    let folders = [host.settings.data_dir.join(RESTORES_FOLDER), drafts_folder(&host)];
-    let listings = folders.iter().filter_map(|folder| fs::read_dir(folder).ok());
-    let leftovers: Vec<PathBuf> = listings.flatten().flatten().map(|entry| entry.path()).collect();
-    async move {
-        if leftovers.is_empty() {
-            return;
-        }
-        // A machine may have been created of which this host has not heard yet.
-        loop {
-            let deadline = Instant::now() + DIRECTORY_TIMEOUT;
-            if directory.until_current(&host, deadline.into()).await.is_ok() {
-                break;
-            }
-            tokio::time::sleep_until(deadline).await;
-        }
-        // Its creation may also have been on its way to the leader when this host stopped.
-        tokio::time::sleep(IN_FLIGHT_GRACE).await;
-        let state = host.directory.current();
-        if state.machines.is_empty() {
-            // The directory is being rebuilt.
-            return;
-        }
-        for path in leftovers {
-            let name = path.file_name().unwrap_or_default();
-            if !state.machines.values().any(|machine| *machine.restored == *name)
-                && let Err(error) = tokio::fs::remove_dir_all(&path).await
-            {
-                tracing::warn!(%error, "the files of a backup cannot be removed from {}", path.display());
-            }
-        }
-    }
 }
 
 /// The files of a machine that is to be restored from a backup. They are removed on drop, unless the machine was

@@ -21,14 +21,18 @@ use telegraft_proto::internal::{
     replica_standing::Halt,
 };
 use telegraft_raft::{Index, NodeId};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::calling::client::{Call, SHORT_TIMEOUT};
-use telegraft_server_replica::{ReplicaServices, group::status::ReplicaStatus, process::crashes::Work};
+use telegraft_server_replica::{
+    group::status::ReplicaStatus,
+    process::crashes::{Crashes, Work},
+};
 
-use super::Machines;
+use super::{directory_handle::DirectoryHandle, running::RunningMachines};
 
-/// Interval at which to look whether the replicas follow an order.
-const INTERVAL: Duration = Duration::from_millis(50);
+/// Pauses between the looks at whether the replicas follow an order.
+const POLL_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(200));
 
 /// How a machine is to continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,11 +48,24 @@ pub enum ResumeMode {
 /// The standing of each replica; `None` if its host does not answer.
 type Standings = BTreeMap<NodeId, Option<ReplicaStanding>>;
 
-impl Machines {
+/// Finds out why replicas have halted, and orders them to continue. Cheap to clone.
+#[derive(Clone)]
+pub struct Resumer {
+    directory: DirectoryHandle,
+    running: Arc<RunningMachines>,
+    crashes: Arc<Crashes>,
+}
+
+impl Resumer {
+    pub(super) fn new(directory: DirectoryHandle, running: Arc<RunningMachines>, crashes: Arc<Crashes>) -> Self {
+        Self { directory, running, crashes }
+    }
+
     /// The *standing* of this host's replica of a group: whether and why it has halted, and how far it has applied.
     /// `None` if the replica does not run, unless the reason is that opening it has crashed the host repeatedly.
     pub fn standing(&self, group: u64) -> Option<ReplicaStanding> {
-        let ReplicaServices { host, crashes, .. } = &self.shared;
+        let host = &self.directory.host;
+        let crashes = &self.crashes;
         let base = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
         let Some(replica) = self.running.replica(group) else {
             let resumed = host.directory.current().machines.get(&group)?.resumed();
@@ -84,7 +101,7 @@ impl Machines {
 
     /// Asks for the standings of all hosts that have a replica of a machine, or are about to give theirs up.
     async fn standings(&self, record: &MachineRecord) -> Standings {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let group = record.group;
         let members = self.running.replica(group).map(|replica| replica.group.members()).unwrap_or_default();
         let directory = host.directory.current();
@@ -103,39 +120,40 @@ impl Machines {
         }
         ids.iter().copied().zip(join_all(calls).await).collect()
     }
-}
 
-/// Checks that a machine may continue in this way, and orders it. Returns the order when all replicas that answer
-/// follow it, or at the deadline.
-///
-/// # Errors
-///
-/// If the machine must not continue in this way, or the directory does not take the order.
-pub async fn resume(
-    machines: &Arc<Machines>,
-    name: &str,
-    mode: ResumeMode,
-    actor: Option<Actor>,
-    deadline: Instant,
-) -> Result<ResumeMachine, Refusal> {
-    let host = &machines.shared.host;
-    let refuse = |message: String| Refusal::new(Cause::PreconditionFailed, message);
-    let state = machines.directory.current_state(deadline).await?;
-    let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
-    if !state.supports(ClusterFeature::Resumption) {
-        return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
-    }
-    let order = plan_order(record, mode, &machines.standings(record).await).map_err(refuse)?;
-    machines.directory.replica.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
-    let has_followed =
-        |it: &ReplicaStanding| it.resumed > order.count || (mode == ResumeMode::Again && it.halt() == Halt::None);
-    while Instant::now() + SHORT_TIMEOUT < deadline {
-        tokio::time::sleep(INTERVAL).await;
-        if machines.standings(record).await.values().flatten().all(has_followed) {
-            break;
+    /// Checks that a machine may continue in this way, and orders it. Returns the order when all replicas that answer
+    /// follow it, or at the deadline.
+    ///
+    /// # Errors
+    ///
+    /// If the machine must not continue in this way, or the directory does not take the order.
+    pub async fn resume(
+        &self,
+        name: &str,
+        mode: ResumeMode,
+        actor: Option<Actor>,
+        deadline: Instant,
+    ) -> Result<ResumeMachine, Refusal> {
+        let host = &self.directory.host;
+        let refuse = |message: String| Refusal::new(Cause::PreconditionFailed, message);
+        let state = self.directory.current_state(deadline).await?;
+        let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
+        if !state.supports(ClusterFeature::Resumption) {
+            return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
         }
+        let order = plan_order(record, mode, &self.standings(record).await).map_err(refuse)?;
+        self.directory.replica.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
+        let has_followed =
+            |it: &ReplicaStanding| it.resumed > order.count || (mode == ResumeMode::Again && it.halt() == Halt::None);
+        let mut backoff = POLL_PAUSES;
+        while Instant::now() + SHORT_TIMEOUT < deadline {
+            tokio::time::sleep(backoff.next_pause()).await;
+            if self.standings(record).await.values().flatten().all(has_followed) {
+                break;
+            }
+        }
+        Ok(order)
     }
-    Ok(order)
 }
 
 /// Builds the order to resume a machine. The error says why the standings of its replicas do not allow that.

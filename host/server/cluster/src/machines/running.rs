@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::{Mutex, RwLock};
@@ -16,29 +16,30 @@ use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_server_base::process::thread_safe::thread_safe;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{Replica, ReplicaServices, group::groups::Groups, start};
+use tokio::{sync::watch, time::timeout};
 
 use super::machine::Machine;
 
 /// Maximum time for which a call waits until its machine runs.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which such a call checks whether the machine runs.
-const START_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of machines that a periodic task looks at in its usual interval.
 const SCANNED_PER_INTERVAL: usize = 1_250;
 
 /// The replicas that run on this host.
 pub struct RunningMachines {
-    host: Arc<HostState>,
+    pub(crate) host: Arc<HostState>,
     groups: Groups,
     /// The directory's replica, which runs as long as the host.
     directory: Arc<Replica>,
     machines: RwLock<BTreeMap<u64, Arc<Machine>>>,
     /// Why machines could not be started on this host, by group.
     start_failures: Mutex<BTreeMap<u64, String>>,
+    /// Reports each machine that has started, or has failed to.
+    starts: watch::Sender<()>,
 }
 
-thread_safe!(RunningMachines: host, groups, directory, machines, start_failures);
+thread_safe!(RunningMachines: host, groups, directory, machines, start_failures, starts);
 
 impl RunningMachines {
     /// The replicas of a host on which only the directory runs yet.
@@ -49,12 +50,19 @@ impl RunningMachines {
             directory,
             machines: RwLock::default(),
             start_failures: Mutex::default(),
+            starts: watch::Sender::default(),
         }
     }
 
     /// Lets calls find a machine that has started.
     pub(super) fn insert(&self, machine: Arc<Machine>) {
         self.machines.write().insert(machine.group.id, machine);
+        self.starts.send_replace(());
+    }
+
+    /// Reports whenever a machine has started on this host, or its start has failed.
+    pub fn watch_starts(&self) -> watch::Receiver<()> {
+        self.starts.subscribe()
     }
 
     /// Hides a machine that is about to stop from calls, and returns it.
@@ -155,17 +163,30 @@ impl RunningMachines {
 
     /// The machine of a group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
     pub(super) async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
-        let started_at = Instant::now();
+        if let Some(machine) = self.by_group(group) {
+            return Some(machine);
+        }
+        // Boxed, because every call of a machine has this future, and few of them wait.
+        Box::pin(timeout(START_TIMEOUT, self.until_started(group))).await.ok()?
+    }
+
+    /// Like [`Self::until_running`], without a time limit.
+    async fn until_started(&self, group: u64) -> Option<Arc<Machine>> {
+        let mut starts = self.watch_starts();
+        let mut directory = self.host.directory.subscribe();
         loop {
             if let Some(machine) = self.by_group(group) {
                 return Some(machine);
             }
-            if !self.will_run(group) || started_at.elapsed() > START_TIMEOUT {
+            if !self.will_run(group) {
                 return None;
             }
             // This puts the group's start ahead of the other machines that wait for theirs.
             self.groups.request_start(group, None);
-            tokio::time::sleep(START_INTERVAL).await;
+            tokio::select! {
+                changed = starts.changed() => changed.ok()?,
+                changed = directory.changed() => changed.ok()?,
+            }
         }
     }
 
@@ -219,5 +240,6 @@ impl RunningMachines {
             tracing::error!("a machine cannot be started on this host, which will try again: {why}");
         }
         failed.insert(group, why);
+        self.starts.send_replace(());
     }
 }

@@ -1,35 +1,31 @@
 //! Takes names away from machines: records the intent in the directory, has a fence applied in each machine that loses
-//! its name, and then has the directory change the names. Owns how long that may take, and undoes an intent whose
-//! command has died.
+//! its name, and then has the directory change the names. Owns how long that may take.
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::future::select_all;
-use imbl::ordmap::DiffItem;
 use telegraft_directory::{ClusterFeature, State, command};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     BeginSealing, Command, Fence, Fences, Seal, begin_sealing::Change, command::Body, directory_command,
 };
 use telegraft_raft::NodeId;
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::state::HostState;
-use telegraft_server_replica::routing::{forward::ForwardResult, writes::WriteRouter};
+use telegraft_server_replica::routing::{
+    forward::{ForwardResult, Forwarder},
+    writes::WriteRouter,
+};
 
-use super::Machines;
+use super::{directory_handle::DirectoryHandle, running::RunningMachines};
 
 /// Maximum time in which the machines must have applied their fences. It is enough for an election.
 const SEAL_TIME_MAX: Duration = Duration::from_secs(5);
-/// Time after which an intent counts as abandoned.
-const INTENT_TIME_MAX: Duration = Duration::from_secs(8);
-/// Pause before a host is asked again to propose a fence.
-const PAUSE: Duration = Duration::from_millis(25);
-/// Interval at which the age of intents is checked, while there are some.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Pauses before a host is asked again to propose a fence.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(100));
 
 /// The risk of a change without a fence, for messages.
 const UNSEALED_RISK: &str = "hosts that are cut off may still serve it by that name until they hear of the change, and writes that they \
@@ -44,7 +40,15 @@ pub struct SealResult {
     pub warning: Option<String>,
 }
 
-impl Machines {
+/// Seals machines. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Sealer {
+    pub(crate) directory: DirectoryHandle,
+    pub(crate) running: Arc<RunningMachines>,
+    pub(crate) forwarder: Forwarder,
+}
+
+impl Sealer {
     /// Seals the machines that would lose their names by a change. With `force`, continues without those that cannot be
     /// sealed.
     ///
@@ -52,7 +56,7 @@ impl Machines {
     ///
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
     pub(crate) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<SealResult, Refusal> {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let started_at = Instant::now();
         let knows_fences = |state: Arc<State>| state.supports(ClusterFeature::Sealing);
         if !knows_fences(host.directory.current()) && !knows_fences(self.directory.current_state(deadline).await?) {
@@ -90,7 +94,7 @@ impl Machines {
         let seal = Command { body: Some(Body::Seal(Seal { epoch })), ..Command::default() };
         // This host may have no replica, and then does not know the leader. So all hosts are asked at once, which is
         // harmless because a fence may be applied more than once.
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let hosts: Vec<NodeId> = host.peers.all().keys().copied().chain([host.id()]).collect();
         let attempts = hosts.into_iter().map(|id| Box::pin(self.until_applied_by(id, group, &seal, end)));
         tokio::time::timeout_at(end.into(), select_all(attempts)).await.is_ok()
@@ -98,10 +102,11 @@ impl Machines {
 
     /// Asks one host to propose a command, until it leads the group and has applied it.
     async fn until_applied_by(&self, id: NodeId, group: u64, command: &Command, end: Instant) {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
+        let mut backoff = RETRY_PAUSES;
         loop {
             let is_applied = if id != host.id() {
-                matches!(self.shared.forward.call(group, id, command, end).await, ForwardResult::Answered(Ok(_)))
+                matches!(self.forwarder.call(group, id, command, end).await, ForwardResult::Answered(Ok(_)))
             } else if let Some(replica) = self.running.wait_for_replica(group).await {
                 matches!(replica.writes.submit_if_leader(command.clone(), end).await, Some(Ok(_)))
             } else {
@@ -113,7 +118,7 @@ impl Machines {
             if is_applied || (group <= state.last_group && !state.machines.contains_key(&group)) {
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(backoff.next_pause()).await;
         }
     }
 }
@@ -126,46 +131,15 @@ fn not_sealed(name: &str) -> Refusal {
     Refusal::new(Cause::PreconditionFailed, message)
 }
 
-/// Ends intents without a change of names. If that fails, [`undo_abandoned`] tries again.
+/// Ends intents without a change of names. If that fails, the controller of `abandoned_seals` tries again.
 pub async fn undo(directory: &WriteRouter, fences: Vec<Fence>) {
-    let end = command(directory_command::Body::EndSealing(Fences { fences }));
-    if let Err(refusal) = directory.submit(end, directory.deadline(None)).await {
+    if let Err(refusal) = end_intents(directory, fences).await {
         tracing::warn!(refusal = %chain(&refusal), "a machine that keeps its name may refuse calls until the directory answers");
     }
 }
 
-/// Undoes the intents that have lasted longer than `INTENT_TIME_MAX`, because the host that began them has probably
-/// died. Runs on every host, as long as the host runs.
-pub async fn undo_abandoned(host: Arc<HostState>, directory: WriteRouter) {
-    let mut states = host.directory.subscribe();
-    let mut known = Arc::<State>::default();
-    // By group: the epoch of the fence, and when this host has first seen the intent.
-    let mut intents = BTreeMap::<u64, (u64, Instant)>::new();
-    loop {
-        let newest = states.borrow_and_update().clone();
-        for change in known.machines.diff(&newest.machines) {
-            match change {
-                DiffItem::Add(group, record) | DiffItem::Update { new: (group, record), .. } if record.sealing => {
-                    let epoch = record.epoch.saturating_add(1);
-                    let same = intents.remove(group).filter(|(known, _)| *known == epoch);
-                    intents.insert(*group, same.unwrap_or((epoch, Instant::now())));
-                }
-                DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _) => {
-                    intents.remove(group);
-                }
-            }
-        }
-        known = newest;
-        let abandoned = intents.iter().filter(|(_, (_, seen))| seen.elapsed() > INTENT_TIME_MAX);
-        let abandoned: Vec<Fence> = abandoned.map(|(&group, &(epoch, _))| Fence { group, epoch }).collect();
-        if !abandoned.is_empty() {
-            tracing::info!(?abandoned, "a command that renames or drops a machine has not ended: the name stays");
-            undo(&directory, abandoned).await;
-        }
-        if !intents.is_empty() {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        } else if states.changed().await.is_err() {
-            return;
-        }
-    }
+/// Like [`undo`], for a caller that reports the failure itself.
+pub(super) async fn end_intents(directory: &WriteRouter, fences: Vec<Fence>) -> Result<(), Refusal> {
+    let end = command(directory_command::Body::EndSealing(Fences { fences }));
+    directory.submit(end, directory.deadline(None)).await.map(drop)
 }

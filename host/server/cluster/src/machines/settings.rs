@@ -14,7 +14,11 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::routing::reads::read_blocking;
 use tonic::Code;
 
-use super::{Machines, inheritance::until_inherited, resolved::ResolvedMachine};
+use super::{
+    directory_handle::DirectoryHandle,
+    inheritance::until_inherited,
+    resolved::{MachineResolver, ResolvedMachine},
+};
 use crate::requester::Requester;
 
 /// The settings that a machine's module sees on this host.
@@ -69,13 +73,13 @@ pub(super) async fn submit(
 
 /// The settings that a prefix and the shorter ones give machines.
 pub async fn prefix_settings(
-    machines: &Machines,
+    directory: &DirectoryHandle,
     requester: &Requester<'_>,
     pattern: &str,
 ) -> Result<SettingList, Refusal> {
     permit_prefix(requester, Permission::Inspect, pattern)?;
     Ok(SettingList {
-        settings: settings_for_pattern(&*machines.directory.current_state(requester.deadline()).await?, pattern),
+        settings: settings_for_pattern(&*directory.current_state(requester.deadline()).await?, pattern),
         index: 0,
     })
 }
@@ -103,7 +107,7 @@ pub async fn change_prefix(
 
 /// Waits until a machine has taken a change of a prefix.
 pub async fn until_taken(
-    machines: &Machines,
+    resolver: &MachineResolver,
     requester: &Requester<'_>,
     request: AwaitSettings,
 ) -> Result<(), Refusal> {
@@ -111,7 +115,7 @@ pub async fn until_taken(
     if !requester.host.directory.wait_until(deadline, |state| state.index >= request.version).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "this host does not know that change: ask another host"));
     }
-    let machine = machines.resolve_for_calls(&request.machine).await?;
+    let machine = resolver.resolve_for_calls(&request.machine).await?;
     machine.check_not_halted()?;
     // A replica that is behind may have the new values from before the previous change.
     machine.until_current(deadline).await?;

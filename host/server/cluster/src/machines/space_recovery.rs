@@ -10,10 +10,11 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_raft::Index;
-use telegraft_server_base::process::{periodic, simulated::SimulatedConditions};
-use tokio::task::spawn_blocking;
+use telegraft_server_base::process::simulated::SimulatedConditions;
+use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
+use tokio::{sync::mpsc, task::spawn_blocking};
 
-use super::{Machine, Machines};
+use super::{machine::Machine, storage::ReplicaStorage};
 
 /// Interval at which to look for such replicas.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -21,9 +22,6 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The pause ends early when the free space has grown by an eighth.
 const GROWTH_DIVISOR: u64 = 8;
-
-/// By group, the newest attempt to continue.
-static ATTEMPTS: Mutex<BTreeMap<u64, Attempt>> = Mutex::new(BTreeMap::new());
 
 /// A replica that waits for disk space.
 struct WaitingReplica {
@@ -67,9 +65,47 @@ pub(super) fn free_bytes(folder: &Path) -> io::Result<u64> {
     SimulatedConditions::now().free_bytes.map_or_else(|| telegraft_ports::free_bytes(folder), Ok)
 }
 
-impl Machines {
-    /// Waits until halted replicas have the space that they need, and returns their groups.
-    pub(super) async fn until_space_is_available(self: Arc<Self>) -> Vec<u64> {
+/// The controller that finds such replicas. It has a single key, because they share the free space.
+#[derive(Clone)]
+pub(super) struct SpaceRecovery {
+    storage: ReplicaStorage,
+    /// Takes the groups that are to be started again.
+    restarts: mpsc::UnboundedSender<u64>,
+    /// By group, the newest attempt to continue.
+    attempts: Arc<Mutex<BTreeMap<u64, Attempt>>>,
+}
+
+impl Controller for SpaceRecovery {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("space_recovery", Scope::Host).scan_every(INTERVAL).cancellation(Cancellation::Never)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        self.storage.running.scan_stretch()
+    }
+
+    fn keys(&self) -> Vec<()> {
+        if self.waiting_replicas().is_empty() { Vec::new() } else { vec![()] }
+    }
+
+    async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
+        let recovery = self.clone();
+        for group in spawn_blocking(move || recovery.groups_that_fit(recovery.waiting_replicas())).await? {
+            // Nothing receives it once the host is stopping.
+            let _ = self.restarts.send(group);
+        }
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl SpaceRecovery {
+    pub(super) fn new(storage: ReplicaStorage, restarts: mpsc::UnboundedSender<u64>) -> Self {
+        Self { storage, restarts, attempts: Arc::default() }
+    }
+
+    fn waiting_replicas(&self) -> Vec<WaitingReplica> {
         let waiting_replica = |machine: &Arc<Machine>| {
             // A replica that is also damaged must not begin again with its data.
             if machine.group.status.is_halted_by_host() {
@@ -78,29 +114,19 @@ impl Machines {
             let needed_bytes = machine.reader.needed_bytes()?;
             Some(WaitingReplica { group: machine.group.id, needed_bytes, applied: machine.reader.applied_index() })
         };
-        loop {
-            periodic::wait(self.running.scan_interval(INTERVAL)).await;
-            let waiting: Vec<_> = self.running.all().iter().filter_map(waiting_replica).collect();
-            let machines = self.clone();
-            if !waiting.is_empty()
-                && let Ok(groups) = spawn_blocking(move || machines.groups_that_fit(waiting)).await
-                && !groups.is_empty()
-            {
-                return groups;
-            }
-        }
+        self.storage.running.all().iter().filter_map(waiting_replica).collect()
     }
 
     /// The groups whose needs fit on the disk together, beginning with the smallest.
     fn groups_that_fit(&self, mut waiting: Vec<WaitingReplica>) -> Vec<u64> {
         waiting.sort_unstable_by_key(|replica| (replica.needed_bytes, replica.group));
         let now = Instant::now();
-        let mut attempts = ATTEMPTS.lock();
+        let mut attempts = self.attempts.lock();
         attempts.retain(|_, attempt| now < attempt.at + 2 * PAUSE_MAX);
         let mut promised_bytes = 0_u64;
         let mut groups = Vec::new();
         for replica in waiting {
-            let free = free_bytes(&self.machine_folder(replica.group)).unwrap_or(0);
+            let free = free_bytes(&self.storage.machine_folder(replica.group)).unwrap_or(0);
             if free >= promised_bytes.saturating_add(replica.needed_bytes)
                 && let Some(attempt) = Attempt::next(attempts.get(&replica.group), replica.applied, free, now)
             {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use telegraft_directory::ModuleFiles;
 use telegraft_ports::Digest;
+use telegraft_proto::internal::ClusterModule;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_wasm::{Compiler, InstanceLimits, Service, describe};
 use tokio::{sync::Mutex, task::spawn_blocking};
@@ -12,21 +13,23 @@ use tokio::{sync::Mutex, task::spawn_blocking};
 const CACHED_MODULES_MAX: usize = 64;
 
 /// The services, by digest.
-#[derive(Default)]
 pub struct TemplateServices {
+    compiler: Compiler,
+    files: ModuleFiles,
     cache: parking_lot::Mutex<BTreeMap<Digest, Arc<Service>>>,
     /// Held while a module is described, which may need its compilation.
     describe_lock: Mutex<()>,
 }
 
 impl TemplateServices {
+    pub fn new(compiler: Compiler, files: ModuleFiles) -> Self {
+        Self { compiler, files, cache: parking_lot::Mutex::default(), describe_lock: Mutex::default() }
+    }
+
     /// The services of a module that the directory has.
-    pub async fn get_or_describe(
-        &self,
-        digest: Digest,
-        compiler: &Compiler,
-        files: &ModuleFiles,
-    ) -> Result<Arc<Service>, Refusal> {
+    pub async fn get_or_describe(&self, module: &ClusterModule) -> Result<Arc<Service>, Refusal> {
+        let digest = Digest::try_from(&*module.digest)
+            .map_err(|e| Refusal::defect("a template's module has no digest").caused_by(e))?;
         let cached = || self.cache.lock().get(&digest).cloned();
         if let Some(service) = cached() {
             return Ok(service);
@@ -35,8 +38,8 @@ impl TemplateServices {
         if let Some(service) = cached() {
             return Ok(service);
         }
-        let compiler = compiler.clone();
-        let files = files.clone();
+        let compiler = self.compiler.clone();
+        let files = self.files.clone();
         let described = spawn_blocking(move || {
             let unusable =
                 |bad| Refusal::new(Cause::ReadFailed, "this host cannot run a template's module").caused_by(bad);

@@ -1,14 +1,12 @@
-//! What operators and first writes do to a machine as a whole.
+//! What operators do to a machine as a whole.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `operation`, `replacing` | how a machine is created, restored, renamed and dropped; whether it can replace another |
-//! | `first_write` | the machine that a write creates |
 //! | `requests` | operators' requests with several steps |
 //! | `shrink` | how a replica gives its free pages back to the disk |
 //! | `survivor` | a replica that may have lost its majority |
 
-pub mod first_write;
 pub mod operation;
 mod replacing;
 pub mod requests;

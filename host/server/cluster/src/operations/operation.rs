@@ -23,12 +23,16 @@ use telegraft_proto::{
     },
 };
 use telegraft_server_access::who::Who;
-use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{AppliedStatus, Cause, Refusal},
+};
 use telegraft_server_member::{
     calling::{identity::request_with_identity, refusals},
     host::state::HostState,
 };
 use telegraft_server_replica::Replica;
+use telegraft_wasm::Compiler;
 use tonic::Code;
 
 use super::replacing;
@@ -36,15 +40,16 @@ use crate::{
     activations::changes::{check_restored_module, store_in_directory},
     levels::{check_at_least, check_feature},
     machines::{
-        Machines,
-        failover::{Attempt, Effect, Failover},
+        DirectoryHandle, Forwarding, MachineResolver, Machines, RunningMachines,
+        failover::{Attempt, Effect},
         inheritance::until_inherited,
         initial_config::InitialConfig,
         rebuild::COPY_TIME_MAX,
         resolved::until_record,
         restores::StagedRestore,
-        sealing,
+        sealing::{self, Sealer},
     },
+    modules::stored::DirectoryModules,
 };
 
 /// Interval at which a host checks whether a machine that was just created runs on it.
@@ -57,10 +62,48 @@ const COPIES_WAIT: Duration = Duration::from_secs(5);
 /// Maximum length of an origin, in bytes.
 const ORIGIN_BYTES_MAX: usize = 20;
 
+/// The handles that operations need. Cheap to clone.
+#[derive(Clone)]
+pub struct MachineOperations {
+    host: Arc<HostState>,
+    directory: DirectoryHandle,
+    running: Arc<RunningMachines>,
+    resolver: MachineResolver,
+    forwarding: Forwarding,
+    sealer: Sealer,
+    compiler: Compiler,
+    modules: Arc<DirectoryModules>,
+}
+
+impl MachineOperations {
+    /// Takes the handles that operations need.
+    pub fn new(machines: &Machines) -> Self {
+        let Machines { host, directory, running, resolver, forwarding, compiler, modules, shared, .. } = machines;
+        Self {
+            host: host.clone(),
+            directory: directory.clone(),
+            running: running.clone(),
+            resolver: resolver.clone(),
+            forwarding: forwarding.clone(),
+            sealer: Sealer {
+                directory: directory.clone(),
+                running: running.clone(),
+                forwarder: shared.forward.clone(),
+            },
+            compiler: compiler.clone(),
+            modules: modules.clone(),
+        }
+    }
+
+    /// Begins the operation of one request.
+    pub fn begin(&self, who: Who, timeout: Option<Duration>) -> Operation {
+        Operation { handles: self.clone(), who, timeout }
+    }
+}
+
 /// One request that changes the cluster's machines. Its caller has the permissions for it.
 pub struct Operation {
-    /// The machines that run on this host.
-    pub machines: Arc<Machines>,
+    handles: MachineOperations,
     /// The caller.
     pub who: Who,
     /// The caller's time limit, which each step gets anew.
@@ -91,13 +134,13 @@ impl Operation {
     /// Otherwise it gets what its templates have.
     pub async fn create(&self, request: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
         let v1::CreateMachine { name, replicas, from, own_module } = request;
-        let host = &self.machines.shared.host;
+        let host = &self.handles.host;
         let timeout = self.timeout;
         // Read this first, so that nothing is created if the other machine does not exist.
         let copied = if from.is_empty() {
             None
         } else {
-            Some(InitialConfig::copied_from(&self.machines.resolve_for_reading(&from).await?.machine, &name)?)
+            Some(InitialConfig::copied_from(&self.handles.resolver.resolve_for_reading(&from).await?.machine, &name)?)
         };
         let own_module =
             (own_module || copied.is_some()) && host.directory.current().supports(ClusterFeature::Templates);
@@ -114,15 +157,18 @@ impl Operation {
         // The new machine is set up from the first of these sources that exists: the machine that it copies, its
         // templates, or the cluster's default limits.
         let (setup, done) = match (copied, InitialConfig::from_cluster_defaults(host)) {
-            (Some(copied), _) => {
-                (format!("like {from}"), copied.apply(&self.machines, &self.who, &created.name, timeout).await)
-            }
+            (Some(copied), _) => (
+                format!("like {from}"),
+                copied.apply(&self.handles.resolver, &self.handles.forwarding, &self.who, &created.name, timeout).await,
+            ),
             _ if has_template => {
-                ("by its template".to_owned(), until_templates_applied(&self.machines, &created, timeout).await)
+                ("by its template".to_owned(), until_templates_applied(&self.handles, &created, timeout).await)
             }
             (None, Some(defaults)) => (
                 "with the default limits".to_owned(),
-                defaults.apply(&self.machines, &self.who, &created.name, timeout).await,
+                defaults
+                    .apply(&self.handles.resolver, &self.handles.forwarding, &self.who, &created.name, timeout)
+                    .await,
             ),
             (None, None) => return Ok(created),
         };
@@ -144,11 +190,11 @@ impl Operation {
     ) -> Result<MachineRecord, E> {
         let RestoreMachine { name, replicas, data, replaced_index, hold_alarms, origin, former_names, holds_incoming } =
             first;
-        let host = &self.machines.shared.host;
+        let host = &self.handles.host;
         check_restore(host, &name)?;
         let mut level = host.directory.current().level;
         if !ClusterFeature::Calls.is_enabled_at(level) {
-            level = self.machines.directory.current_state(self.deadline()).await?.level;
+            level = self.handles.directory.current_state(self.deadline()).await?.level;
         }
         if hold_alarms {
             // A leader of an earlier release would fire them.
@@ -177,27 +223,28 @@ impl Operation {
         };
         // Spawned, so that a client that disconnects cannot cancel it: the machine may have been created already, and
         // need the files.
-        let created = tokio::spawn(async move { self.create_restored(restored, command).await });
+        let created = spawn_request_task(async move { self.create_restored(restored, command).await });
         Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
     }
 
     /// Stores the modules of a received backup, checks that this cluster can run its machine, and has the directory
     /// create the machine. Then waits for a limited time until the machine takes writes.
     async fn create_restored(&self, restored: StagedRestore, command: CreateMachine) -> Result<MachineRecord, Refusal> {
-        let host = &self.machines.shared.host;
+        let host = &self.handles.host;
         let timeout = self.timeout;
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
         for (digest, file) in &restored.modules {
             let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
             let bytes = bytes::Bytes::from(bytes);
-            check_restored_module(host, self.machines.compiler(), &bytes).await?;
-            store_in_directory(host, &self.machines.directory.replica.writes, digest, bytes, timeout).await?;
+            check_restored_module(host, &self.handles.compiler, &bytes).await?;
+            store_in_directory(host, &self.handles.directory.replica.writes, digest, bytes, timeout).await?;
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
-        let machines = self.machines.clone();
+        let compiler = self.handles.compiler.clone();
+        let modules = self.handles.modules.clone();
         let folder = restored.folder().to_owned();
-        let check = move || telegraft_machine::check_restored_folder(machines.compiler(), &*machines.modules, &folder);
+        let check = move || telegraft_machine::check_restored_folder(&compiler, &*modules, &folder);
         let checked = tokio::task::spawn_blocking(check).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
         let needed_level =
@@ -205,7 +252,7 @@ impl Operation {
         let mut level = host.directory.current().level;
         // This host's directory may be behind, so a level that seems too low is confirmed first.
         if !ClusterFeature::CallPeers.is_enabled_at(level) || level < needed_level {
-            level = self.machines.directory.current_state(self.deadline()).await?.level;
+            level = self.handles.directory.current_state(self.deadline()).await?.level;
         }
         // Hosts of an earlier release would have other digests, and halt at a change of these tables.
         check_at_least(needed_level, level, "a backup of a machine with settings, calls, imports or files")?;
@@ -247,31 +294,26 @@ impl Operation {
         };
         // Spawned, so that a client that disconnects cannot leave a machine sealed, which would then serve nobody.
         let work = async move {
-            let sealed = match self.machines.seal(change.clone(), force, self.deadline()).await {
+            let sealed = match self.handles.sealer.seal(change.clone(), force, self.deadline()).await {
                 Ok(sealed) => sealed,
                 Err(refusal) => return Err(self.explain(refusal, &command(change, None)).await),
             };
             let changed = self.change(command(change, sealed.fences.clone())).await;
             let is_refused = changed.as_ref().is_err_and(|refusal| refusal.applied == AppliedStatus::No);
             if is_refused && let Some(fences) = sealed.fences {
-                let machines = self.machines.clone();
-                tokio::spawn(async move { sealing::undo(&machines.directory.replica.writes, fences.fences).await });
+                let directory = self.handles.directory.replica.writes.clone();
+                spawn_request_task(async move { sealing::undo(&directory, fences.fences).await });
             }
             let changed = changed?;
             if changed.named_at > 0 && sealed.warning.is_none() {
                 // Waiting here gives the machine's alarms the settings of its new name at once. If that fails, the
                 // first call by the new name has the machine take them.
-                self.machines
-                    .shared
-                    .host
-                    .directory
-                    .wait_until(self.deadline(), |state| state.index >= changed.named_at)
-                    .await;
-                let _ = until_templates_applied(&self.machines, &changed, Some(ELECTION_WAIT)).await;
+                self.handles.host.directory.wait_until(self.deadline(), |state| state.index >= changed.named_at).await;
+                let _ = until_templates_applied(&self.handles, &changed, Some(ELECTION_WAIT)).await;
             }
             Ok((changed, sealed.warning))
         };
-        tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
+        spawn_request_task(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
     }
 
     /// The name of the machine that a change would drop, if any. Call this before [`Self::drop_or_rename`].
@@ -283,7 +325,7 @@ impl Operation {
         Ok(match change {
             Unnaming::Drop(dropped) => Some(dropped.name.clone()),
             Unnaming::Rename(rename) if rename.replace => {
-                replacing::check(&self.machines, &rename.name).await?;
+                replacing::check(&self.handles.running, &rename.name).await?;
                 (rename.to != rename.name).then(|| rename.to.clone())
             }
             Unnaming::Rename(_) => None,
@@ -291,13 +333,13 @@ impl Operation {
     }
 
     fn deadline(&self) -> Instant {
-        self.machines.directory.replica.writes.deadline(self.timeout)
+        self.handles.directory.replica.writes.deadline(self.timeout)
     }
 
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
         let command = command_for_tenant(self.who.actor(), String::new(), self.who.fence(), body.clone());
-        match self.machines.directory.replica.writes.submit(command, self.deadline()).await {
+        match self.handles.directory.replica.writes.submit(command, self.deadline()).await {
             Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
             Err(refusal) => Err(self.explain(refusal, &body).await),
         }
@@ -306,7 +348,7 @@ impl Operation {
     /// If the directory has refused a change because a name is missing or taken, adds who has last changed that
     /// machine.
     async fn explain(&self, refusal: Refusal, change: &Change) -> Refusal {
-        let host = &self.machines.shared.host;
+        let host = &self.handles.host;
         // The name that must exist, and the one that must not.
         let (old, new) = match change {
             Change::CreateMachine(create) => ("", &*create.name),
@@ -331,20 +373,15 @@ impl Operation {
 
     /// Says who has last changed a machine, if the caller may read the audit log.
     async fn describe_last_change(&self, name: &str) -> Option<String> {
-        if !self.who.may_everywhere(&self.machines.shared.host, Permission::Audit) {
+        if !self.who.may_everywhere(&self.handles.host, Permission::Audit) {
             return None;
         }
-        self.machines.directory.current_state(self.deadline()).await.ok()?.who_changed(name)
+        self.handles.directory.current_state(self.deadline()).await.ok()?.who_changed(name)
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
     async fn until_known(&self, group: u64) {
-        self.machines
-            .shared
-            .host
-            .directory
-            .wait_until(self.deadline(), |state| state.machines.contains_key(&group))
-            .await;
+        self.handles.host.directory.wait_until(self.deadline(), |state| state.machines.contains_key(&group)).await;
     }
 
     /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one
@@ -355,10 +392,10 @@ impl Operation {
         timeout: Option<Duration>,
         ready: impl Fn(&Replica) -> bool,
     ) {
-        let deadline = self.machines.directory.replica.writes.deadline(timeout);
-        let here = has_replica(created, self.machines.shared.host.id());
+        let deadline = self.handles.directory.replica.writes.deadline(timeout);
+        let here = has_replica(created, self.handles.host.id());
         while here
-            && !self.machines.running.replica(created.group).is_some_and(|replica| ready(&replica))
+            && !self.handles.running.replica(created.group).is_some_and(|replica| ready(&replica))
             && Instant::now() < deadline
         {
             tokio::time::sleep(PAUSE).await;
@@ -368,15 +405,15 @@ impl Operation {
 
 /// Waits until a machine that was just created has what its templates give it, wherever it runs.
 async fn until_templates_applied(
-    machines: &Machines,
+    handles: &MachineOperations,
     created: &MachineRecord,
     timeout: Option<Duration>,
 ) -> Result<(), Refusal> {
-    let host = &machines.shared().host;
+    let host = &handles.host;
     let machine = created.name.clone();
-    let Some(peer) = machines.forwarding_target(&machine, false) else {
-        let machine = machines.resolve_for_calls(&machine).await?;
-        let deadline = machines.directory.replica.writes.deadline(timeout);
+    let Some(peer) = handles.forwarding.forwarding_target(&machine, false) else {
+        let machine = handles.resolver.resolve_for_calls(&machine).await?;
+        let deadline = handles.directory.replica.writes.deadline(timeout);
         until_inherited(host, &machine.group, &machine.reader, deadline).await?;
         return machine.until_set_up(deadline).await;
     };
@@ -394,6 +431,6 @@ async fn until_templates_applied(
         }
         .boxed()
     };
-    let waited = Failover::new(machines, &machine, Effect::Read, timeout).run(peer, send).await;
+    let waited = handles.forwarding.failover(&machine, Effect::Read, timeout).run(peer, send).await;
     waited.map_err(|status| refusals::for_client(&status))
 }

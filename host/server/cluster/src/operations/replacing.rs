@@ -6,24 +6,24 @@ use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::calling::client::Call;
 
-use crate::machines::Machines;
+use crate::machines::RunningMachines;
 
 /// Number of entries that a voter may still have to apply: its log has them.
 const LAG_MAX: u64 = 10_000;
 
 /// Refuses a replacement by the machine `name` if its data is not on a majority of its voters yet.
-pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
-    let Some(record) = machines.shared().host.directory.current().machine(name).cloned() else {
+pub async fn check(running: &RunningMachines, name: &str) -> Result<(), Refusal> {
+    let Some(record) = running.host.directory.current().machine(name).cloned() else {
         // The directory refuses this, with similar names.
         return Ok(());
     };
-    let calls = record.voters.iter().map(|id| applied_on(machines, &record, *id));
+    let calls = record.voters.iter().map(|id| applied_on(running, &record, *id));
     let applied: Vec<Index> = futures::future::join_all(calls).await.into_iter().flatten().collect();
     let newest = applied.iter().copied().max().unwrap_or(0);
     // A restored machine begins as a group of one, and the others join it.
-    let members = machines.running.replica(record.group).map(|replica| replica.group.members().voters);
+    let members = running.replica(record.group).map(|replica| replica.group.members().voters);
     // A voter that is down need not have joined. It may be lost, and its replacement may be waiting for this change.
-    let host = &machines.shared().host;
+    let host = &running.host;
     let is_down = |id: &NodeId| host.peer(*id).is_some_and(|_| host.is_down_or_stalled(*id));
     let are_members = members.is_none_or(|members| {
         members.len() > record.voters.len() / 2 && record.voters.iter().all(|id| members.contains(id) || is_down(id))
@@ -40,10 +40,10 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
 }
 
 /// The newest entry that a host's replica has applied. `None` if the host does not answer or has halted the machine.
-async fn applied_on(machines: &Machines, record: &MachineRecord, id: NodeId) -> Option<Index> {
-    let host = &machines.shared().host;
+async fn applied_on(running: &RunningMachines, record: &MachineRecord, id: NodeId) -> Option<Index> {
+    let host = &running.host;
     if id == host.id() {
-        let group = &machines.running.by_group(record.group)?.group;
+        let group = &running.by_group(record.group)?.group;
         return group.status.halted().is_none().then(|| group.newest_applied_index());
     }
     let request = ConditionRequest { group: record.group, ..ConditionRequest::default() };

@@ -20,7 +20,7 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use crate::{
     machines::{
         Machines,
-        failover::{Attempt, Effect, Failover},
+        failover::{Attempt, Effect},
         initial_config,
         limits::{to_reply, validate_requested},
         resolved::ResolvedMachine,
@@ -37,13 +37,13 @@ pub async fn create_elsewhere(
     if request.from.is_empty() {
         return Ok(None);
     }
-    let Some(peer) = machines.forwarding_target(&request.from, false) else { return Ok(None) };
+    let Some(peer) = machines.forwarding.forwarding_target(&request.from, false) else { return Ok(None) };
     let send = |attempt: Attempt| {
         let mut forwarded = request_with_identity(requester.host, request.clone(), attempt.timeout);
         requester.who.forward(forwarded.metadata_mut());
         async move { MachinesClient::new(attempt.peer.channel.clone()).create(forwarded).await }.boxed()
     };
-    let created = Failover::new(machines, &request.from, Effect::Change, requester.timeout).run(peer, send).await;
+    let created = machines.forwarding.failover(&request.from, Effect::Change, requester.timeout).run(peer, send).await;
     let created = created.map_err(|status| refusals::for_client(&status))?.into_inner();
     // The client may send its next call to this host.
     requester

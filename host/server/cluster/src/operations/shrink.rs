@@ -48,7 +48,7 @@ pub async fn shrink(
     machine.until_current(deadline).await?;
     let (folder, slot) = machines.trial_workspace.acquire().await?;
     // While this lock is held, the log is not compacted, and so keeps the entries that the copy needs to catch up.
-    let snapshot_lock = machines.lock_snapshots().await;
+    let snapshot_lock = machines.snapshot_locks.lock(machine.group.id).await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
     let gone = Cancellation::default();
@@ -88,7 +88,7 @@ fn replace_database(
     let host = &machine.host;
     let group = &machine.group;
     let stop = &|| gone.is_canceled() || host.leading.is_stopping() || group.folder.is_closed();
-    let trial = Trial { compiler: machines.compiler(), live: &machine.reader, folder, stop };
+    let trial = Trial { compiler: &machines.compiler, live: &machine.reader, folder, stop };
     let mut copy = trial.shrink(host.reserve_bytes_for_copies()).map_err(refusal_for)?;
     let mut longest = Duration::ZERO;
     for wait in WAITS_MS {

@@ -10,17 +10,17 @@ use telegraft_proto::v1::SurvivingReplica;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_replica::group::status::ReplicaStatus;
 
-use crate::machines::{Machine, Machines};
+use crate::machines::{Machine, RunningMachines};
 
 /// Time in which a majority would answer, even after an election.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The replica of a machine on this host, be it a voter or not. A fence in its log does not matter: no majority can
 /// lift it.
-pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
-    let host = &machines.shared().host;
+pub fn find_replica(running: &RunningMachines, name: &str) -> Result<Arc<Machine>, Refusal> {
+    let host = &running.host;
     let record = host.directory.current().machine(name).cloned().ok_or_else(|| host.unknown_machine(name))?;
-    match (machines.running.by_group(record.group), machines.running.start_failure(record.group)) {
+    match (running.by_group(record.group), running.start_failure(record.group)) {
         (Some(machine), _) => Ok(machine),
         // Its files may have the newest log.
         (None, Some(why)) => Err(Refusal::new(Cause::Halted, format!("its replica cannot be started: {why}"))),
@@ -41,9 +41,9 @@ pub fn unusable_reason(machine: &Machine) -> Option<String> {
 }
 
 /// Describes the replica, after it has tried to reach a majority.
-pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplica, Refusal> {
-    let machine = find(machines, name)?;
-    let deadline = Instant::now() + machines.shared().host.majority_timeout(MAJORITY_TIMEOUT);
+pub async fn describe(running: &RunningMachines, name: &str) -> Result<SurvivingReplica, Refusal> {
+    let machine = find_replica(running, name)?;
+    let deadline = Instant::now() + running.host.majority_timeout(MAJORITY_TIMEOUT);
     let has_majority = machine.until_current(deadline).await.is_ok();
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;

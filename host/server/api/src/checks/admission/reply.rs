@@ -17,6 +17,7 @@ use telegraft_server_base::{
         bounds::Bound,
         memory::{COVERED_BYTES, Charge},
     },
+    process::tasks::spawn_request_task,
     refusal::Refusal,
 };
 use tokio::task::AbortHandle;
@@ -77,7 +78,7 @@ impl CountedReplyBody {
         }
         let timeout_task = (bytes >= WATCHED_BYTES_MIN && !account.is_peer()).then(|| {
             let account = account.clone();
-            let timeout_task = tokio::spawn(async move {
+            let timeout_task = spawn_request_task(async move {
                 tokio::time::sleep(account.bounds().transfer_time(bytes)).await;
                 let why = "a connection was closed: its client did not read a reply in time (overload.transfer_time)";
                 account.close(Bound::UnreadReply, why);

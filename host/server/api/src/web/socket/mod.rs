@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
-use telegraft_server_base::refusal::Refusal;
+use telegraft_server_base::{process::tasks::spawn_request_task, refusal::Refusal};
 use telegraft_server_transport::listen::{Remote, ShutdownReceiver};
 use tonic::body::Body;
 
@@ -54,7 +54,7 @@ pub fn open(
     let proof = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &[key.as_bytes(), KEY_SUFFIX].concat()));
     let requests = SocketRequests::new(Box::new(answer), remote, inherited_headers(request.headers())?);
     let upgrade = hyper::upgrade::on(&mut request);
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         if let Ok(upgraded) = upgrade.await {
             link::serve(TokioIo::new(upgraded), requests, closing).await;
         }

@@ -10,16 +10,18 @@ use std::{
 use prost_reflect::DynamicMessage;
 use telegraft_directory::{ClusterFeature, Permission, has_replica, machine_name_mistake};
 use telegraft_proto::internal::{Actor, Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
+use telegraft_retry::Backoff;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_wasm::Service;
 use tokio::task::spawn_blocking;
 use tonic::Code;
 
-use crate::{activations::cluster::digest_of, machines::Machines, modules::json::check_maps};
+use super::{directory_handle::DirectoryHandle, template_services::TemplateServices};
+use crate::modules::json::check_maps;
 
-/// Pause before the directory is asked again, after its leader has changed.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Pauses before the directory is asked again, after its leader has changed.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(100));
 
 /// What is known of a machine that a first write would create.
 pub struct TemplateModule {
@@ -56,19 +58,30 @@ impl TemplateModule {
     }
 }
 
-impl Machines {
+/// Creates machines for their first writes. Cheap to clone.
+#[derive(Clone)]
+pub struct FirstWrites {
+    directory: DirectoryHandle,
+    template_services: Arc<TemplateServices>,
+}
+
+impl FirstWrites {
+    pub(super) fn new(directory: DirectoryHandle, template_services: TemplateServices) -> Self {
+        Self { directory, template_services: Arc::new(template_services) }
+    }
+
     /// Describes a machine that does not exist, if a first write would create it. Cheap for one that this host knows.
     ///
     /// # Errors
     ///
     /// Fails if this host cannot describe the template's module.
     pub async fn module_for_first_write(&self, name: &str) -> Result<Option<TemplateModule>, Refusal> {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let directory = host.directory.current();
         if directory.machine(name).is_some() || directory.templates.is_empty() || machine_name_mistake(name).is_some() {
             return Ok(None);
         }
-        let directory = self.directory_after_lookup(name).await;
+        let directory = self.directory.state_after_lookup(name).await;
         // Another first write may have just created it on other hosts, to which this call can no longer be forwarded.
         let is_new_elsewhere = |record: &Arc<MachineRecord>| record.takes_module && !has_replica(record, host.id());
         if directory.creating_template(name).is_none() || !directory.machine(name).is_none_or(is_new_elsewhere) {
@@ -83,9 +96,10 @@ impl Machines {
     ///
     /// Fails if this host cannot describe the module.
     pub async fn template_module(&self, name: &str) -> Result<Option<TemplateModule>, Refusal> {
-        let Some(module) = self.shared.host.directory.current().template_module(name).cloned() else { return Ok(None) };
-        let service =
-            self.template_services.get_or_describe(digest_of(&module)?, self.compiler(), self.module_files()).await?;
+        let Some(module) = self.directory.host.directory.current().template_module(name).cloned() else {
+            return Ok(None);
+        };
+        let service = self.template_services.get_or_describe(&module).await?;
         Ok(Some(TemplateModule { module, service }))
     }
 
@@ -96,7 +110,7 @@ impl Machines {
     ///
     /// Returns `unknown`, with a hint if only the permission is missing.
     pub fn permit_first_write(&self, who: &Who, name: &str, unknown: Refusal) -> Result<(), Refusal> {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let creates =
             unknown.cause == Cause::NoSuchTarget && host.directory.current().creating_template(name).is_some();
         if !creates || !who.may(host, Permission::Write, name) {
@@ -124,7 +138,7 @@ impl Machines {
         asked_us: u64,
         deadline: Instant,
     ) -> Result<MachineRecord, Refusal> {
-        let host = &self.shared.host;
+        let host = &self.directory.host;
         let awaited = self.template_module(name).await?;
         awaited.ok_or_else(|| host.unknown_machine(name))?.check(call).await?;
         let directory = host.directory.current();
@@ -143,10 +157,11 @@ impl Machines {
         // An open host does not note where anonymous writes come from, and an empty actor would stand for a host.
         let unknown = || Actor { address: "unknown".to_owned(), ..Actor::default() };
         let actor = who.actor().map(|actor| if actor == Actor::default() { unknown() } else { actor });
+        let mut backoff = RETRY_PAUSES;
         let created: MachineRecord = loop {
             match self.directory.ask(actor.clone(), Body::CreateMachine(create.clone()), deadline).await {
-                Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + PAUSE < deadline => {
-                    tokio::time::sleep(PAUSE).await;
+                Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + backoff.max() < deadline => {
+                    tokio::time::sleep(backoff.next_pause()).await;
                 }
                 answer => break answer.map_err(refusal_for_writer)?,
             }
