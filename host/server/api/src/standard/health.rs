@@ -57,9 +57,9 @@ impl Reporter {
         let (found, known) = watch::channel(HealthByService::default());
         // The host as a whole has the empty name.
         let own = descriptors::services().into_iter().chain([String::new()]).collect();
-        let all = machines.clone();
+        let checks = machines.checks.clone();
         let of_machine =
-            Arc::new(move |name: &str| Some(status(all.checks(name)?.into_iter().find_map(|(_, why)| why))));
+            Arc::new(move |name: &str| Some(status(checks.of_machine(name)?.into_iter().find_map(|(_, why)| why))));
         let reporter = Self { publisher: found, machines, host_services: own };
         reporter.publish();
         (reporter, HealthService { statuses: known, machine_health: of_machine, stopped })
