@@ -479,3 +479,74 @@ async fn a_snapshot_that_is_damaged_on_its_sender_is_replaced() -> Result<()> {
     cluster.host(3)?.until_logged("states arrived damaged").await?;
     cluster.passed()
 }
+
+/// The messages of host 1 about snapshots that fail.
+async fn snapshot_failures(cluster: &Cluster) -> Result<Vec<String>> {
+    let conditions = cluster.client(1)?.status(false).await?.conditions.unwrap_or_default().conditions;
+    let failing = conditions.into_iter().filter(|condition| condition.kind == "snapshot_failing");
+    Ok(failing.map(|condition| condition.message).collect())
+}
+
+/// Starts one host on a simulated disk, with the chat as `main` and as `other`. The folder of `other` is `machines/2`.
+async fn host_with_two_machines() -> Result<Cluster> {
+    let tables = format!("[snapshots]\nentries = {ENTRIES}\n");
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.host_mut(1)?.simulate_disk()?;
+    cluster.start_all().await?;
+    cluster.install(telegraft_modules::CHAT).await?;
+    insist(&cluster, 1, &["machine", "create", "other", "--from", "main"]).await?;
+    Ok(cluster)
+}
+
+/// Waits until host 1 has a snapshot of a machine, or has begun one.
+async fn until_snapshot_entry(cluster: &Cluster, group: u64, is_meant: impl Fn(&str) -> bool) -> Result<()> {
+    let folder = cluster.host(1)?.data_dir().join(format!("machines/{group}/snapshots"));
+    until("a snapshot", PATIENCE, async || {
+        let mut entries = std::fs::read_dir(&folder)?.flatten();
+        ensure!(entries.any(|entry| is_meant(&entry.file_name().to_string_lossy())));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_hangs_holds_up_no_other_machine() -> Result<()> {
+    let cluster = host_with_two_machines().await?;
+    cluster.host(1)?.disk()?.stall(telegraft_disk::Call::Sync, "machines/2/snapshots")?;
+    write_to(cluster.client(1)?.clone(), "other".to_owned(), 0..ENTRIES + 5).await?;
+    until_snapshot_entry(&cluster, 2, |name| name == "new").await?;
+
+    write_to(cluster.client(1)?.clone(), "main".to_owned(), 0..ENTRIES + 5).await?;
+    until_snapshot_entry(&cluster, 1, |name| name != "new").await?;
+    insist(&cluster, 1, &["machine", "snapshot"]).await?;
+    ensure!(cluster.host(1)?.data_dir().join("machines/2/snapshots/new").exists(), "the snapshot has not hung");
+
+    cluster.host(1)?.disk()?.resume()?;
+    until_snapshot_entry(&cluster, 2, |name| name != "new").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_that_keeps_growing_is_a_condition_until_a_snapshot_succeeds() -> Result<()> {
+    let cluster = host_with_two_machines().await?;
+    write_to(cluster.client(1)?.clone(), "other".to_owned(), 0..1).await?;
+    // A file is in the place of the folder into which a snapshot is written.
+    let folder = cluster.host(1)?.data_dir().join("machines/2/snapshots");
+    std::fs::create_dir_all(&folder)?;
+    std::fs::write(folder.join("new"), "")?;
+    write_to(cluster.client(1)?.clone(), "other".to_owned(), 1..ENTRIES + 5).await?;
+    until("the condition", PATIENCE, async || {
+        let failures = snapshot_failures(&cluster).await?;
+        let is_expected = |message: &str| message.contains("the machine other") && message.contains("keeps growing");
+        ensure!(matches!(&failures[..], [message] if is_expected(message)), "{failures:?}");
+        Ok(())
+    })
+    .await?;
+
+    std::fs::remove_file(folder.join("new"))?;
+    until("the condition to end", 2 * PATIENCE, async || {
+        ensure!(snapshot_failures(&cluster).await?.is_empty());
+        Ok(())
+    })
+    .await?;
+    until_snapshot_entry(&cluster, 2, |name| name != "new").await
+}

@@ -172,6 +172,7 @@ pub use self::{
         files::{BUNDLE, SnapshotFolder, decode_snapshot_info, encode_snapshot_info},
         images::MachineImages,
         segment::{BadSegment, Segment},
+        take::DamagedKept,
     },
     state::{
         active::ActiveModule,

@@ -1,6 +1,7 @@
 //! Whole-cluster tests of what a cluster does without an operator (docs/operating/healing.md).
 
 mod failing;
+mod margin;
 mod rejoining;
 mod replicas;
 mod stalls;

@@ -12,4 +12,4 @@ mod missing;
 pub(crate) mod restore;
 pub mod segment;
 pub(crate) mod staged;
-mod take;
+pub(crate) mod take;

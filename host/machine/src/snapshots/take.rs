@@ -23,7 +23,8 @@ const NEW_FOLDER: &str = "new";
 
 /// What a snapshot does about a kept state that is damaged or missing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum DamagedKept {
+pub enum DamagedKept {
+    /// No snapshot is taken.
     Fail,
     /// The snapshot cannot be rolled back to that state.
     GiveUp,
@@ -39,7 +40,7 @@ impl SnapshotFolder {
     /// If a file cannot be written, if fewer than `reserve_bytes` of the disk would stay free, or if the database or a
     /// kept state is damaged.
     pub fn take(&self, live: &MachineReader, reserve_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, reserve_bytes, DamagedKept::Fail)
+        self.take_with(live, reserve_bytes, DamagedKept::Fail, &|| ())
     }
 
     /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be
@@ -53,16 +54,26 @@ impl SnapshotFolder {
         live: &MachineReader,
         reserve_bytes: u64,
     ) -> Result<Option<SnapshotInfo>, MachineFault> {
-        self.take_with(live, reserve_bytes, DamagedKept::GiveUp)
+        self.take_with(live, reserve_bytes, DamagedKept::GiveUp, &|| ())
     }
 
-    /// Writes a snapshot into a temporary folder, and renames that after its index.
-    fn take_with(
+    /// Like [`SnapshotFolder::take`], and calls `on_progress` after each part of the work. The snapshot is written into
+    /// a temporary folder, which is then renamed after its index.
+    ///
+    /// # Errors
+    ///
+    /// As for [`SnapshotFolder::take`]. Whether a damaged kept state is an error depends on `if_damaged`.
+    pub fn take_with(
         &self,
         live: &MachineReader,
         reserve_bytes: u64,
         if_damaged: DamagedKept,
+        on_progress: &dyn Fn(),
     ) -> Result<Option<SnapshotInfo>, MachineFault> {
+        let should_stop = || {
+            on_progress();
+            live.is_retired()
+        };
         let new = self.folder().join(NEW_FOLDER);
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
@@ -70,7 +81,7 @@ impl SnapshotFolder {
             live,
             &new,
             if_damaged,
-            &mut IoThrottle::in_background(reserve_bytes, &|| live.is_retired()),
+            &mut IoThrottle::in_background(reserve_bytes, &should_stop),
         );
         let Ok(Some(info)) = filled else {
             // If the removal fails, the next attempt removes the folder.

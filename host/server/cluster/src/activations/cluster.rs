@@ -163,7 +163,7 @@ fn may_use(machines: &Machines, state: &State, requester: &Requester<'_>, digest
         || holders.any(|machine| state.machines.get(&machine.group.id).is_some_and(|record| manages(&record.name)))
         || (manages("*") && state.keeps_module(digest))
         // This host does not know the modules of the other machines.
-        || (machines.some_are_elsewhere() && manages("*") && state.offers_module(digest))
+        || (machines.forwarding.some_are_elsewhere() && manages("*") && state.offers_module(digest))
 }
 
 /// The digest of a module that a record names.

@@ -7,10 +7,11 @@
 //! | `dry_runs` | the options of dry runs |
 //! | `requests` | the steps of operators' requests |
 //! | `services` | the gRPC services of the active modules |
-//! | `module_collector` | the removal of modules from the directory, and of their compiled code |
+//! | `module_collector`, `compiled_cleanup` | the removal of modules from the directory; that of their compiled code |
 
 pub mod changes;
 pub mod cluster;
+mod compiled_cleanup;
 pub mod dry_runs;
 pub mod module_collector;
 pub mod names;

@@ -21,24 +21,23 @@ use std::{
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, StoredReplica, command, has_replica};
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use telegraft_directory::{DIRECTORY_GROUP, StoredReplica, command, has_replica};
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{
     HostState as Standing, NeededModulesReply, NeededModulesRequest, RemoveModule, directory_command::Body,
 };
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::{process::periodic, refusal::Refusal};
-use telegraft_server_member::calling::client::Call;
+use telegraft_server_base::refusal::Refusal;
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
+use telegraft_server_member::{calling::client::Call, host::state::HostState};
 
-use crate::{
-    machines::{Machine, Machines, restores::RESTORES_FOLDER},
-    modules::compiled::ModulesInUse,
-};
+use super::compiled_cleanup::CompiledCodeCleanup;
+use crate::machines::{DirectoryHandle, Machine, Machines, ReplicaStorage, RunningMachines, restores::RESTORES_FOLDER};
 
 /// How long to wait until a machine has applied the entries of its log.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which to look for compiled code to remove.
-const COMPILED_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of modules that a machine's activations remove between two snapshots. Its log needs up to twice as many.
 const PRUNED_PER_SNAPSHOT: usize = 8;
 
@@ -60,108 +59,144 @@ fn modules_needed_by(machine: &Machine) -> Vec<Digest> {
     needed
 }
 
-/// Removes the compiled code of modules that are not in use, as long as the host runs.
-pub async fn run_compiled_code_cleanup(machines: Arc<Machines>) {
-    let mut in_use = ModulesInUse::default();
-    loop {
-        periodic::wait(machines.running.scan_interval(COMPILED_INTERVAL)).await;
-        let directory = machines.shared().host.directory.current();
-        let Some(all) = machines.trial_workspace.all_machines() else { continue };
-        // Hosts of earlier releases do not have a module compiled again before they propose its entry, so its code must
-        // stay.
-        if !directory.supports(ClusterFeature::ModulePruning) {
-            continue;
+/// Starts the controllers that remove unneeded modules and compiled code.
+pub fn start_controllers(machines: &Machines) {
+    machines.controllers.start(ModuleCleanup {
+        directory: machines.directory.clone(),
+        needs: ModuleNeeds::new(machines),
+        retirements: Mutex::default(),
+    });
+    machines.controllers.start(CompiledCodeCleanup::new(machines));
+}
+
+/// Retires the modules that no host needs, and removes those that all hosts have known as retired for long enough.
+struct ModuleCleanup {
+    directory: DirectoryHandle,
+    needs: ModuleNeeds,
+    retirements: Mutex<RetirementTimes>,
+}
+
+impl Controller for ModuleCleanup {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("unneeded_modules", Scope::Cluster).scan_every(self.needs.host.settings.requests.timeout_max)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+        let host = &self.needs.host;
+        let state = host.directory.current();
+        let mut unneeded: BTreeSet<Digest> =
+            state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
+        for machine in self.needs.running.all() {
+            let needed = modules_needed_by(&machine);
+            unneeded.retain(|digest| !needed.contains(digest));
         }
-        let compiler = machines.compiler().clone();
-        let remove = move || {
-            in_use.update_and_find_unused(&all, &directory).iter().for_each(|digest| compiler.forget(digest));
-            in_use
+        if unneeded.is_empty() {
+            return Ok(Next::AtNextScan);
+        }
+        let hosts = state.present_hosts().filter(|host| host.state() != Standing::Invited);
+        let answers = match try_join_all(hosts.map(|host| self.needs.ask(host.id, &unneeded))).await {
+            Ok(answers) => answers,
+            // Another leader could not ask that host either, and a host that is down has a condition of its own.
+            Err(error) => {
+                tracing::debug!(why = chain(&*error), "removed modules stay on the hosts' disks for now");
+                return Ok(Next::Postponed(host.settings.requests.timeout_max));
+            }
         };
-        in_use = tokio::task::spawn_blocking(remove).await.unwrap_or_default();
-    }
-}
-
-/// Removes unneeded modules while this host leads the directory, as long as the host runs.
-pub async fn run_module_cleanup(machines: Arc<Machines>) {
-    let host = machines.shared().host.clone();
-    // The longest time for which a write may be in flight: no call takes longer than `timeout_max`, and a call that a
-    // host makes for a client may begin with another such call.
-    let in_flight_time_max = host.settings.requests.timeout_max * 2;
-    let mut retirements = RetirementTimes::new();
-    let mut logged_failure = None;
-    loop {
-        tokio::time::sleep(host.settings.requests.timeout_max).await;
-        if !machines.directory.replica.group.leads() {
-            retirements.clear();
-            continue;
+        let lowest_directory_index = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
+        for answer in answers {
+            unneeded = &unneeded - &decode_digests(&answer.digests)?;
         }
-        let why = retire_or_remove_unneeded(&machines, &mut retirements, in_flight_time_max)
-            .await
-            .err()
-            .map(|error| chain(&*error));
-        if let Some(why) = why.as_ref().filter(|why| Some(*why) != logged_failure.as_ref()) {
-            tracing::info!(why, "removed modules stay on the hosts' disks for now");
-        }
-        logged_failure = why;
-    }
-}
-
-/// One round of the cleanup: retires the modules that no host needs, and removes those that all hosts have known as
-/// retired for `in_flight_time_max`.
-async fn retire_or_remove_unneeded(
-    machines: &Machines,
-    retirements: &mut RetirementTimes,
-    in_flight_time_max: Duration,
-) -> anyhow::Result<()> {
-    let state = machines.shared().host.directory.current();
-    let directory = &machines.directory.replica.writes;
-    let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
-    for machine in machines.running.all() {
-        let needed = modules_needed_by(&machine);
-        unneeded.retain(|digest| !needed.contains(digest));
-    }
-    if unneeded.is_empty() {
-        return Ok(());
-    }
-    let hosts = state.present_hosts().filter(|host| host.state() != Standing::Invited);
-    let answers =
-        futures::future::try_join_all(hosts.map(|host| ask_needed_modules(machines, host.id, &unneeded))).await?;
-    let lowest_directory_index = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
-    for answer in answers {
-        unneeded = &unneeded - &decode_digests(&answer.digests)?;
-    }
-    retirements.retain(|(digest, _), _| unneeded.contains(digest));
-    for digest in unneeded {
-        let Some(module) = state.modules.get(&digest) else { continue };
-        let retired = module.retired;
-        let is_retired = retired != 0;
-        let mut have_writes_ended =
-            || retirements.entry((digest, retired)).or_insert_with(Instant::now).elapsed() >= in_flight_time_max;
-        // The same command retires a module if its `retired` is 0, and otherwise removes it.
-        if !is_retired || (lowest_directory_index >= retired && have_writes_ended()) {
-            let remove = RemoveModule { digest: digest.0.to_vec().into(), retired };
-            directory.submit(command(Body::RemoveModule(remove)), directory.deadline(None)).await?;
-            if is_retired {
-                tracing::info!(%digest, bytes = module.size, "a module that no machine needs was removed");
+        self.retirements.lock().retain(|(digest, _), _| unneeded.contains(digest));
+        for digest in unneeded {
+            progress.advance();
+            let Some(module) = state.modules.get(&digest) else { continue };
+            let retired = module.retired;
+            let is_retired = retired != 0;
+            // The same command retires a module if its `retired` is 0, and otherwise removes it.
+            if !is_retired || (lowest_directory_index >= retired && self.have_writes_ended(digest, retired)) {
+                let remove = RemoveModule { digest: digest.0.to_vec().into(), retired };
+                let writes = &self.directory.replica.writes;
+                writes.submit(command(Body::RemoveModule(remove)), writes.deadline(None)).await?;
+                if is_retired {
+                    tracing::info!(%digest, bytes = module.size, "a module that no machine needs was removed");
+                }
             }
         }
+        Ok(Next::AtNextScan)
     }
-    Ok(())
 }
 
-/// Asks the host `id`, which may be this one, which of the `candidates` it needs.
-async fn ask_needed_modules(
-    machines: &Machines,
-    id: NodeId,
-    candidates: &BTreeSet<Digest>,
-) -> anyhow::Result<NeededModulesReply> {
-    let host = &machines.shared().host;
-    let request = NeededModulesRequest { digests: encode_digests(candidates) };
-    if id == host.id() {
-        return Ok(needed_here(machines, request).await?);
+impl ModuleCleanup {
+    /// Whether the writes have ended that began before a module was retired at the index `retired`. Call this only
+    /// when all hosts know of that entry: the wait begins with the first call.
+    fn have_writes_ended(&self, digest: Digest, retired: Index) -> bool {
+        // No call takes longer than `timeout_max`, and a call that a host makes for a client may begin with another
+        // such call.
+        let in_flight_time_max = self.needs.host.settings.requests.timeout_max * 2;
+        self.retirements.lock().entry((digest, retired)).or_insert_with(Instant::now).elapsed() >= in_flight_time_max
     }
-    let reply = Call::to(host, id).needed_modules(request).await;
-    reply.with_context(|| format!("host {id} does not tell which modules it needs"))
+}
+
+/// Finds out which modules hosts need.
+struct ModuleNeeds {
+    host: Arc<HostState>,
+    running: Arc<RunningMachines>,
+    storage: ReplicaStorage,
+}
+
+impl ModuleNeeds {
+    fn new(machines: &Machines) -> Self {
+        Self { host: machines.host.clone(), running: machines.running.clone(), storage: machines.storage.clone() }
+    }
+
+    /// Asks the host `id`, which may be this one, which of the `candidates` it needs.
+    async fn ask(&self, id: NodeId, candidates: &BTreeSet<Digest>) -> anyhow::Result<NeededModulesReply> {
+        let request = NeededModulesRequest { digests: encode_digests(candidates) };
+        if id == self.host.id() {
+            return Ok(self.answer(request).await?);
+        }
+        let reply = Call::to(&self.host, id).needed_modules(request).await;
+        reply.with_context(|| format!("host {id} does not tell which modules it needs"))
+    }
+
+    /// See [`needed_here`].
+    async fn answer(&self, request: NeededModulesRequest) -> Result<NeededModulesReply, Refusal> {
+        let host = &self.host;
+        let candidates = decode_digests(&request.digests)?;
+        let state = host.directory.current();
+        let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
+        let candidate_bytes: u64 = candidates.iter().map(size).sum();
+        let restores = || fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
+        let mut may_need_any =
+            tokio::task::block_in_place(|| restores().is_ok_and(|mut backups| backups.next().is_some()));
+        let mut digests = BTreeSet::new();
+        for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
+            let Some(machine) = self.running.by_group(record.group) else {
+                may_need_any |=
+                    has_replica(record, host.id()) || self.storage.stored_on_host(record.group) == StoredReplica::Data;
+                continue;
+            };
+            // If any may be needed, nothing is removed, and there is no reason to wait.
+            may_need_any = may_need_any || !has_applied_all(&machine).await;
+            digests.extend(modules_needed_by(&machine).into_iter().filter(|digest| candidates.contains(digest)));
+            if machine.group.positions.first.get() <= machine.reader.modules_removed() {
+                // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it only
+                // if the modules are large compared with the log's limit or with the database.
+                may_need_any = true;
+                if candidate_bytes >= host.settings.snapshots.log_bytes.min(self.running.database_bytes(record.group)) {
+                    machine.group.snapshots.request_full_compaction();
+                }
+            }
+        }
+        let digests = encode_digests(if may_need_any { &candidates } else { &digests });
+        Ok(NeededModulesReply { directory_index: state.index, digests })
+    }
 }
 
 /// Answers which of the requested modules the machines on this host need.
@@ -170,34 +205,7 @@ async fn ask_needed_modules(
 /// data here does not run or has not applied its log, and while a machine's log reaches back to before an operator
 /// removed modules.
 pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> Result<NeededModulesReply, Refusal> {
-    let host = &machines.shared().host;
-    let candidates = decode_digests(&request.digests)?;
-    let state = host.directory.current();
-    let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
-    let candidate_bytes: u64 = candidates.iter().map(size).sum();
-    let restores = || fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
-    let mut may_need_any = tokio::task::block_in_place(|| restores().is_ok_and(|mut backups| backups.next().is_some()));
-    let mut digests = BTreeSet::new();
-    for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
-        let Some(machine) = machines.running.by_group(record.group) else {
-            may_need_any |=
-                has_replica(record, host.id()) || machines.stored_on_host(record.group) == StoredReplica::Data;
-            continue;
-        };
-        // If any may be needed, nothing is removed, and there is no reason to wait.
-        may_need_any = may_need_any || !has_applied_all(&machine).await;
-        digests.extend(modules_needed_by(&machine).into_iter().filter(|digest| candidates.contains(digest)));
-        if machine.group.positions.first.get() <= machine.reader.modules_removed() {
-            // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it only
-            // if the modules are large compared with the log's limit or with the database.
-            may_need_any = true;
-            if candidate_bytes >= host.settings.snapshots.log_bytes.min(machines.running.database_bytes(record.group)) {
-                machine.group.snapshots.request_full_compaction();
-            }
-        }
-    }
-    let digests = encode_digests(if may_need_any { &candidates } else { &digests });
-    Ok(NeededModulesReply { directory_index: state.index, digests })
+    ModuleNeeds::new(machines).answer(request).await
 }
 
 /// Waits until a machine has applied the entries that its log has now. Returns whether it has.

@@ -29,8 +29,8 @@ pub fn services_of_groups(machines: &Machines, groups: &BTreeSet<u64>) -> Vec<Mo
 /// The services of all machines whose names are `visible`, each once, with those of this host's replicas first. The
 /// machines of a host that does not answer are left out.
 pub async fn services_of_cluster(machines: &Machines, visible: impl Fn(&str) -> bool) -> Vec<ModuleService> {
-    let host = &machines.shared().host;
-    let directory = machines.shared().host.directory.current();
+    let host = &machines.host;
+    let directory = machines.host.directory.current();
     let records = directory.machines.values().filter(|record| record.group != DIRECTORY_GROUP && visible(&record.name));
     let (here, elsewhere): (Vec<_>, Vec<_>) = records.partition(|record| has_replica(record, host.id()));
     let mut services = services_of_groups(machines, &here.iter().map(|record| record.group).collect());

@@ -10,14 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_directory::is_on_all_hosts;
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::periodic;
-use telegraft_server_member::host::{condition, leading::LeaderLoad};
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
+use telegraft_server_member::host::{condition, leading::LeaderLoad, state::HostState};
 use telegraft_server_replica::Replica;
 
 use self::choice::BalanceRound;
-use crate::machines::Machines;
+use crate::machines::{Machines, RunningMachines};
 
 /// Interval at which a host counts the groups that it leads, and hands some over.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -59,33 +60,40 @@ impl Rates {
     }
 }
 
-/// Hands leaderships to hosts with fewer of them or with less load, as long as this host runs.
-pub async fn run_leader_balancer(machines: Arc<Machines>) {
-    let host = &machines.shared().host;
-    let mut rates = Rates { window_started_at: Instant::now(), are_known: false, by_group: BTreeMap::new() };
-    loop {
-        periodic::wait(machines.running.scan_interval(INTERVAL)).await;
-        let mut led = machines.running.replicas();
-        let moves_busy = rates.update(&led);
-        led.retain(|replica| replica.group.leads());
-        let load = led.iter().map(|replica| rates.rate_of(replica)).fold(0, u32::saturating_add);
-        let own = LeaderLoad { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
-        host.leading.set_load(LeaderLoad { load: if rates.are_known { load } else { u32::MAX }, ..own });
-        // Ticks are stretched because some host has too many groups awake.
-        if host.peers.stretch() > 1 {
-            // Each transfer would wake another group.
-            continue;
-        }
-        let peers = host.peers.all();
-        let directory = host.directory.current();
-        let fit = peers.values().filter(|peer| condition::is_fit_to_lead(host, peer) && peer.has_same_engine());
-        let others = fit.map(|peer| (peer.address.id, LeaderLoad::from_condition(&peer.condition()))).collect();
-        let votes = |replica: &Arc<Replica>, id: NodeId| {
-            let record = directory.machines.get(&replica.group.id).filter(|record| !is_on_all_hosts(record));
-            record.is_some_and(|record| record.voters.contains(&id)) && replica.group.members().voters.contains(&id)
-        };
-        let led = led.into_iter().map(|replica| (rates.rate_of(&replica), replica)).collect();
-        let transfers = BalanceRound { own, others, moves_busy }.choose(led, votes, &mut rand::rng());
+/// Starts the controller that spreads the leaders.
+pub fn start_controller(machines: &Machines) {
+    let rates = Rates { window_started_at: Instant::now(), are_known: false, by_group: BTreeMap::new() };
+    machines.controllers.start(LeaderBalancer {
+        host: machines.host.clone(),
+        running: machines.running.clone(),
+        rates: Mutex::new(rates),
+    });
+}
+
+/// Hands leaderships to hosts with fewer of them or with less load.
+struct LeaderBalancer {
+    host: Arc<HostState>,
+    running: Arc<RunningMachines>,
+    rates: Mutex<Rates>,
+}
+
+impl Controller for LeaderBalancer {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("leader_balance", Scope::Host).scan_every(INTERVAL)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        self.running.scan_stretch()
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+        let transfers = self.choose_transfers();
         // The transfers are spread over half of the interval. All at once, they would delay the calls of other
         // machines.
         let pause = INTERVAL / 2 / u32::try_from(transfers.len()).unwrap_or(u32::MAX).max(1);
@@ -96,5 +104,35 @@ pub async fn run_leader_balancer(machines: Arc<Machines>) {
             }
         });
         futures::future::join_all(offers).await;
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl LeaderBalancer {
+    /// Publishes this host's load. Returns the groups to hand over now, each with the host that is to get it.
+    fn choose_transfers(&self) -> Vec<(Arc<Replica>, NodeId)> {
+        let host = &self.host;
+        let mut rates = self.rates.lock();
+        let mut led = self.running.replicas();
+        let moves_busy = rates.update(&led);
+        led.retain(|replica| replica.group.leads());
+        let load = led.iter().map(|replica| rates.rate_of(replica)).fold(0, u32::saturating_add);
+        let own = LeaderLoad { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
+        host.leading.set_load(LeaderLoad { load: if rates.are_known { load } else { u32::MAX }, ..own });
+        // Ticks are stretched because some host has too many groups awake.
+        if host.peers.stretch() > 1 {
+            // Each transfer would wake another group.
+            return Vec::new();
+        }
+        let peers = host.peers.all();
+        let directory = host.directory.current();
+        let fit = peers.values().filter(|peer| condition::is_fit_to_lead(host, peer) && peer.has_same_engine());
+        let others = fit.map(|peer| (peer.address.id, LeaderLoad::from_condition(&peer.condition()))).collect();
+        let votes = |replica: &Arc<Replica>, id: NodeId| {
+            let record = directory.machines.get(&replica.group.id).filter(|record| !is_on_all_hosts(record));
+            record.is_some_and(|record| record.voters.contains(&id)) && replica.group.members().voters.contains(&id)
+        };
+        let led = led.into_iter().map(|replica| (rates.rate_of(&replica), replica)).collect();
+        BalanceRound { own, others, moves_busy }.choose(led, votes, &mut rand::rng())
     }
 }

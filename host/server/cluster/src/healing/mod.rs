@@ -4,16 +4,19 @@
 //! | file | owns |
 //! |---|---|
 //! | `rounds` | when the directory's leader makes a plan, and which hosts it declares lost |
-//! | `presence` | for how long hosts have been gone or back |
+//! | `presence`, `watch` | for how long hosts have been gone or back; the controller that counts it |
 //! | `progress`, `failures` | whether replicas work; when their failures are reported |
 //! | `tally` | how separate failures add up |
 //! | `health` | the troubles of this host, for `telegraft status` and for the planner |
 //! | `survey` | what hosts tell the planner |
-//! | `notes` | what operators are told |
+//! | `margin`, `margin_report` | how many more failures the machines can take; what this host knows and says of that |
+//! | `notes` | the other conditions of healing |
 //! | `requests` | operators' uses of the planner, and the pause |
 
 mod failures;
 pub mod health;
+mod margin;
+mod margin_report;
 mod notes;
 mod presence;
 mod progress;
@@ -21,15 +24,20 @@ pub mod requests;
 mod rounds;
 pub mod survey;
 mod tally;
+mod watch;
 
 use std::sync::Arc;
 
-use telegraft_server_base::{
-    process::faults::{Faults, spawn_task},
-    telemetry::page::Page,
-};
+use parking_lot::Mutex;
+use telegraft_server_base::{process::faults::Faults, telemetry::page::Page};
 
-use self::progress::ProgressMonitor;
+use self::{
+    margin_report::MarginReporter,
+    presence::PresenceTracker,
+    progress::{ProgressFindings, ProgressWatch},
+    rounds::Healer,
+    watch::PresenceWatch,
+};
 use crate::machines::{
     Feature, Machine, Machines,
     problems::{Problems, ReportScope},
@@ -38,13 +46,16 @@ use crate::machines::{
 /// Healing, as a feature of a host.
 #[derive(Default)]
 pub struct HealingFeature {
-    progress: Arc<ProgressMonitor>,
+    progress: Arc<ProgressFindings>,
+    margin: MarginReporter,
 }
 
 impl Feature for HealingFeature {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        spawn_task("healing", machines.shared().faults.clone(), rounds::run(machines.clone()));
-        spawn_task("progress", machines.shared().faults.clone(), self.progress.clone().watch(machines.clone()));
+        let presence = Arc::new(Mutex::new(PresenceTracker::new(machines.host.settings.heal.after)));
+        machines.controllers.start(PresenceWatch { directory: machines.directory.clone(), presence: presence.clone() });
+        machines.controllers.start(Healer::new(machines, presence));
+        machines.controllers.start(ProgressWatch::new(machines, self.progress.clone()));
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _faults: &Faults) {
@@ -53,14 +64,15 @@ impl Feature for HealingFeature {
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         match subject {
-            ReportScope::Machine(machine) => problems.troubles.extend(self.progress.describe(machine)),
-            ReportScope::Cluster => problems.warnings.extend(notes::cluster_notes(&machines.shared().host)),
-            ReportScope::Host => {}
+            ReportScope::Machine(machine) => problems.conditions.extend(self.progress.conditions(machine)),
+            ReportScope::Cluster => problems.conditions.extend(notes::cluster_conditions(&machines.host)),
+            // Each host reports the margin, because the directory may have no leader when it matters most.
+            ReportScope::Host => self.margin.report(&machines.host, &machines.running, &self.progress, problems),
         }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        let host = &machines.shared().host;
+        let host = &machines.host;
         let state = host.directory.current();
         page.add_rows([
             (

@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::placement::{
+        HEALING_AWAITS_UPGRADE, HEALING_PAUSED, HOST_LOST, HOST_RETURNING, MAJORITY_IN_ONE_ZONE, PEER_DISK_STALLED,
+        REPLICAS_MOVED, SINGLE_REPLICA,
+    },
+};
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, is_on_all_hosts, planner::goal};
 use telegraft_proto::internal::MachineRecord;
@@ -11,36 +18,45 @@ use telegraft_server_member::host::state::HostState;
 /// How long `telegraft status` mentions a move.
 const MENTIONED_FOR: Duration = Duration::from_secs(3 * 86_400);
 
-/// The notes about the whole cluster.
-pub(super) fn cluster_notes(host: &HostState) -> Vec<String> {
+/// The conditions of healing, which all hosts know alike.
+pub(super) fn cluster_conditions(host: &HostState) -> Vec<Condition> {
     let state = host.directory.current();
-    let mut notes = Vec::new();
+    let of_cluster = |kind, message: String| Condition::new(kind, Subject::Cluster, message);
+    let mut conditions = Vec::new();
     if state.is_healing_paused {
         let paused = "healing is paused, so the replicas of a lost host are not replaced: run `telegraft cluster healing resume`";
-        notes.push(paused.to_owned());
+        conditions.push(of_cluster(&HEALING_PAUSED, paused.to_owned()));
     }
-    for &id in &state.lost_hosts {
-        notes.push(if state.is_healing_paused {
-            format!("host {id} was lost before the pause, and gets no replicas")
-        } else if host.is_down_or_stalled(id) {
-            describe_loss(&state, id)
-        } else {
-            let after = format_duration(host.settings.heal.after);
-            format!(
-                "host {id} was lost, and is back: it gets replicas again when it has stayed for {after} (heal.after)"
-            )
-        });
-    }
-    notes.extend(describe_zones(host, &state));
-    notes.extend(describe_newest_move(host, &state));
-    notes.extend(describe_single_replicas(&state));
+    conditions.extend(state.lost_hosts.iter().map(|id| lost_host_condition(host, &state, *id)));
+    conditions.extend(describe_zones(host, &state).map(|message| of_cluster(&MAJORITY_IN_ONE_ZONE, message)));
+    conditions.extend(describe_newest_move(host, &state).map(|message| of_cluster(&REPLICAS_MOVED, message)));
+    conditions.extend(describe_single_replicas(&state).map(|message| of_cluster(&SINGLE_REPLICA, message)));
     // A host with a stalled disk may be unable to confirm the caller's token, and so cannot report the stall itself.
-    let stalled = host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id));
-    notes.extend(stalled.map(|id| format!("host {id} reports a stalled disk; see docs/operating/healing.md")));
-    if !state.supports(ClusterFeature::Healing) && state.active_hosts().any(|one| host.is_down_or_stalled(one.id)) {
-        notes.push("the replicas of a missing host are not replaced until all hosts are upgraded".to_owned());
+    for id in host.peer_ids().into_iter().filter(|id| host.is_stalled(*id) && !host.is_down(*id)) {
+        let message = format!("host {id} reports a stalled disk; see docs/operating/healing.md");
+        conditions.push(Condition::new(&PEER_DISK_STALLED, Subject::Peer(id), message));
     }
-    notes
+    if !state.supports(ClusterFeature::Healing) && state.active_hosts().any(|one| host.is_down_or_stalled(one.id)) {
+        let message = "the replicas of a missing host are not replaced until all hosts are upgraded";
+        conditions.push(of_cluster(&HEALING_AWAITS_UPGRADE, message.to_owned()));
+    }
+    conditions
+}
+
+/// The condition of the lost host `id`.
+fn lost_host_condition(host: &HostState, state: &State, id: NodeId) -> Condition {
+    let subject = Subject::Peer(id);
+    if state.is_healing_paused {
+        Condition::new(&HOST_LOST, subject, format!("host {id} was lost before the pause, and gets no replicas"))
+    } else if host.is_down_or_stalled(id) {
+        Condition::new(&HOST_LOST, subject, describe_loss(state, id))
+    } else {
+        let after = format_duration(host.settings.heal.after);
+        let message = format!(
+            "host {id} was lost, and is back: it gets replicas again when it has stayed for {after} (heal.after)"
+        );
+        Condition::new(&HOST_RETURNING, subject, message)
+    }
 }
 
 /// The machines whose majority is in one zone although it need not be. A lost host counts as a place for them once it
@@ -51,7 +67,7 @@ pub(super) fn machines_in_one_zone<'s>(host: &HostState, state: &'s State) -> Ve
     })
 }
 
-/// The note about machines that have a majority of their voters in one zone. `None` if there are none.
+/// The message about machines that have a majority of their voters in one zone. `None` if there are none.
 fn describe_zones(host: &HostState, state: &State) -> Option<String> {
     let named = summarize_names(machines_in_one_zone(host, state).into_iter())?;
     let after = format_duration(host.settings.heal.after);
@@ -62,7 +78,7 @@ fn describe_zones(host: &HostState, state: &State) -> Option<String> {
     ))
 }
 
-/// The note about the newest move that the cluster has made by itself. `None` if there was none within
+/// The message about the newest move that the cluster has made by itself. `None` if there was none within
 /// [`MENTIONED_FOR`].
 fn describe_newest_move(host: &HostState, state: &State) -> Option<String> {
     let newest = state.newest_move()?;
@@ -92,7 +108,7 @@ fn summarize_matching(state: &State, is_meant: impl Fn(&MachineRecord) -> bool) 
     summarize_names(state.machines_with_prefix("", None).map(|machine| &**machine).filter(|machine| is_meant(machine)))
 }
 
-/// The note about a lost host that is still missing, with the machines that have not been moved off it.
+/// The message about a lost host that is still missing, with the machines that have not been moved off it.
 fn describe_loss(state: &State, id: NodeId) -> String {
     if let Some(unrecoverable) = summarize_matching(state, |machine| machine.voters == [id]) {
         return format!(
@@ -108,7 +124,7 @@ fn describe_loss(state: &State, id: NodeId) -> String {
     )
 }
 
-/// The note about machines that have only one replica. A cluster of one host gets none, since it has no alternative.
+/// The message about machines that have only one replica. A cluster of one host gets none, since it has no alternative.
 fn describe_single_replicas(state: &State) -> Option<String> {
     // Returns unless there is a second active host.
     state.active_hosts().nth(1)?;

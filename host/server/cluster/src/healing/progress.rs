@@ -5,22 +5,23 @@
 //! A check reads only what the groups have published, so it wakes none.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
 
 use parking_lot::Mutex;
+use telegraft_conditions::{Condition, Subject, kinds::placement::VOTER_BEHIND};
 use telegraft_config::settings::format_duration;
 use telegraft_ports::WaitReason;
-use telegraft_proto::internal::{replica_failure::Cause, replica_standing::Halt};
-use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::process::periodic;
+use telegraft_proto::internal::{MachineRecord, replica_failure::Cause, replica_standing::Halt};
+use telegraft_raft::{ConfState, Index, NodeId};
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::group::{state::GroupState, status::ReplicaStatus};
 
 use super::failures::{Failures, Observation, Placement, ReplicaId};
-use crate::machines::{Machine, Machines};
+use crate::machines::{DirectoryHandle, Machine, Machines, Resumer, RunningMachines};
 
 /// Interval of the checks.
 const INTERVAL: Duration = Duration::from_secs(3);
@@ -72,73 +73,146 @@ impl Lag {
     }
 }
 
-/// The replicas that were behind at the last check. For this host's own that means applying, and for the others
-/// storing.
+/// What the last check has found.
 #[derive(Default)]
-pub(super) struct ProgressMonitor(Mutex<BTreeMap<ReplicaId, Lag>>);
+pub(super) struct ProgressFindings {
+    /// The replicas that were behind. For this host's own that means applying, and for the others storing.
+    lags: Mutex<BTreeMap<ReplicaId, Lag>>,
+    /// The groups with a replica that does not work or is catching up, or with other voters than their records have.
+    irregular_groups: Mutex<BTreeSet<u64>>,
+}
 
-impl ProgressMonitor {
-    /// Checks as long as the host runs, and publishes the failures in the host's findings.
-    pub async fn watch(self: Arc<Self>, machines: Arc<Machines>) {
-        let host = &machines.shared().host;
-        let mut failures = Failures::new(host.settings.heal.after);
-        loop {
-            let interval = machines.running.scan_interval(INTERVAL);
-            periodic::wait(interval).await;
-            let observations = self.check(&machines);
-            if is_isolated(&machines) {
-                continue;
-            }
-            let state = host.directory.current();
-            failures.advance(interval, &observations, |replica| match state.machines.get(&replica.group) {
-                Some(record) if record.voters.contains(&replica.host) => Placement::Wanted,
-                Some(_) => Placement::Replaced,
-                None => Placement::Dropped,
-            });
-            host.findings.set_failures(failures.report());
-        }
+impl ProgressFindings {
+    /// The groups of which this host may know more than the directory and the hosts' conditions say.
+    pub fn irregular_groups(&self) -> BTreeSet<u64> {
+        self.irregular_groups.lock().clone()
     }
 
-    /// Checks all replicas once. Returns the observations of those that do not work.
-    fn check(&self, machines: &Machines) -> BTreeMap<ReplicaId, Observation> {
-        let mut lags = self.0.lock();
-        let mut check = ProgressCheck {
-            machines,
-            host: &machines.shared().host,
-            earlier_lags: std::mem::take(&mut *lags),
-            lags: BTreeMap::new(),
-            observations: BTreeMap::new(),
-        };
-        check.observe_failed_starts();
-        for replica in machines.running.replicas() {
-            check.observe_own_replica(&replica.group);
-            if replica.group.leads() {
-                check.observe_followers(&replica.group);
-            }
-        }
-        *lags = check.lags;
-        check.observations
-    }
-
-    /// Names the voters of a machine whose logs are too far behind now.
-    pub fn describe(&self, Machine { host, group, .. }: &Machine) -> Vec<String> {
-        let lags = self.0.lock();
+    /// The other voters of a group whose logs are too far behind now.
+    pub fn late_voters(&self, host: &HostState, group: &GroupState) -> Vec<NodeId> {
+        let lags = self.lags.lock();
         let of_group = ReplicaId { group: group.id, host: 0 }..=ReplicaId { group: group.id, host: NodeId::MAX };
         let late = lags.range(of_group).filter(|(replica, lag)| {
             is_expected_to_keep_up(host, replica.host)
                 && group.progress(replica.host).is_some_and(|index| index < lag.due_index())
                 && group.members().voters.contains(&replica.host)
         });
-        late.map(|(replica, _)| {
-            format!(
-                "host {} lacks entries that were committed more than {} ago: unless it is catching up after an outage, check \
-                 the network between the two hosts; see docs/operating/healing.md",
-                replica.host,
-                format_duration(INTERVAL * INTERVALS_MAX.into())
-            )
-        })
-        .collect()
+        late.map(|(replica, _)| replica.host).collect()
     }
+
+    /// A condition for each of the [late voters](Self::late_voters) of a machine.
+    pub fn conditions(&self, Machine { host, group, .. }: &Machine) -> Vec<Condition> {
+        let describe = |id| {
+            let message = format!(
+                "host {id} lacks entries that were committed more than {} ago: unless it is catching up after an outage, check \
+                 the network between the two hosts; see docs/operating/healing.md",
+                format_duration(INTERVAL * INTERVALS_MAX.into())
+            );
+            Condition::new(&VOTER_BEHIND, Subject::Machine(host.machine_name(group.id)), message)
+        };
+        self.late_voters(host, group).into_iter().map(describe).collect()
+    }
+}
+
+/// Checks all replicas at intervals, and publishes their failures in the host's findings.
+pub(super) struct ProgressWatch {
+    directory: DirectoryHandle,
+    running: Arc<RunningMachines>,
+    resumer: Resumer,
+    findings: Arc<ProgressFindings>,
+    failures: Mutex<Failures>,
+}
+
+impl Controller for ProgressWatch {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("replica_progress", Scope::Host).scan_every(INTERVAL)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        self.running.scan_stretch()
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+        let observations = self.check();
+        if is_isolated(&self.directory) {
+            return Ok(Next::AtNextScan);
+        }
+        let host = &self.directory.host;
+        let state = host.directory.current();
+        let placement = |replica: ReplicaId| match state.machines.get(&replica.group) {
+            Some(record) if record.voters.contains(&replica.host) => Placement::Wanted,
+            Some(_) => Placement::Replaced,
+            None => Placement::Dropped,
+        };
+        let mut failures = self.failures.lock();
+        failures.advance(self.running.scan_interval(INTERVAL), &observations, placement);
+        host.findings.set_failures(failures.report());
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl ProgressWatch {
+    pub fn new(machines: &Machines, findings: Arc<ProgressFindings>) -> Self {
+        Self {
+            directory: machines.directory.clone(),
+            running: machines.running.clone(),
+            resumer: machines.resumer.clone(),
+            findings,
+            failures: Mutex::new(Failures::new(machines.host.settings.heal.after)),
+        }
+    }
+
+    /// Checks all replicas once. Returns the observations of those that do not work.
+    fn check(&self) -> BTreeMap<ReplicaId, Observation> {
+        let host = &self.directory.host;
+        let state = host.directory.current();
+        let mut lags = self.findings.lags.lock();
+        let mut check = ProgressCheck {
+            host,
+            earlier_lags: std::mem::take(&mut *lags),
+            lags: BTreeMap::new(),
+            observations: BTreeMap::new(),
+        };
+        let mut irregular_groups = BTreeSet::new();
+        check.observe_failed_starts(&self.running, &self.resumer);
+        for replica in self.running.replicas() {
+            let group = &replica.group;
+            check.observe_own_replica(group);
+            if group.leads() {
+                check.observe_followers(group);
+            }
+            let is_moving =
+                state.machines.get(&group.id).is_some_and(|record| actual_members(host, group, record).is_some());
+            if is_moving || group.positions.apply_due.get() > 0 {
+                irregular_groups.insert(group.id);
+            }
+        }
+        *lags = check.lags;
+        let failing = check.observations.iter().filter(|(_, observation)| **observation != Observation::Excused);
+        irregular_groups.extend(failing.map(|(replica, _)| replica.group));
+        *self.findings.irregular_groups.lock() = irregular_groups;
+        check.observations
+    }
+}
+
+/// The members of a group, if this host knows them and their voters are not those that the record wants. A leader
+/// knows them. Without a leader they cannot change, so each voter does.
+pub(super) fn actual_members(host: &HostState, group: &GroupState, record: &MachineRecord) -> Option<ConfState> {
+    let lacks_leader = group.leader() == 0 && !group.is_quiescent() && group.status.halted().is_none();
+    if !group.leads() && !lacks_leader {
+        return None;
+    }
+    let members = group.members();
+    let is_as_wanted = members.voters_outgoing.is_empty()
+        && members.voters.len() == record.voters.len()
+        && members.voters.iter().all(|id| record.voters.contains(id));
+    (!is_as_wanted && members.voters.contains(&host.id())).then_some(members)
 }
 
 /// Has a replica that starts with data count as behind until it has applied all that is committed.
@@ -149,14 +223,13 @@ pub(super) fn note_start(group: &GroupState) {
 }
 
 /// Whether this host is without the others. What it sees then says nothing about them, nor about its own replicas.
-pub(super) fn is_isolated(machines: &Machines) -> bool {
-    let directory = &machines.directory.replica.group;
-    directory.leader() == 0 || directory.is_cut_off(&machines.shared().host)
+pub(super) fn is_isolated(directory: &DirectoryHandle) -> bool {
+    let group = &directory.replica.group;
+    group.leader() == 0 || group.is_cut_off(&directory.host)
 }
 
 /// One check of all replicas.
 struct ProgressCheck<'m> {
-    machines: &'m Machines,
     host: &'m HostState,
     earlier_lags: BTreeMap<ReplicaId, Lag>,
     lags: BTreeMap<ReplicaId, Lag>,
@@ -165,9 +238,9 @@ struct ProgressCheck<'m> {
 
 impl ProgressCheck<'_> {
     /// Records the replicas that this host cannot start.
-    fn observe_failed_starts(&mut self) {
-        for group in self.machines.running.start_failures().into_keys() {
-            let crashes_host = self.machines.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
+    fn observe_failed_starts(&mut self, running: &RunningMachines, resumer: &Resumer) {
+        for group in running.start_failures().into_keys() {
+            let crashes_host = resumer.standing(group).is_some_and(|standing| standing.halt() == Halt::Unopened);
             let cause = if crashes_host { Cause::Halted } else { Cause::CannotStart };
             self.observations.insert(ReplicaId { group, host: self.host.id() }, Observation::Fails(cause));
         }

@@ -16,20 +16,23 @@ use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::task::block_in_place;
 
-use super::survey;
-use crate::{levels::check_feature, machines::Machines, requester::Requester};
+use super::survey::Surveyor;
+use crate::{
+    levels::check_feature,
+    machines::{DirectoryHandle, Machines},
+    requester::Requester,
+};
 
 /// Has the directory follow a plan, and waits until this host knows the result. Returns the number of machines that
 /// move.
 pub(super) async fn submit_plan(
-    machines: &Machines,
+    directory: &DirectoryHandle,
     actor: Option<Actor>,
     plan: Plan,
     deadline: Instant,
 ) -> Result<u32, Refusal> {
-    let (index, reply) =
-        machines.directory.replica.writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
-    machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;
+    let (index, reply) = directory.replica.writes.submit(command_by(actor, Body::FollowPlan(plan)), deadline).await?;
+    directory.host.directory.wait_until(deadline, |state| state.index >= index).await;
     BalancedReplicas::decode(reply).map(|reply| reply.moved).map_err(|e| Refusal::undecodable("the directory's", e))
 }
 
@@ -40,13 +43,13 @@ async fn survey_for_host_change(
     actor: Option<Actor>,
     deadline: Instant,
 ) -> Result<(Arc<State>, Survey), Refusal> {
-    let directory = &machines.shared().host.directory;
-    let survey = survey::take(machines).await;
+    let directory = &machines.host.directory;
+    let survey = Surveyor::new(machines).take().await;
     let back = |id: &NodeId| HostFinding { host_id: *id, reason: "it is up while hosts are changed".to_owned() };
     let returned: Vec<_> =
         directory.current().lost_hosts.iter().filter(|id| survey.hosts.contains_key(id)).map(back).collect();
     if !returned.is_empty() {
-        submit_plan(machines, actor, Plan { returned, ..Plan::default() }, deadline).await?;
+        submit_plan(&machines.directory, actor, Plan { returned, ..Plan::default() }, deadline).await?;
     }
     Ok((directory.current(), survey))
 }
@@ -59,7 +62,7 @@ pub(crate) async fn plan_vacating(
     id: NodeId,
     deadline: Instant,
 ) -> Result<Option<Plan>, Refusal> {
-    let state = machines.shared().host.directory.current();
+    let state = machines.host.directory.current();
     if !state.supports(ClusterFeature::Healing) || !state.active_ids().contains(&id) {
         return Ok(None);
     }
@@ -77,7 +80,7 @@ pub(crate) async fn balance(machines: &Machines, actor: Option<Actor>, deadline:
             format!("host {id} or its disk does not answer: see `telegraft status`"),
         ));
     }
-    submit_plan(machines, actor, block_in_place(|| Planner::new(&state, &survey).balance()), deadline).await
+    submit_plan(&machines.directory, actor, block_in_place(|| Planner::new(&state, &survey).balance()), deadline).await
 }
 
 /// Pauses healing, or resumes it.
@@ -112,7 +115,7 @@ pub async fn set_replicas(
     if !Selector(&selector).is_prefix() && state.machine(&selector).is_none() {
         return Err(requester.host.unknown_machine(&selector));
     }
-    let survey = survey::take(machines).await;
+    let survey = Surveyor::new(machines).take().await;
     let changed = if replicas == 0 { Vec::new() } else { selected_machines(&state, &selector) };
     let plan =
         block_in_place(|| Planner::new(&state, &survey).resize(&changed, replicas)).map_err(|why| match why {

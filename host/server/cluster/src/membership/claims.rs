@@ -26,10 +26,7 @@ use telegraft_server_base::{
 };
 use telegraft_server_member::calling::client::Call;
 
-use crate::{
-    healing,
-    machines::{Machines, for_peers::log_ends},
-};
+use crate::{healing, machines::Machines};
 
 /// How long a claim lasts if it is not repeated.
 const CLAIM_TTL: Duration = Duration::from_secs(30);
@@ -72,7 +69,7 @@ pub(super) fn answer_member_claim(
     caller: &HostRecord,
     claim: HostClaim,
 ) -> Result<JoinReply, Refusal> {
-    let state = machines.shared().host.directory.current();
+    let state = machines.host.directory.current();
     let proof = proven_by_folder(&state, caller);
     let verdict = if state.cluster_id.is_empty() {
         Err("another member is still starting".to_owned())
@@ -88,7 +85,7 @@ pub(super) fn answer_member_claim(
 
 /// If a host that asks to join has been a member, takes that as its claim, and refuses it until the member is removed.
 pub(super) fn check_returning_member(machines: &Arc<Machines>, caller: &HostRecord) -> Result<(), Refusal> {
-    let Some(id) = proven_by_certificate(&machines.shared().host.directory.current(), caller) else { return Ok(()) };
+    let Some(id) = proven_by_certificate(&machines.host.directory.current(), caller) else { return Ok(()) };
     let reason = "it has returned with its certificate and an empty data folder".to_owned();
     hear(machines, id, &caller.folder_id, HostClaim { reason, runs: false }).map(drop).map_err(|why| {
         let message = format!(
@@ -148,7 +145,7 @@ fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool 
 /// Returns [`Verdict::Stop`] if a member that still runs has passed the check. In all other cases the host must repeat
 /// its claim, and the error says what it waits for.
 fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim) -> Result<Verdict, String> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let now = Instant::now();
     let heal_after = host.settings.heal.after;
     let is_paused = host.directory.current().is_healing_paused;
@@ -190,7 +187,7 @@ fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim)
         ClaimStage::Checking(_) => {}
         ClaimStage::Waits(_) | ClaimStage::Passed => {
             pending.stage = ClaimStage::Checking(last_failure.clone());
-            let faults = machines.shared().faults.clone();
+            let faults = machines.shared.faults.clone();
             spawn_task("claim", faults, decide_claim(machines.clone(), id, claim, now + CHECK_TIMEOUT));
         }
     }
@@ -221,7 +218,7 @@ async fn check_replaceable(
     runs: bool,
     deadline: Instant,
 ) -> Result<Arc<State>, Refusal> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let refuse = |why: String| Refusal::new(Cause::PreconditionFailed, why);
     // A damaged host may be connected, and still not vote.
     let is_damaged = |other| CLAIMS.lock().get(&other).is_some_and(|heard| heard.last_heard_at.elapsed() < CLAIM_TTL);
@@ -240,8 +237,8 @@ async fn check_replaceable(
     };
     // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not say
     // why.
-    has_majorities(&host.directory.current(), &machines.members())?;
-    let groups = machines.confirmed_members_where(&|record| may_vote(record, id), deadline).await?;
+    has_majorities(&host.directory.current(), &machines.members.known())?;
+    let groups = machines.members.confirmed_where(&|record| may_vote(record, id), deadline).await?;
     let state = host.directory.current();
     has_majorities(&state, &groups)?;
     if runs && let Some(group) = find_group_relying_on(machines, id, &groups).await {
@@ -285,14 +282,14 @@ async fn remove(
 /// while the member runs, because the member may itself have been part of the majority that has confirmed the group's
 /// members.
 async fn find_group_relying_on(machines: &Machines, id: NodeId, groups: &[GroupMembers]) -> Option<u64> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let mut intact = BTreeMap::<u64, usize>::new();
     let voting_groups = || groups.iter().filter(|group| group.has_vote(id));
     for other in host.peer_ids().into_iter().chain([host.id()]).filter(|other| *other != id) {
         let shared_groups: Vec<u64> =
             voting_groups().filter(|one| one.members.voters.contains(&other)).map(|one| one.group).collect();
         let reply = if other == host.id() {
-            log_ends(machines, &shared_groups)
+            machines.running.log_ends(&shared_groups)
         } else {
             Call::to(host, other).log_ends(LogEndsRequest { groups: shared_groups.clone() }).await.unwrap_or_default()
         };

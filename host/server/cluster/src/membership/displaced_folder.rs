@@ -5,7 +5,14 @@
 //! The host's files are safe meanwhile, because it reaches them through [anchors](telegraft_ports::anchor). It stops
 //! nevertheless. Otherwise it would store writes where no operator and no later start would look for them.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use telegraft_ports::{
     anchor::{self, AnchoredFolder},
@@ -13,10 +20,8 @@ use telegraft_ports::{
 };
 use telegraft_proto::internal::HostState as Standing;
 use telegraft_raft::NodeId;
-use telegraft_server_base::process::{
-    faults::{Fault, Faults},
-    periodic,
-};
+use telegraft_server_base::process::faults::{Fault, Faults};
+use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::{
     folder::{
         advice::{RUNBOOK, replace_command},
@@ -47,17 +52,40 @@ enum Occupant {
 }
 
 /// Stops the host when its data folder, or one of the folders in it, is displaced.
-pub async fn stop_when_displaced(host: Arc<HostState>, faults: Faults) {
-    loop {
-        periodic::wait(INTERVAL).await;
-        let host = host.clone();
-        let examined =
-            spawn_blocking(move || anchor::first_displaced().map(|folder| prepare_stop_message(&host, &folder)));
-        if let Ok(Some(message)) = examined.await {
+pub struct DisplacementWatch {
+    host: Arc<HostState>,
+    faults: Faults,
+    /// Whether the host has been told to stop.
+    has_reported: AtomicBool,
+}
+
+impl DisplacementWatch {
+    /// Creates the controller, which stops the host through `faults`.
+    pub fn new(host: Arc<HostState>, faults: Faults) -> Self {
+        Self { host, faults, has_reported: AtomicBool::new(false) }
+    }
+}
+
+impl Controller for DisplacementWatch {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("data_folder", Scope::Host).scan_every(INTERVAL).cancellation(Cancellation::Never)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        if self.has_reported.load(Relaxed) { Vec::new() } else { vec![()] }
+    }
+
+    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+        let host = self.host.clone();
+        let examine = move || anchor::first_displaced().map(|folder| prepare_stop_message(&host, &folder));
+        if let Some(message) = spawn_blocking(examine).await? {
+            self.has_reported.store(true, Relaxed);
             // The host may be stopping already.
-            let _ = faults.send(Fault::Displaced(message));
-            return;
+            let _ = self.faults.send(Fault::Displaced(message));
         }
+        Ok(Next::AtNextScan)
     }
 }
 

@@ -8,29 +8,21 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_directory::{ClusterFeature, GroupMembers, State, command, command_by};
-use telegraft_ports::chain;
+use telegraft_directory::{ClusterFeature, GroupMembers, State, command_by};
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
     SetHostState, directory_command::Body,
 };
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::{
-    calling::{certificate_names, identity::timing_settings_text},
-    host::state::HostState,
-};
+use telegraft_server_member::{calling::identity::timing_settings_text, host::state::HostState};
 
-use super::{claims, join_request::Candidate};
+use super::claims;
 use crate::{healing, machines::Machines};
 
 /// Maximum number of hosts in a cluster. Each of them has connections to all others.
 const HOSTS_MAX: usize = 64;
 
-/// Time limit for the directory to record this host's addresses.
-const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before the next attempt at that.
-const RECORD_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(3);
 
@@ -80,7 +72,7 @@ pub struct Hosts {
 impl Hosts {
     /// Creates the operations of the host that has these machines.
     pub fn new(machines: Arc<Machines>) -> Self {
-        Self { host: machines.shared().host.clone(), machines, actor: None, confirmed_at: Arc::default() }
+        Self { host: machines.host.clone(), machines, actor: None, confirmed_at: Arc::default() }
     }
 
     /// The same operations, recorded in the audit log as those of `actor`.
@@ -153,66 +145,6 @@ impl Hosts {
         }
     }
 
-    /// Keeps the directory's record of this host up to date, forever. `creation` is the directory's first command; only
-    /// the host that creates the cluster has it.
-    pub async fn maintain_own_record(self, own: HostRecord, creation: Option<Body>) {
-        let mut directory = self.host.directory.subscribe();
-        loop {
-            let state = directory.borrow_and_update().clone();
-            let deadline = Instant::now() + RECORD_TIMEOUT;
-            let own =
-                HostRecord { certificate_name: certificate_names::name_to_record(&self.host, &state), ..own.clone() };
-            let done = match (&creation, state.hosts.get(&own.id)) {
-                (Some(creation), None) if state.cluster_id.is_empty() => {
-                    self.machines.directory.replica.writes.submit(command(creation.clone()), deadline).await.map(drop)
-                }
-                // The record is announced if it differs, or if the cluster's feature level could be higher. Only that
-                // command raises the level, and it must also rise after the last older host was removed.
-                (_, Some(known))
-                    if HostRecord { state: known.state, ..own.clone() } != **known
-                        || (state.lowest_level() > state.level && state.host(own.id).is_some()) =>
-                {
-                    self.announce(own.clone(), deadline).await.map(drop)
-                }
-                _ => Ok(()),
-            };
-            let changed = directory.changed();
-            if let Err(refusal) = done {
-                tracing::warn!(
-                    refusal = %chain(&refusal),
-                    "the cluster's directory does not have this host's current record yet"
-                );
-                self.announce_through_others(&own).await;
-                let _ = tokio::time::timeout(RECORD_RETRY_PAUSE, changed).await;
-            } else if changed.await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Sends this host's record to the other hosts, for the case that the directory's leader cannot reach this host at
-    /// its new address.
-    async fn announce_through_others(&self, own: &HostRecord) {
-        let settings = &self.host.settings;
-        let cluster_id = self.host.member.cluster_id.to_string();
-        let request =
-            JoinRequest { host: Some(own.clone()), timing: timing_settings_text(settings), cluster_id, claim: None };
-        let peers = self.host.peers.all();
-        if peers.is_empty() {
-            // The settings of a recovered host may still name the hosts of its former cluster.
-            return;
-        }
-        let connected = peers.values().filter(|peer| peer.connected()).map(|peer| &peer.address.peer);
-        for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
-            if *address != own.peer_address
-                && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)
-                && candidate.ask(&request).await.is_ok()
-            {
-                return;
-            }
-        }
-    }
-
     /// Writes a host's record to the directory. Returns the record as the directory has it now.
     async fn announce(&self, host: HostRecord, deadline: Instant) -> Result<HostRecord, Refusal> {
         self.machines.directory.ask(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
@@ -266,7 +198,7 @@ impl Hosts {
         }
         // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would not
         // say why.
-        self.check_lost(id, &self.machines.members())?;
+        self.check_lost(id, &self.machines.members.known())?;
         let groups = self.confirm_members(None, deadline).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
@@ -291,7 +223,7 @@ impl Hosts {
         deadline: Instant,
         remaining_in: impl Fn(&[GroupMembers]) -> RemainingWork,
     ) -> Result<RemainingWork, Refusal> {
-        if let Some(remaining) = self.usable_estimate(remaining_in(&self.machines.members())) {
+        if let Some(remaining) = self.usable_estimate(remaining_in(&self.machines.members.known())) {
             return Ok(remaining);
         }
         Ok(remaining_in(&self.confirm_members(voter, deadline).await?))
@@ -311,7 +243,7 @@ impl Hosts {
             // First by this host's own knowledge: without a majority the groups cannot confirm their members, and would
             // not say why.
             state.check_drain(id, |id| !self.host.is_down_or_stalled(id)).map_err(precondition_failed)?;
-        } else if let Some(left) = self.usable_estimate(self.remaining_votes(id, &self.machines.members()))
+        } else if let Some(left) = self.usable_estimate(self.remaining_votes(id, &self.machines.members.known()))
             && !is_active(&state)
         {
             return Ok((left, state));
@@ -322,7 +254,7 @@ impl Hosts {
             state.check_drain(id, |id| !self.host.is_down_or_stalled(id)).map_err(precondition_failed)?;
             self.set_host_state(id, Standing::Draining, false, Some(&state), deadline).await?;
             // From here on the host gets no new votes.
-            groups = self.machines.confirmed_members(None, deadline).await?;
+            groups = self.machines.members.confirmed(None, deadline).await?;
             state = self.host.directory.current();
         }
         if is_active(&state) {
@@ -334,7 +266,8 @@ impl Hosts {
     /// Waits for the current members of all groups, and records when they were confirmed.
     async fn confirm_members(&self, voter: Option<NodeId>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
         self.machines
-            .confirmed_members(voter, deadline)
+            .members
+            .confirmed(voter, deadline)
             .await
             .inspect(|_| *self.confirmed_at.lock() = Some(Instant::now()))
     }
@@ -399,7 +332,7 @@ impl Hosts {
     /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the
     /// members yet that they should have. If there are any, no others are moved before the request is repeated.
     pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
-        let groups = self.machines.confirmed_members(None, deadline).await?;
+        let groups = self.machines.members.confirmed(None, deadline).await?;
         let state = self.host.directory.current();
         if let Some(down) =
             state.active_hosts().find(|host| self.host.is_down(host.id) && !state.lost_hosts.contains(&host.id))
@@ -425,20 +358,6 @@ impl Hosts {
         let balance = Body::BalanceReplicas(BalanceReplicas {});
         let reply: BalancedReplicas = self.machines.directory.ask(self.actor.clone(), balance, deadline).await?;
         Ok(reply.moved)
-    }
-
-    /// Removes hosts that were given up, after this host has become the only member of its cluster.
-    pub async fn remove_lost(&self, lost: &[NodeId]) {
-        // This host may have been draining. Then the others could not be removed.
-        let changes =
-            std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
-        for (id, to) in changes {
-            while let Err(refusal) = self.set_host_state(id, to, false, None, Instant::now() + RECORD_TIMEOUT).await {
-                tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
-                tokio::time::sleep(RECORD_RETRY_PAUSE).await;
-            }
-        }
-        tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
     }
 
     /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails

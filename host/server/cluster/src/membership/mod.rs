@@ -8,7 +8,8 @@
 //! | `displaced_folder` | that a host stops when another folder takes the place of its data folder |
 //! | `duplicates` | that a copy of a data folder stays out |
 //! | `migration` | the conversion of a data folder from release 21d23c1 |
-//! | `recovery` | a cluster of one host, after the majority is lost |
+//! | `own_record` | that the directory has this host's addresses and release |
+//! | `recovery`, `recovery_end` | a cluster of one host, after the majority is lost; the removal of the others |
 
 mod claims;
 pub mod displaced_folder;
@@ -18,5 +19,7 @@ mod join_request;
 pub mod joining;
 pub mod migration;
 pub mod newcomer;
+pub mod own_record;
 pub mod recovery;
+pub mod recovery_end;
 pub mod successor;

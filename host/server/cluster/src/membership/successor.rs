@@ -16,11 +16,12 @@ use std::{
 };
 
 use anyhow::{bail, ensure};
+use parking_lot::Mutex;
 use telegraft_directory::{ClusterFeature, Directory, State, planner::replica_bytes};
 use telegraft_log::OpenError;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{HostClaim, JoinRequest, join_reply::Verdict};
-use telegraft_server_base::process::periodic;
+use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::{
     folder::{
         identity::{FoundDamage, Identity},
@@ -32,7 +33,7 @@ use telegraft_server_replica::{
     integrity::forks,
     start::{DIRECTORY_FOLDER, LOG_FOLDER, MACHINES_FOLDER},
 };
-use tokio::task::spawn_blocking;
+use tokio::{sync::watch, task::spawn_blocking};
 
 use super::{
     join_request::Candidate,
@@ -40,7 +41,7 @@ use super::{
     newcomer::Newcomer,
     recovery::{ASIDE_FOLDER_PREFIX, OldData},
 };
-use crate::machines::Machines;
+use crate::machines::{Machines, ReplicaStorage, RunningMachines};
 
 /// Interval at which a host that runs looks for damage, and repeats its claim.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -77,47 +78,104 @@ pub fn after_failed_start(host: &HostState, identity: &Identity, error: anyhow::
     }
 }
 
-/// Waits until this running host must be replaced, and the cluster agrees. That is so if its log is damaged, or its
-/// member was removed. When this returns, the damage is noted for the next start, and the caller must stop the host and
-/// start it again.
-pub async fn until_replacement_due(machines: &Arc<Machines>) {
-    let host = &machines.shared().host;
-    let mut logged_obstacle = String::new();
-    loop {
-        periodic::wait(if logged_obstacle.is_empty() { machines.running.scan_interval(INTERVAL) } else { INTERVAL })
-            .await;
-        let removal = host.removal_message();
-        let reason =
-            if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { machines.describe_log_damage().await };
-        let Some(reason) = reason else { continue };
-        let damage = FoundDamage {
-            reason,
-            start_error: None,
-            hosts: other_peer_addresses(host, Some(&host.directory.current())),
-        };
-        let attempt = async {
-            let checked = host.clone();
-            let data_dir = host.settings.data_dir.clone();
-            spawn_blocking(move || check_folder_is_replaceable(&checked)).await??;
-            // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
-            let bytes: u64 = machines.running.all().iter().map(|machine| machine.reader.data_bytes()).sum();
-            let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
-            ensure!(
-                room > replica_bytes(bytes),
-                "its disk has no space for new copies of its machines beside the old ones"
-            );
-            let verdict = send_claim(host, &damage, true).await.map_err(anyhow::Error::msg)?;
-            ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
-            spawn_blocking(move || record_damage(&data_dir, Some(damage))).await?
-        };
-        let Err(why) = attempt.await.map_err(|why| chain(&*why)) else { return };
-        if why != logged_obstacle {
-            match removal {
-                Some(removal) => tracing::error!("{removal}. It does not join again by itself: {why}"),
-                None => tracing::warn!("this host has a damaged log: {why}"),
-            }
-            logged_obstacle = why;
+/// Starts the controller that finds out when this running host must be replaced, and the cluster agrees. That is so if
+/// its log is damaged, or its member was removed.
+pub fn start_controller(machines: &Machines) -> ReplacementDue {
+    let (is_due, receiver) = watch::channel(false);
+    machines.controllers.start(ReplacementWatch {
+        host: machines.host.clone(),
+        running: machines.running.clone(),
+        storage: machines.storage.clone(),
+        logged_obstacle: Mutex::default(),
+        is_due,
+    });
+    ReplacementDue(receiver)
+}
+
+/// Tells when a running host is to be replaced.
+pub struct ReplacementDue(watch::Receiver<bool>);
+
+impl ReplacementDue {
+    /// When this returns, the damage is noted for the next start, and the caller must stop the host and start it again.
+    pub async fn wait(&self) {
+        if self.0.clone().wait_for(|is_due| *is_due).await.is_err() {
+            // The controller has ended, because the host is stopping.
+            std::future::pending().await
         }
+    }
+}
+
+/// Looks for damage, and claims the host's replacement while there is some.
+struct ReplacementWatch {
+    host: Arc<HostState>,
+    running: Arc<RunningMachines>,
+    storage: ReplicaStorage,
+    /// Why the host was not replaced at the last attempt. Empty before the first.
+    logged_obstacle: Mutex<String>,
+    is_due: watch::Sender<bool>,
+}
+
+impl Controller for ReplacementWatch {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("host_replacement", Scope::Host).scan_every(INTERVAL).cancellation(Cancellation::Never)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        if self.logged_obstacle.lock().is_empty() { self.running.scan_stretch() } else { 1 }
+    }
+
+    fn keys(&self) -> Vec<()> {
+        if *self.is_due.borrow() || self.host.leading.is_stopping() { Vec::new() } else { vec![()] }
+    }
+
+    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+        let removal = self.host.removal_message();
+        let reason =
+            if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { self.storage.describe_log_damage().await };
+        let Some(reason) = reason else { return Ok(Next::AtNextScan) };
+        // An obstacle is no failure of this controller. The host waits for `heal.after` or for an operator, and the
+        // damage has a condition of its own.
+        match self.claim_replacement(reason).await {
+            Ok(()) => self.is_due.send_modify(|is_due| *is_due = true),
+            Err(obstacle) => self.log_if_new(chain(&*obstacle), removal),
+        }
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl ReplacementWatch {
+    /// Asks the cluster to replace this host, and notes the damage for the next start if it agrees.
+    async fn claim_replacement(&self, reason: String) -> anyhow::Result<()> {
+        let host = &self.host;
+        let hosts = other_peer_addresses(host, Some(&host.directory.current()));
+        let damage = FoundDamage { reason, start_error: None, hosts };
+        let checked = host.clone();
+        let data_dir = host.settings.data_dir.clone();
+        spawn_blocking(move || check_folder_is_replaceable(&checked)).await??;
+        // The old data stays on this disk, and a successor without space would have fewer replicas than this host.
+        let bytes: u64 = self.running.all().iter().map(|machine| machine.reader.data_bytes()).sum();
+        let room = host.space.free_bytes().saturating_sub(host.settings.disk.free_min);
+        ensure!(
+            room > replica_bytes(bytes),
+            "its disk has no space for new copies of its machines beside the old ones"
+        );
+        let verdict = send_claim(host, &damage, true).await.map_err(anyhow::Error::msg)?;
+        ensure!(verdict != Verdict::NeedsOperator, "only an operator can replace it");
+        spawn_blocking(move || record_damage(&data_dir, Some(damage))).await?
+    }
+
+    fn log_if_new(&self, obstacle: String, removal: Option<String>) {
+        let mut logged_obstacle = self.logged_obstacle.lock();
+        if obstacle == *logged_obstacle {
+            return;
+        }
+        match removal {
+            Some(removal) => tracing::error!("{removal}. It does not join again by itself: {obstacle}"),
+            None => tracing::warn!("this host has a damaged log: {obstacle}"),
+        }
+        *logged_obstacle = obstacle;
     }
 }
 

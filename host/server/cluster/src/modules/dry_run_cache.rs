@@ -7,7 +7,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use telegraft_ports::Digest;
 use telegraft_server_access::who::Who;
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use tokio::task::block_in_place;
 
 /// How long a module is kept after its last dry run has begun.
@@ -47,7 +50,7 @@ impl DryRunCache {
         let place = self.0.clone();
         let this_use = Arc::downgrade(&kept);
         *place.lock() = Some(kept);
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             tokio::time::sleep(CACHE_TTL).await;
             // A later use has replaced the entry, and has a timer of its own.
             place.lock().take_if(|kept| Arc::as_ptr(kept) == this_use.as_ptr());

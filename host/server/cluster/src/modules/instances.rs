@@ -5,18 +5,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use telegraft_config::settings::Settings;
 use telegraft_ports::memory::{HOST, Pressure};
-use telegraft_server_base::process::{
-    faults::{Faults, spawn_task},
-    periodic,
-    simulated::SimulatedConditions,
-};
+use telegraft_server_base::process::simulated::SimulatedConditions;
+use telegraft_server_controllers::{Cancellation, Controller, Controllers, Next, Progress, Scope, Spec};
 use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
 
-/// An instance is dropped after one to two of these intervals without a call, or sooner if memory is short.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// While memory is short, an instance is dropped after one to two of these intervals without a call.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The factor by which the interval is longer otherwise.
+const STRETCH_WITHOUT_PRESSURE: u32 = 10;
 
 /// Creates the compiler. Must be called within the runtime.
-pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
+pub fn start(settings: &Settings, controllers: &Controllers) -> anyhow::Result<Compiler> {
     let process =
         CompilerProcess::of_this_program(settings.machine.compile_memory_max, settings.machine.compile_time_max)
             .context("cannot find this program, which compiles modules")?;
@@ -33,20 +32,38 @@ pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
             "this host runs native code from a shared folder: unset the variable in production"
         );
     }
-    spawn_task("idle instances", faults.clone(), drop_idle(compiler.clone()));
+    controllers.start(IdleInstances { compiler: compiler.clone() });
     Ok(if SimulatedConditions::at_start().fresh_instances { compiler.without_restoring() } else { compiler })
 }
 
-/// Drops the compiler's idle instances at intervals, as long as the host runs.
-async fn drop_idle(compiler: Compiler) {
-    loop {
-        periodic::wait(if HOST.pressure() == Pressure::None { INTERVAL } else { INTERVAL / 10 }).await;
-        let compiler = compiler.clone();
+/// Drops the compiler's idle instances.
+struct IdleInstances {
+    compiler: Compiler,
+}
+
+impl Controller for IdleInstances {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("idle_instances", Scope::Host).scan_every(INTERVAL).cancellation(Cancellation::Never)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        if HOST.pressure() == Pressure::None { STRETCH_WITHOUT_PRESSURE } else { 1 }
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+        let compiler = self.compiler.clone();
         if compiler.restored_bytes() == 0 {
             // Only counts of calls are left, so this needs no thread.
             compiler.drop_idle_instances();
         } else {
-            drop(tokio::task::spawn_blocking(move || compiler.drop_idle_instances()).await);
+            tokio::task::spawn_blocking(move || compiler.drop_idle_instances()).await?;
         }
+        Ok(Next::AtNextScan)
     }
 }

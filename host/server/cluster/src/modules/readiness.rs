@@ -387,6 +387,7 @@ mod tests {
         SnapshotInfo, SnapshotRequest, StateForRequest, SurveyReply, SurveyRequest, TransferReply, TransferRequest,
         peer_server::{Peer, PeerServer},
     };
+    use telegraft_server_base::process::tasks::spawn_request_task;
     use telegraft_wasm::CompilerOptions;
     use tempfile::TempDir;
     use tokio::{net::TcpListener, sync::watch};
@@ -443,7 +444,7 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let other = Self { address, answer: watch::Sender::new(answer), asked: watch::Sender::default() };
             let server = Server::builder().add_service(PeerServer::new(other.clone()));
-            tokio::spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
+            spawn_request_task(server.serve_with_incoming(TcpIncoming::from(listener)));
             other
         }
 
@@ -570,7 +571,7 @@ mod tests {
             let ready = Other::start(Answer::Is(WELL)).await;
             let late = Other::start(Answer::Is(not_yet.clone())).await;
             let (readiness, _folder) = readiness(&[ready.address, late.address]);
-            let waiting = tokio::spawn(async move { readiness.wait_until_compiled(digest(), LONG).await });
+            let waiting = spawn_request_task(async move { readiness.wait_until_compiled(digest(), LONG).await });
             late.until_asked(3).await;
             assert!(!waiting.is_finished(), "{not_yet:?} was not waited for");
             assert_eq!(late.asked.borrow().0, digest().0[..], "asked about another module");

@@ -26,7 +26,10 @@ use telegraft_machine::{
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
 use telegraft_proto::v1::TriedRows;
 use telegraft_raft::{Index, Storage};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_member::host::state::HostState;
 use telegraft_wasm::Compiler;
 use tokio::{
@@ -304,7 +307,7 @@ impl Trials {
             if sender.has_timed_out() { Err(reports_not_read()) } else { Ok(()) }
         };
         let running = tokio::task::spawn_blocking(run);
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             let refusal = match running.await {
                 Ok(Ok(())) => return,
                 Ok(Err(refusal)) => refusal,

@@ -8,7 +8,10 @@ use telegraft_machine::{BUNDLE, ChunkId, FileImage, Image, decode_snapshot_info}
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest, WantedChunk};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_replica::{ReplicaServices, group::state::GroupState};
 use tokio::{
     sync::{Mutex, mpsc},
@@ -17,7 +20,7 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::scrubber::scrub_machine;
+use super::scrub::scrub_now;
 use crate::machines::{Machine, Machines, chunk_search::BATCH_CHUNKS_MAX, directory_data};
 
 /// Bytes of a file in one message.
@@ -61,16 +64,16 @@ pub async fn send_requested_file(machines: &Machines, to: NodeId, request: Snaps
         offset,
         snapshot_file: machine.map(|machine| SnapshotFile { machine, name }),
     };
-    Ok(spawn_transfer(transfer, machines.shared()))
+    Ok(spawn_transfer(transfer, &machines.shared))
 }
 
 /// The path of a module's file that another host fetches. `None` if `name` is no digest. At the beginning of a
 /// transfer, checks the file, so that damage does not spread.
 async fn checked_module_path(machines: &Machines, name: &str, offset: u64) -> Result<Option<PathBuf>, Refusal> {
     let Ok(digest) = name.parse() else { return Ok(None) };
-    let files = machines.module_files().clone();
+    let files = machines.modules.files.clone();
     let path = files.path(&digest);
-    let is_complete = machines.shared().host.directory.current().has_module(&digest);
+    let is_complete = machines.host.directory.current().has_module(&digest);
     if is_complete && offset == 0 {
         let checked = spawn_blocking(move || files.bytes(&digest).map(drop)).await;
         let checked = checked.map_err(|e| Refusal::panicked("the check of a module", e))?;
@@ -107,7 +110,7 @@ fn spawn_transfer(transfer: FileTransfer, shared: &ReplicaServices) -> Parts {
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let moves = shared.moves.clone();
     let rate = shared.host.settings.snapshots.send_rate_max;
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         let started_at = Instant::now();
         let mut sent_bytes = 0_u64;
         loop {
@@ -196,7 +199,7 @@ async fn repair(machine: Arc<Machine>, index: Index, name: &str) {
     }
     let rate = machine.host.settings.snapshots.send_rate_max;
     if name == BUNDLE {
-        scrub_machine(machine, rate).await;
+        scrub_now(machine, rate).await;
     }
 }
 

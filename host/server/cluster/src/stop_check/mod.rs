@@ -13,7 +13,7 @@
 //! directory and a few calls of each host, and wakes no machine.
 
 mod answer;
-mod assessment;
+pub(crate) mod assessment;
 pub mod reports;
 pub mod startup;
 
@@ -46,7 +46,7 @@ pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<
         Ok(assessment) => assessment,
         Err(why) => return Ok(StopCheck { may_stop: false, obstacles: vec![why], notes: Vec::new() }),
     };
-    let directory = machines.shared().host.directory.current();
+    let directory = machines.host.directory.current();
     if let Some(id) = leaving
         && !directory.present_hosts().any(|host| host.id == id)
     {
@@ -57,8 +57,8 @@ pub async fn check(machines: &Arc<Machines>, leaving: Option<NodeId>) -> Result<
 
 /// Asks all hosts, and assesses all groups. The error says why this host cannot do that.
 async fn assess(machines: &Arc<Machines>) -> Result<Assessment, String> {
-    machines.check_directory().map_err(|refusal| refusal.message)?;
-    let deadline = Instant::now() + machines.shared().host.majority_timeout(DIRECTORY_TIMEOUT);
+    machines.directory.check_not_quarantined().map_err(|refusal| refusal.message)?;
+    let deadline = Instant::now() + machines.host.majority_timeout(DIRECTORY_TIMEOUT);
     let directory = machines.directory.current_state(deadline).await.map_err(|_| {
         "no majority confirms that this host knows all machines: start the hosts that are down, or ask another host"
             .to_owned()

@@ -24,13 +24,13 @@ use crate::machines::{Machines, startup::StartupPhase};
 pub async fn own_report(machines: &Arc<Machines>) -> Option<ReplicasReply> {
     let machines = machines.clone();
     let reply = spawn_blocking(move || {
-        let host = &machines.shared().host;
+        let host = &machines.host;
         let mut replicas: Vec<_> =
             machines.running.replicas().iter().map(|replica| describe(host, &replica.group)).collect();
         let failed = machines.running.start_failures().into_keys();
         let activity = Activity::CannotStart.into();
         replicas.extend(failed.map(|group| ReplicaReport { group, activity, ..ReplicaReport::default() }));
-        let is_catching_up = *machines.startup.borrow() != StartupPhase::Done;
+        let is_catching_up = *machines.checks.startup.borrow() != StartupPhase::Done;
         let unreachable_hosts = host.peer_ids().into_iter().filter(|id| host.is_down(*id)).collect();
         ReplicasReply { replicas, is_catching_up, unreachable_hosts }
     });
@@ -67,7 +67,7 @@ fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
 
 /// Asks all hosts at once. The result lacks those that do not answer.
 pub(super) async fn collect(machines: &Arc<Machines>, directory: &State) -> Reports {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let ask = |id: NodeId| async move {
         let mut report = if id == host.id() {
             complete_report(own_report(machines).await?)
@@ -83,7 +83,7 @@ pub(super) async fn collect(machines: &Arc<Machines>, directory: &State) -> Repo
 }
 
 /// Why none of a host's replicas can be relied on.
-fn shortcoming_of(host: &HostState, id: NodeId) -> Option<VoterShortcoming> {
+pub(crate) fn shortcoming_of(host: &HostState, id: NodeId) -> Option<VoterShortcoming> {
     if host.is_stopping(id) {
         Some(VoterShortcoming::Stopping)
     } else if host.is_stalled(id) {

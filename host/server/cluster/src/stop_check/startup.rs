@@ -54,17 +54,17 @@ pub async fn advance(machines: Arc<Machines>) {
         } else {
             StartupPhase::Starting(obstacle.reason)
         };
-        if *machines.startup.borrow() != stage {
-            machines.startup.send_replace(stage);
+        if *machines.checks.startup.borrow() != stage {
+            machines.checks.startup.send_replace(stage);
         }
         tokio::time::sleep(machines.running.scan_interval(backoff.next_pause())).await;
     }
-    machines.startup.send_replace(StartupPhase::Done);
+    machines.checks.startup.send_replace(StartupPhase::Done);
 }
 
 /// Waits until the host has caught up since its start. The error says what it still waits for at the deadline.
 pub async fn until_done(machines: &Machines, deadline: Instant) -> Result<(), String> {
-    let mut startup = machines.startup.subscribe();
+    let mut startup = machines.checks.startup.subscribe();
     let _ = tokio::time::timeout_at(deadline.into(), startup.wait_for(|stage| *stage == StartupPhase::Done)).await;
     let stage = startup.borrow().clone();
     match stage {
@@ -75,8 +75,8 @@ pub async fn until_done(machines: &Machines, deadline: Instant) -> Result<(), St
 
 /// What this host still waits for after its start; `None` if it has caught up.
 async fn find_obstacle(machines: &Arc<Machines>) -> Option<StartupObstacle> {
-    let own_id = machines.shared().host.id();
-    let directory = machines.shared().host.directory.current();
+    let own_id = machines.host.id();
+    let directory = machines.host.directory.current();
     let is_starting =
         |group| machines.running.replica(group).is_none() && machines.running.start_failure(group).is_none();
     let starting =
