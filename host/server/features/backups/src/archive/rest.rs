@@ -19,10 +19,13 @@ use telegraft_server_cluster::{
     machines::{Machine, Machines},
     operations::operation::Operation,
 };
+use telegraft_server_controllers::Progress;
 use tokio::time::timeout_at;
 
-use super::ArchiveProgress;
-use crate::{place::MachineLocation, recorder, source::BackupSource, state::Backups};
+use super::segments::{CatchUp, SegmentWriter};
+use crate::{
+    archive_state::ArchiveProgress, place::MachineLocation, recorder::RecordsWriter, sources::Sources, state::Backups,
+};
 
 /// Time limit for all machines when the host stops. Service managers allow 30 seconds or more for the whole stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -55,10 +58,10 @@ impl<'a> Archiver<'a> {
     /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any
     /// more.
     pub async fn before_stop(&self) {
-        let directory = self.machines.shared().host.directory.current();
+        let directory = self.machines.host.directory.current();
         let deadline = Instant::now() + STOP_TIME_MAX;
         let records: Vec<_> = directory.machines.values().cloned().collect();
-        let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
+        let archive = |record: Arc<MachineRecord>| async move { archive_rest(self.backups, &record, deadline).await };
         tokio::join!(
             futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive),
             self.write_records(deadline)
@@ -66,51 +69,12 @@ impl<'a> Archiver<'a> {
     }
 
     async fn write_records(&self, deadline: Instant) {
-        let Some(location) = &self.backups.archive_location else { return };
-        let written = timeout_at(deadline.into(), recorder::write_rest(self.backups, location, self.machines)).await;
+        if self.backups.archive_location.is_none() {
+            return;
+        }
+        let written = timeout_at(deadline.into(), RecordsWriter::new(self.machines).write_rest(self.backups)).await;
         if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
             tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
-        }
-    }
-
-    /// Archives the rest of the log of a machine whose replica is about to be removed.
-    pub async fn before_removal(self, record: &MachineRecord) {
-        self.archive_rest(record, Instant::now() + REMOVAL_TIME_MAX).await;
-    }
-
-    /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
-    async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
-        let (Some(location), Some((machine, archived))) =
-            (&self.backups.archive_location, self.backups.archives.get_by_group(record.group))
-        else {
-            return;
-        };
-        let group = &machine.group;
-        let place = MachineLocation::of_machine(location, &machine.host, record);
-        let committed = || group.positions.commit.get().max(group.newest_applied_index());
-        let mut progress =
-            ArchiveProgress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..ArchiveProgress::default() };
-        let mut last = committed();
-        let archive = async {
-            // Writes that were under way may be committed during the first pass.
-            for _ in 0..2 {
-                last = committed();
-                if archived.through() >= last {
-                    break;
-                }
-                ensure!(Instant::now() < deadline, TOO_SLOW);
-                group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, self.backups, self.machines, &machine, &archived).await?, NO_BACKUP);
-            }
-            ensure!(archived.through() >= last, "this host has not applied all of them");
-            Ok(())
-        };
-        let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
-        if let Err(error) = ended {
-            let name = &record.name;
-            let first = archived.through() + 1;
-            let why = chain(&*error);
-            tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
         }
     }
 
@@ -138,7 +102,7 @@ impl<'a> Archiver<'a> {
         name: Option<&str>,
         timeout: Option<Duration>,
     ) -> Result<(T, Option<String>), Refusal> {
-        let host = &self.machines.shared().host;
+        let host = &self.machines.host;
         let started_at = Instant::now();
         let timeout = timeout.unwrap_or(Duration::MAX);
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
@@ -170,10 +134,57 @@ impl<'a> Archiver<'a> {
     }
 }
 
+/// Archives the rest of the log of a machine whose replica is about to be removed.
+pub(crate) async fn before_removal(backups: &Backups, record: &MachineRecord) {
+    archive_rest(backups, record, Instant::now() + REMOVAL_TIME_MAX).await;
+}
+
+/// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
+async fn archive_rest(backups: &Backups, record: &MachineRecord, deadline: Instant) {
+    let (Some(location), Some((machine, archived))) =
+        (&backups.archive_location, backups.archives.get_by_group(record.group))
+    else {
+        return;
+    };
+    let group = &machine.group;
+    let place = MachineLocation::of_machine(location, &machine.host, record);
+    let committed = || group.positions.commit.get().max(group.newest_applied_index());
+    let writer = SegmentWriter {
+        backups,
+        machine: &machine,
+        needs: &archived,
+        draft: format!("{}-{:08x}", place.draft(machine.host.id()), rand::random::<u32>()),
+        place,
+    };
+    let mut known = ArchiveProgress::default();
+    let mut last = committed();
+    let archive = async {
+        // Writes that were under way may be committed during the first pass.
+        for _ in 0..2 {
+            last = committed();
+            if archived.through() >= last {
+                break;
+            }
+            ensure!(Instant::now() < deadline, TOO_SLOW);
+            group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
+            ensure!(writer.catch_up(&mut known, &Progress::default()).await? == CatchUp::Done, NO_BACKUP);
+        }
+        ensure!(archived.through() >= last, "this host has not applied all of them");
+        Ok(())
+    };
+    let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
+    if let Err(error) = ended {
+        let name = &record.name;
+        let first = archived.through() + 1;
+        let why = chain(&*error);
+        tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
+    }
+}
+
 /// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
 async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Instant) -> Option<Index> {
-    let source = BackupSource::of_machine(machines, record)?;
-    timeout_at(deadline.into(), source.newest_change(&machines.shared().host, &record.name, deadline)).await.ok()?.ok()
+    let source = Sources::new(machines.host.clone(), machines.running.clone()).choose(record)?;
+    timeout_at(deadline.into(), source.newest_change(&machines.host, &record.name, deadline)).await.ok()?.ok()
 }
 
 /// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
