@@ -28,6 +28,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     (
         "internal",
         &[
+            "telegraft/internal/v1/archive.proto",
             "telegraft/internal/v1/directory.proto",
             "telegraft/internal/v1/entry.proto",
             "telegraft/internal/v1/peer.proto",

@@ -107,8 +107,12 @@ pub enum ClusterFeature {
     RepeatedReads,
     /// Machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop that key.
     RetryMatch,
+    /// Statements can read the table `_telegraft_files`, and delete from it.
+    FileList,
     /// A host sends single chunks to another host that rebuilds its data.
     SingleChunks,
+    /// The newest log entries of many machines are archived in one file. Earlier releases would not restore them.
+    LogBundles,
 }
 
 impl ClusterFeature {
@@ -157,7 +161,12 @@ impl ClusterFeature {
             | Self::DigestExchange
             | Self::LogEndPolls
             | Self::ComparingRollback => 12,
-            Self::Deferrals | Self::RepeatedReads | Self::RetryMatch | Self::SingleChunks => 13,
+            Self::Deferrals
+            | Self::RepeatedReads
+            | Self::RetryMatch
+            | Self::FileList
+            | Self::SingleChunks
+            | Self::LogBundles => 13,
         }
     }
 

@@ -169,6 +169,28 @@ impl Segment {
         file
     }
 
+    /// Adds the entries and modules of the `next` segment. Returns that one instead if it does not continue this one, or
+    /// if the two together would be too large.
+    pub fn append(&mut self, mut next: Self) -> Option<Self> {
+        let last = *self.indexes().end();
+        let continues =
+            next.first == last + 1 && next.previous.is_none_or(|digest| Some(digest) == self.digest_at(last));
+        let fits = self.content_bytes() + next.content_bytes() <= FULL_BYTES
+            && self.commands.len() + next.commands.len() <= ENTRIES_MAX as usize;
+        if !continues || !fits {
+            return Some(next);
+        }
+        self.commands.append(&mut next.commands);
+        self.modules.append(&mut next.modules);
+        self.shared.append(&mut next.shared);
+        None
+    }
+
+    /// The size of its commands and modules.
+    fn content_bytes(&self) -> u64 {
+        self.commands.iter().chain(&self.modules).map(|part| part.len() as u64).sum()
+    }
+
     /// Takes out the modules for which `is_shared` is true, and only names them from now on.
     pub fn share_modules(&mut self, is_shared: impl Fn(&Digest) -> bool) -> Vec<(Digest, Bytes)> {
         let all = self.modules.drain(..).map(|module| (Digest::of(&module), module));
@@ -307,6 +329,19 @@ mod tests {
             }
         }
         assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x03"), "a.2"), Err(BadSegment::Later(3))));
+    }
+
+    #[test]
+    fn a_segment_takes_only_the_one_that_continues_it() {
+        let mut joined = segment();
+        let previous = joined.digest_at(10);
+        assert!(joined.append(Segment { first: 12, previous, ..segment() }).is_some(), "a gap");
+        assert!(joined.append(Segment { first: 11, ..segment() }).is_some(), "another log");
+        let large = vec![vec![0; FULL_BYTES as usize].into()];
+        assert!(joined.append(Segment { first: 11, previous, commands: large, ..segment() }).is_some());
+        assert_eq!(joined, segment());
+        assert!(joined.append(Segment { first: 11, previous, ..segment() }).is_none());
+        assert_eq!(Segment::read(&*joined.encode("a.2"), "a.2").unwrap().indexes(), 7..=14);
     }
 
     #[test]
