@@ -167,8 +167,16 @@ async fn the_command_line_uses_the_bucket(store: &Store, cluster: &Cluster) -> R
 }
 
 async fn a_refusal_raises_an_alarm_until_it_ends(store: &Store, cluster: &Cluster) -> Result<()> {
-    let alarms = async || Ok::<_, anyhow::Error>(cluster.client(2)?.status(false).await?.alarms.join("\n"));
+    let alarms = async || {
+        let mut alarms = Vec::new();
+        for client in cluster.clients() {
+            alarms.extend(client.status(false).await?.alarms);
+        }
+        anyhow::Ok(alarms.join("\n"))
+    };
     store.server.set_secret("another key");
+    // An idle machine needs no request.
+    chat::user_in_chat(cluster.clients(), "bob").await?;
     until("the alarm", PATIENCE, async || {
         let alarms = alarms().await?;
         ensure!(alarms.contains("the backup of the machine") && alarms.contains("SignatureDoesNotMatch"), "{alarms}");

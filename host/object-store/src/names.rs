@@ -8,7 +8,8 @@
 //! | `MACHINE/log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
 //! | `_cluster/CLUSTER-INDEX-TIME-SINCE.records` | the cluster's records |
 //! | `_cluster/CLUSTER-DIGEST.wasm` | a module that records, recipes or segments name |
-//! | `_cluster/CLUSTER.searched` | its time says when a host has last searched for unused modules |
+//! | `_cluster/CLUSTER.searched` | of hosts before 0.6.0: its time says when one has last searched for unused modules |
+//! | `_cluster/writer-CLUSTER-HOST-TOKEN` | empty; shows other hosts that they share the location with that one |
 //! | `_cluster/shared-files`, `_cluster/whole-files` | what `backups.whole_files = "auto"` means here. The first one wins |
 
 use std::time::SystemTime;
@@ -23,6 +24,11 @@ const INDEX_MAX: Index = 1 << 62;
 
 /// The name of the location of the clusters' records. No machine's name begins like it.
 pub const RECORDS_FOLDER: &str = "_cluster";
+
+/// Whether a location within that of all machines may be a machine's.
+pub fn is_machine_folder(name: &str) -> bool {
+    !name.starts_with('_')
+}
 
 /// The location of a machine, within that of all.
 pub fn machine_location(location: &Location, machine: &str) -> Location {
@@ -122,6 +128,39 @@ impl RecordsFile {
         let mut files: Vec<Self> = all.filter(|file| file.cluster == cluster).collect();
         files.sort_unstable();
         files
+    }
+}
+
+/// The file by which a host shows that it writes to a location.
+#[derive(Clone, Debug)]
+pub struct TokenFile {
+    /// The beginning of the cluster's id.
+    pub cluster: String,
+    /// The host's id.
+    pub host: u64,
+    /// The random number that the host announces to the others.
+    pub token: u64,
+}
+
+impl TokenFile {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("writer-{}-{}-{:016x}", self.cluster, self.host, self.token)
+    }
+
+    /// The files of one cluster in the location of the records, and when each was written.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn all_of_cluster(place: &Location, cluster: &str) -> anyhow::Result<Vec<(Self, SystemTime)>> {
+        let prefix = format!("writer-{cluster}-");
+        let parse = |file: ListedFile| {
+            let (host, token) = file.name.strip_prefix(&prefix)?.split_once('-')?;
+            let token = u64::from_str_radix(token, 16).ok()?;
+            Some((Self { cluster: cluster.to_owned(), host: host.parse().ok()?, token }, file.modified))
+        };
+        Ok(place.list_after(&prefix).await?.into_iter().filter_map(parse).collect())
     }
 }
 

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_retry::Backoff;
 use tracing::subscriber::NoSubscriber;
 
 use super::errors::{error_response, root_cause};
@@ -15,12 +16,10 @@ use super::errors::{error_response, root_cause};
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a request is retried while a user waits for it.
 const SHORT_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first pause, which doubles up to the longest. Each is shortened at random, so that hosts do not try at the same
-/// moment.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// The pauses between the attempts.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(15));
 /// Shorter pauses are not reported.
-const PAUSE_REPORTED_MIN: Duration = Duration::from_secs(3);
+const PAUSE_REPORTED_MIN: Duration = Duration::from_millis(1_600);
 
 /// Which failures of a request are retried. Every policy retries the store's transient errors, and none retries its
 /// permanent ones. They differ in what happens if the store does not answer.
@@ -41,7 +40,7 @@ where
     F: Future<Output = object_store::Result<T>>,
 {
     let started_at = Instant::now();
-    let mut pause = PAUSE_FIRST;
+    let mut pauses = PAUSES;
     let timeout = if policy == RetryPolicy::ShortOutage { SHORT_RETRY_TIMEOUT } else { RETRY_TIMEOUT };
     loop {
         let error = match request().await {
@@ -56,11 +55,11 @@ where
         if !is_retryable {
             return Err(error);
         }
+        let pause = pauses.next_pause();
         if pause >= PAUSE_REPORTED_MIN {
             report_retry(&root_cause(&error).to_string(), remaining);
         }
-        tokio::time::sleep(rand::random_range(pause / 2..=pause)).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -2,10 +2,12 @@
 
 mod disaster;
 mod ends;
+mod owners;
 mod pipes;
 mod points;
 mod projects;
 mod safety;
+mod scheduled;
 pub mod shared;
 mod site;
 mod whole;
@@ -202,9 +204,10 @@ async fn backups_are_written_at_intervals() -> Result<()> {
     // A folder that cannot be used raises an alarm.
     std::fs::remove_dir_all(&main)?;
     std::fs::write(&main, "not a folder")?;
+    chat::send(cluster.clients(), 0, &alice, "this needs a backup").await?;
     until("the alarm", PATIENCE, async || {
-        let status = cluster.client(2)?.status(false).await?;
-        ensure!(status.alarms.iter().any(|alarm| alarm.contains("the backup of the machine main")), "{status:?}");
+        let status = at(cluster.client(2)?, &["status"]).await?;
+        ensure!(status.stdout.contains("the backup of the machine main"), "{status:?}");
         Ok(())
     })
     .await?;

@@ -1,45 +1,26 @@
 //! Scheduled backups share their chunks and their modules, and lose nothing by that.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File},
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use anyhow::{Context, Result, ensure};
-use prost::Message as _;
-use telegraft_proto::{kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
-    command::{at, shell, telegraft},
+    command::{at, shell},
     polling::{PATIENCE, until},
 };
 
-use super::backups_in;
+use super::{
+    backups_in,
+    scheduled::{expect, files, noise, put_to, until_backed_up},
+};
 
 /// The data, which cannot be compressed.
 const VALUES: u64 = 80;
 const VALUE_BYTES: usize = 64 << 10;
-
-/// The sizes of the files below a folder whose names have this text.
-fn files(folder: &Path, text: &str) -> BTreeMap<PathBuf, u64> {
-    let mut found = BTreeMap::new();
-    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
-        match file.metadata() {
-            Ok(is) if is.is_dir() => found.extend(files(&file.path(), text)),
-            Ok(is) if file.file_name().to_string_lossy().contains(text) => found.extend([(file.path(), is.len())]),
-            _ => {}
-        }
-    }
-    found
-}
-
-fn noise(seed: u64, bytes: usize) -> Vec<u8> {
-    let mut noise = vec![0; bytes];
-    fastrand::Rng::with_seed(seed).fill(&mut noise);
-    noise
-}
 
 fn has(file: &Path, mark: &[u8]) -> bool {
     let content = fs::read(file).unwrap_or_default();
@@ -47,28 +28,12 @@ fn has(file: &Path, mark: &[u8]) -> bool {
 }
 
 async fn put(cluster: &Cluster, key: &str, value: Vec<u8>) -> Result<u64> {
-    let payload = PutRequest { key: key.to_owned(), value: value.into() }.encode_to_vec().into();
-    let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-    until("a write", PATIENCE, async || Ok(cluster.client(1)?.write(put.clone(), PATIENCE).await?.index)).await
+    put_to(cluster, "main", key, value).await
 }
 
 /// Changes a row of `main`, whose backups are in this folder. Returns the name of the backup with that change.
 async fn next_backup(cluster: &Cluster, folder: &Path) -> Result<String> {
-    let index = put(cluster, "small", Vec::new()).await?;
-    until("a backup with the write", PATIENCE, async || {
-        let newest = backups_in(folder)?.pop().context("there is none")?;
-        let name = newest.file_name().context("no name")?.to_string_lossy().into_owned();
-        let (_, has) = name.trim_end_matches(".tar").rsplit_once('-').context("no index")?;
-        ensure!(has.parse::<u64>()? >= index && files(folder, "unfinished-").is_empty(), "{name}");
-        Ok(name)
-    })
-    .await
-}
-
-async fn expect(arguments: &[&str], code: i32, text: &str) -> Result<()> {
-    let ran = telegraft(arguments).await?;
-    ensure!(ran.code == code && format!("{}{}", ran.stdout, ran.stderr).contains(text), "{arguments:?}: {ran:?}");
-    Ok(())
+    until_backed_up(folder, put(cluster, "small", Vec::new()).await?).await
 }
 
 /// Takes the backups in a location, whose files are in `folder`, through a small change, damage, and a deletion.

@@ -4,36 +4,43 @@
 //! | module | owns |
 //! |---|---|
 //! | `state`, `needs` | what this host has for them; what each archive still needs |
-//! | `schedule`, `write` | when a backup is due; writing it |
+//! | `owners`, `presence` | which host looks after a machine; which hosts share the location |
+//! | `schedule`, `timetable`, `write` | the controller of backups; when each is due; writing one |
 //! | `sharing` | whether the location gets whole files |
-//! | `packs`, `modules` | the files that backups share: their checks, and their removal |
+//! | `packs`, `modules`, `module_removal` | the files that backups share: their checks, and their removal |
 //! | `idle` | whether the backup of an unchanged machine still has these |
 //! | `chunks` | the chunks that backups give to a rebuild |
-//! | `archive` | the archives of logs |
+//! | `archive`, `archive_state` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
 //! | `recorder` | the files of these in `backups.folder` |
 //! | `place` | the files of one machine in `backups.folder` |
-//! | `source` | the replica from which a backup comes, on this host or on another one |
-//! | `status` | what is known of the newest backups and archives |
+//! | `sources`, `source` | the choice of the replica from which a backup comes; reading it, here or on another host |
+//! | `report` | conditions and metrics |
 //! | `send` | backups that clients ask for |
 
 #![deny(unsafe_code)]
 
 pub mod archive;
+mod archive_state;
 mod chunks;
 mod idle;
+mod module_removal;
 mod modules;
 mod needs;
+mod owners;
 mod packs;
 mod place;
+mod presence;
 mod recorder;
 pub mod records;
+mod report;
 mod schedule;
 pub mod send;
 mod sharing;
 mod source;
+mod sources;
 mod state;
-mod status;
+mod timetable;
 mod write;
 
 use std::sync::Arc;
@@ -41,10 +48,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
-use telegraft_server_base::{
-    process::faults::{Faults, spawn_task},
-    telemetry::page::Page,
-};
+use telegraft_server_base::{process::faults::Faults, telemetry::page::Page};
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
     chunk_search::ChunkSource,
@@ -52,19 +56,41 @@ use telegraft_server_cluster::machines::{
 };
 
 pub use self::state::Backups;
-use self::{archive::rest::Archiver, chunks::BackupChunkSource, needs::ArchiveNeeds, status::BackupStatus};
+use self::{
+    chunks::BackupChunkSource,
+    module_removal::ModuleRemoval,
+    needs::ArchiveNeeds,
+    presence::Presence,
+    recorder::{Recorder, RecordsWriter},
+    schedule::Scheduler,
+    sources::Sources,
+};
 
 impl Feature for Backups {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        spawn_task("backups", machines.shared().faults.clone(), schedule::write_at_intervals(self, machines.clone()));
+        if self.location.is_none() {
+            return;
+        }
+        let host = &machines.host;
+        let controllers = &machines.controllers;
+        controllers.start(Presence::new(self.clone(), host.clone(), machines.directory.clone()));
+        controllers.start(Scheduler {
+            backups: self.clone(),
+            host: host.clone(),
+            sources: Sources::new(host.clone(), machines.running.clone()),
+            workspace: machines.trial_workspace.clone(),
+        });
+        controllers.start(Recorder::new(self.clone(), RecordsWriter::new(machines)));
+        controllers.start(ModuleRemoval::new(self.clone(), host.clone(), machines.directory.clone()));
+        archive::start_controllers(&self, machines);
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.archives.insert(machine, ArchiveNeeds::default());
+        self.archives.insert(machine, ArchiveNeeds::new(self.scheduler.clone()));
     }
 
-    fn before_removal<'a>(&'a self, machines: &'a Machines, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
-        Box::pin(Archiver::new(self, machines).before_removal(record))
+    fn before_removal<'a>(&'a self, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+        Box::pin(archive::rest::before_removal(self, record))
     }
 
     fn replica_stops(&self, machine: &Machine) {
@@ -88,29 +114,13 @@ impl Feature for Backups {
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         if let ReportScope::Host = subject {
-            problems.warnings.extend(self.status.alarms(&machines.shared().host.settings));
+            report::add_conditions(self, problems);
+            archive::report(self, machines, problems);
         }
     }
 
-    fn metrics(&self, _: &Machines, page: &mut Page) {
-        let BackupStatus { scheduled, archives, .. } = &self.status;
-        page.add_rows([
-            (
-                "backup_age_seconds",
-                "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
-                scheduled.age().map_or(0, |age| age.as_secs()),
-            ),
-            (
-                "backups_failed",
-                "Machines whose backup is due and could not be written.",
-                self.status.failed_count() as u64,
-            ),
-            (
-                "archive_age_seconds",
-                "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
-                archives.age().map_or(0, |age| age.as_secs()),
-            ),
-            ("archives_failed", "Machines whose log could not be archived.", archives.failed_count() as u64),
-        ]);
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        report::add_metrics(self, &machines.controllers, page);
+        archive::add_metrics(self, machines, page);
     }
 }

@@ -7,13 +7,16 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_raft::Index;
+use telegraft_server_controllers::Trigger;
+
+use crate::archive_state::SharedProgress;
 
 /// How long the log is kept for a client's backup. The client asks for the log only after it has backed up all other
 /// machines.
 const LOG_HOLD_TIME_MAX: Duration = Duration::from_hours(6);
 
 /// The archive of a machine's log, as this host knows it.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct ArchiveNeeds {
     /// The index up to which the archive needs no entries from this host; 0 until that is known.
     pub(super) through: AtomicU64,
@@ -23,9 +26,18 @@ pub struct ArchiveNeeds {
     has_new_request: AtomicBool,
     /// The index after which a client's backup will ask for the log, and until when at most.
     log_hold: Mutex<Option<(Index, Instant)>>,
+    /// What the archiver knows of this archive.
+    pub(super) progress: SharedProgress,
+    /// Wakes the controller that writes backups.
+    scheduler: Trigger,
 }
 
 impl ArchiveNeeds {
+    /// The needs of a replica that has just started. Its requests for backups wake the `scheduler`.
+    pub fn new(scheduler: Trigger) -> Self {
+        Self { scheduler, ..Self::default() }
+    }
+
     /// The index up to which the archive needs no entries from this host.
     pub fn through(&self) -> Index {
         self.through.load(Relaxed)
@@ -46,6 +58,7 @@ impl ArchiveNeeds {
     pub fn ask_for_backup(&self, index: Index) {
         if self.backup_from.fetch_max(index, Relaxed) < index {
             self.has_new_request.store(true, Relaxed);
+            self.scheduler.wake();
         }
     }
 

@@ -19,6 +19,7 @@ use telegraft_object_store::{
     names::{PACK_SUFFIX, packs_location},
     shared::{Dependencies, Pack, Recipe},
 };
+use telegraft_server_controllers::Progress;
 use tokio::task::spawn_blocking;
 
 use crate::place::{DRAFT_PREFIX, MachineLocation, REMOVALS_AT_ONCE};
@@ -107,7 +108,14 @@ impl Packs {
     /// Verifies the first packs, and returns those last, so that successive backups verify all packs in turn. Once one
     /// is lost, it verifies all. One that cannot be read is an error if this attempt `may_fail`, and otherwise counts
     /// as lost.
-    pub async fn usable(&self, last: &Recipe, machine: &str, kept: u64, may_fail: bool) -> anyhow::Result<Vec<usize>> {
+    pub async fn usable(
+        &self,
+        last: &Recipe,
+        machine: &str,
+        kept: u64,
+        may_fail: bool,
+        progress: &Progress,
+    ) -> anyhow::Result<Vec<usize>> {
         let cost = |pack: &Pack| pack.bytes.max(REQUEST_BYTES);
         let mut budget_bytes =
             last.packs.iter().map(cost).sum::<u64>().div_ceil(kept.clamp(1, CHECKED_ONE_IN)).max(CHECKED_BYTES_MIN);
@@ -127,6 +135,7 @@ impl Packs {
                     "earlier backups need a file that cannot be used. The next one does without it"
                 );
             }
+            progress.advance();
             budget_bytes = budget_bytes.saturating_sub(cost(pack));
         }
         Ok([unchecked, checked].concat())

@@ -19,8 +19,9 @@ use tokio::task::spawn_blocking;
 
 /// Beginning of the name of the file that a host is writing, before the host's id.
 pub(super) const DRAFT_PREFIX: &str = "unfinished-";
-/// Time without a write after which such a file is a leftover.
-const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Time without progress after which work in the location counts as hanging, and its unfinished file as a leftover.
+/// One request to a bucket may be retried for half of it.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(600);
 /// Number of files that are removed at a time. A day may have thousands of segments.
 pub(super) const REMOVALS_AT_ONCE: usize = 8;
 
@@ -190,7 +191,7 @@ pub(super) async fn put_file(place: &Location, host: &HostState, name: &str, con
 
 /// Whether the writer of an unfinished file with this time of modification has ended.
 pub(super) fn is_abandoned(modified: SystemTime) -> bool {
-    modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) > WRITE_PAUSE_MAX
+    modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) > SILENCE_MAX
 }
 
 #[cfg(test)]

@@ -1,14 +1,17 @@
-//! Writes the cluster's records to `backups.folder` soon after each change, and removes the files that no restore
-//! needs. Hosts that share the location need no agreement: each writes what it has and does not find there, and the
-//! file with the highest index of the directory is the newest.
+//! The controller that writes the cluster's records to `backups.folder` soon after each change, and removes the files
+//! that no restore needs. Of the hosts that share the location, [one](crate::owners) does so. Two writers need no
+//! agreement: each writes what it does not find there, and the file with the highest index of the directory is the newest.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use telegraft_conditions::kinds::backups::BACKUP_FAILING;
 use telegraft_directory::{
-    ClusterFeature, State,
+    ClusterFeature, ModuleFiles, State,
     records::{self, RECORDS_BYTES_MAX},
     tenures,
 };
@@ -16,89 +19,115 @@ use telegraft_object_store::{
     ListedFile, Location,
     names::{RecordsFile, module_file, records_location},
 };
-use telegraft_ports::chain;
 use telegraft_proto::internal::ClusterRecords;
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::machines::{DirectoryHandle, Machines};
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
-use telegraft_server_outside::keys::KeyFile;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    place::{DRAFT_PREFIX, is_abandoned, put_file},
+    place::{DRAFT_PREFIX, SILENCE_MAX, is_abandoned, put_file},
     records::records_for_backup,
     state::Backups,
 };
 
-/// Maximum interval at which to look whether the directory has changed.
-const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Maximum pause after a failure.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Number of failures in a row that raise a warning. Another host may remove a file between its listing and its
-/// reading.
-const FAILURES_MAX: u32 = 2;
+/// The controller's name.
+pub(crate) const NAME: &str = "backup_records";
+/// Interval at which to look whether the records may have changed. The changes within it go into one file.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of versions of the [dated](records::time_dependent_records) records that are kept.
 const VERSIONS_MAX: usize = 1_000;
 
 /// What this host has found in the location, or written there, at its last look.
 struct LastCheck {
     /// The [`essential_records`] of those records.
-    essentials: ClusterRecords,
+    essentials: Arc<ClusterRecords>,
     checked_at: Instant,
     /// The directory's index at that time.
     index: u64,
+    /// The newest version of the records that was found to have the same essentials.
+    compared: Version,
 }
 
-/// Writes the records whenever they have changed, as long as the host runs.
-pub(super) async fn run_recorder(backups: &Backups, location: &Location, machines: &Machines) {
-    let host = &machines.shared().host;
-    let settings = &host.settings.backups;
-    // The interval at which changes of only the webhooks' positions are written. Those change all the time.
-    let positions_interval =
-        if settings.archives_logs() { settings.log_interval.min(settings.interval) } else { settings.interval };
-    // The directory's index and the id of the key at the last comparison.
-    let mut compared_version = None;
-    let mut last_check = None::<LastCheck>;
-    let mut failures = 0;
-    loop {
-        // Hosts should not write the same records at the same moment.
-        tokio::time::sleep(rand::random_range(POLL_INTERVAL_MAX / 2..POLL_INTERVAL_MAX)).await;
-        let state = host.directory.current();
-        let version = Some((state.index, backups.keys.current().first_id().map(str::to_owned)));
-        // The location is looked at now and then even if nothing has changed, because the files may have been removed.
-        let is_check_due = last_check.as_ref().is_none_or(|check| {
-            let interval = if check.index == state.index { settings.interval } else { positions_interval };
-            check.checked_at.elapsed() >= interval
-        });
-        if !is_check_due && version == compared_version {
-            continue;
+/// What the records depend on.
+#[derive(PartialEq, Eq)]
+struct Version {
+    /// The directory's index.
+    index: u64,
+    /// The id of the key that encrypts them.
+    key_id: Option<String>,
+}
+
+/// Writes the records whenever they have changed.
+pub(crate) struct Recorder {
+    backups: Arc<Backups>,
+    writer: RecordsWriter,
+    /// `None` before the first look, and after a failure.
+    last_check: Mutex<Option<LastCheck>>,
+}
+
+impl Controller for Recorder {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new(NAME, Scope::Host)
+            .scan_every(SCAN_INTERVAL)
+            .stall_limit(SILENCE_MAX)
+            .retry_pause_max(self.positions_interval().min(self.backups.retry_pause_max()))
+            .fails_as(&BACKUP_FAILING)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        let host = &self.writer.host;
+        let mut last_check = self.last_check.lock();
+        if !self.backups.owners.division(host).has_cluster_files() {
+            *last_check = None;
+            return Vec::new();
         }
-        let known = if is_check_due { None } else { last_check.as_ref().map(|check| &check.essentials) };
-        match write_if_missing(&backups.keys, location, machines, state.clone(), known).await {
-            Ok(essentials) => {
-                if let Some(essentials) = essentials {
-                    last_check = Some(LastCheck { essentials, checked_at: Instant::now(), index: state.index });
-                }
-                compared_version = version;
-                failures = 0;
-                backups.status.set_records_failure(None);
+        let version = self.version_of(&host.directory.current());
+        let is_settled = |check: &LastCheck| check.compared == version && !self.is_look_due(check, version.index);
+        if last_check.as_ref().is_some_and(is_settled) { Vec::new() } else { vec![()] }
+    }
+
+    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+        let state = self.writer.host.directory.current();
+        let compared = self.version_of(&state);
+        let index = state.index;
+        let known = self.last_check.lock().take().filter(|check| !self.is_look_due(check, index));
+        let essentials = known.as_ref().map(|check| check.essentials.clone());
+        let written = self.writer.write_if_missing(&self.backups, state, essentials.as_deref(), progress).await;
+        let written = written.inspect_err(|_| self.backups.owners.note_failure());
+        *self.last_check.lock() = match written.context("the backup of the cluster's records could not be written")? {
+            Some(essentials) => {
+                Some(LastCheck { essentials: Arc::new(essentials), checked_at: Instant::now(), index, compared })
             }
-            Err(error) => {
-                last_check = None;
-                failures += 1;
-                if failures >= FAILURES_MAX {
-                    backups.status.set_records_failure(Some(chain(&*error)));
-                    tokio::time::sleep(positions_interval.min(RETRY_PAUSE_MAX)).await;
-                }
-            }
-        }
+            None => known.map(|check| LastCheck { compared, ..check }),
+        };
+        Ok(Next::AtNextScan)
     }
 }
 
-/// Writes the records if the location lacks them, before the host stops.
-pub(super) async fn write_rest(backups: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
-    write_if_missing(&backups.keys, location, machines, machines.shared().host.directory.current(), None)
-        .await
-        .map(drop)
+impl Recorder {
+    pub(crate) fn new(backups: Arc<Backups>, writer: RecordsWriter) -> Self {
+        Self { backups, writer, last_check: Mutex::new(None) }
+    }
+
+    fn version_of(&self, state: &State) -> Version {
+        Version { index: state.index, key_id: self.backups.keys.current().first_id().map(str::to_owned) }
+    }
+
+    /// The interval at which changes of only the webhooks' positions are written. Those change all the time.
+    fn positions_interval(&self) -> Duration {
+        let settings = &self.writer.host.settings.backups;
+        if settings.archives_logs() { settings.log_interval.min(settings.interval) } else { settings.interval }
+    }
+
+    /// Whether the location must be looked at although no essential record may have changed. That happens now and then
+    /// even with an unchanged directory, because the files may have been removed.
+    fn is_look_due(&self, check: &LastCheck, index: u64) -> bool {
+        let interval = if check.index == index { self.backups.interval } else { self.positions_interval() };
+        check.checked_at.elapsed() >= interval
+    }
 }
 
 /// The part of the records that must be written at once when it changes.
@@ -119,88 +148,111 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
-/// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or
-/// newer ones. Returns that part of them if it has looked at the location, and otherwise `None`.
-async fn write_if_missing(
-    keys: &KeyFile,
-    location: &Location,
-    machines: &Machines,
-    state: Arc<State>,
-    known: Option<&ClusterRecords>,
-) -> anyhow::Result<Option<ClusterRecords>> {
-    if !state.supports(ClusterFeature::RecordBackups) || machines.check_directory().is_err() {
-        return Ok(None);
-    }
-    let host = machines.shared().host.clone();
-    let place = records_location(location);
-    let owned_host = host.clone();
-    let owned_state = state.clone();
-    let keys = keys.current();
-    let mut current = spawn_blocking(move || {
-        records_for_backup(&owned_host, &keys, &owned_state)
-            .map(|saved| ClusterRecords { tenures: tenures::continue_tenures(None, &owned_state, 0).0, ..saved })
-    })
-    .await??;
-    let essentials = essential_records(&current);
-    if known == Some(&essentials) {
-        return Ok(None);
-    }
-    place.create().await?;
-    let listed = place.list().await?;
-    let cluster = host.cluster_prefix();
-    let mut files = RecordsFile::all_of_cluster(&listed, &cluster);
-    let previous = newest_readable(&place, &files).await?;
-    let is_stored = |stored: &ClusterRecords| {
-        essential_records(stored) == essentials
-            && stored.webhooks.iter().zip(&current.webhooks).all(|(one, other)| one.positions == other.positions)
-    };
-    if previous.as_ref().is_some_and(|(_, stored)| stored.index > current.index) {
-        return Ok(Some(essentials));
-    }
-    // Also if the records are there, because a module may have been lost since they were written.
-    write_missing_modules(&place, machines, &listed, &current).await?;
-    if previous.as_ref().is_some_and(|(_, stored)| is_stored(stored)) {
-        return Ok(Some(essentials));
-    }
-    let time_us = host.clock.now_us();
-    (current.tenures, current.known_since_us) =
-        tenures::continue_tenures(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
-    // Since when this version of the dated records holds: a restore to a point in time chooses its file by that.
-    let since_us = match &previous {
-        None => 0,
-        Some((file, stored))
-            if records::time_dependent_records(stored) == records::time_dependent_records(&current) =>
-        {
-            file.since_us
-        }
-        Some((file, stored)) => {
-            let changed_us = state.audit.after(stored.last_audit).last().map_or(time_us, |record| record.time_us);
-            changed_us.max(file.since_us.saturating_add(1))
-        }
-    };
-    let file = RecordsFile { cluster, index: current.index, time_us, since_us };
-    put_file(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
-    files.push(file);
-    prune(&place, &host, &listed, &files).await.map(|()| Some(essentials))
+/// The handles that writing the records needs. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct RecordsWriter {
+    host: Arc<HostState>,
+    directory: DirectoryHandle,
+    modules: ModuleFiles,
 }
 
-/// Writes the modules that the `saved` records name, unless they are `listed` in the place.
-async fn write_missing_modules(
-    place: &Location,
-    machines: &Machines,
-    listed: &[ListedFile],
-    saved: &ClusterRecords,
-) -> anyhow::Result<()> {
-    let host = &machines.shared().host;
-    for digest in records::modules(saved) {
-        let name = module_file(&host.cluster_prefix(), &digest.to_string());
-        if listed.iter().all(|file| file.name != name) {
-            let modules = machines.module_files().clone();
-            let module = spawn_blocking(move || modules.bytes(&digest)).await??;
-            put_file(place, host, &name, module.into()).await?;
-        }
+impl RecordsWriter {
+    pub(crate) fn new(machines: &Machines) -> Self {
+        let host = machines.host.clone();
+        Self { host, directory: machines.directory.clone(), modules: machines.modules.files.clone() }
     }
-    Ok(())
+
+    /// Writes the records if the location lacks them, before the host stops.
+    pub(crate) async fn write_rest(&self, backups: &Backups) -> anyhow::Result<()> {
+        self.write_if_missing(backups, self.host.directory.current(), None, &Progress::default()).await.map(drop)
+    }
+
+    /// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or
+    /// newer ones. Returns that part of them if it has looked at the location, and otherwise `None`.
+    async fn write_if_missing(
+        &self,
+        backups: &Backups,
+        state: Arc<State>,
+        known: Option<&ClusterRecords>,
+        progress: &Progress,
+    ) -> anyhow::Result<Option<ClusterRecords>> {
+        let Some(location) = &backups.location else { return Ok(None) };
+        if !state.supports(ClusterFeature::RecordBackups) || self.directory.replica.group.status.has_forked() {
+            return Ok(None);
+        }
+        let host = self.host.clone();
+        let place = records_location(location);
+        let owned_host = host.clone();
+        let owned_state = state.clone();
+        let keys = backups.keys.current();
+        let mut current = spawn_blocking(move || {
+            records_for_backup(&owned_host, &keys, &owned_state)
+                .map(|saved| ClusterRecords { tenures: tenures::continue_tenures(None, &owned_state, 0).0, ..saved })
+        })
+        .await??;
+        let essentials = essential_records(&current);
+        if known == Some(&essentials) {
+            return Ok(None);
+        }
+        place.create().await?;
+        let listed = place.list().await?;
+        let cluster = host.cluster_prefix();
+        let mut files = RecordsFile::all_of_cluster(&listed, &cluster);
+        let previous = newest_readable(&place, &files).await?;
+        let is_stored = |stored: &ClusterRecords| {
+            essential_records(stored) == essentials
+                && stored.webhooks.iter().zip(&current.webhooks).all(|(one, other)| one.positions == other.positions)
+        };
+        if previous.as_ref().is_some_and(|(_, stored)| stored.index > current.index) {
+            return Ok(Some(essentials));
+        }
+        // Also if the records are there, because a module may have been lost since they were written.
+        self.write_missing_modules(&place, &listed, &current, progress).await?;
+        if previous.as_ref().is_some_and(|(_, stored)| is_stored(stored)) {
+            return Ok(Some(essentials));
+        }
+        let time_us = host.clock.now_us();
+        (current.tenures, current.known_since_us) =
+            tenures::continue_tenures(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
+        // Since when this version of the dated records holds: a restore to a point in time chooses its file by that.
+        let since_us = match &previous {
+            None => 0,
+            Some((file, stored))
+                if records::time_dependent_records(stored) == records::time_dependent_records(&current) =>
+            {
+                file.since_us
+            }
+            Some((file, stored)) => {
+                let changed_us = state.audit.after(stored.last_audit).last().map_or(time_us, |record| record.time_us);
+                changed_us.max(file.since_us.saturating_add(1))
+            }
+        };
+        let file = RecordsFile { cluster, index: current.index, time_us, since_us };
+        put_file(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
+        files.push(file);
+        prune(&place, &host, &listed, &files).await.map(|()| Some(essentials))
+    }
+
+    /// Writes the modules that the `saved` records name, unless they are `listed` in the place.
+    async fn write_missing_modules(
+        &self,
+        place: &Location,
+        listed: &[ListedFile],
+        saved: &ClusterRecords,
+        progress: &Progress,
+    ) -> anyhow::Result<()> {
+        let host = &self.host;
+        for digest in records::modules(saved) {
+            let name = module_file(&host.cluster_prefix(), &digest.to_string());
+            if listed.iter().all(|file| file.name != name) {
+                let modules = self.modules.clone();
+                let module = spawn_blocking(move || modules.bytes(&digest)).await??;
+                put_file(place, host, &name, module.into()).await?;
+                progress.advance();
+            }
+        }
+        Ok(())
+    }
 }
 
 /// The newest file that is not damaged.

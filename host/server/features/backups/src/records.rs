@@ -91,8 +91,8 @@ pub async fn records_file(
         machines.directory.current_state(requester.deadline()).await?
     };
     check_feature(ClusterFeature::RecordBackups, state.level, "a backup of the cluster's records")?;
-    let host = machines.shared().host.clone();
-    let files = machines.module_files().clone();
+    let host = machines.host.clone();
+    let files = machines.modules.files.clone();
     let keys = keys.current();
     let write = move || {
         let mut saved = records_for_backup(&host, &keys, &state)?;

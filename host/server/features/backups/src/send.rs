@@ -1,9 +1,10 @@
 //! Sends backups of machines to clients.
 
 use std::{
+    cell::Cell,
     io::{self, BufWriter, Write},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -13,7 +14,10 @@ use telegraft_machine::{
 };
 use telegraft_proto::v1::{BackupMachine, BackupPart};
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
     modules::trials::READ_TIME_MAX,
@@ -42,6 +46,8 @@ pub const PART_BYTES: usize = 256 << 10;
 const PARTS_WAITING_MAX: usize = 4;
 /// How long a host may read nothing of a backup that it uploads meanwhile. It waits for its bucket for minutes.
 const UPLOAD_TIME_MAX: Duration = Duration::from_secs(600);
+/// Minimum time between two empty parts, by which a host that waits for a backup learns that its source advances.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stream of a backup's parts.
 pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
@@ -54,12 +60,12 @@ pub async fn of_machine(
     request: &BackupMachine,
     timeout: Option<Duration>,
 ) -> Result<Parts, Refusal> {
-    let machine = machines.ready_for_backup(&request.machine, timeout).await?;
+    let machine = machines.resolver.ready_for_backup(&request.machine, timeout).await?;
     let exchanges_calls = || read_blocking(|| machine.reader.exchanges_calls());
     let archive = backups.archives.get(&machine);
     if let Some(after) = request.log_after {
         let through = if exchanges_calls()? { machine.group.applied_index() } else { after };
-        return Ok(send_log(machine.machine, machines.module_files().clone(), after, through, archive));
+        return Ok(send_log(machine.machine, machines.modules.files.clone(), after, through, archive));
     }
     let kind = if request.keeps_pages {
         BackupKind::WithPages(machines.trial_workspace.acquire_for_export().await?)
@@ -102,7 +108,7 @@ fn send_log(
         archive.inspect(|archive| archive.hold_log_after(None));
         if let Err(error) = sent {
             let refusal = Refusal::new(Cause::ReadFailed, "the log cannot be sent").caused_by(error);
-            tokio::spawn(async move { parts.send(Err(refusal)).await });
+            spawn_request_task(async move { parts.send(Err(refusal)).await });
         }
     });
     ReceiverStream::new(queue)
@@ -117,7 +123,7 @@ pub async fn of_survivor(machines: &Machines, name: &str) -> Result<Parts, Refus
 }
 
 fn usable_replica(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
-    let machine = survivor::find(machines, name)?;
+    let machine = survivor::find_replica(&machines.running, name)?;
     match survivor::unusable_reason(&machine) {
         Some(why) => Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}"))),
         None => Ok(machine),
@@ -148,6 +154,16 @@ fn send_backup(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit),
         let live = &machine.reader;
         let stop = &|| parts.is_closed();
         let made = if let BackupKind::WithPages(_slot) = kind {
+            // The work on a state asks after each of its steps whether it should stop, so each question is progress.
+            let reported_at = Cell::new(Instant::now());
+            let stop = &|| {
+                if reported_at.get().elapsed() >= PROGRESS_INTERVAL {
+                    reported_at.set(Instant::now());
+                    // If the queue is full, the receiver has parts to read anyway.
+                    let _ = parts.try_send(Ok(BackupPart::default()));
+                }
+                stop()
+            };
             let throttle = &mut IoThrottle::in_background(reserve_bytes, stop);
             let images = machine.group.folder.run(|| MachineImages::stored(live, throttle));
             drop(room);
@@ -162,7 +178,7 @@ fn send_backup(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit),
             Err(error) => {
                 let refusal = Refusal::new(Cause::ReadFailed, "the backup has failed").caused_by(error);
                 // Without the error, the client would take what it has for the whole backup. It may not be reading.
-                tokio::spawn(async move { parts.send(Err(refusal)).await });
+                spawn_request_task(async move { parts.send(Err(refusal)).await });
             }
         }
     });
@@ -176,7 +192,7 @@ pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, 
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let to = BufWriter::with_capacity(PART_BYTES, ClientWriter::new(parts.clone(), READ_TIME_MAX));
     let client = parts.clone();
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         if let Err(refusal) = machine.trials.salvage(name, through, to, move || client.is_closed()).await {
             // The client may be gone.
             let _ = parts.send(Err(refusal)).await;

@@ -5,7 +5,7 @@
 use telegraft_directory::ClusterFeature;
 use telegraft_object_store::{
     Location,
-    names::{StoredBackup, records_location},
+    names::{StoredBackup, is_machine_folder, records_location},
     shared::has_recipe,
 };
 use telegraft_server_member::host::state::HostState;
@@ -73,7 +73,7 @@ async fn recorded_decision(place: &Location) -> anyhow::Result<Option<bool>> {
 /// Whether the location has no backup of any cluster, or has recipes: then it has only lost the file with the decision.
 async fn is_new_or_shared(location: &Location) -> anyhow::Result<bool> {
     let mut whole = 0;
-    for folder in location.list_possible_children().await? {
+    for folder in location.list_possible_children().await?.into_iter().filter(|folder| is_machine_folder(folder)) {
         let place = location.within(&folder);
         match place.list().await {
             Ok(listed) => {

@@ -17,30 +17,35 @@ use telegraft_machine::{
     trial::TrialFolder,
 };
 use telegraft_ports::{Digest, FaultKind, MachineFault};
-use telegraft_proto::{
-    internal::MachineRecord,
-    v1::{BackupMachine, BackupPart, GetLimits, machines_client::MachinesClient},
-};
+use telegraft_proto::v1::{BackupMachine, BackupPart, GetLimits, machines_client::MachinesClient};
 use telegraft_raft::{Index, NodeId};
-use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::{
-    machines::{Machine, Machines},
-    snapshots::scrubber::scrub_machine,
+use telegraft_retry::Backoff;
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
 };
+use telegraft_server_cluster::{machines::Machine, modules::trials::TrialWorkspace, snapshots::scrub::scrub_now};
+use telegraft_server_controllers::Progress;
 use telegraft_server_member::{
     calling::{identity::request_with_identity, refusals},
     host::{hints::ReplicaFailure, state::HostState},
 };
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc},
+    time::{sleep, timeout, timeout_at},
+};
 use tonic::{Code, Streaming, transport::Channel};
 
-/// How long to wait for the first part of another host's backup, before which that host reads all of the state, and for
-/// the others.
+/// How long to wait for the first part of another host's backup. Hosts of earlier releases, and all hosts that make a
+/// complete file, read the whole state before that part, and report no progress meanwhile.
 const COPY_TIMEOUT: Duration = Duration::from_hours(6);
+/// How long to wait for each further part.
 const PART_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often, and after which pause, to ask a host again that is making another copy.
-const BUSY_ATTEMPTS_MAX: u32 = 20;
-const BUSY_PAUSE: Duration = Duration::from_secs(3);
+/// Interval at which a host that is waited for is judged again.
+const VERDICT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long, and after which pauses, a host is asked again that is making another copy.
+const BUSY_TIME_MAX: Duration = Duration::from_secs(60);
+const BUSY_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 /// Maximum number of another host's parts that wait to be written.
 const PARTS_WAITING_MAX: usize = 4;
 
@@ -53,20 +58,6 @@ pub enum BackupSource {
 }
 
 impl BackupSource {
-    /// The replica that would answer a call to the machine. `None` if that is this host's, and does not run yet.
-    pub fn of_machine(machines: &Machines, record: &MachineRecord) -> Option<Self> {
-        match machines.forwarding_target(&record.name, false) {
-            Some(peer) => Some(Self::Elsewhere(peer.address.id, peer.channel.clone())),
-            None => machines.running.by_group(record.group).map(Self::Here),
-        }
-    }
-
-    /// The replica on another host, if that has one and is connected.
-    pub fn on_host(host: &HostState, record: &MachineRecord, other: NodeId) -> Option<Self> {
-        let peer = host.peer(other).filter(|peer| record.voters.contains(&other) && peer.connected())?;
-        Some(Self::Elsewhere(other, peer.channel.clone()))
-    }
-
     /// The replica's host.
     pub fn host(&self) -> NodeId {
         match self {
@@ -90,32 +81,47 @@ impl BackupSource {
             }
             Self::Elsewhere(id, channel) => {
                 let request = request_with_identity(host, GetLimits { machine: name.to_owned() }, None);
-                let limits = MachinesClient::new(channel.clone()).limits(request).await;
+                let mut client = MachinesClient::new(channel.clone());
+                let limits = match timeout_at(deadline.into(), client.limits(request)).await {
+                    Ok(answer) => answer.map_err(|status| refusals::from_status(&status)),
+                    Err(_) => Err(Refusal::new(Cause::Deadline, format!("host {id} does not answer"))),
+                };
                 if limits.is_err()
                     && let Some(record) = host.directory.current().machine(name)
                 {
                     // The next attempt of the backup then asks another replica.
                     host.hints.note_failure(record.group, *id, ReplicaFailure::Unreachable);
                 }
-                limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::from_status(&status))
+                limits.map(|limits| limits.into_inner().index)
             }
         }
     }
 
     /// Begins a backup of the machine `name`; see [`BackupMachine::keeps_pages`]. Waits while a trial or another copy
     /// is running.
-    pub async fn open(self, machines: &Machines, name: &str, keeps_pages: bool) -> anyhow::Result<OpenBackup> {
+    pub async fn open(
+        self,
+        host: &Arc<HostState>,
+        workspace: &TrialWorkspace,
+        name: &str,
+        keeps_pages: bool,
+    ) -> anyhow::Result<OpenBackup> {
         let request = BackupMachine { machine: name.to_owned(), keeps_pages, ..BackupMachine::default() };
         match self {
             Self::Here(machine) => {
                 if let Some(why) = machine.group.status.current().unsound() {
                     bail!("{why}");
                 }
-                Ok(OpenBackup::Here(machine, request, machines.trial_workspace.acquire().await?))
+                machine.until_current(Instant::now() + host.settings.requests.timeout).await?;
+                Ok(OpenBackup::Here(machine, request, workspace.acquire().await?))
             }
-            Self::Elsewhere(_, channel) => {
+            Self::Elsewhere(id, channel) => {
+                let stream = tokio::select! {
+                    stream = fetch(host, channel, &request) => stream?,
+                    error = until_lost(host, id) => return Err(error.into()),
+                };
                 let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-                tokio::spawn(pass_on(fetch(&machines.shared().host, channel, &request).await?, parts));
+                spawn_request_task(pass_on(host.clone(), id, stream, parts));
                 Ok(OpenBackup::Elsewhere(queue))
             }
         }
@@ -131,16 +137,21 @@ pub enum OpenBackup {
 }
 
 impl OpenBackup {
-    /// Writes it. Blocks.
-    pub fn write(self, to: &mut dyn Write, stop: &dyn Fn() -> bool) -> anyhow::Result<BackupInfo> {
+    /// Writes it, and reports the source's `progress`. Blocks.
+    pub fn write(self, to: &mut dyn Write, progress: &Progress, stop: &dyn Fn() -> bool) -> anyhow::Result<BackupInfo> {
         let (machine, request, (folder, slot)) = match self {
             Self::Here(machine, request, room) => (machine, request, room),
             Self::Elsewhere(queue) => {
-                let mut reader = TeeReader { queue, part: io::Cursor::default(), to };
+                let mut reader = TeeReader { queue, part: io::Cursor::default(), to, progress };
                 let info = read_backup(&mut reader, None)?;
                 io::copy(&mut reader, &mut io::sink())?;
                 return Ok(info);
             }
+        };
+        // The work on a state asks after each of its steps whether it should stop, so each question is progress.
+        let stop = &|| {
+            progress.advance();
+            stop()
         };
         let cluster = &machine.host.member.cluster;
         let reserve_bytes = machine.host.reserve_bytes_for_copies();
@@ -148,7 +159,7 @@ impl OpenBackup {
         let label =
             BackupLabel { cluster, machine: &request.machine, origin: &machine.origin, possibly_old: false, held };
         if !request.keeps_pages {
-            let to = SlotReleasingWriter { to, slot: Some(slot) };
+            let to = SlotReleasingWriter { to, slot: Some(slot), progress };
             return Ok(repair_if_damaged(
                 &machine,
                 back_up(&machine.reader, folder.path(), reserve_bytes, label, to, stop),
@@ -177,8 +188,8 @@ pub fn repair_if_damaged(
     };
     let group = machine.group.id;
     if is_damaged && RUNNING.lock().insert(group) {
-        let checking = scrub_machine(machine.clone(), machine.host.settings.snapshots.send_rate_max);
-        tokio::spawn(async move {
+        let checking = scrub_now(machine.clone(), machine.host.settings.snapshots.send_rate_max);
+        spawn_request_task(async move {
             checking.await;
             RUNNING.lock().remove(&group);
         });
@@ -191,6 +202,7 @@ struct TeeReader<'a> {
     queue: mpsc::Receiver<io::Result<Bytes>>,
     part: io::Cursor<Bytes>,
     to: &'a mut dyn Write,
+    progress: &'a Progress,
 }
 
 impl Read for TeeReader<'_> {
@@ -198,6 +210,7 @@ impl Read for TeeReader<'_> {
         while self.part.position() == self.part.get_ref().len() as u64
             && let Some(part) = self.queue.blocking_recv()
         {
+            self.progress.advance();
             // By this kind, the archive's reader tells a failure from a damaged backup.
             let written = part.and_then(|part| self.to.write_all(&part).map(|()| part));
             self.part = io::Cursor::new(written.map_err(|e| io::Error::new(io::ErrorKind::ConnectionAborted, e))?);
@@ -211,11 +224,13 @@ impl Read for TeeReader<'_> {
 struct SlotReleasingWriter<'d> {
     to: &'d mut dyn Write,
     slot: Option<OwnedSemaphorePermit>,
+    progress: &'d Progress,
 }
 
 impl Write for SlotReleasingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         drop(self.slot.take());
+        self.progress.advance();
         self.to.write(bytes)
     }
 
@@ -241,31 +256,53 @@ pub fn segment_of(
 async fn fetch(host: &HostState, channel: Channel, request: &BackupMachine) -> Result<Streaming<BackupPart>, Refusal> {
     let new_request = || request_with_identity(host, request.clone(), None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
-    let mut response = machines.backup(new_request()).await;
-    for _ in 0..BUSY_ATTEMPTS_MAX {
-        if !response.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
-            break;
+    let started_at = Instant::now();
+    let mut pauses = BUSY_PAUSES;
+    loop {
+        match machines.backup(new_request()).await {
+            Err(status) if status.code() == Code::ResourceExhausted && started_at.elapsed() < BUSY_TIME_MAX => {
+                sleep(pauses.next_pause()).await;
+            }
+            response => return Ok(response.map_err(|status| refusals::from_status(&status))?.into_inner()),
         }
-        tokio::time::sleep(BUSY_PAUSE).await;
-        response = machines.backup(new_request()).await;
     }
-    Ok(response.map_err(|status| refusals::from_status(&status))?.into_inner())
 }
 
-/// Passes on the parts of a backup, until its end or its first failure.
-async fn pass_on(mut parts: Streaming<BackupPart>, to: mpsc::Sender<io::Result<Bytes>>) {
-    let mut timeout = COPY_TIMEOUT;
+/// Passes on the parts of the backup that the host `source` sends, until its end or its first failure. An empty part
+/// says that the host is making progress.
+async fn pass_on(
+    host: Arc<HostState>,
+    source: NodeId,
+    mut parts: Streaming<BackupPart>,
+    to: mpsc::Sender<io::Result<Bytes>>,
+) {
+    let mut wait_max = COPY_TIMEOUT;
     loop {
-        let part = match tokio::time::timeout(timeout, parts.message()).await {
-            Ok(Ok(None)) => return,
-            Ok(Ok(Some(part))) => Ok(part.data),
-            Ok(Err(status)) => Err(io::Error::other(refusals::from_status(&status))),
-            Err(_) => Err(io::Error::other("the other host sends nothing")),
+        let part = tokio::select! {
+            biased;
+            () = to.closed() => return,
+            message = timeout(wait_max, parts.message()) => match message {
+                Ok(Ok(None)) => return,
+                Ok(Ok(Some(part))) => Ok(part.data),
+                Ok(Err(status)) => Err(io::Error::other(refusals::from_status(&status))),
+                Err(_) => Err(io::Error::other("the other host sends nothing")),
+            },
+            error = until_lost(&host, source) => Err(error),
         };
         let has_failed = part.is_err();
         if to.send(part).await.is_err() || has_failed {
             return;
         }
-        timeout = PART_TIMEOUT;
+        wait_max = PART_TIMEOUT;
+    }
+}
+
+/// Waits until the host `source` is down, or says that its disk has stalled. Returns that as an error.
+async fn until_lost(host: &HostState, source: NodeId) -> io::Error {
+    loop {
+        sleep(VERDICT_INTERVAL).await;
+        if host.is_down_or_stalled(source) {
+            return io::Error::other(format!("host {source} is down, or its disk has stalled"));
+        }
     }
 }

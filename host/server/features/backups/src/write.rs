@@ -1,21 +1,25 @@
 //! Writes one scheduled backup: a complete file, or a recipe with the packs and the modules that the location lacks.
 
 use std::{
+    convert::Infallible,
     io::{BufWriter, Read as _, Write as _},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
-use anyhow::{anyhow, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_machine::read_backup;
 use telegraft_object_store::{
     Draft, Location,
+    names::StoredBackup,
     shared::{BackupContent, Packer, Recipe, SharedFile},
 };
 use telegraft_ports::{Digest, chain};
+use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::modules::trials::TrialWorkspace;
+use telegraft_server_controllers::Progress;
 use telegraft_server_member::host::state::HostState;
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,10 +28,14 @@ use crate::{
     modules::ModuleListing,
     packs::Packs,
     place::{MachineLocation, put_file},
+    sharing::shares_data,
     source::BackupSource,
+    sources::{NO_SOURCE, Sources},
     state::Backups,
 };
 
+/// Interval at which a draft is renewed, if its backup has advanced.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Bytes of a complete file that are written at a time.
 const WRITE_BYTES: usize = 256 << 10;
 /// Number of packs that are uploaded at a time. Each is in memory.
@@ -36,20 +44,25 @@ const UPLOADS_AT_ONCE: usize = 4;
 /// A backup that is being written.
 pub struct BackupAttempt<'a> {
     pub backups: &'a Backups,
-    pub machines: &'a Machines,
-    /// The machine's name, and its place.
-    pub name: &'a str,
+    pub host: &'a Arc<HostState>,
+    pub sources: &'a Sources,
+    pub workspace: &'a TrialWorkspace,
+    /// The machine, and its place.
+    pub record: &'a MachineRecord,
     pub place: &'a MachineLocation,
+    pub progress: &'a Progress,
     pub started_at: SystemTime,
+    /// Number of the attempts in a row that have failed before this one.
+    pub failed_attempts: u32,
     /// Whether a file that cannot be read fails this attempt. Otherwise its data is uploaded again.
     pub may_fail: bool,
 }
 
 /// The backup with which a new one shares its chunks. It is empty if there is none.
 #[derive(Default)]
-pub struct PreviousBackup {
+struct PreviousBackup {
     name: String,
-    pub recipe: Recipe,
+    recipe: Recipe,
 }
 
 impl Drop for PreviousBackup {
@@ -63,12 +76,38 @@ impl Drop for PreviousBackup {
 }
 
 impl BackupAttempt<'_> {
-    fn host(&self) -> &Arc<HostState> {
-        &self.machines.shared().host
+    /// Writes the backup that follows the one with the name `last`, and removes those that are no longer kept. Returns
+    /// `None` if another host has written a backup meanwhile.
+    pub async fn write_after(&self, last: Option<String>) -> anyhow::Result<Option<StoredBackup>> {
+        let Self { host, place, .. } = *self;
+        let is_sharing = shares_data(self.backups, host).await?;
+        let previous = if is_sharing { Some(self.read_previous(last.as_deref()).await?) } else { None };
+        let reserve_bytes = host.reserve_bytes_for_copies();
+        let draft = place.location.begin_draft(&place.draft(host.id()), &host.settings.data_dir, reserve_bytes).await?;
+        let draft = Arc::new(draft);
+        let write = async {
+            // The packs of that recipe are protected only since the draft exists. If there is a newer backup, they may
+            // be gone.
+            if place.newest().await? != last {
+                return Ok(None);
+            }
+            self.write(&draft, previous).await.map(Some)
+        };
+        let written = tokio::select! {
+            written = write => written,
+            never = renew_on_progress(&draft, self.progress) => match never {},
+        };
+        if !matches!(written, Ok(Some(_))) {
+            // Other hosts would take it for a backup that is being written.
+            draft.discard().await;
+        }
+        draft.close();
+        let stored = |index| StoredBackup { taken_at: self.started_at, origin: place.origin.clone(), index };
+        Ok(written?.map(stored))
     }
 
     /// Reads the backup with this name. Its damage must not prevent the next one.
-    pub async fn read_previous(&self, name: Option<&str>) -> anyhow::Result<PreviousBackup> {
+    async fn read_previous(&self, name: Option<&str>) -> anyhow::Result<PreviousBackup> {
         let Some(name) = name else { return Ok(PreviousBackup::default()) };
         let error = match async { Recipe::read_if_present(self.place.location.read(name).await?).await }.await {
             Ok(BackupContent::Recipe(recipe)) => return Ok(PreviousBackup { name: name.to_owned(), recipe }),
@@ -78,60 +117,62 @@ impl BackupAttempt<'_> {
             Err(error) => chain(&*error),
         };
         tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
-        self.backups.status.damaged.lock().insert(self.name.to_owned(), name.to_owned());
+        self.backups.damaged.lock().insert(self.record.name.clone(), name.to_owned());
         Ok(PreviousBackup::default())
     }
 
-    /// Writes the backup that follows the `last` one into a draft, from the `preferred` source if that works. Gives it
-    /// its name, and removes those that are no longer kept. Returns its index. Without `last`, it is a complete file.
-    pub async fn write(
-        &self,
-        draft: &Arc<Draft>,
-        last: Option<PreviousBackup>,
-        preferred: Option<BackupSource>,
-        usual: BackupSource,
-    ) -> anyhow::Result<Index> {
+    /// Writes the backup that follows the `last` one into a draft. Gives it its name, and removes those that are no
+    /// longer kept. Returns its index. Without `last`, it is a complete file.
+    async fn write(&self, draft: &Arc<Draft>, last: Option<PreviousBackup>) -> anyhow::Result<Index> {
         let packs = Packs::list(self.place).await?;
-        let settings = &self.host().settings.backups;
-        let own_draft = self.place.draft(self.host().id());
+        let settings = &self.host.settings.backups;
+        let own_draft = self.place.draft(self.host.id());
         if let Err(error) =
             packs.remove_unused(self.place, &own_draft, &self.backups.spared_packs, settings.interval / 2).await
         {
-            tracing::warn!(machine = self.name, error = chain(&*error), "unused chunks stay in backups.folder");
+            tracing::warn!(machine = self.record.name, error = chain(&*error), "unused chunks stay in backups.folder");
         }
-        let Some(last) = last else { return self.write_whole(draft, usual).await };
-        let usable = packs.usable(&last.recipe, self.name, settings.kept as u64, self.may_fail).await?;
+        let Some(last) = last else { return self.write_whole(draft).await };
+        let usable =
+            packs.usable(&last.recipe, &self.record.name, settings.kept as u64, self.may_fail, self.progress).await?;
         if usable.len() < last.recipe.packs.len() {
-            self.backups.status.damaged.lock().insert(self.name.to_owned(), last.name.clone());
+            self.backups.damaged.lock().insert(self.record.name.clone(), last.name.clone());
         }
+        let previous_source = (!last.recipe.packs.is_empty()).then_some(last.recipe.source);
         let last = Arc::new((last, usable));
-        if let Some(source) = preferred {
+        let mut first_error = None::<anyhow::Error>;
+        for source in self.sources.ranked(self.record, previous_source) {
+            if let Some(error) = &first_error {
+                tracing::info!(machine = self.record.name, error = chain(&**error), "a backup tries another replica");
+            }
             match self.upload(source, last.clone(), &packs.location).await? {
                 Ok((recipe, index)) => return self.write_recipe(draft, recipe, index).await,
-                Err(error) => {
-                    tracing::info!(machine = self.name, error = chain(&*error), "a backup tries another replica");
-                }
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
-        let (recipe, index) = self.upload(usual, last, &packs.location).await??;
-        self.write_recipe(draft, recipe, index).await
+        Err(first_error.unwrap_or_else(|| anyhow!(NO_SOURCE)))
     }
 
-    /// Writes the backup as one complete file, which shares nothing.
-    async fn write_whole(&self, draft: &Arc<Draft>, source: BackupSource) -> anyhow::Result<Index> {
-        let opened = source.open(self.machines, self.name, false).await?;
+    /// Writes the backup as one complete file, which shares nothing. A draft cannot be begun again, so it is the next
+    /// attempt that tries another replica.
+    async fn write_whole(&self, draft: &Arc<Draft>) -> anyhow::Result<Index> {
+        let sources = self.sources.ranked(self.record, None);
+        let turn = (self.failed_attempts as usize).checked_rem(sources.len()).unwrap_or(0);
+        let source = sources.into_iter().nth(turn).context(NO_SOURCE)?;
+        let opened = source.open(self.host, self.workspace, &self.record.name, false).await?;
+        let progress = self.progress.clone();
         let to = draft.clone();
         let write = move || {
             let mut buffered = BufWriter::with_capacity(WRITE_BYTES, &*to);
-            opened.write(&mut buffered, &|| false)?;
+            opened.write(&mut buffered, &progress, &|| false)?;
             buffered.flush()?;
             // Check all of it: it may take the place of an older one.
             anyhow::Ok(read_backup(to.rewound_file()?, None)?.index)
         };
         let index = spawn_blocking(write).await??;
         let name = self.place.file_name(self.started_at, index);
-        draft.finish(&name, &|_| {}).await?;
-        self.place.remove_surplus(&name, self.host()).await.map(|()| index)
+        draft.finish(&name, &|_| self.progress.advance()).await?;
+        self.place.remove_surplus(&name, self.host).await.map(|()| index)
     }
 
     /// Uploads the modules that the location lacks, and the chunks that are in no usable pack of the `last` backup. The
@@ -142,20 +183,21 @@ impl BackupAttempt<'_> {
         last: Arc<(PreviousBackup, Vec<usize>)>,
         packs: &Location,
     ) -> anyhow::Result<anyhow::Result<(Recipe, Index)>> {
-        let modules = &ModuleListing::list(&self.place.location.parent(), self.host()).await?;
+        let modules = &ModuleListing::list(&self.place.location.parent(), self.host).await?;
         let from = source.host();
-        let opened = match source.open(self.machines, self.name, true).await {
+        let opened = match source.open(self.host, self.workspace, &self.record.name, true).await {
             Ok(opened) => opened,
             Err(error) => return Ok(Err(error)),
         };
         let (files, queue) = mpsc::channel(1);
-        let host = self.host().clone();
+        let host = self.host.clone();
         let origin = self.place.origin.clone();
+        let progress = self.progress.clone();
         let packing = spawn_blocking(move || {
             let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
             let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));
             let mut packer = Packer::new(&last.0.recipe, &last.1, &is_shared, &upload);
-            let info = opened.write(&mut packer, &|| files.is_closed())?;
+            let info = opened.write(&mut packer, &progress, &|| files.is_closed())?;
             ensure!(info.origin == origin, "another machine has got its name meanwhile");
             Ok((packer.finish(origin, from)?, info.index))
         });
@@ -166,11 +208,12 @@ impl BackupAttempt<'_> {
                 }
                 SharedFile::Pack(name, content) => {
                     packs.create().await?;
-                    put_file(packs, self.host(), &name, content).await
+                    put_file(packs, self.host, &name, content).await
                 }
             }
         };
-        ReceiverStream::new(queue).map(upload).buffer_unordered(UPLOADS_AT_ONCE).try_collect::<()>().await?;
+        let uploads = ReceiverStream::new(queue).map(upload).buffer_unordered(UPLOADS_AT_ONCE);
+        uploads.inspect_ok(|()| self.progress.advance()).try_collect::<()>().await?;
         Ok(packing.await?)
     }
 
@@ -187,15 +230,28 @@ impl BackupAttempt<'_> {
         };
         let (packs, modules) = spawn_blocking(write).await??;
         let name = self.place.file_name(self.started_at, index);
-        draft.finish(&name, &|_| {}).await?;
+        draft.finish(&name, &|_| self.progress.advance()).await?;
         // Only now do other hosts certainly see which files the backup needs. One may have removed some before that.
         let stored_packs = Packs::list(self.place).await?;
-        let stored_modules = ModuleListing::list(&self.place.location.parent(), self.host()).await?;
+        let stored_modules = ModuleListing::list(&self.place.location.parent(), self.host).await?;
         if !packs.iter().all(|pack| stored_packs.has(pack)) || !modules.iter().all(|digest| stored_modules.has(digest))
         {
             self.place.location.remove(&name).await?;
             return Err(anyhow!("files that it needs were removed while it was written"));
         }
-        self.place.remove_surplus(&name, self.host()).await.map(|()| index)
+        self.place.remove_surplus(&name, self.host).await.map(|()| index)
+    }
+}
+
+/// Shows other hosts that a draft is still being written, also while a large state is read first. The draft of a backup
+/// that hangs is not renewed, so another host can take over.
+async fn renew_on_progress(draft: &Draft, progress: &Progress) -> Infallible {
+    loop {
+        let advanced_at = progress.advanced_at();
+        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        if progress.advanced_at() > advanced_at {
+            // If this fails, the next renewal is early enough.
+            let _ = draft.refresh().await;
+        }
     }
 }
