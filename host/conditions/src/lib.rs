@@ -11,8 +11,12 @@
 mod condition;
 mod kind;
 pub mod kinds;
+mod margin;
+mod wire;
 
 pub use self::{
     condition::{Condition, Subject},
     kind::{Kind, Severity},
+    margin::Margin,
+    wire::micros_since_epoch,
 };

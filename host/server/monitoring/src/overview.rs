@@ -1,18 +1,21 @@
 //! All machines of this host at a glance, and their activity. Owns which of thousands are shown one by one.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use telegraft_proto::v1::{HostActivity, MachineActivity};
 use telegraft_server_base::{
     admission::pressure::resident_bytes,
     telemetry::{histogram::micros, meters::METERS},
 };
-use telegraft_server_cluster::machines::{
-    Machine, Machines,
-    problems::{Problems, ReportScope},
-};
+use telegraft_server_cluster::machines::{Machine, Machines, problems::ReportScope};
 
-use crate::process;
+use crate::{
+    conditions::{Conditions, Source},
+    process,
+};
 
 /// Maximum number of machines in a report of activity.
 const MACHINES_MAX: usize = 1_000;
@@ -52,7 +55,8 @@ pub struct Overview {
 
 impl Overview {
     /// Looks at all machines, and chooses at most `shown_max` of them.
-    pub fn collect(machines: &Machines, shown_max: usize) -> Self {
+    pub(crate) fn collect(machines: &Machines, conditions: &Conditions, shown_max: usize) -> Self {
+        let with_condition: BTreeSet<u64> = conditions.list.iter().filter_map(|reported| reported.group).collect();
         let main = machines.running.main_group();
         let failed = machines.running.start_failures().len() as u64;
         let mut overview = Self { failed, ..Self::default() };
@@ -75,11 +79,11 @@ impl Overview {
             overview.not_ready += u64::from(not_ready);
             overview.apply_lag_max = overview.apply_lag_max.max(lag);
             overview.database_usage_max = overview.database_usage_max.max(usage);
-            let has_warning = group.doubts.count() > 0 || !machine.reader.warnings().is_empty();
-            let has_problem = not_ready
-                || usage > USAGE_NOTABLE
-                || has_warning
-                || !machines.problems(ReportScope::Machine(&machine)).all().is_empty();
+            // Only the leader lists what features find in a machine, but each replica has their metrics of it.
+            let has_condition_on_leader =
+                || !group.leads() && !machines.problems(ReportScope::Machine(&machine)).conditions.is_empty();
+            let has_problem =
+                not_ready || usage > USAGE_NOTABLE || with_condition.contains(&group.id) || has_condition_on_leader();
             // The lower its rank, the sooner a machine is shown. An idle one without a problem is never shown.
             if Some(group.id) == main {
                 ranked.push((0, machine));
@@ -99,8 +103,9 @@ impl Overview {
 
 /// What this host and its most notable machines have done so far.
 pub fn activity(machines: &Machines) -> HostActivity {
-    let host = &machines.shared().host;
-    let overview = Overview::collect(machines, MACHINES_MAX);
+    let host = &machines.host;
+    let conditions = Conditions::collect(machines, &machines.running.all());
+    let overview = Overview::collect(machines, &conditions, MACHINES_MAX);
     HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
@@ -115,18 +120,23 @@ pub fn activity(machines: &Machines) -> HostActivity {
         log_sync_us: METERS.log_sync.sum_us(),
         machines_running: overview.running,
         machines_leading: overview.leading,
-        not_ready: machines.not_ready_reason().unwrap_or_default(),
-        machines: overview.shown.iter().map(|machine| machine_activity(machines, machine)).collect(),
+        not_ready: machines.checks.not_ready_reason().unwrap_or_default(),
+        machines: machine_activities(&overview.shown, &conditions),
     }
 }
 
-/// What the features report of a machine, if this host leads it.
-pub fn feature_problems(machines: &Machines, machine: &Machine) -> Problems {
-    if machine.group.leads() { machines.problems(ReportScope::Machine(machine)) } else { Problems::default() }
+/// What these machines have done so far, with the conditions that features have found in them.
+pub(crate) fn machine_activities(machines: &[Arc<Machine>], conditions: &Conditions) -> Vec<MachineActivity> {
+    let mut notices: BTreeMap<Option<u64>, Vec<String>> = BTreeMap::new();
+    for reported in conditions.list.iter().filter(|reported| reported.source == Source::Feature) {
+        notices.entry(reported.group).or_default().push(reported.condition.message.clone());
+    }
+    let activity =
+        |machine: &Arc<Machine>| machine_activity(machine, notices.remove(&Some(machine.group.id)).unwrap_or_default());
+    machines.iter().map(activity).collect()
 }
 
-/// What a machine has done so far.
-pub fn machine_activity(machines: &Machines, machine: &Machine) -> MachineActivity {
+fn machine_activity(machine: &Machine, notices: Vec<String>) -> MachineActivity {
     let group = &machine.group;
     let positions = &machine.group.positions;
     let (database_bytes, database_bytes_max) = machine.database_usage();
@@ -143,6 +153,6 @@ pub fn machine_activity(machines: &Machines, machine: &Machine) -> MachineActivi
         database_bytes_max,
         failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
         quiescent: group.is_quiescent(),
-        notices: feature_problems(machines, machine).all(),
+        notices,
     }
 }

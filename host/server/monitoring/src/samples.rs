@@ -13,13 +13,18 @@ use telegraft_server_base::{
     admission::pressure::resident_bytes,
     telemetry::{
         histogram::{BOUNDS_US, Histogram, micros},
-        meters::{Counter, METERS},
+        meters::{CallOutcome, Counter, METERS},
         methods::MODULE_METHODS,
     },
 };
+use telegraft_server_cluster::machines::RunningMachines;
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 
-use crate::process;
+use crate::{
+    conditions::trends::{Reading, TRENDS},
+    process,
+};
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -92,15 +97,23 @@ impl Counters {
     }
 }
 
-/// Takes samples until the host stops.
-pub async fn run_sampler(host: Arc<HostState>) {
-    let mut before = Counters::now();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let read = tokio::task::spawn_blocking(|| (Counters::now(), resident_bytes()));
-        let Ok((now, resident_bytes)) = read.await else { continue };
+/// The controller that takes the samples.
+pub(crate) struct Sampler {
+    host: Arc<HostState>,
+    running: Arc<RunningMachines>,
+    /// The counters at the end of the newest sample. `None` before the first step.
+    previous: Mutex<Option<Counters>>,
+}
+
+impl Sampler {
+    pub(crate) fn new(host: Arc<HostState>, running: Arc<RunningMachines>) -> Self {
+        Self { host, running, previous: Mutex::default() }
+    }
+
+    /// The sample of the time between two readings of the counters.
+    fn sample(&self, before: &Counters, now: &Counters, resident_bytes: u64) -> HostSample {
         let between = |which: usize| Some(durations(&before.histograms[which], &now.histograms[which]));
-        let sample = HostSample {
+        HostSample {
             time_us: micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
             interval_us: micros(now.at.duration_since(before.at)),
             writes: between(0),
@@ -110,16 +123,49 @@ pub async fn run_sampler(host: Arc<HostState>) {
             failed: now.failed.saturating_sub(before.failed),
             elections: now.elections.saturating_sub(before.elections),
             cpu_us: now.cpu_us.saturating_sub(before.cpu_us),
-            resident_bytes: resident_bytes.unwrap_or_default(),
-            disk_free_bytes: host.space.free_bytes(),
-            methods: now.methods_since(&before),
-        };
-        before = now;
-        let mut samples = SAMPLES.lock();
-        if samples.len() == SAMPLES_MAX {
-            samples.pop_front();
+            resident_bytes,
+            disk_free_bytes: self.host.space.free_bytes(),
+            methods: now.methods_since(before),
         }
-        samples.push_back(sample);
+    }
+
+    fn record_trends(&self) {
+        let reading = Reading {
+            at: Instant::now(),
+            writes: METERS.writes.time.count(),
+            failed_writes: METERS.writes.count_of(CallOutcome::Failed).get(),
+            term_changes: self.running.main().map_or(0, |main| main.group.positions.term_changes.get()),
+        };
+        TRENDS.lock().record(reading);
+    }
+}
+
+impl Controller for Sampler {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("samples", Scope::Host).scan_every(INTERVAL)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
+        // The thread only reads, so it does no harm if it outlasts a canceled step.
+        let (now, resident_bytes) = tokio::task::spawn_blocking(|| (Counters::now(), resident_bytes())).await?;
+        self.record_trends();
+        let mut previous = self.previous.lock();
+        if let Some(before) = &*previous {
+            let sample = self.sample(before, &now, resident_bytes.unwrap_or_default());
+            let mut samples = SAMPLES.lock();
+            if samples.len() == SAMPLES_MAX {
+                samples.pop_front();
+            }
+            samples.push_back(sample);
+        }
+        *previous = Some(now);
+        Ok(Next::AtNextScan)
     }
 }
 

@@ -1,6 +1,6 @@
 //! What features tell operators, through `telegraft status` and the console.
 
-use telegraft_conditions::Condition;
+use telegraft_conditions::{Condition, Margin};
 
 use super::Machine;
 
@@ -15,26 +15,18 @@ pub enum ReportScope<'m> {
     Machine(&'m Machine),
 }
 
-/// The problems of a [`ReportScope`]. Each text says what to do.
+/// The problems of a [`ReportScope`].
 #[derive(Default)]
 pub struct Problems {
     /// What is wrong.
     pub conditions: Vec<Condition>,
-    /// What does not continue by itself. For a machine, `telegraft status` then fails.
-    pub troubles: Vec<String>,
-    /// What waits or is retried. Nothing is lost yet, so `telegraft status` prints it as a note.
-    pub warnings: Vec<String>,
+    /// How many more failures the cluster can take. Only healing sets it, for [`ReportScope::Host`].
+    pub margin: Option<Margin>,
 }
 
 impl Problems {
     /// Reports a condition.
     pub fn add(&mut self, condition: Condition) {
         self.conditions.push(condition);
-    }
-
-    /// All texts, with the troubles first.
-    pub fn all(mut self) -> Vec<String> {
-        self.troubles.append(&mut self.warnings);
-        self.troubles
     }
 }

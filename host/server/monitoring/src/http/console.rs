@@ -11,7 +11,7 @@ use telegraft_server_cluster::machines::Machines;
 
 /// Redirects to the console. Behind a port mapping, the host cannot know its address, and says how to find it.
 pub async fn redirect_to_console(State(machines): State<Arc<Machines>>, uri: Uri, headers: HeaderMap) -> Response {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let settings = &host.settings;
     let listen = host.settings.client_listen;
     let [client, ..] = settings.tls.ports();

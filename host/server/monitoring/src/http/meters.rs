@@ -54,9 +54,9 @@ fn render_machine_counts(overview: &Overview, page: &mut Page) {
 }
 
 fn render_log_sizes(machines: &Machines, page: &mut Page) {
-    let settings = &machines.shared().host.settings;
+    let settings = &machines.host.settings;
     page.add_rows([
-        ("log_bytes", "Size of the logs of all machines on this host.", machines.log_bytes()),
+        ("log_bytes", "Size of the logs of all machines on this host.", machines.storage.log_bytes()),
         ("snapshot_due_bytes", "The setting snapshots.log_bytes.", settings.snapshots.log_bytes),
         ("snapshot_due_entries", "The setting snapshots.entries.", settings.snapshots.entries),
         ("disk_free_min_bytes", "The setting disk.free_min.", settings.disk.free_min),

@@ -1,4 +1,4 @@
-//! The page of metrics. Owns those of the host's condition and of single machines; the files beside it have the others.
+//! The page of metrics. Owns those of the host's resources and of single machines; the files beside it have the others.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,22 +11,23 @@ use telegraft_server_member::host::{delays::Delays, state::HostState};
 use telegraft_server_replica::{ReplicaServices, group::state::GroupState, machine_time};
 use telegraft_server_transport::connections::Port;
 
-use super::{bounds, meters, tls};
-use crate::{overview::Overview, process};
+use super::{bounds, conditions, meters, tls};
+use crate::{conditions::Conditions, overview::Overview, process};
 
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
 pub fn render(machines: &Machines) -> String {
-    let host = &*machines.shared().host;
+    let host = &*machines.host;
     let directory = machines.running.replica(DIRECTORY_GROUP);
     let directory = directory.as_ref().map(|replica| &*replica.group);
-    let overview = Overview::collect(machines, host.settings.telemetry.metrics_machines_max);
+    let found = Conditions::collect(machines, &machines.running.all());
+    let overview = Overview::collect(machines, &found, host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let group = &machine.group;
         let reader = &machine.reader;
         let rows = consensus_rows(group).into_iter().chain(work_rows(group)).chain(health_rows(group, reader));
         let rows = rows
             .chain(size_rows(machines, machine))
-            .chain(machines.features().iter().flat_map(|feature| feature.machine_metrics(machine)));
+            .chain(machines.features.iter().flat_map(|feature| feature.machine_metrics(machine)));
         (host.machine_name(group.id), rows.collect::<Vec<Row>>())
     };
     let counts = [
@@ -37,7 +38,7 @@ pub fn render(machines: &Machines) -> String {
             host.peers.stretch().into(),
         ),
     ];
-    let counts = counts.into_iter().chain(condition_rows(machines.shared())).chain(directory_rows(host, directory));
+    let counts = counts.into_iter().chain(resource_rows(&machines.shared)).chain(directory_rows(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
     let machine_rows: Vec<(String, Vec<Row>)> =
         overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
@@ -50,11 +51,12 @@ pub fn render(machines: &Machines) -> String {
         let values = machine_rows.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
         page.add_labeled_metric(&format!("telegraft_{name}"), help, values);
     }
+    conditions::render(&found, &machines.controllers, &mut page);
     render_delays(host, &mut page);
     render_connections(host, &mut page);
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
-    machines.features().iter().for_each(|feature| feature.metrics(machines, &mut page));
+    machines.features.iter().for_each(|feature| feature.metrics(machines, &mut page));
     page.0
 }
 
@@ -69,7 +71,7 @@ fn directory_rows(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
 }
 
 /// Metrics of the free disk space, the clock and damaged data.
-fn condition_rows(ReplicaServices { host, damage, .. }: &ReplicaServices) -> [Row; 5] {
+fn resource_rows(ReplicaServices { host, damage, .. }: &ReplicaServices) -> [Row; 5] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -100,6 +102,7 @@ pub async fn fallback_page_on_stall(host: &HostState) -> String {
         tokio::time::sleep(Duration::from_secs(2)).await;
         if host.delays.is_stalled() {
             let mut page = Page::default();
+            conditions::render_delays(host, &mut page);
             render_delays(host, &mut page);
             return page.0;
         }

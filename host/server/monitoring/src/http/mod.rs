@@ -1,6 +1,7 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`, and the way to the console.
 
 mod bounds;
+mod conditions;
 mod console;
 mod meters;
 pub mod metrics;
@@ -40,7 +41,7 @@ async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoRespo
     // Rendering looks at every machine and at files, so it runs on a thread that may block, where it cannot delay
     // Raft's messages. The lock keeps concurrent requests from taking many such threads.
     static RENDER_LOCK: Mutex<()> = Mutex::const_new(());
-    let host = machines.shared().host.clone();
+    let host = machines.host.clone();
     let whole = async {
         let guard = RENDER_LOCK.lock().await;
         let render = move || {

@@ -91,8 +91,8 @@ pub async fn answer(machines: &Arc<Machines>, query: &str) -> (StatusCode, Strin
     // First, so that the other checks see the host after it has caught up.
     let synced = if parameters.sync { Some(("sync", sync(machines, &parameters).await.err())) } else { None };
     let mut checks = match &parameters.machine {
-        None => machines.checks_of_host(),
-        Some(name) => match machines.checks(name) {
+        None => machines.checks.of_host(),
+        Some(name) => match machines.checks.of_machine(name) {
             Some(checks) => checks,
             None => return (StatusCode::NOT_FOUND, format!("there is no machine {name:?}\n")),
         },
@@ -137,7 +137,7 @@ async fn answer_may_stop(machines: &Arc<Machines>, leaving: StopCandidate) -> (S
 /// Waits until this host has applied all that was committed before, in the directory and in the machine. If no machine
 /// is named, also waits until all its other replicas have caught up since its start.
 async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let timeout = parameters.timeout.min(host.settings.requests.timeout_max);
     let deadline = Instant::now() + timeout;
     let until_current = async |group, what: &str| {
@@ -156,7 +156,7 @@ async fn sync(machines: &Machines, parameters: &Parameters) -> Result<(), String
             )
         })
     };
-    machines.check_directory().map_err(|refusal| refusal.message)?;
+    machines.directory.check_not_quarantined().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
     if let Some(machine) = machines.running.by_name(parameters.machine.as_deref().unwrap_or(MAIN_NAME)) {
         until_current(machine.group.id, "the machine").await?;

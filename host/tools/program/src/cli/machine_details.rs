@@ -30,7 +30,11 @@ pub async fn fetch_details(connection: &Connection, listed: &[MachineInfo]) -> H
         by_voters.entry((name == MAIN_NAME, voters)).or_default().push(name.clone());
     }
     let ask = async |names: &[String]| {
-        let request = GetReplicas { machine: names.first().cloned().unwrap_or_default(), machines: names.to_vec() };
+        let request = GetReplicas {
+            machine: names.first().cloned().unwrap_or_default(),
+            machines: names.to_vec(),
+            overview: false,
+        };
         let reply = MonitorClient::new(connection.channel.clone()).replicas(connection.request(request)).await;
         reply.map(tonic::Response::into_inner).unwrap_or_default()
     };

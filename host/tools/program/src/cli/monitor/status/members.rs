@@ -1,7 +1,13 @@
 //! Compares which hosts should serve and which replicas should vote with those that do. Hosts of release 021b4586 do
 //! not report which should, so nothing is concluded from their replies.
 
+use telegraft_conditions::{
+    Subject,
+    kinds::{command::MEMBERS_CHANGING, hosts::HOST_UNREACHABLE},
+};
 use telegraft_proto::v1::{HostInfo, HostState, HostStatus, MachineStatus, Role};
+
+use super::finding::Finding;
 
 /// The reply of the host whose copy of the directory is newest. The id breaks ties, so that the choice does not depend
 /// on which host was asked first.
@@ -20,15 +26,16 @@ pub fn is_connected(answers: &[&HostStatus], id: u64) -> bool {
     answers.iter().flat_map(|status| &status.hosts).any(|host| host.host_id == id && host.connected)
 }
 
-/// Describes the hosts that should be members with their votes, and are not.
-pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
+/// Finds the hosts that should be members with their votes, and are not.
+pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<Finding> {
+    let finding = |subject, message| Finding::new(&MEMBERS_CHANGING, subject, message).transient();
     let Some(best) = best_informed(answers) else { return Vec::new() };
     let of_host = |host: &HostInfo| {
         let id = host.host_id;
         let address = &host.client_address;
         let answering = answers.iter().find(|status| status.client_address == *address).map(|status| status.host_id);
         let has_answered = answers.iter().any(|status| status.host_id == id);
-        match (host.state(), answering) {
+        let message = match (host.state(), answering) {
             (HostState::Invited, _) => {
                 Some(format!("host {id} has not joined yet: start it, or run `telegraft cluster remove {id}`"))
             }
@@ -40,14 +47,16 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
             (_, Some(other @ 1..)) => Some(format!("host {other} answers at {address}, in the place of host {id}")),
             // The host cannot be reached, or says why it waits. Both are reported elsewhere.
             _ => None,
-        }
+        };
+        Some(finding(Subject::Peer(id), message?))
     };
     let vacancies = best.vacancies.iter().map(|id| {
-        format!(
+        let message = format!(
             "host {id} was replaced, and no new host has joined since: start one with an empty data folder and --join. If it \
              joined before, or to stay with fewer hosts, run `telegraft cluster remove {id}`; see \
              docs/operating/repair/lost-host.md"
-        )
+        );
+        finding(Subject::Peer(*id), message)
     });
     let mut applicants: Vec<&String> = answers.iter().flat_map(|status| &status.applicants).collect();
     applicants.retain(|address| answers.iter().all(|status| status.client_address != **address));
@@ -55,13 +64,14 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     applicants.dedup();
     let applicants = applicants
         .into_iter()
-        .map(|address| format!("a host at {address} waits to join: `telegraft status --host {address}` says why"));
+        .map(|address| format!("a host at {address} waits to join: `telegraft status --host {address}` says why"))
+        .map(|message| finding(Subject::Cluster, message));
     best.hosts.iter().filter_map(of_host).chain(vacancies).chain(applicants).collect()
 }
 
-/// Describes the first link that has failed between hosts that both answer. The next leader may need it, even if none
+/// Finds the first link that has failed between hosts that both answer. The next leader may need it, even if none
 /// does now.
-pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
+pub fn failed_link(answers: &[&HostStatus]) -> Option<Finding> {
     let serves = |host: &&HostInfo| {
         // `waiting` says why a host belongs to no cluster yet, so it is empty once the host has joined.
         let has_joined = |status: &HostStatus| status.waiting.is_empty();
@@ -73,9 +83,10 @@ pub fn failed_link(answers: &[&HostStatus]) -> Option<String> {
         silent.map(|host| (host.host_id, status.host_id))
     });
     let (from, to) = failed.min()?;
-    Some(format!(
+    let message = format!(
         "host {from} does not reach host {to}, although both run: check the network between their peer addresses; see docs/operating/repair/no-leader.md"
-    ))
+    );
+    Some(Finding::new(&HOST_UNREACHABLE, Subject::Peer(from), message).transient())
 }
 
 /// Describes the hosts that should vote for a machine and do not, and those that vote and should not. `replicas` has
