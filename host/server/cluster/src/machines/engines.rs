@@ -18,7 +18,7 @@ use telegraft_node::engines::ReplicaEngineState;
 use telegraft_ports::{WaitReason, chain};
 use telegraft_proto::internal::{SnapshotInfo, StateForRequest};
 use telegraft_raft::Index;
-use telegraft_server_controllers::{Cancellation, Controller, MachineKey, Next, Progress, Scope, Spec};
+use telegraft_server_controllers::{Cancellation, Controller, MachineKey, Next, Progress, Scope, Spec, Trigger};
 use telegraft_server_member::calling::client::Call;
 use telegraft_server_replica::{group::engines::engine_of_majority, snapshots::fetch::SnapshotFetcher};
 
@@ -38,18 +38,48 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// source falls silent.
 const STALL_LIMIT: Duration = Duration::from_hours(1);
 
-/// The controller that moves the machines of this host.
-pub(super) struct EngineChanges {
+/// The controller that proposes the entry which names another engine.
+pub(super) struct EngineProposals {
     pub(super) running: Arc<RunningMachines>,
-    pub(super) resumer: Resumer,
-    pub(super) fetcher: SnapshotFetcher,
+    /// [`StateFetches`] wakes this, so that an idle host looks at all of its machines only once for both.
+    pub(super) trigger: Trigger,
 }
 
-impl Controller for EngineChanges {
+impl Controller for EngineProposals {
     type Key = MachineKey;
 
     fn spec(&self) -> Spec {
-        Spec::new("engine_changes", Scope::Host)
+        Spec::new("engine_proposals", Scope::MachineLeader).scan_on_trigger(&self.trigger).concurrency(JOBS_MAX)
+    }
+
+    fn keys(&self) -> Vec<MachineKey> {
+        let engines_differ = engines_differ(&self.running);
+        let is_concerned = |machine: &Arc<Machine>| engines_differ || machine.group.status.waits_for().is_some();
+        self.running.all().into_iter().filter(is_concerned).map(|machine| MachineKey(machine.group.id)).collect()
+    }
+
+    async fn reconcile(&self, key: &MachineKey, _: &Progress) -> anyhow::Result<Next> {
+        if let Some(machine) = self.running.by_group(key.0) {
+            propose_engine_change(&machine).await;
+        }
+        Ok(Next::AtNextScan)
+    }
+}
+
+/// The controller that fetches another host's state for each replica that cannot continue from its own.
+pub(super) struct StateFetches {
+    pub(super) running: Arc<RunningMachines>,
+    pub(super) resumer: Resumer,
+    pub(super) fetcher: SnapshotFetcher,
+    /// Wakes [`EngineProposals`].
+    pub(super) proposals: Trigger,
+}
+
+impl Controller for StateFetches {
+    type Key = MachineKey;
+
+    fn spec(&self) -> Spec {
+        Spec::new("state_fetches", Scope::Host)
             .scan_every(INTERVAL)
             .concurrency(JOBS_MAX)
             .retry_pause_max(RETRY_PAUSE_MAX)
@@ -62,26 +92,33 @@ impl Controller for EngineChanges {
     }
 
     fn keys(&self) -> Vec<MachineKey> {
-        let is_another = |engine: Arc<str>| *engine != *engine_name();
-        let engines_differ = self.running.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
-        // There may be thousands, and almost always there is nothing to do.
-        let is_concerned = |machine: &Arc<Machine>| {
-            machine.group.status.waits_for().is_some() || (engines_differ && machine.group.leads())
-        };
-        self.running.all().into_iter().filter(is_concerned).map(|machine| MachineKey(machine.group.id)).collect()
+        // There may be thousands, and almost always none of them waits.
+        let mut waiting = self.running.all();
+        waiting.retain(|machine| machine.group.status.waits_for().is_some());
+        if !waiting.is_empty() || engines_differ(&self.running) {
+            self.proposals.wake();
+        }
+        waiting.iter().filter(|machine| seeks_state(machine)).map(|machine| MachineKey(machine.group.id)).collect()
     }
 
     async fn reconcile(&self, key: &MachineKey, _: &Progress) -> anyhow::Result<Next> {
-        let Some(machine) = self.running.by_group(key.0) else { return Ok(Next::AtNextScan) };
-        if with_standing(&machine, |replica| replica.seeks_state()) {
-            let fetched = seek_state(&machine, &self.fetcher).await;
-            Box::pin(leave_first_engine(&self.resumer, &machine)).await;
-            fetched?;
-        } else {
-            propose_engine_change(&machine).await;
-        }
-        Ok(Next::AtNextScan)
+        let Some(machine) = self.running.by_group(key.0).filter(|machine| seeks_state(machine)) else {
+            return Ok(Next::AtNextScan);
+        };
+        let fetched = seek_state(&machine, &self.fetcher).await;
+        Box::pin(leave_first_engine(&self.resumer, &machine)).await;
+        fetched.map(|()| Next::AtNextScan)
     }
+}
+
+/// Whether some host has another engine than this one.
+fn engines_differ(running: &RunningMachines) -> bool {
+    running.host.peers.all().values().filter_map(|peer| peer.engine()).any(|engine| *engine != *engine_name())
+}
+
+/// Whether this host's replica needs another host's state.
+fn seeks_state(machine: &Machine) -> bool {
+    with_standing(machine, |replica| replica.seeks_state())
 }
 
 /// Makes a decision that depends on the standing of this host's replica.
@@ -98,12 +135,12 @@ fn with_standing<T>(Machine { group, reader, .. }: &Machine, decide: impl FnOnce
     })
 }
 
-/// Proposes the entry that names another engine, if this host leads and it is time.
+/// Proposes the entry that names another engine, if it is time.
 async fn propose_engine_change(machine: &Machine) {
     let host = &machine.host;
     let group = &machine.group;
     // While replicas differ, it is unknown whose state is right.
-    if !group.leads() || group.status.unsettled().is_some() {
+    if group.status.unsettled().is_some() {
         return;
     }
     let Some(active) = machine.reader.active() else { return };
