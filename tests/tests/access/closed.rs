@@ -40,6 +40,13 @@ impl Closed {
     /// Starts hosts with further settings of `[access]`, and creates their cluster. `FOLDER` in the settings stands for
     /// the folder with `files`.
     pub async fn start(hosts: u64, settings: &str, files: &[(&str, &str)]) -> Result<Self> {
+        let closed = Self::start_in_any_health(hosts, settings, files).await?;
+        until("a healthy cluster", PATIENCE, async || closed.json(1, ADMIN, "status").await).await?;
+        Ok(closed)
+    }
+
+    /// Like [`Self::start`], but does not wait until `status` succeeds.
+    pub async fn start_in_any_health(hosts: u64, settings: &str, files: &[(&str, &str)]) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         for (name, text) in files.iter().chain(&[("admin.token", ADMIN)]) {
             fs::write(folder.path().join(name), text)?;
@@ -62,7 +69,7 @@ impl Closed {
             let listed = closed.json(hosts, ADMIN, "cluster hosts").await?;
             let voting = listed["hosts"].as_array().context("no hosts")?.iter().filter(|host| host["votes"] == 2);
             ensure!(voting.count() as u64 == hosts, "{listed}");
-            closed.json(1, ADMIN, "status").await
+            Ok(())
         })
         .await?;
         Ok(closed)

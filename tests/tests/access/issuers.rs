@@ -68,13 +68,14 @@ impl Logins {
     }
 
     /// Waits until `status` and the metrics say that the issuer of users fails with these words; without any, that it
-    /// does not.
-    async fn until_reported(&self, words: &str) -> Result<()> {
+    /// does not. `status` must have this exit code.
+    async fn until_reported(&self, words: &str, code: i32) -> Result<()> {
         let value = u8::from(!words.is_empty());
         let metric = format!("telegraft_issuer_failing{{issuer=\"{}\",audience=\"shop\"}} {value}", self.users);
         until(&metric, PATIENCE, async || {
-            let status = self.closed.run(1, ADMIN, "status").await?.stdout;
-            let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
+            let status = self.closed.run(1, ADMIN, "status").await?;
+            ensure!(status.code == code, "{status:?}");
+            let status = status.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
             ensure!(status.contains(words) && status.contains(&self.users) != words.is_empty(), "{status}");
             let page = http::get(self.closed.cluster.host(1)?.addresses().http, "/metrics").await?.body;
             ensure!(page.contains(&metric));
@@ -106,13 +107,13 @@ async fn a_host_follows_the_keys_of_its_issuers_and_outlasts_their_failures() ->
         staff("till", "grants_claim = 'may'"),
     );
     // The issuer of users is down.
-    let mut logins = Logins { closed: Closed::start(1, &settings, &[]).await?, site, users };
+    let mut logins = Logins { closed: Closed::start_in_any_health(1, &settings, &[]).await?, site, users };
     logins.until_refused(&logins.user(1), Code::Unavailable, "cannot fetch").await?;
-    logins.until_reported("503").await?;
+    logins.until_reported("503", 1).await?;
     logins.site.serve("/users/keys", &set(&[1])).await;
     logins.configure(&logins.users).await;
     until("the keys", PATIENCE, async || logins.who(&logins.user(1)).await).await?;
-    logins.until_reported("").await?;
+    logins.until_reported("", 0).await?;
     each_issuer_has_its_own_principals_keys_and_grants(&logins).await?;
     an_unknown_key_causes_few_fetches(&logins).await?;
 
@@ -131,18 +132,18 @@ async fn a_host_follows_the_keys_of_its_issuers_and_outlasts_their_failures() ->
     host.kill()?;
     fs::write(host.config(), fs::read_to_string(host.config())?.replace("'1h'", "'1s'"))?;
     host.start()?;
-    logins.until_reported("not a JSON object").await?;
+    logins.until_reported("not a JSON object", 0).await?;
     logins.who(&logins.user(2)).await?;
     logins.configure("https://other.example").await;
     logins.site.serve("/users/keys", &set(&[3])).await;
-    logins.until_reported("must be exactly the setting").await?;
+    logins.until_reported("must be exactly the setting", 0).await?;
     logins.until_refused(&logins.user(3), Code::Unavailable, "cannot fetch").await?;
     logins.who(&logins.user(2)).await?;
 
     // Even the last key can be withdrawn, and no call is needed for that.
     logins.site.serve("/users/keys", &set(&[])).await;
     logins.configure(&logins.users).await;
-    logins.until_reported("no public key").await?;
+    logins.until_reported("no public key", 1).await?;
     logins.until_refused(&logins.user(2), Code::Unauthenticated, "no key").await?;
     logins.closed.cluster.passed()
 }

@@ -3,6 +3,7 @@
 mod alarms;
 mod calls;
 pub mod closed;
+mod configuration;
 mod issuers;
 mod repair;
 mod revocation;

@@ -104,9 +104,10 @@ async fn secrets_are_kept_encrypted_and_change_their_key(closed: &Closed, old_ke
 
     let new_key = "b2".repeat(32);
     let warns = async |expected: bool| {
-        until("the warning about the key to change", PATIENCE, async || {
+        until("the condition of the key to change", PATIENCE, async || {
             let status = closed.run(1, ADMIN, "status").await?;
             ensure!(status.stdout.contains("lacks the key") == expected, "{status:?}");
+            ensure!(status.code == i32::from(expected), "{status:?}");
             Ok(())
         })
         .await

@@ -175,6 +175,21 @@ async fn a_revoked_client_loses_its_open_connection() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_warns_of_a_certificate_first_and_fails_shortly_before_its_expiry() -> Result<()> {
+    let site = Site::start(1).await?;
+    // A certificate is valid from an hour before its creation, so the warning begins about 17 minutes before its end.
+    for (valid_for, code) in [("15m", 0), ("3m", 1)] {
+        fs::remove_dir_all(site.of_host(1))?;
+        certs(&site.certs, &["create", "--for-host", "host-1=127.0.0.1", "--valid-for", valid_for]).await?.json()?;
+        until(valid_for, PATIENCE, async || {
+            failed(&site.ask(1, &["status"]).await?, code, &["the certificate of the client port expires in"])
+        })
+        .await?;
+    }
+    site.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_whose_certificate_has_expired_runs_and_clients_say_so() -> Result<()> {
     let mut site = Site::prepare(1).await?;
     certs(&site.certs, &["create", "--for-host", "host-5=127.0.0.1", "--valid-for", "1s"]).await?.json()?;

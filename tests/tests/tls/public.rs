@@ -60,7 +60,7 @@ async fn the_requested_name_chooses_the_certificate() -> Result<()> {
     ensure!(renewed != before);
     let intact = fs::read(&cert)?;
     fs::write(&cert, "")?;
-    site.wait_for_status(1, "host 1: the client port keeps its old certificates").await?;
+    site.wait_for_status(1, "the client port keeps its old certificates").await?;
     ensure!(Handshake::with(first, "localhost", "h2").await? == renewed);
 
     site.cluster.kill(3)?;

@@ -1,4 +1,5 @@
-//! Files with tokens or keys that are read again while the host runs.
+//! Files with tokens or keys that are read again while the host runs. They are compared by their content, which also
+//! notices a folder or a link that was replaced.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,7 +9,6 @@ use std::{
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use telegraft_ports::input;
-use telegraft_server_base::process::file_watcher::{ReloadFailure, watch};
 
 /// The content of a file that is read again while the host runs.
 pub struct WatchedFile<T> {
@@ -18,12 +18,11 @@ pub struct WatchedFile<T> {
     parse: fn(&str) -> anyhow::Result<T>,
     /// The file's text, and what it says.
     current: ArcSwap<(String, T)>,
-    unusable: ReloadFailure,
 }
 
-impl<T: Send + Sync + 'static> WatchedFile<T> {
-    /// Reads the file, and starts a task that reads it again. `None` if no file is set.
-    pub fn start(
+impl<T> WatchedFile<T> {
+    /// Reads the file for the first time. `None` if no file is set.
+    pub fn read(
         path: &Path,
         key: &'static str,
         parse: fn(&str) -> anyhow::Result<T>,
@@ -32,12 +31,14 @@ impl<T: Send + Sync + 'static> WatchedFile<T> {
             return Ok(None);
         }
         let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
-        let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
+        let (content, text) = read.with_context(|| cannot_use(path, key))?;
         let current = ArcSwap::from_pointee((text, content));
-        let unusable = ReloadFailure::default();
-        let watched = Arc::new(Self { path: path.to_owned(), key, parse, current, unusable });
-        tokio::spawn(watch(watched.clone(), Self::reload_and_log));
-        Ok(Some(watched))
+        Ok(Some(Arc::new(Self { path: path.to_owned(), key, parse, current })))
+    }
+
+    /// The setting that names the file.
+    pub fn key(&self) -> &'static str {
+        self.key
     }
 
     /// Looks at what the file says now.
@@ -45,14 +46,17 @@ impl<T: Send + Sync + 'static> WatchedFile<T> {
         look(&self.current.load().1)
     }
 
-    fn reload_and_log(&self) {
-        if let Some(error) = self.unusable.record(self.reload()) {
-            tracing::error!(setting = self.key, error, "cannot use the file; its earlier content stays valid");
-        }
+    /// Looks at the text that is in use.
+    pub fn with_text<R>(&self, look: impl FnOnce(&str) -> R) -> R {
+        look(&self.current.load().0)
     }
 
     /// Reads the file, and parses it if its text has changed. A failure leaves the earlier content in place.
-    fn reload(&self) -> anyhow::Result<()> {
+    pub fn reload(&self) -> anyhow::Result<()> {
+        self.replace_if_changed().with_context(|| cannot_use(&self.path, self.key))
+    }
+
+    fn replace_if_changed(&self) -> anyhow::Result<()> {
         let text = input::decode(&std::fs::read(&self.path)?)?;
         if text != self.current.load().0 {
             let content = (self.parse)(&text)?;
@@ -61,4 +65,8 @@ impl<T: Send + Sync + 'static> WatchedFile<T> {
         }
         Ok(())
     }
+}
+
+fn cannot_use(path: &Path, key: &str) -> String {
+    format!("cannot use {} ({key})", path.display())
 }

@@ -10,15 +10,21 @@ use anyhow::ensure;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
+use telegraft_conditions::Condition;
 use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
 use telegraft_directory::{ADMIN_ROLE, State};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_member::host::confirmations::{ConfirmedDirectory, unconfirmed};
+use telegraft_server_controllers::Controllers;
+use telegraft_server_member::host::{
+    confirmations::{ConfirmedDirectory, unconfirmed},
+    state::HostState,
+};
 use telegraft_server_outside::keys::KeyFile;
 
 use crate::{
     credential_files::WatchedFile,
+    credential_reload::{CredentialFile, CredentialReload},
     issuers::Issuers,
     test_users::{self, TestUsers},
 };
@@ -112,6 +118,7 @@ pub struct Authenticator {
     pub test_users: TestUsers,
     /// The keys of logins.
     pub(crate) keys: Arc<KeyFile>,
+    reload: Arc<CredentialReload>,
 }
 
 impl Authenticator {
@@ -124,14 +131,33 @@ impl Authenticator {
     pub fn start(
         settings @ Settings { access, data_dir, .. }: &Settings,
         keys: Arc<KeyFile>,
+        controllers: &Controllers,
     ) -> anyhow::Result<Arc<Self>> {
-        Ok(Arc::new(Self {
-            settings: access.clone(),
-            admin_token: WatchedFile::start(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?,
-            issuers: Arc::new(Issuers::start(access, data_dir)?),
-            test_users: TestUsers::start(settings)?,
-            keys,
-        }))
+        let admin_token = WatchedFile::read(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?;
+        let issuers = Arc::new(Issuers::start(access, data_dir, controllers)?);
+        let test_users = TestUsers::read(settings)?;
+        let mut files: Vec<CredentialFile> = issuers.key_files().map(CredentialFile::IssuerKeys).collect();
+        files.extend(admin_token.clone().map(CredentialFile::AdminToken));
+        files.extend(test_users.file().map(CredentialFile::TestUsers));
+        if keys.is_configured() {
+            files.push(CredentialFile::SecretKeys(keys.clone()));
+        }
+        let reload = CredentialReload::new(files);
+        controllers.start_shared(reload.clone());
+        Ok(Arc::new(Self { settings: access.clone(), admin_token, issuers, test_users, keys, reload }))
+    }
+
+    /// Starts what needs a member with its own data folder: the copies of the issuers' keys, and the fingerprints that
+    /// other hosts get.
+    pub fn start_as_member(&self, host: &Arc<HostState>, controllers: &Controllers) {
+        self.issuers.store_keys(controllers);
+        self.reload.share_fingerprints(host);
+    }
+
+    /// The issuers whose keys this host cannot fetch, and the secrets whose keys it lacks.
+    pub fn conditions(&self, directory: &State) -> Vec<Condition> {
+        let of_issuers = self.issuers.fetch_failures().filter_map(|(_, failure)| failure);
+        of_issuers.chain(self.keys.current().missing_keys_condition(directory)).collect()
     }
 
     /// Whether [`Self::identify`] may need the directory's records, so that the caller must get a confirmed state

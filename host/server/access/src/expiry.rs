@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::security::{TOKEN_EXPIRED, TOKEN_EXPIRING},
+};
 use telegraft_config::settings::format_roughly;
 use telegraft_directory::{State, token_lifetime_us};
 use telegraft_proto::internal::{AccessKind, AccessRecord};
@@ -36,14 +40,16 @@ impl<'a> DueTokens<'a> {
     }
 
     /// What `telegraft status` says.
-    pub fn alarms(&self) -> Vec<String> {
-        let mut alarms = Vec::new();
-        for (tokens, state) in [(&self.expiring, "expire soon"), (&self.expired, "have expired")] {
-            alarms.extend(tokens.iter().take(NAMED_TOKENS_MAX).map(|token| self.describe(token)));
+    pub fn conditions(&self) -> Vec<Condition> {
+        let lists = [(&self.expiring, &TOKEN_EXPIRING, "expire soon"), (&self.expired, &TOKEN_EXPIRED, "have expired")];
+        let mut conditions = Vec::new();
+        for (tokens, kind, state) in lists {
+            let named = tokens.iter().take(NAMED_TOKENS_MAX).map(|token| self.describe(token));
             let more = tokens.len().saturating_sub(NAMED_TOKENS_MAX);
-            alarms.extend((more > 0).then(|| format!("{more} more of the tokens {state}: see `telegraft token list`")));
+            let rest = (more > 0).then(|| format!("{more} more of the tokens {state}: see `telegraft token list`"));
+            conditions.extend(named.chain(rest).map(|message| Condition::new(kind, Subject::Cluster, message)));
         }
-        alarms
+        conditions
     }
 
     fn describe(&self, AccessRecord { name, expires_us, .. }: &AccessRecord) -> String {
@@ -83,6 +89,6 @@ mod tests {
         let names = |tokens: &[&AccessRecord]| tokens.iter().map(|token| token.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(&due.expiring), ["old", "of a release", "near"]);
         assert_eq!(names(&due.expired), ["over"]);
-        assert!(DueTokens::find(&records, Duration::ZERO).alarms().is_empty());
+        assert!(DueTokens::find(&records, Duration::ZERO).conditions().is_empty());
     }
 }

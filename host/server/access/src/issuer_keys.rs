@@ -11,15 +11,22 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Context as _;
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::security::{ISSUER_FAILING, ISSUER_WITHOUT_KEYS},
+};
 use telegraft_config::settings::IssuerSettings;
 use telegraft_ports::{anchor, chain};
 use telegraft_retry::Backoff;
 use telegraft_server_base::disk::files::replace_file;
+use telegraft_server_controllers::Trigger;
 use tokio::{
     sync::watch,
     task::spawn_blocking,
-    time::{Instant, sleep, sleep_until, timeout},
+    time::{Instant, timeout},
 };
 
 use crate::{
@@ -31,12 +38,30 @@ use crate::{
 const ON_DEMAND_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum time for which a call waits for a fetch. It is less than the first attempt of a client library takes.
 const FETCH_WAIT_MAX: Duration = Duration::from_millis(1_500);
-/// The pause after the first failure, and the longest one. Each is twice as long as the one before.
+/// The pauses after failed fetches.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+
+/// Wakes the controllers that all issuers share.
+#[derive(Clone, Default)]
+pub struct Triggers {
+    /// Woken when a caller requests a fetch.
+    pub requested: Trigger,
+    /// Woken when an issuer's keys may have changed.
+    pub changed: Trigger,
+}
 
 /// The keys of one issuer.
 pub struct FetchedKeys {
-    issuer: String,
+    /// The issuer's URL.
+    pub issuer: String,
+    discovery: Discovery,
+    /// The time between two fetches while the issuer answers.
+    interval: Duration,
+    triggers: Triggers,
+    /// The pauses after failures. The lock is held during a fetch, so that fetches do not overlap.
+    retry_pauses: tokio::sync::Mutex<Backoff>,
+    /// The text of the set that this process has last written to the data folder.
+    stored_text: Mutex<Arc<str>>,
     /// The folder and the name of the file with the newest set.
     folder: PathBuf,
     file_name: String,
@@ -56,6 +81,8 @@ struct State {
     fetches_finished: u64,
     /// The newest fetch that a caller has requested. It may have happened already.
     requested_fetch: Option<FetchRequest>,
+    /// When the next fetch is due if no caller requests one. `None` before the first.
+    next_fetch_at: Option<Instant>,
 }
 
 /// A caller's request for a fetch ahead of the interval.
@@ -74,15 +101,22 @@ impl State {
 }
 
 impl FetchedKeys {
-    /// Starts the task that fetches the keys. Must be called within the runtime.
-    pub fn start(settings: &IssuerSettings, interval: Duration, data_dir: &Path) -> Arc<Self> {
+    /// The state of an issuer that has not been asked yet.
+    pub fn new(settings: &IssuerSettings, interval: Duration, data_dir: &Path, triggers: &Triggers) -> Arc<Self> {
         let IssuerSettings { issuer, keys_url, audience, .. } = settings;
         let hash = Sha256::digest(format!("{issuer}\n{keys_url}\n{audience}"));
         let name = format!("issuer-{:016x}.json", hash.iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte)));
-        let state = watch::Sender::new(State::default());
-        let fetched = Arc::new(Self { issuer: issuer.clone(), folder: data_dir.to_owned(), file_name: name, state });
-        tokio::spawn(fetched.clone().run_fetch_loop(Discovery::new(settings), interval));
-        fetched
+        Arc::new(Self {
+            issuer: issuer.clone(),
+            discovery: Discovery::new(settings),
+            interval,
+            triggers: triggers.clone(),
+            retry_pauses: tokio::sync::Mutex::new(RETRY_PAUSES),
+            stored_text: Mutex::default(),
+            folder: data_dir.to_owned(),
+            file_name: name,
+            state: watch::Sender::new(State::default()),
+        })
     }
 
     /// The keys that are valid now.
@@ -98,7 +132,7 @@ impl FetchedKeys {
         }
         let now = Instant::now();
         let mut awaited_fetch = None;
-        self.state.send_if_modified(|state| {
+        let is_new_request = self.state.send_if_modified(|state| {
             // A fetch that has already started may have missed the key, so only a pending request can be shared.
             let is_new = !state.has_pending_request();
             if is_new {
@@ -115,6 +149,9 @@ impl FetchedKeys {
             });
             is_new
         });
+        if is_new_request {
+            self.triggers.requested.wake();
+        }
         let mut changes = self.state.subscribe();
         let answered =
             changes.wait_for(|state| Some(state.fetches_finished) >= awaited_fetch || !state.keys.lack_key_for(jwt));
@@ -131,71 +168,77 @@ impl FetchedKeys {
     }
 
     /// What is wrong with the issuer's answers, for an operator.
-    pub fn failure(&self) -> Option<String> {
+    pub fn failure(&self) -> Option<Condition> {
         let state = self.state.borrow();
         let issuer = &self.issuer;
-        match (&state.failure, state.keys.is_empty()) {
-            (Some(why), true) => {
-                Some(format!("JWTs of {issuer} are refused, because its keys cannot be fetched: {why}"))
-            }
+        let message = match (&state.failure, state.keys.is_empty()) {
+            (Some(why), true) => format!("JWTs of {issuer} are refused, because its keys cannot be fetched: {why}"),
             (Some(why), false) => {
-                Some(format!("the keys of {issuer} cannot be fetched, so its earlier ones stay valid: {why}"))
+                format!("the keys of {issuer} cannot be fetched, so its earlier ones stay valid: {why}")
             }
-            (None, true) if state.fetches_finished > 0 => {
-                Some(format!("JWTs of {issuer} are refused, because {NO_KEY}"))
-            }
-            (None, _) => None,
-        }
+            (None, true) if state.fetches_finished > 0 => format!("JWTs of {issuer} are refused, because {NO_KEY}"),
+            (None, _) => return None,
+        };
+        let kind = if state.keys.is_empty() { &ISSUER_WITHOUT_KEYS } else { &ISSUER_FAILING };
+        Some(Condition::new(kind, Subject::Issuer(issuer.clone()), message))
     }
 
-    /// Starts the task that writes each new set to the data folder.
-    pub fn spawn_store_task(&self) {
-        let folder = self.folder.clone();
-        let file_name = self.file_name.clone();
-        let mut changes = self.state.subscribe();
-        tokio::spawn(async move {
-            let mut stored: Arc<str> = Arc::default();
-            while let Ok(text) = changes.wait_for(|state| state.text != stored).await.map(|state| state.text.clone()) {
-                // This task was prepared before the data folder was locked.
-                let folder = anchor::resolve(&folder);
-                let name = file_name.clone();
-                stored = text.clone();
-                if let Ok(Err(error)) = spawn_blocking(move || replace_file(&folder, &name, &&*text)).await {
-                    tracing::warn!(file = file_name, %error, "cannot store an issuer's keys for the next start");
-                    sleep(RETRY_PAUSES.max()).await;
-                    stored = Arc::default();
-                }
-            }
-        });
+    /// Whether the data folder may lack the newest set.
+    pub fn needs_storing(&self) -> bool {
+        self.state.borrow().text != *self.stored_text.lock()
     }
 
-    /// Fetches the keys forever: at the `interval`, sooner after a failure, and when a caller requests it.
-    async fn run_fetch_loop(self: Arc<Self>, discovery: Discovery, interval: Duration) {
-        let mut changes = self.state.subscribe();
-        let mut pauses = RETRY_PAUSES;
-        loop {
-            let pause = if self.fetch(&discovery).await {
-                pauses.reset();
-                interval
-            } else {
-                pauses.next_pause().min(interval)
-            };
-            let request_is_due = async {
-                let request =
-                    changes.wait_for(State::has_pending_request).await.ok().and_then(|state| state.requested_fetch);
-                if let Some(request) = request {
-                    sleep_until(request.not_before).await;
-                }
-            };
-            let _ = timeout(pause, request_is_due).await;
+    /// Writes the newest set to the data folder.
+    pub async fn store(&self) -> anyhow::Result<()> {
+        let text = self.state.borrow().text.clone();
+        // The path is from before the data folder was locked.
+        let folder = anchor::resolve(&self.folder);
+        let name = self.file_name.clone();
+        let written_text = text.clone();
+        let written = spawn_blocking(move || replace_file(&folder, &name, &&*written_text)).await?;
+        written.with_context(|| format!("cannot store the issuer's keys in {} for the next start", self.file_name))?;
+        *self.stored_text.lock() = text;
+        Ok(())
+    }
+
+    /// The number of the newest fetch that a caller has requested.
+    pub fn newest_request(&self) -> Option<u64> {
+        self.state.borrow().requested_fetch.map(|request| request.number)
+    }
+
+    /// The time until the next fetch is due: at the interval, sooner after a failure, or at a caller's request.
+    pub fn time_until_fetch(&self) -> Duration {
+        let state = self.state.borrow();
+        let Some(planned_at) = state.next_fetch_at else { return Duration::ZERO };
+        let due_at = match state.requested_fetch {
+            Some(request) if state.has_pending_request() => planned_at.min(request.not_before),
+            _ => planned_at,
+        };
+        due_at.saturating_duration_since(Instant::now())
+    }
+
+    /// Fetches the keys if that is due, and plans the next fetch. Returns whether the issuer has answered with a set.
+    pub async fn fetch_if_due(&self) -> bool {
+        let mut retry_pauses = self.retry_pauses.lock().await;
+        if !self.time_until_fetch().is_zero() {
+            return false;
         }
+        let has_answered = self.fetch().await;
+        let pause = if has_answered {
+            retry_pauses.reset();
+            self.interval
+        } else {
+            retry_pauses.next_pause().min(self.interval)
+        };
+        self.state.send_modify(|state| state.next_fetch_at = Some(Instant::now() + pause));
+        has_answered
     }
 
     /// Fetches the keys once. Returns whether the issuer has answered with a set.
-    async fn fetch(&self, discovery: &Discovery) -> bool {
+    async fn fetch(&self) -> bool {
         let reported = self.failure();
         self.state.send_modify(|state| state.fetches_started += 1);
-        let (set, failure) = match discovery.fetch_keys().await {
+        let (set, failure) = match self.discovery.fetch_keys().await {
             Ok(set) => (Some(set), None),
             Err(error) => (self.load_stored_set().await, Some(chain(&*error))),
         };
@@ -209,8 +252,9 @@ impl FetchedKeys {
             state.failure = failure;
             state.fetches_finished = state.fetches_started;
         });
+        self.triggers.changed.wake();
         match self.failure() {
-            Some(failure) if Some(&failure) != reported.as_ref() => tracing::warn!("{failure}"),
+            Some(failure) if Some(&failure) != reported.as_ref() => tracing::warn!("{}", failure.message),
             None if reported.is_some() => tracing::info!(issuer = self.issuer, "the issuer's keys were fetched again"),
             _ => {}
         }

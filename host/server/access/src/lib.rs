@@ -8,10 +8,10 @@
 //! | `credentials` | from a token or a certificate to an identity |
 //! | `jwt`, `algorithms` | the keys and claims of JWTs, and their signatures |
 //! | `issuers` | which issuer a JWT belongs to, and where its keys come from |
-//! | `issuer_keys`, `discovery` | when keys are fetched from an issuer, and the requests for them |
+//! | `issuer_keys`, `issuer_refresh`, `discovery` | when keys are fetched from an issuer; their controllers; the requests for them |
 //! | `logins` | the tokens of users who have signed in to a project |
 //! | `test_users` | the users of `telegraft dev`, who need no issuer |
-//! | `credential_files` | the files that are read again while the host runs |
+//! | `credential_files`, `credential_reload` | the files that are read again while the host runs, and their controller |
 //! | `expiry` | the tokens that expire soon |
 //! | `who` | the permissions of an identity, and what a module learns of it |
 //! | `guard` | whether this host's directory is recent enough for a caller; the end of streams with their credentials |
@@ -20,11 +20,13 @@
 
 mod algorithms;
 mod credential_files;
+mod credential_reload;
 pub mod credentials;
 mod discovery;
 pub mod expiry;
 pub mod guard;
 mod issuer_keys;
+mod issuer_refresh;
 pub mod issuers;
 pub mod jwt;
 pub mod logins;

@@ -16,18 +16,18 @@ pub const PROOF: &str = "test-user";
 const NAME_BYTES_MAX: usize = 128;
 
 /// The grants of test users, by name. All have those of `*`.
-type Grants = BTreeMap<String, Vec<String>>;
+pub(crate) type Grants = BTreeMap<String, Vec<String>>;
 
 /// The test users of this host, if it has any.
 pub struct TestUsers(Option<Arc<WatchedFile<Grants>>>);
 
 impl TestUsers {
-    /// Finds out whether this host belongs to `telegraft dev`. Must be called within the runtime.
+    /// Finds out whether this host belongs to `telegraft dev`.
     ///
     /// # Errors
     ///
     /// Fails if it does, and the file of the users cannot be read.
-    pub fn start(settings: &Settings) -> anyhow::Result<Self> {
+    pub fn read(settings: &Settings) -> anyhow::Result<Self> {
         // The folder of a `dev` is two levels above its hosts' data. A running `dev` holds a lock on a file there.
         let folder = settings.data_dir.ancestors().nth(2).filter(|folder| {
             let is_locked = |file: fs::File| matches!(file.try_lock_shared(), Err(fs::TryLockError::WouldBlock));
@@ -36,7 +36,12 @@ impl TestUsers {
                 && fs::File::open(folder.join(DEV_LOCK_FILE)).is_ok_and(is_locked)
         });
         let file = folder.map(|folder| folder.join(TEST_USERS_FILE)).unwrap_or_default();
-        WatchedFile::start(&file, "the test users", |text| Ok(serde_json::from_str(text)?)).map(Self)
+        WatchedFile::read(&file, "the test users", |text| Ok(serde_json::from_str(text)?)).map(Self)
+    }
+
+    /// The file with the users, if this host has any.
+    pub(crate) fn file(&self) -> Option<Arc<WatchedFile<Grants>>> {
+        self.0.clone()
     }
 
     /// Whether this host takes test users.

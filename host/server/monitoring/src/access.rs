@@ -1,31 +1,42 @@
-//! Warnings and metrics of the cluster's tokens, and of the keys that this host fetches from the issuers of JWTs.
+//! The conditions of tokens, issuers, keys, TLS and configuration, and the metrics of tokens and issuers.
 
 use std::sync::Arc;
 
-use telegraft_server_access::{expiry::DueTokens, issuers::Issuers};
+use telegraft_conditions::{Condition, Subject, kinds::security::HOST_EXPOSED};
+use telegraft_server_access::{credentials::Authenticator, expiry::DueTokens};
 use telegraft_server_base::telemetry::page::{Page, labels};
 use telegraft_server_cluster::machines::{
     Feature, Machines,
     problems::{Problems, ReportScope},
 };
 
-/// Reports tokens that expire, and issuers that fail.
-pub struct Access(pub Arc<Issuers>);
+/// Reports what is wrong with credentials, and with the configuration that protects the hosts.
+pub struct Access(pub Arc<Authenticator>);
 
 impl Feature for Access {
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
-        let host = &machines.shared().host;
+        let host = &machines.host;
         match subject {
-            ReportScope::Host => problems.warnings.extend(self.0.alarms()),
-            ReportScope::Cluster => problems
-                .warnings
-                .extend(DueTokens::find(&host.directory.current(), host.settings.access.expiry_alarm).alarms()),
+            ReportScope::Host => {
+                problems.conditions.extend(self.0.conditions(&host.directory.current()));
+                for tls in host.ports.all().into_iter().filter_map(|port| port.tls()) {
+                    problems.conditions.extend(tls.conditions());
+                }
+                for exposure in host.settings.exposures() {
+                    problems.add(Condition::new(&HOST_EXPOSED, Subject::Host, exposure));
+                }
+            }
+            ReportScope::Cluster => {
+                let directory = host.directory.current();
+                problems.conditions.extend(DueTokens::find(&directory, host.settings.access.expiry_alarm).conditions());
+                problems.conditions.extend(host.configuration_differences());
+            }
             ReportScope::Machine(_) => {}
         }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        let host = &machines.shared().host;
+        let host = &machines.host;
         let directory = host.directory.current();
         let due = DueTokens::find(&directory, host.settings.access.expiry_alarm);
         let help =
@@ -38,7 +49,7 @@ impl Feature for Access {
                 due.expired.len() as u64,
             ),
         ]);
-        let failing = self.0.fetch_failures().map(|(issuer, failure)| {
+        let failing = self.0.issuers.fetch_failures().map(|(issuer, failure)| {
             (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
         });
         page.add_labeled_metric(

@@ -29,14 +29,12 @@ use ring::{
     hmac::{self, HMAC_SHA256},
     rand::{SecureRandom as _, SystemRandom},
 };
+use telegraft_conditions::{Condition, Subject, kinds::security::SECRET_KEY_MISSING};
 use telegraft_config::settings::Settings;
 use telegraft_directory::State;
 use telegraft_ports::{Digest, chain, input};
 use telegraft_proto::internal::{Rule, RuleKind};
-use telegraft_server_base::{
-    process::file_watcher::{ReloadFailure, watch},
-    refusal::{Cause, Refusal},
-};
+use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 /// Number of hexadecimal digits of a key, and of its id.
@@ -78,6 +76,11 @@ impl Keys {
     /// The id of the key that encrypts.
     pub fn first_id(&self) -> Option<&str> {
         self.0.first().map(|key| key.id.as_str())
+    }
+
+    /// The ids of all keys, beginning with the one that encrypts.
+    pub fn ids(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|key| key.id.as_str())
     }
 
     /// Whether one of the keys has this id.
@@ -163,15 +166,16 @@ impl Keys {
     }
 
     /// Describes the secrets whose keys are missing, if there are any.
-    pub fn missing_keys_warning(&self, directory: &State) -> Option<String> {
+    pub fn missing_keys_condition(&self, directory: &State) -> Option<Condition> {
         let secrets = directory.rules_for_operators(RuleKind::Secret, None);
         let mut lacking = secrets.into_iter().filter(|secret| !self.has_key(&secret.key_id));
         let first = missing_key_message(lacking.next()?);
-        Some(format!(
+        let message = format!(
             "calls with {} of the cluster's secrets wait while this host leads: {first}; see \
              docs/operating/destinations.md",
             1 + lacking.count()
-        ))
+        );
+        Some(Condition::new(&SECRET_KEY_MISSING, Subject::Host, message))
     }
 }
 
@@ -221,7 +225,6 @@ pub struct KeyFile {
     path: PathBuf,
     data_dir: PathBuf,
     keys: ArcSwap<Keys>,
-    unusable: ReloadFailure,
 }
 
 impl KeyFile {
@@ -229,7 +232,7 @@ impl KeyFile {
     pub fn from_settings(settings: &Settings) -> Arc<Self> {
         let path = settings.secrets.key_file.clone();
         let data_dir = settings.data_dir.clone();
-        Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: ReloadFailure::default() })
+        Arc::new(Self { path, data_dir, keys: ArcSwap::default() })
     }
 
     /// The keys that the file had when it was last valid.
@@ -249,7 +252,7 @@ impl KeyFile {
     ///
     /// If it cannot be read, is not valid, or is in the data folder.
     pub async fn reload(self: &Arc<Self>) -> anyhow::Result<()> {
-        if self.path.as_os_str().is_empty() {
+        if !self.is_configured() {
             return Ok(());
         }
         // One read at a time: a read that hangs keeps its thread even after its caller is gone, so the permit moves
@@ -264,19 +267,13 @@ impl KeyFile {
         spawn_blocking(read).await?
     }
 
-    /// Reads the file again and again. Ends at once if there is none.
-    pub async fn watch_for_changes(self: Arc<Self>) {
-        let reload = |file: &Self| {
-            if let Some(error) = file.unusable.record(file.read()) {
-                tracing::error!(error, "the earlier keys of secrets stay in use");
-            }
-        };
-        if !self.path.as_os_str().is_empty() {
-            watch(self, reload).await;
-        }
+    /// Whether the configuration names a file.
+    pub fn is_configured(&self) -> bool {
+        !self.path.as_os_str().is_empty()
     }
 
-    fn read(&self) -> anyhow::Result<()> {
+    /// Like [`Self::reload`] for a [configured](Self::is_configured) file, but blocks its thread.
+    pub fn read(&self) -> anyhow::Result<()> {
         let keys = read_keys(&self.path, &self.data_dir);
         self.keys
             .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));

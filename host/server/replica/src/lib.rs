@@ -49,6 +49,7 @@ use telegraft_server_base::{
     },
     refusal::Refusal,
 };
+use telegraft_server_controllers::Controllers;
 use telegraft_server_member::host::state::HostState;
 use tokio::{sync::mpsc, task::AbortHandle};
 
@@ -64,7 +65,9 @@ use self::{
     integrity::{
         checkpoints, damaged_log,
         forks::{self, ForkDetector},
+        log_checks::{LogCheck, LogChecks},
     },
+    messages::announcements::AddressAnnouncer,
     process::crashes::Crashes,
     routing::{forward::Forwarder, halts, reads::until_linearizable, writes::WriteRouter},
     tasks::{Pools, TaskParts, Tasks, log::LogThread, observers::Observers, open::OpenMachines, reader::GroupReader},
@@ -92,6 +95,17 @@ pub struct ReplicaServices {
     pub damage: Arc<DamageTracker>,
     /// The groups that this host leads, and in which a new voter is catching up.
     pub moves: Arc<MoveLimiter>,
+    /// The logs that wait to be read in the background.
+    pub log_checks: Arc<LogChecks>,
+}
+
+impl ReplicaServices {
+    /// Starts the controllers that serve all replicas.
+    pub fn start_controllers(&self, controllers: &Controllers) {
+        controllers.start(self.pools.open_machines.clone());
+        controllers.start_shared(self.log_checks.clone());
+        controllers.start(AddressAnnouncer::new(self.host.clone()));
+    }
 }
 
 /// What a replica starts from, apart from its log and its machine.
@@ -130,11 +144,15 @@ pub struct Replica {
     /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
     behind_until: Index,
     log_reader: Arc<dyn telegraft_raft::Storage + Send + Sync>,
+    /// The newest check of the log.
+    log_check: Mutex<Option<Arc<LogCheck>>>,
     running: Mutex<Option<Tasks>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-thread_safe!(Replica: group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks);
+thread_safe!(
+    Replica: group, node, writes, transfers, forks, observers, behind_until, log_reader, log_check, running, tasks
+);
 
 impl Replica {
     /// Starts a replica with the log `reader` and an open machine. Must be called within the runtime.
@@ -207,8 +225,19 @@ impl Replica {
         let behind_until = given_up.map_or(0, |old| old.log_index);
         let running = Mutex::new(Some(running));
         let tasks = Mutex::new(tasks);
-        let replica =
-            Self { group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks };
+        let replica = Self {
+            group,
+            node,
+            writes,
+            transfers,
+            forks,
+            observers,
+            behind_until,
+            log_reader,
+            log_check: Mutex::default(),
+            running,
+            tasks,
+        };
         if id != DIRECTORY_GROUP && !is_new {
             replica.check_log(shared);
         }
@@ -235,8 +264,7 @@ impl Replica {
 
     /// Has all entries of the log read in the background, and the replica quarantined if one is damaged.
     pub fn check_log(&self, shared: &ReplicaServices) {
-        let check = damaged_log::check_later(shared.host.clone(), self.group.clone(), self.log_reader.clone());
-        self.add_task(spawn_task("log's check", shared.faults.clone(), check));
+        *self.log_check.lock() = Some(shared.log_checks.request(self.group.clone(), self.log_reader.clone()));
     }
 
     /// Registers a task that is aborted when the group stops.
@@ -254,6 +282,7 @@ impl Replica {
     /// Ends the group's tasks, and waits for the node's.
     pub fn stop(&self) {
         self.tasks.lock().iter().for_each(AbortHandle::abort);
+        self.log_check.lock().take();
         let running = self.running.lock().take();
         if let Some(running) = running {
             running.stop();

@@ -10,6 +10,7 @@ use std::{
 use telegraft_ports::WaitReason;
 use telegraft_proto::internal::{ConditionReply, ConditionRequest, TransferReply, TransferRequest};
 use telegraft_raft::{NodeId, Role, Term};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{
     calling::{
@@ -25,8 +26,8 @@ use crate::group::{
     successor::TransferError,
 };
 
-/// Pause before the request is forwarded to a leader again.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Pauses before the request is forwarded to a leader again.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(40));
 
 /// Pause before a leader that should not lead looks again for another host.
 const UNFIT_PAUSE: Duration = Duration::from_millis(500);
@@ -63,6 +64,7 @@ impl LeadershipTransfers {
     /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
     pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<CompletedTransfer, Refusal> {
         let mut leadership = self.group.watch_leadership();
+        let mut pauses = RETRY_PAUSES;
         loop {
             let current = *leadership.borrow_and_update();
             if deadline <= Instant::now() {
@@ -76,7 +78,7 @@ impl LeadershipTransfers {
             if let Some(answer) = answer {
                 return answer;
             }
-            let pause = Instant::now() + RETRY_PAUSE;
+            let pause = Instant::now() + pauses.next_pause();
             let wait = if current.leader == 0 { deadline } else { pause.min(deadline) };
             let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
         }

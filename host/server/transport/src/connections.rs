@@ -15,8 +15,12 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use telegraft_config::settings::{MachineSettings, Settings};
 use telegraft_server_base::admission::{bounds::Bounds, memory::Account};
+use telegraft_server_controllers::Controllers;
 
-use crate::port_tls::{self, PortTls};
+use crate::{
+    port_tls::{self, PortTls},
+    tls_reload::TlsReload,
+};
 
 /// Files reserved for the host itself: about 150 of the log, temporary files, copies for trials, and the connections of
 /// the other ports.
@@ -81,13 +85,16 @@ impl Ports {
         }
     }
 
-    /// Gives the ports the TLS that the settings ask for. Must be called within the runtime, before they are served.
+    /// Gives the ports the TLS that the settings ask for, and starts the controller that reloads it. Must be
+    /// called within the runtime, before the ports are served.
     ///
     /// # Errors
     ///
     /// Fails if a file cannot be used.
-    pub fn with_tls(self, settings: &Settings) -> anyhow::Result<Self> {
-        for (port, tls) in self.all().into_iter().zip(port_tls::start(&settings.tls)?) {
+    pub fn with_tls(self, settings: &Settings, controllers: &Controllers) -> anyhow::Result<Self> {
+        let all_tls = port_tls::load_all(&settings.tls)?;
+        controllers.start(TlsReload(all_tls.clone()));
+        for (port, tls) in self.all().into_iter().zip(all_tls) {
             if let Some(tls) = tls {
                 port.tls.get_or_init(|| tls);
             }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `listen` | the listening sockets, TLS handshakes, and the settings of HTTP/2 |
 //! | `connections` | the number of connections, and how file descriptors are divided |
-//! | `port_tls` | the current certificates of each port |
+//! | `port_tls`, `tls_reload` | the current certificates of each port; when their files are read again |
 //! | `names` | which certificate answers a requested name |
 //! | `slowness` | how much longer the time limits of a slow link are |
 
@@ -15,3 +15,4 @@ pub mod listen;
 pub mod names;
 pub mod port_tls;
 pub mod slowness;
+mod tls_reload;

@@ -1,11 +1,11 @@
-//! The TLS of one port: its current certificates, their reloading when the files change, and their warnings.
+//! The TLS of one port: its current certificates, their reloading when the files change, and their conditions.
 
 use std::{
     path::Path,
     sync::{
         Arc, OnceLock,
         atomic::{
-            AtomicU64,
+            AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
         },
     },
@@ -15,6 +15,10 @@ use std::{
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use telegraft_conditions::{
+    Condition, Kind, Subject,
+    kinds::security::{PLAINTEXT_ACCEPTED, TLS_EXPIRED, TLS_EXPIRY_IMMINENT, TLS_RENEWAL_DUE},
+};
 use telegraft_config::{
     settings::{Plaintext, PortTlsSettings, PublicCertificateSettings, TlsSettings, format_roughly},
     tls::{
@@ -23,16 +27,18 @@ use telegraft_config::{
     },
 };
 use telegraft_ports::chain;
-use telegraft_server_base::process::file_watcher::{ReloadFailure, watch};
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::names::AcmeDomains;
 
 /// How long the files must have been the same before they are used.
-const FILES_SETTLING_TIME: Duration = Duration::from_millis(500);
+pub(crate) const FILES_SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// Interval at which the log repeats that a certificate expires.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// Maximum time before its expiry from which a certificate fails `telegraft status`.
+const IMMINENT_MAX: Duration = Duration::from_hours(7 * 24);
 
 /// Maximum number of threads for handshakes.
 const THREADS_MAX: usize = 4;
@@ -57,9 +63,17 @@ pub struct PortTls {
     reloads: AtomicU64,
     /// The result of the last reading of the files, and since when each reading has had that result.
     last_read: Mutex<Option<(Result<PortFiles, String>, Instant)>>,
-    reload_failure: ReloadFailure,
+    is_broken: AtomicBool,
     /// What the log has last said about expiry, and when.
     last_expiry_warning: Mutex<Option<(Vec<Expiry>, Instant)>>,
+}
+
+/// How a reading of a port's files has ended, if it has not failed.
+pub(crate) enum Reload {
+    /// The port uses the files as they are.
+    Done,
+    /// The files have only just changed, and are not used yet.
+    Unsettled,
 }
 
 /// When a certificate expires, and whether it has expired already.
@@ -68,13 +82,12 @@ type Expiry = (SystemTime, bool);
 /// The TLS of the client port, the peer port and the HTTP port.
 pub type AllPorts = [Option<Arc<PortTls>>; 3];
 
-/// Loads the files of the ports that have TLS, and starts the task that reloads them. Must be called within the
-/// runtime.
+/// Loads the files of the ports that have TLS.
 ///
 /// # Errors
 ///
 /// Fails if a file cannot be used. The message names it.
-pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
+pub(crate) fn load_all(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
     let load = |port, audience, of_port: PortTlsSettings| {
         let loaded = of_port.is_on().then(|| PortTls::load(port, audience, of_port, settings));
         loaded.transpose().with_context(|| format!("the {port} port cannot use TLS"))
@@ -92,9 +105,6 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
         tls.warn_of_expiry();
         tls.plaintext_warning().iter().for_each(|alarm| tracing::warn!("{alarm}"));
     }
-    if all.iter().any(Option::is_some) {
-        tokio::spawn(watch(Arc::new(all.clone()), reload_all));
-    }
     Ok(all)
 }
 
@@ -105,14 +115,6 @@ fn handshake_threads() -> anyhow::Result<Handle> {
     let count = (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(1, THREADS_MAX);
     let start = || Builder::new_multi_thread().worker_threads(count).thread_name("tg-tls").enable_time().build();
     Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
-}
-
-/// Reloads the files of all ports if they have changed, and warns of certificates that expire.
-fn reload_all(all: &AllPorts) {
-    for tls in all.iter().flatten() {
-        tls.reload_if_settled(all);
-        tls.warn_of_expiry();
-    }
 }
 
 fn read_files(settings: &PortTlsSettings, public: &PublicCertificateSettings) -> anyhow::Result<PortFiles> {
@@ -154,7 +156,7 @@ impl PortTls {
             expiry_alarm: all.expiry_alarm,
             reloads: AtomicU64::new(0),
             last_read: Mutex::default(),
-            reload_failure: ReloadFailure::default(),
+            is_broken: AtomicBool::new(false),
             last_expiry_warning: Mutex::default(),
         }))
     }
@@ -198,22 +200,23 @@ impl PortTls {
 
     /// Whether the files have changed and cannot be used.
     pub fn is_broken(&self) -> bool {
-        self.reload_failure.message().is_some()
+        self.is_broken.load(Relaxed)
     }
 
     /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
-    fn reload_if_settled(&self, all: &AllPorts) {
+    pub(crate) fn reload_if_settled(&self, all: &AllPorts) -> anyhow::Result<Reload> {
         let files = read_files(&self.settings, &self.public).map_err(|error| chain(&*error));
         let mut last_read = self.last_read.lock();
         last_read.take_if(|(before, _)| *before != files);
         let (_, unchanged_since) = last_read.get_or_insert_with(|| (files.clone(), Instant::now()));
         if unchanged_since.elapsed() < FILES_SETTLING_TIME {
-            return;
+            return Ok(Reload::Unsettled);
         }
         let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));
-        if let Some(why) = self.reload_failure.record(reloaded) {
-            tracing::error!("{}", self.reload_failure_message(&why));
-        }
+        self.is_broken.store(reloaded.is_err(), Relaxed);
+        reloaded.map(|()| Reload::Done).with_context(|| {
+            format!("the {} port keeps its old certificates, because its files cannot be used now", self.port)
+        })
     }
 
     /// Replaces the port's credentials by those in `files`, unless they are unchanged. Fails, and keeps the old ones,
@@ -271,22 +274,20 @@ impl PortTls {
         Ok(())
     }
 
-    fn reload_failure_message(&self, why: &str) -> String {
-        format!(
-            "the {} port keeps its old certificates, because its files cannot be used now: {why} \
-             (docs/operating/tls.md)",
-            self.port
-        )
+    /// What an operator should know about this port. Files that cannot be used are a failure of their controller.
+    pub fn conditions(&self) -> Vec<Condition> {
+        let subject = self.setting("plaintext");
+        let plaintext = self.plaintext_warning().map(|message| Condition::new(&PLAINTEXT_ACCEPTED, subject, message));
+        self.expiry_warnings().into_iter().chain(plaintext).collect()
     }
 
-    /// What an operator should know about this port.
-    pub fn alarms(&self) -> Vec<String> {
-        let broken = self.reload_failure.message().map(|why| self.reload_failure_message(&why));
-        self.expiry_warnings().into_iter().chain(self.plaintext_warning()).chain(broken).collect()
+    /// One of this port's configuration keys, as the subject of a condition.
+    fn setting(&self, name: &str) -> Subject {
+        Subject::Setting(format!("tls.{}.{name}", self.port))
     }
 
     /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
-    fn warn_of_expiry(&self) {
+    pub(crate) fn warn_of_expiry(&self) {
         let current = self.current();
         let now = SystemTime::now();
         let all = presented_certificates(&current).map(|(_, facts)| facts).chain(&current.authorities);
@@ -296,33 +297,37 @@ impl PortTls {
         if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
             *warned = Some((due, Instant::now()));
             drop(warned);
-            self.expiry_warnings().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+            self.expiry_warnings().iter().for_each(|condition| tracing::warn!("{}", condition.message));
         }
     }
 
     /// Describes each certificate and CA that has expired, or is due for a warning by `tls.expiry_alarm` and by its
     /// life.
-    pub fn expiry_warnings(&self) -> Vec<String> {
+    pub fn expiry_warnings(&self) -> Vec<Condition> {
         let current = self.current();
         let port = self.port;
-        let own = self.describe_expiry(&current.own).map(|when| {
-            format!(
+        let own = self.describe_expiry(&current.own).map(|(kind, when)| {
+            let message = format!(
                 "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
                  (docs/operating/tls.md)",
                 self.settings.cert.display()
-            )
+            );
+            Condition::new(kind, self.setting("cert"), message)
         });
         let authorities = current.authorities.iter().filter_map(|ca| {
-            let when = self.describe_expiry(ca)?;
+            let (kind, when) = self.describe_expiry(ca)?;
             let name = ca.name.as_deref().unwrap_or_default();
-            Some(format!(
-                "the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)",
-                self.settings.ca.display()
-            ))
+            let path = self.settings.ca.display();
+            let message = format!("the CA `{name}` in {path} {when}: replace it (docs/operating/tls.md)");
+            // An old CA may only be left over from its replacement.
+            let has_successor = current.authorities.iter().any(|other| self.describe_expiry(other).is_none());
+            Some(Condition::new(if has_successor { &TLS_RENEWAL_DUE } else { kind }, self.setting("ca"), message))
         });
         let public = presented_certificates(&current).skip(1).filter_map(|(path, facts)| {
-            let when = self.describe_expiry(facts)?;
-            Some(format!("the public certificate {} {when}: replace it (docs/operating/tls.md)", path.display()))
+            let (kind, when) = self.describe_expiry(facts)?;
+            let message =
+                format!("the public certificate {} {when}: replace it (docs/operating/tls.md)", path.display());
+            Some(Condition::new(kind, Subject::Setting("tls.public.certs".to_owned()), message))
         });
         own.into_iter().chain(public).chain(authorities).collect()
     }
@@ -337,19 +342,43 @@ impl PortTls {
         })
     }
 
-    /// Describes when a certificate expires, if that is soon or has happened.
-    fn describe_expiry(&self, facts: &CertificateInfo) -> Option<String> {
+    /// If a certificate expires soon or has expired: the kind of that condition, and words for the time.
+    fn describe_expiry(&self, facts: &CertificateInfo) -> Option<(&'static Kind, String)> {
         let Ok(remaining) = facts.expires.duration_since(SystemTime::now()) else {
-            return Some(format!("expired at {}", format_date(facts.expires)));
+            return Some((&TLS_EXPIRED, format!("expired at {}", format_date(facts.expires))));
         };
-        // Programs renew short-lived certificates when about a third of their life is left.
         let lifetime = facts.expires.duration_since(facts.valid_from).unwrap_or_default();
-        (remaining < self.expiry_alarm.min(lifetime / 4)).then(|| {
-            format!(
-                "expires in {}, at {}",
-                format_roughly(Duration::from_secs(remaining.as_secs())),
-                format_date(facts.expires)
-            )
-        })
+        let kind = expiry_kind(remaining, lifetime, self.expiry_alarm)?;
+        let remaining = format_roughly(Duration::from_secs(remaining.as_secs()));
+        Some((kind, format!("expires in {remaining}, at {}", format_date(facts.expires))))
+    }
+}
+
+/// The condition of a certificate that is valid for the `remaining` time, if it has one. `alarm` is `tls.expiry_alarm`.
+fn expiry_kind(remaining: Duration, lifetime: Duration, alarm: Duration) -> Option<&'static Kind> {
+    // Programs renew short-lived certificates when about a third of their life is left.
+    let warning_time = alarm.min(lifetime / 4);
+    if remaining < IMMINENT_MAX.min(warning_time / 4) {
+        Some(&TLS_EXPIRY_IMMINENT)
+    } else if remaining < warning_time {
+        Some(&TLS_RENEWAL_DUE)
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_fails_status_only_after_most_of_its_warning_time() {
+        let days = |count: u64| Duration::from_hours(count * 24);
+        let kind = |remaining, lifetime| expiry_kind(days(remaining), days(lifetime), days(30));
+        assert_eq!(kind(31, 365), None);
+        assert_eq!(kind(8, 365), Some(&TLS_RENEWAL_DUE));
+        assert_eq!(kind(6, 365), Some(&TLS_EXPIRY_IMMINENT));
+        assert_eq!(kind(2, 6), None, "a short-lived certificate is renewed only now");
+        assert_eq!(kind(1, 6), Some(&TLS_RENEWAL_DUE));
     }
 }

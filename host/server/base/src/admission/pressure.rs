@@ -1,16 +1,9 @@
 //! Measures the process for its [budget](telegraft_ports::memory), and says what a shortage of memory means.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use telegraft_config::settings::format_size;
 use telegraft_ports::memory::{HOST, Pressure};
-
-use crate::process::{periodic, simulated::SimulatedConditions};
-
-/// Interval between two measurements while the process uses less than a quarter of its budget.
-const SLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two measurements while the process uses at least a quarter of its budget.
-const FAST_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number in the line of `/proc/self/status` that begins with `key` (proc_pid_status(5)). `None` if the system has
 /// no such file or line.
@@ -22,14 +15,6 @@ pub fn process_status_number(key: &str) -> Option<u64> {
 /// The memory of this process that is in RAM, in bytes.
 pub fn resident_bytes() -> Option<u64> {
     process_status_number("VmRSS:").map(|kibibytes| kibibytes << 10)
-}
-
-/// Keeps the budget's measurement current. Runs as long as the host.
-pub async fn run_memory_monitor() {
-    loop {
-        HOST.set_used(SimulatedConditions::now().used_bytes.or_else(resident_bytes).unwrap_or(0));
-        periodic::wait(if HOST.used() < HOST.total() / 4 { SLOW_INTERVAL } else { FAST_INTERVAL }).await;
-    }
 }
 
 /// Describes a shortage of memory that delays or refuses work; `None` if there is none.

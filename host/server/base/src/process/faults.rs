@@ -36,6 +36,9 @@ pub enum Fault {
     /// The data folder's path leads to another folder than at the start. The text says what to do.
     #[error("{0}")]
     Displaced(String),
+    /// The server of the named port has ended with an error.
+    #[error("the {0} port cannot serve")]
+    Port(&'static str, #[source] anyhow::Error),
     /// A thread or a task panicked, which is a bug in Telegraft.
     #[error("the {0} panicked: this is a bug in Telegraft; please report it, with the trace above")]
     Panic(String),

@@ -6,12 +6,10 @@
 //! | `tasks`, `panics` | the tasks of requests; the panics that the host has survived |
 //! | `signals`, `systemd` | the order to stop; what the service manager is told |
 //! | `priority`, `work_queue`, `periodic` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
-//! | `file_watcher` | files that are read again |
 //! | `simulated` | conditions that tests simulate |
 //! | `thread_safe` | the proof that large structs may be shared by threads |
 
 pub mod faults;
-pub mod file_watcher;
 pub mod panics;
 pub mod periodic;
 pub mod priority;

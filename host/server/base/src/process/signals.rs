@@ -11,6 +11,8 @@ use tokio::{
     sync::{oneshot, watch},
 };
 
+use super::faults::{Faults, spawn_task};
+
 /// Notifies of the host's stop. Cheap to clone.
 #[derive(Clone)]
 pub struct StopSignal {
@@ -21,13 +23,13 @@ pub struct StopSignal {
 
 impl StopSignal {
     /// Starts listening for the signals. Must be called within the runtime.
-    pub fn listen() -> io::Result<Self> {
+    pub fn listen(faults: Faults) -> io::Result<Self> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let (request_sender, stop) = watch::channel(false);
         let stop = Self { is_requested: stop, listener: Arc::default() };
         let listener = stop.listener.clone();
-        tokio::spawn(async move {
+        spawn_task("signals", faults, async move {
             loop {
                 let signal = tokio::select! {
                     Some(()) = terminate.recv() => Signal::SIGTERM,

@@ -4,17 +4,25 @@
 
 use std::{collections::BTreeMap, fs, num::NonZero, path::PathBuf, sync::LazyLock, time::Duration};
 
-use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::sync::watch;
+
+use super::{
+    faults::{Faults, spawn_task},
+    periodic,
+};
 
 /// The environment variable with the file's path.
 const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
+
+/// Interval at which the faults of controllers are read.
+const READ_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time after which a step counts as hanging if a test has made it hang.
 const SIMULATED_STALL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The faults of controllers as they were last read. Controllers run on I/O threads, which must not read the file.
-static CONTROLLER_FAULTS: Mutex<BTreeMap<String, ControllerFault>> = Mutex::new(BTreeMap::new());
+static CONTROLLER_FAULTS: LazyLock<watch::Sender<BTreeMap<String, ControllerFault>>> = LazyLock::new(Default::default);
 
 /// What a test does to each step of a controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -61,11 +69,23 @@ pub struct SimulatedConditions {
 }
 
 impl SimulatedConditions {
-    /// Says in the log if this process simulates conditions.
-    pub fn announce() {
-        if let Some(file) = file() {
-            tracing::warn!("{VARIABLE} is set: this host simulates the conditions in {}", file.display());
-        }
+    /// If this process simulates conditions, says so in the log, and keeps reading the faults of controllers. That is
+    /// no controller itself, because a test must be able to end the fault of any controller.
+    pub fn follow(faults: Faults) {
+        let Some(file) = file() else { return };
+        tracing::warn!("{VARIABLE} is set: this host simulates the conditions in {}", file.display());
+        let read_faults = || {
+            let faults = Self::now().controllers;
+            CONTROLLER_FAULTS.send_if_modified(|known| std::mem::replace(known, faults.clone()) != faults);
+        };
+        read_faults();
+        spawn_task("simulated conditions", faults, async move {
+            loop {
+                periodic::wait(READ_INTERVAL).await;
+                // The runtime may be stopping.
+                let _ = tokio::task::spawn_blocking(read_faults).await;
+            }
+        });
     }
 
     /// The name of the variable, if it is set.
@@ -83,14 +103,17 @@ impl SimulatedConditions {
 
     /// The conditions as they are now. A file with mistakes simulates nothing.
     pub fn now() -> Self {
-        let conditions = read(file()).unwrap_or_default();
-        CONTROLLER_FAULTS.lock().clone_from(&conditions.controllers);
-        conditions
+        read(file()).unwrap_or_default()
     }
 
-    /// The fault of a controller, as of the last call of [`Self::now`].
+    /// The fault of a controller, as [`Self::follow`] has last read it.
     pub fn controller_fault(name: &str) -> Option<ControllerFault> {
-        CONTROLLER_FAULTS.lock().get(name).copied()
+        CONTROLLER_FAULTS.borrow().get(name).copied()
+    }
+
+    /// A receiver that hears when the faults of controllers change.
+    pub fn watch_controller_faults() -> watch::Receiver<BTreeMap<String, ControllerFault>> {
+        CONTROLLER_FAULTS.subscribe()
     }
 
     /// A short stall limit for a controller that a test has made hang, so that the test need not wait for the real one.

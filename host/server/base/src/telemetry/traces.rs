@@ -3,7 +3,10 @@
 
 use std::{
     borrow::Cow,
-    sync::OnceLock,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -18,8 +21,9 @@ use opentelemetry_sdk::{
     Resource,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
+use parking_lot::Mutex;
 use telegraft_config::settings::TelemetrySettings;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{
     context::{Context, ParentSpan, Trace},
@@ -29,9 +33,7 @@ use super::{
 /// Maximum number of spans that wait for their export. Further ones are dropped.
 const QUEUE_MAX: usize = 8_192;
 /// Maximum number of spans in one request to the collector.
-const BATCH_MAX: usize = 1_024;
-/// Pause after a request that was not full, in which the next one's spans gather.
-const EXPORT_PAUSE: Duration = Duration::from_millis(250);
+pub const BATCH_MAX: usize = 1_024;
 /// Time limit of a request to the collector.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -41,6 +43,9 @@ struct Tracer {
     spans: mpsc::Sender<Box<SpanData>>,
     one_in: u64,
     scope: InstrumentationScope,
+    /// Changes when the first span after the beginning of an export is queued.
+    arrivals: watch::Sender<()>,
+    has_announced_arrival: AtomicBool,
 }
 
 /// Whether this host exports traces.
@@ -48,16 +53,12 @@ pub fn is_enabled() -> bool {
     TRACER.get().is_some()
 }
 
-/// Turns traces on, if the settings name a collector. Returns the task that exports them.
+/// Turns traces on, if the settings name a collector. Returns their exporter.
 ///
 /// # Errors
 ///
 /// Fails if the exporter does not accept its settings.
-pub fn start(
-    settings: &TelemetrySettings,
-    cluster: &str,
-    host_id: u64,
-) -> anyhow::Result<Option<impl Future<Output = ()> + use<>>> {
+pub fn start(settings: &TelemetrySettings, cluster: &str, host_id: u64) -> anyhow::Result<Option<Exporter>> {
     if settings.trace_endpoint.is_empty() {
         return Ok(None);
     }
@@ -71,29 +72,54 @@ pub fn start(
     exporter.set_resource(&Resource::builder().with_service_name("telegraft").with_attributes(attributes).build());
     let (spans, queue) = mpsc::channel(QUEUE_MAX);
     let scope = InstrumentationScope::builder("telegraft").build();
-    let _ = TRACER.set(Tracer { spans, one_in: settings.trace_one_in, scope });
-    Ok(Some(export(exporter, queue)))
+    let tracer = TRACER.get_or_init(|| Tracer {
+        spans,
+        one_in: settings.trace_one_in,
+        scope,
+        arrivals: watch::Sender::new(()),
+        has_announced_arrival: AtomicBool::new(false),
+    });
+    Ok(Some(Exporter { tracer, collector: exporter, queue: Mutex::new(queue), has_failed: AtomicBool::new(false) }))
 }
 
-/// Sends the queued spans to the collector in batches. Spans that cannot be sent are dropped, and only the beginning
-/// and the end of an outage are logged.
-async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Box<SpanData>>) {
-    let mut batch = Vec::new();
-    let mut failed_before = false;
-    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
+/// Sends the queued spans to the collector.
+pub struct Exporter {
+    tracer: &'static Tracer,
+    collector: SpanExporter,
+    queue: Mutex<mpsc::Receiver<Box<SpanData>>>,
+    has_failed: AtomicBool,
+}
+
+impl Exporter {
+    /// Reports when a span is queued that the last call of [`Self::export_batch`] may not have seen.
+    pub fn watch_arrivals(&self) -> watch::Receiver<()> {
+        self.tracer.arrivals.subscribe()
+    }
+
+    /// Whether the last request to the collector has failed.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(SeqCst)
+    }
+
+    /// Sends up to [`BATCH_MAX`] spans, and returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the collector does not take the spans. They are dropped then.
+    pub async fn export_batch(&self) -> anyhow::Result<usize> {
+        self.tracer.has_announced_arrival.store(false, SeqCst);
+        let queued = std::iter::from_fn(|| self.queue.lock().try_recv().ok());
+        let batch: Vec<SpanData> = queued.take(BATCH_MAX).map(|span| *span).collect();
         let count = batch.len();
-        let exported = exporter.export(batch.drain(..).map(|span| *span).collect()).await;
-        match &exported {
-            Err(error) if !failed_before => tracing::warn!(%error, "spans are dropped: check telemetry.trace_endpoint"),
-            Ok(()) if failed_before => tracing::info!("spans are exported again"),
-            _ => {}
+        if count == 0 {
+            return Ok(0);
         }
-        failed_before = exported.is_err();
-        let meter = if failed_before { &METERS.spans_dropped } else { &METERS.spans_exported };
+        let exported = self.collector.export(batch).await;
+        self.has_failed.store(exported.is_err(), SeqCst);
+        let meter = if exported.is_err() { &METERS.spans_dropped } else { &METERS.spans_exported };
         meter.add(count as u64);
-        if count < BATCH_MAX || failed_before {
-            tokio::time::sleep(EXPORT_PAUSE).await;
-        }
+        exported?;
+        Ok(count)
     }
 }
 
@@ -195,6 +221,8 @@ impl Drop for Span {
         data.end_time = SystemTime::now();
         if tracer.spans.try_send(data).is_err() {
             METERS.spans_dropped.add(1);
+        } else if !tracer.has_announced_arrival.swap(true, SeqCst) {
+            tracer.arrivals.send_replace(());
         }
     }
 }

@@ -2,39 +2,55 @@
 //! call that the peer answers from memory.
 
 use std::{
-    ops::Bound::{Excluded, Unbounded},
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use futures::future::join_all;
+use telegraft_conditions::Subject;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_proto::internal::ConditionRequest;
 use telegraft_raft::NodeId;
-use telegraft_server_base::{process::periodic, telemetry::meters::METERS};
+use telegraft_server_base::telemetry::meters::METERS;
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 
 use super::client::{Call, Failure};
 use crate::host::state::HostState;
 
 /// Pause between two measurements.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Number of hosts that are measured at a time. More take turns.
-const PEERS_MAX: usize = 4;
+/// Number of hosts that are measured in each interval, on average. With more, the pause is longer.
+const PEERS_PER_INTERVAL: usize = 4;
+/// Number of hosts that are measured at a time.
+const CONCURRENCY: usize = 16;
 /// Time limit of one measurement. One that exceeds it counts with this time.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Measures the round trips to the hosts that are not down, a few at a time and in rotation. Runs as long as the host.
-pub async fn run_round_trip_probes(host: Arc<HostState>) {
-    let mut last_measured = host.id();
-    loop {
-        periodic::wait(INTERVAL).await;
-        let peers = host.peers.all();
+/// The controller that measures the round trips to the hosts that are not down.
+pub(crate) struct RoundTripProbes(pub(crate) Arc<HostState>);
+
+impl Controller for RoundTripProbes {
+    type Key = Subject;
+
+    fn spec(&self) -> Spec {
+        Spec::new("round_trips", Scope::Host).scan_every(INTERVAL).concurrency(CONCURRENCY)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        u32::try_from(self.0.peers.all().len().div_ceil(PEERS_PER_INTERVAL)).unwrap_or(u32::MAX)
+    }
+
+    fn keys(&self) -> Vec<Subject> {
+        let peers = self.0.peers.all();
+        // A host that has left gets no further step that could remove its metric.
         METERS.retain_round_trips(|id| peers.contains_key(&id));
-        let rotation =
-            peers.range((Excluded(last_measured), Unbounded)).chain(peers.range(..=last_measured)).map(|(id, _)| *id);
-        let next: Vec<_> = rotation.filter(|id| !host.is_down(*id)).take(PEERS_MAX).collect();
-        last_measured = next.last().copied().unwrap_or(last_measured);
-        join_all(next.into_iter().map(|id| measure_one(&host, id))).await;
+        peers.keys().copied().filter(|id| !self.0.is_down(*id)).map(Subject::Peer).collect()
+    }
+
+    async fn reconcile(&self, key: &Subject, _: &Progress) -> anyhow::Result<Next> {
+        if let Subject::Peer(id) = key {
+            measure_one(&self.0, *id).await;
+        }
+        Ok(Next::AtNextScan)
     }
 }
 

@@ -2,8 +2,16 @@
 //! their clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients'
 //! writes, whether an entry may get this host's time, and whether this host should lead.
 
-use std::{collections::BTreeMap, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
+use parking_lot::Mutex;
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_ports::{
     free_bytes,
@@ -13,8 +21,9 @@ use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 use telegraft_server_base::{
     disk::{LOG_FOLDER, MACHINES_FOLDER, diagnosis, space::Level},
-    process::{periodic, simulated::SimulatedConditions},
+    process::simulated::SimulatedConditions,
 };
+use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
 
 use super::state::HostState;
 use crate::{
@@ -29,34 +38,40 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// like changes.
 const CLOCK_CHANGE_US: u64 = 1_000_000;
 
-/// Examines this host's condition as long as the host runs. The part that touches the disk is a loop of its own, so
-/// that a disk that hangs does not keep the other part from noticing that.
-pub async fn run_condition_monitor(host: Arc<HostState>) {
-    SimulatedConditions::announce();
-    tokio::join!(watch_disk(&host), watch_delays(&host));
+/// The controller that measures the disk.
+pub(crate) struct DiskProbe(pub(crate) Arc<HostState>);
+
+impl Controller for DiskProbe {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("disk_probe", Scope::Host).scan_every(INTERVAL).cancellation(Cancellation::Never)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
+        let host = self.0.clone();
+        tokio::task::spawn_blocking(move || probe_disk(&host)).await?;
+        Ok(Next::AtNextScan)
+    }
 }
 
 /// Measures the free space, and the time of a sync whenever the host's own writes have not shown it lately.
-async fn watch_disk(host: &Arc<HostState>) {
-    loop {
-        let host = host.clone();
-        let probe = tokio::task::spawn_blocking(move || {
-            if host.delays.databases_need_probe() {
-                host.delays.record_database_sync(measure_database_sync(&host.settings.data_dir).unwrap_or_default());
-            }
-            let _wait = overdue::begin(WaitKind::DataFolder);
-            update_disk_space(&host, SimulatedConditions::now().free_bytes);
-            if host.delays.needs_probe() {
-                // A failed probe counts as a sync without delay. The next write of the log will report the error.
-                host.delays.record_sync(
-                    diagnosis::measure_sync_time(&host.settings.data_dir.join(LOG_FOLDER)).unwrap_or_default(),
-                );
-            }
-            update_fitness_to_lead(&host);
-        });
-        let _ = probe.await;
-        periodic::wait(INTERVAL).await;
+fn probe_disk(host: &HostState) {
+    let data_dir = &host.settings.data_dir;
+    if host.delays.databases_need_probe() {
+        host.delays.record_database_sync(measure_database_sync(data_dir).unwrap_or_default());
     }
+    let _wait = overdue::begin(WaitKind::DataFolder);
+    update_disk_space(host, SimulatedConditions::now().free_bytes);
+    if host.delays.needs_probe() {
+        // A failed probe counts as a sync without delay. The next write of the log will report the error.
+        host.delays.record_sync(diagnosis::measure_sync_time(&data_dir.join(LOG_FOLDER)).unwrap_or_default());
+    }
+    update_fitness_to_lead(host);
 }
 
 /// Measures a sync in the folder of the machines. `None` if that folder is on the log's disk, or cannot be written.
@@ -69,23 +84,46 @@ fn measure_database_sync(data_dir: &Path) -> Option<Duration> {
     if may_be_other_disk { diagnosis::measure_sync_time(&folder).ok() } else { None }
 }
 
-/// Compares this host's delays with those of its peers, and logs each problem when it begins and when it ends.
-async fn watch_delays(host: &HostState) {
-    let mut previous_problems = BTreeMap::new();
-    loop {
+/// The controller that compares this host's delays with those of its peers, and logs each problem when it begins and
+/// when it ends. It uses neither the disk nor a thread for blocking work, so that it notices when those hang.
+pub(crate) struct DelayMonitor {
+    host: Arc<HostState>,
+    /// The labels of the problems at the last step.
+    logged_problems: Mutex<BTreeSet<&'static str>>,
+}
+
+impl DelayMonitor {
+    pub(crate) fn new(host: Arc<HostState>) -> Self {
+        Self { host, logged_problems: Mutex::default() }
+    }
+}
+
+impl Controller for DelayMonitor {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("delays", Scope::Host).scan_every(INTERVAL)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
+        let host = &self.host;
         let peers = host.peers.all();
         let others = peers.values().filter(|peer| peer.connected()).filter_map(|peer| peer.condition().disk_ms);
         let others = others.map(|ms| Duration::from_millis(ms.into())).collect();
         let problems = host.delays.advance(INTERVAL, overdue::advance(INTERVAL), others);
         update_fitness_to_lead(host);
-        for (_, text) in problems.iter().filter(|(what, _)| !previous_problems.contains_key(*what)) {
+        let logged = std::mem::replace(&mut *self.logged_problems.lock(), problems.keys().copied().collect());
+        for (_, text) in problems.iter().filter(|(what, _)| !logged.contains(*what)) {
             tracing::warn!("{text}");
         }
-        for what in previous_problems.into_keys().filter(|what| !problems.contains_key(what)) {
+        for what in logged.into_iter().filter(|what| !problems.contains_key(what)) {
             tracing::info!(what, "a delay has ended");
         }
-        previous_problems = problems;
-        periodic::wait(INTERVAL).await;
+        Ok(Next::AtNextScan)
     }
 }
 
@@ -152,6 +190,8 @@ pub fn own_condition(host: &HostState, pause: Duration) -> HostCondition {
         clock_us: host.clock.now_us(),
         stretch: host.peers.own_stretch(),
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
+        backups_token: host.backups.token.load(Relaxed),
+        backups_branch: host.backups.branch.load(Relaxed),
         ..leading
     }
 }

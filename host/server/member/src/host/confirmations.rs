@@ -17,6 +17,7 @@ use std::{
 };
 
 use telegraft_directory::{AccessRecords, Confirmation, Rules, State};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::sync::{Notify, watch};
 
@@ -25,8 +26,8 @@ use crate::clock::since_boot;
 /// How long a call waits for a confirmation. Less than the first attempt of a client library, which then gets a refusal
 /// instead of being left in doubt.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// The pause after a confirmation has failed. Then the calls that still wait ask again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// The pauses after a confirmation has failed. Then the calls that still wait ask again.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100));
 
 /// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later state. Use it for
 /// one decision, and do not keep it, because it does not expire by itself.
@@ -174,14 +175,16 @@ impl Confirmations {
     /// Makes a confirmation whenever a call asks for one. Never ends. `read` makes a linearizable read of the directory
     /// before the given deadline, and returns whether it has succeeded.
     pub async fn serve<F: Future<Output = bool>>(&self, read: impl Fn(Instant) -> F) {
+        let mut pauses = RETRY_PAUSES;
         loop {
             self.wanted.notified().await;
             if let Some(began_us) = now_us()
                 && read(Instant::now() + CONFIRMATION_TIMEOUT).await
             {
                 self.newest_began_us.store(began_us.max(1), SeqCst);
+                pauses.reset();
             } else {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(pauses.next_pause()).await;
             }
             self.renewed.notify_waiters();
         }

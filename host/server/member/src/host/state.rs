@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_conditions::Condition;
 use telegraft_config::settings::{HostAddress, Settings};
 use telegraft_directory::{REPLICAS_DEFAULT, machine_name_mistake};
 use telegraft_machine::Limits;
@@ -18,8 +19,15 @@ use telegraft_server_base::{
 use telegraft_server_transport::connections::Ports;
 
 use super::{
-    confirmations::Confirmations, delays::Delays, directory::DirectoryCopy, findings::FailureFindings, hints::Hints,
-    leading::LeadershipState, outsiders::Outsiders,
+    backups::BackupsAnnouncement,
+    confirmations::Confirmations,
+    delays::Delays,
+    directory::DirectoryCopy,
+    findings::FailureFindings,
+    fingerprints::{self, OwnFingerprints},
+    hints::Hints,
+    leading::LeadershipState,
+    outsiders::Outsiders,
 };
 use crate::{
     clock::HostClock,
@@ -66,11 +74,15 @@ pub struct HostState {
     pub leading: LeadershipState,
     /// Where to forward the calls of machines that have no replica here.
     pub hints: Hints,
+    /// What other hosts hear of this host's `backups.folder`.
+    pub backups: BackupsAnnouncement,
+    /// What this host tells the others of its configuration.
+    pub fingerprints: OwnFingerprints,
 }
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, delays, findings, clock, leading, hints
+    space, delays, findings, clock, leading, hints, backups, fingerprints
 );
 
 /// The number that stands for an origin in entries. Never 0.
@@ -91,6 +103,7 @@ impl HostState {
         let directory = DirectoryCopy::default();
         Arc::new(Self {
             confirmations: Arc::new(Confirmations::new(settings.access.revocation_time, directory.subscribe())),
+            fingerprints: OwnFingerprints::new(&settings),
             settings,
             folder_id,
             member,
@@ -106,6 +119,7 @@ impl HostState {
             clock: HostClock::default(),
             leading: LeadershipState::default(),
             hints: Hints::default(),
+            backups: BackupsAnnouncement::default(),
         })
     }
 
@@ -164,6 +178,13 @@ impl HostState {
     pub fn initial_limits(&self) -> Limits {
         let of_cluster = self.directory.current().default_limits.unwrap_or_default();
         Limits::from(&of_cluster).or(Limits::from(&self.settings.machine.limits()).effective())
+    }
+
+    /// One condition for each key that must be equal on all hosts, and differs among this host and its connected peers.
+    pub fn configuration_differences(&self) -> Vec<Condition> {
+        let peers = self.peers.all();
+        let connected = peers.iter().filter(|(_, peer)| peer.connected()).map(|(id, peer)| (*id, peer.fingerprints()));
+        fingerprints::differences(&connected.chain([(self.id(), self.fingerprints.all())]).collect())
     }
 
     /// This host's id.

@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_config::settings::HostAddress;
 use telegraft_machine::engine_name;
-use telegraft_proto::internal::HostCondition;
+use telegraft_proto::internal::{HostCondition, KeyFingerprints};
 use telegraft_raft::Index;
 use telegraft_server_transport::slowness::Slowness;
 use tokio::sync::{Notify, futures::Notified};
@@ -80,6 +80,8 @@ struct InboundState {
     /// How often it has opened a stream after it was down.
     reconnection_count: u64,
     clock: Option<ClockOrigin>,
+    /// What it has said of its configuration. Empty if its release sends nothing.
+    fingerprints: Vec<KeyFingerprints>,
 }
 
 impl PeerState {
@@ -93,6 +95,7 @@ impl PeerState {
             is_excused: false,
             reconnection_count: 0,
             clock: None,
+            fingerprints: Vec::new(),
         };
         let inbound = Arc::new(Mutex::new(inbound));
         let returns = Arc::default();
@@ -139,6 +142,8 @@ impl PeerState {
         if was_down {
             // The clocks are then compared with its next frame.
             inbound.clock = None;
+            // It may have restarted with a release that sends none.
+            inbound.fingerprints.clear();
             inbound.reconnection_count += 1;
             self.reconnected.notify_waiters();
         }
@@ -168,6 +173,16 @@ impl PeerState {
         inbound.liveness.record_frame(Instant::now(), pause, condition.stretch);
         inbound.condition = *condition;
         inbound.clock.replace(clock)
+    }
+
+    /// Records the fingerprints of the peer's configuration.
+    pub fn set_fingerprints(&self, fingerprints: Vec<KeyFingerprints>) {
+        self.inbound.lock().fingerprints = fingerprints;
+    }
+
+    /// The fingerprints of the peer's configuration.
+    pub fn fingerprints(&self) -> Vec<KeyFingerprints> {
+        self.inbound.lock().fingerprints.clone()
     }
 
     /// Records a frame without a condition.

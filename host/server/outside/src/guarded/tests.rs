@@ -7,6 +7,7 @@ use std::sync::{
 
 use parking_lot::Mutex;
 use telegraft_proto::internal::{Rule, SecretScheme};
+use telegraft_server_base::process::tasks::spawn_request_task;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
@@ -32,10 +33,10 @@ impl Server {
         let connections = Arc::new(AtomicUsize::new(0));
         let seen = Arc::clone(&heads);
         let accepted = Arc::clone(&connections);
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 accepted.fetch_add(1, SeqCst);
-                tokio::spawn(serve(BufReader::new(socket), Arc::clone(&seen)));
+                spawn_request_task(serve(BufReader::new(socket), Arc::clone(&seen)));
             }
         });
         Self { port, heads, connections }

@@ -18,6 +18,11 @@ impl Compactions {
         self.0.lock().insert(through);
     }
 
+    /// Whether a compaction waits that would remove entries after this index.
+    pub fn wait_beyond(&self, index: Index) -> bool {
+        self.0.lock().last().is_some_and(|through| *through > index)
+    }
+
     /// Whether a compaction waits.
     pub fn are_waiting(&self) -> bool {
         !self.0.lock().is_empty()

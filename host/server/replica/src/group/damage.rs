@@ -103,9 +103,9 @@ impl DamageTracker {
         self.log_table.borrow().clone()
     }
 
-    /// Waits until a table of the log turns out to be damaged.
-    pub async fn until_log_table_is_damaged(&self) {
-        let _ = self.log_table.subscribe().wait_for(Option::is_some).await;
+    /// Reports when a table of the log turns out to be damaged.
+    pub fn watch_log_table(&self) -> watch::Receiver<Option<String>> {
+        self.log_table.subscribe()
     }
 
     /// The number of machines whose data was damaged since the host's start.

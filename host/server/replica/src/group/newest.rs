@@ -109,6 +109,11 @@ impl Snapshots {
         self.full_compaction_requested.store(true, Relaxed);
     }
 
+    /// Whether a request for a full compaction waits to be [taken](Self::take_full_compaction_request).
+    pub fn is_full_compaction_requested(&self) -> bool {
+        self.full_compaction_requested.load(Relaxed)
+    }
+
     /// Whether a full compaction was requested since the last call.
     pub fn take_full_compaction_request(&self) -> bool {
         self.full_compaction_requested.swap(false, Relaxed)

@@ -20,6 +20,7 @@ use telegraft_machine::MachineReader;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Checkpoint, Command, command::Body};
 use telegraft_raft::{Index, NodeId};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::Cause;
 use telegraft_server_member::host::state::HostState;
 use tokio::sync::mpsc;
@@ -36,9 +37,9 @@ const PER_INTERVAL_MAX: u32 = 100;
 /// Bounds of the shortest time between two checks whether a checkpoint is due.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Maximum number of attempts to submit a proposal of the machine, and the pause between them.
+/// Maximum number of attempts to submit a proposal of the machine, and the pauses between them.
 const ATTEMPTS: u32 = 4;
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_millis(500));
 
 /// Spaces out the checkpoints of all machines of a host. The machine whose checkpoint is next holds the lock, and the
 /// others wait in the order of their arrival. Cheap to clone.
@@ -184,6 +185,7 @@ fn worth_proposing(proposals: Vec<Bytes>, host_id: u64) -> Vec<Command> {
 /// Submits `command`, up to `ATTEMPTS` times while the refusal allows a retry. A failure is only logged, so the caller
 /// does not learn whether the command was applied.
 async fn propose(writes: &WriteRouter, command: Command) {
+    let mut pauses = RETRY_PAUSES;
     for attempt in 1..=ATTEMPTS {
         match writes.submit(command.clone(), writes.deadline(None)).await {
             Ok(_) => return,
@@ -191,7 +193,7 @@ async fn propose(writes: &WriteRouter, command: Command) {
             // which is harmless.
             Err(refusal) if is_retryable(&refusal.cause) => {
                 tracing::debug!(refusal = %chain(&refusal), attempt, "a proposal of the machine's was not accepted");
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(pauses.next_pause()).await;
             }
             Err(refusal) => {
                 tracing::warn!(refusal = %chain(&refusal), "a proposal of the machine's was refused");

@@ -9,8 +9,6 @@
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
 };
 
 use telegraft_directory::DIRECTORY_GROUP;
@@ -18,21 +16,15 @@ use telegraft_log::KEEP_DATA_ADVICE;
 use telegraft_ports::chain;
 use telegraft_raft::{Index, Storage, StorageError};
 use telegraft_server_member::host::state::HostState;
-use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
+use tokio::task::spawn_blocking;
 
 use crate::group::{damage::DamageTracker, state::GroupState};
 
 /// The name of the file that records damage, before the group's number.
 pub const RECORD_PREFIX: &str = "damaged-log-";
 
-/// Time from the start of a replica until its log is checked. Until then the host has more urgent work.
-const CHECK_DELAY: Duration = Duration::from_secs(3);
-/// Bytes of entries that are checked at a time, and the pause after them.
+/// Bytes of entries that are checked at a time.
 const STEP_BYTES: u64 = 256 << 10;
-const PAUSE: Duration = Duration::from_millis(5);
-
-/// One log is checked at a time.
-static CHECK_PERMIT: Semaphore = Semaphore::const_new(1);
 
 fn record_file(data_dir: &Path, group: u64) -> PathBuf {
     data_dir.join(format!("{RECORD_PREFIX}{group}"))
@@ -100,25 +92,8 @@ pub fn confirm_record(data_dir: &Path, group: u64, log: &dyn Storage) -> Result<
     Ok(is_recorded)
 }
 
-/// Reads all entries that a replica has now, slowly, and quarantines it if one is damaged.
-pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) {
-    let end = log.last_index().saturating_add(1);
-    let mut from = 0;
-    sleep(CHECK_DELAY).await;
-    let _turn = CHECK_PERMIT.acquire().await;
-    while !group.status.has_forked() {
-        let log = log.clone();
-        match spawn_blocking(move || check_step(&*log, from, end)).await {
-            Ok(Ok(Some(after))) => from = after,
-            Ok(Err(error)) => return quarantine(&host, &group, &error).await,
-            Ok(Ok(None)) | Err(_) => return,
-        }
-        sleep(PAUSE).await;
-    }
-}
-
 /// Reads some of the entries from `from` on and before `end`. Returns where to continue; `None` if all are read.
-fn check_step(log: &dyn Storage, from: Index, end: Index) -> Result<Option<Index>, StorageError> {
+pub(super) fn check_step(log: &dyn Storage, from: Index, end: Index) -> Result<Option<Index>, StorageError> {
     let from = from.max(log.first_index());
     let end = end.min(log.last_index().saturating_add(1));
     if from >= end {

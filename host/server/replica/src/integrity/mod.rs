@@ -5,4 +5,5 @@ pub mod checkpoints;
 pub mod damaged_log;
 pub mod exchange;
 pub mod forks;
+pub mod log_checks;
 mod schedule;

@@ -8,20 +8,16 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_config::settings::HostAddress;
-use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_directory::State;
 use telegraft_ports::chain;
-use telegraft_proto::internal::{ConditionRequest, HostState as Standing};
+use telegraft_proto::internal::HostState as Standing;
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_base::{
-    process::{
-        faults::{Faults, spawn_task},
-        periodic,
-    },
+    process::faults::{Faults, spawn_task},
     refusal::{Cause, Refusal},
 };
 use telegraft_server_member::{
     calling::{
-        client::Call,
         dial::Callee,
         identity::{Caller, channel, relay_channel},
         slow_links,
@@ -39,8 +35,6 @@ use crate::group::groups::Groups;
 
 /// Maximum number of hosts on the list, which is more than a cluster may have.
 const PEERS_MAX: usize = 128;
-/// Interval at which a host that misses other hosts looks for them.
-const SEEK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate.
 /// The last messages of a host that has moved may be late. The longest pause that they may announce comes on top.
 const OVERLAP_MIN: Duration = Duration::from_secs(1);
@@ -75,7 +69,6 @@ impl Roster {
                 known = state;
             }
         });
-        spawn_task("seek", roster.faults.clone(), roster.clone().announce_address());
         spawn_task("silence", roster.faults.clone(), silence::watch(roster.host.clone(), roster.groups.clone()));
         roster
     }
@@ -112,27 +105,6 @@ impl Roster {
         }
         self.update_address(address, (*as_of).max(self.host.directory.current().index));
         Ok(())
-    }
-
-    /// Sends this host's addresses to the hosts in the settings while any other host has no stream to this one. This is
-    /// necessary after several hosts have moved at once, because the addresses in the directory are then outdated.
-    async fn announce_address(self) {
-        let settings = &self.host.settings;
-        let listed = settings.hosts.iter().map(|host| &host.peer);
-        let addresses: Vec<&String> =
-            settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
-        loop {
-            periodic::wait(SEEK_INTERVAL).await;
-            if self.host.peers.all().values().all(|peer| peer.connected()) {
-                continue;
-            }
-            for address in &addresses {
-                let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
-                let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
-                // If that host belongs to the cluster, it opens a stream to this one.
-                let _ = Call::over_channel(&self.host, channel).with_timeout(SEEK_INTERVAL).condition(request).await;
-            }
-        }
     }
 
     /// Applies the changes between two states of the directory. Unchanged records are skipped, because a host itself

@@ -13,7 +13,7 @@ use std::{
 use telegraft_config::tls::dial::HandshakeError;
 use telegraft_directory::ClusterFeature;
 use telegraft_node::Input;
-use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
+use telegraft_proto::internal::{HostState as Standing, KeyFingerprints, RaftFrame, RaftFrames};
 use telegraft_raft::{MessageKind, NodeId};
 use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, ORIGINAL_KEY, REMOVED_KEY, Refusal};
@@ -66,6 +66,22 @@ pub struct PeerSender {
 /// Groups whose snapshots were in a frame that could not be sent.
 type UnsentSnapshots = Vec<u64>;
 
+/// What one stream has told the peer of this host's configuration.
+struct SentFingerprints {
+    /// Whether the stream carries fingerprints at all.
+    is_carrier: bool,
+    version: Option<u64>,
+}
+
+impl SentFingerprints {
+    /// All fingerprints, if the stream has not carried their newest version. Otherwise none.
+    fn take_unsent(&mut self, host: &HostState) -> Vec<KeyFingerprints> {
+        let version = host.fingerprints.version();
+        let is_sent = self.version.replace(version) == Some(version);
+        if self.is_carrier && !is_sent { host.fingerprints.all() } else { Vec::new() }
+    }
+}
+
 impl PeerSender {
     /// Creates the sender. It connects when it [runs](Self::run).
     pub fn new(host: Arc<HostState>, groups: Groups, peer: Arc<PeerState>, channel: Channel) -> Self {
@@ -115,7 +131,7 @@ impl PeerSender {
                 );
             }
             // A peer that is back must hear from this host at once: it may have to learn that this one leads.
-            let _ = tokio::time::timeout(pauses.next_pause().mul_f64(rand::random_range(0.75..1.25)), returned).await;
+            let _ = tokio::time::timeout(pauses.next_pause(), returned).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
             while urgent.try_recv().is_ok() {}
             while let Ok((group, message)) = appends.try_recv() {
@@ -136,8 +152,10 @@ impl PeerSender {
         mut unsent: Option<&mut UnsentSnapshots>,
     ) {
         let (frames, stream) = mpsc::channel(FRAMES_IN_FLIGHT_MAX);
+        // Only one of the two streams carries fingerprints, so that old ones cannot overtake new ones.
+        let mut fingerprints = SentFingerprints { is_carrier: unsent.is_none(), version: None };
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
-        let _ = frames.try_send(self.pack_frames(std::iter::empty(), Duration::ZERO));
+        let _ = frames.try_send(self.pack_frames(std::iter::empty(), Duration::ZERO, &mut fingerprints));
         let mut call = Call::over_channel(&self.host, channel).raft(ReceiverStream::new(stream));
         let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
         let mut carried = frame::RecentLargeAppends::default();
@@ -149,7 +167,9 @@ impl PeerSender {
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
                 pause = heartbeats.next(|| self.idle_heartbeat(first.initialized())), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
-                    let _ = frames.try_send(self.pack_frames(std::iter::empty(), pause));
+                    if let Ok(place) = frames.try_reserve() {
+                        place.send(self.pack_frames(std::iter::empty(), pause, &mut fingerprints));
+                    }
                     continue;
                 }
             };
@@ -167,10 +187,11 @@ impl PeerSender {
             if let Some(unsent) = &mut unsent {
                 unsent.extend(messages.iter().filter_map(group_of_snapshot));
             }
+            let frame = self.pack_frames(messages.drain(..), Duration::ZERO, &mut fingerprints);
             tokio::select! {
                 biased;
                 end = &mut call => return self.record_stream_end(end),
-                sent = frames.send(self.pack_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
+                sent = frames.send(frame) => if sent.is_err() { return },
             }
             if let Some(unsent) = &mut unsent {
                 unsent.clear();
@@ -195,7 +216,12 @@ impl PeerSender {
     }
 
     /// Packs messages into a frame, grouped by their Raft groups, with this host's condition and the digests that wait.
-    fn pack_frames(&self, messages: impl Iterator<Item = OutgoingMessage>, pause: Duration) -> RaftFrames {
+    fn pack_frames(
+        &self,
+        messages: impl Iterator<Item = OutgoingMessage>,
+        pause: Duration,
+        fingerprints: &mut SentFingerprints,
+    ) -> RaftFrames {
         let mut frames: Vec<RaftFrame> = Vec::new();
         for (group, message) in messages {
             let message = wire::to_wire(message);
@@ -209,6 +235,7 @@ impl PeerSender {
             condition: Some(condition::own_condition(&self.host, pause)),
             traced: entries::take_unsent(self.id()),
             digests: self.peer.digests.take(),
+            configuration: fingerprints.take_unsent(&self.host),
         }
     }
 
@@ -317,6 +344,9 @@ async fn receive_frames(
         match &frames.condition {
             Some(condition) => condition::record_peer_condition(host, &open.peer, condition),
             None => open.peer.record_frame_without_condition(),
+        }
+        if !frames.configuration.is_empty() {
+            open.peer.set_fingerprints(frames.configuration);
         }
         entries::record_received(&frames.traced);
         exchange::receive_digests(host, groups, from, &frames.digests);

@@ -27,6 +27,7 @@ use telegraft_proto::{
     v1::Consistency,
 };
 use telegraft_raft::Index;
+use telegraft_retry::Backoff;
 use telegraft_server_base::{
     admission::bounds::Bound,
     process::{faults::Faults, priority, work_queue::Queue},
@@ -50,8 +51,8 @@ use crate::{
 
 /// Maximum number of reads that wait for a thread. Further reads are refused as overload.
 const QUEUE_MAX: usize = 4_096;
-/// Pause before the node is asked again after it knew no leader. A change of leadership ends it early.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Pauses before the node is asked again after it knew no leader. A change of leadership ends one early.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(40));
 
 /// How long a linearizable read waits for replicas that differ to be settled.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -398,6 +399,7 @@ async fn confirm_read_index(
     deadline: Instant,
 ) -> Result<ReadTarget, Refusal> {
     let mut leadership = group.watch_leadership();
+    let mut pauses = RETRY_PAUSES;
     loop {
         let current = *leadership.borrow_and_update();
         if deadline <= Instant::now() {
@@ -414,7 +416,7 @@ async fn confirm_read_index(
             }
             Ok(Ok(NodeAnswer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded_refusal(host)),
             Ok(Ok(NodeAnswer::Outcome(ReadOutcome::NoLeader))) => {
-                let pause = deadline.min(Instant::now() + RETRY_PAUSE);
+                let pause = deadline.min(Instant::now() + pauses.next_pause());
                 let _ = timeout_at(pause.into(), leadership.changed()).await;
             }
             Ok(Err(_)) => return Err(stopping_refusal()),
@@ -506,6 +508,7 @@ pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Resul
 
 #[cfg(test)]
 mod tests {
+    use telegraft_server_base::process::tasks::spawn_request_task;
     use tonic::Code;
 
     use super::*;
@@ -542,9 +545,9 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_database_is_read() {
-        let reading = tokio::spawn(async {
+        let reading = spawn_request_task(async {
             let (ran, has_run) = std::sync::mpsc::channel();
-            tokio::spawn(async move { ran.send(()) });
+            spawn_request_task(async move { ran.send(()) });
             read_blocking(|| Ok(has_run.recv_timeout(Duration::from_secs(30))))
         });
         assert_eq!(reading.await.unwrap(), Ok(Ok(())));

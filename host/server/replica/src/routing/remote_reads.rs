@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use telegraft_proto::internal::{ReadReply, ReadRequest};
 use telegraft_raft::{Index, NodeId};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::{
     calling::{
@@ -18,8 +19,8 @@ use tonic::Code;
 
 use crate::group::state::GroupState;
 
-/// Pause before the other hosts are asked again while none of them serves the machine.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// Pauses before the other hosts are asked again while none of them serves the machine.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100));
 
 /// Whether this host's disk has stalled, and the leader's has not.
 pub fn has_stalled_behind_leader(host: &HostState, group: &GroupState) -> bool {
@@ -37,6 +38,7 @@ pub async fn read(
     request: ReadRequest,
     deadline: Instant,
 ) -> Result<(Index, Bytes), Refusal> {
+    let mut pauses = RETRY_PAUSES;
     loop {
         let mut others = host.peer_ids();
         others.retain(|id| !host.is_stalled(*id));
@@ -51,11 +53,12 @@ pub async fn read(
             return Err(Refusal::new(Cause::NotCaughtUp, format!("ask another host, because on this one {stall}")));
         }
         let why = group.status.halted();
-        if why.is_none() || Instant::now() + RETRY_PAUSE >= deadline {
+        let pause = pauses.next_pause();
+        if why.is_none() || Instant::now() + pause >= deadline {
             let why = why.unwrap_or_else(|| "It has just begun to serve the machine: try again".into());
             return Err(Refusal::halted(&why).with_leader(&host.client_address(group.leader())));
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(pause).await;
     }
 }
 

@@ -21,6 +21,7 @@ use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
 use telegraft_raft::{Index, NodeId, Role};
+use telegraft_retry::Backoff;
 use telegraft_server_base::{
     admission::bounds::Bound,
     process::simulated::SimulatedConditions,
@@ -50,8 +51,8 @@ const EXPIRY_ENTRIES: u64 = telegraft_machine::SESSION_ENTRIES / 2;
 const HALTED_LEADER_WAIT_ELECTIONS: u32 = 4;
 /// How long a change of the engine waits for the writes in flight. Other writes would wait for those anyway.
 const GATE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause before a write is retried while the leader stays the same.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// Pauses before a write is retried while the leader stays the same.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(40));
 
 /// Interval at which a write in flight checks whether this host's disk has stalled.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -190,6 +191,7 @@ impl WriteRouter {
                 + self.host.settings.raft.election_max * HALTED_LEADER_WAIT_ELECTIONS,
         };
         let mut leadership_changes = self.group.watch_leadership();
+        let mut pauses = RETRY_PAUSES;
         loop {
             // A replica whose log has forked takes no part in consensus, so it cannot know who leads.
             if self.group.status.has_forked()
@@ -223,7 +225,7 @@ impl WriteRouter {
                 return answer;
             }
             // Retry when the leader changes, or after a pause, because forwarding may fail without a change of leader.
-            let pause_end = Instant::now() + RETRY_PAUSE;
+            let pause_end = Instant::now() + pauses.next_pause();
             let retry_at = if current.leader == 0 { deadline } else { pause_end.min(deadline) };
             let _ = tokio::time::timeout_at(retry_at.into(), leadership_changes.changed()).await;
         }

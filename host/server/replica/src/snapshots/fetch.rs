@@ -21,7 +21,9 @@ use telegraft_node::Input;
 use telegraft_ports::{MachineFault, chain, conf_state};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
 use telegraft_raft::{Message, NodeId, Snapshot, SnapshotMeta};
-use telegraft_server_base::disk::space::Space;
+use telegraft_retry::Backoff;
+use telegraft_server_base::{disk::space::Space, process::tasks::spawn_request_task};
+use telegraft_server_controllers::Progress;
 use telegraft_server_member::{calling::client::Call, host::state::HostState};
 use tokio::{
     fs,
@@ -43,7 +45,7 @@ const PART_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to try to continue a file after its transfer was interrupted. The leader's next offer may be another
 /// snapshot, which would have to be fetched from its beginning.
 const ATTEMPTS_MAX: u32 = 10;
-const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
+const ATTEMPT_PAUSES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(2));
 /// How long to wait until the node has taken note of a snapshot.
 const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which to look whether it has.
@@ -87,7 +89,7 @@ impl SnapshotFetcher {
         }
         let Some(running) = self.try_begin_fetch(group) else { return };
         let this = self.clone();
-        tokio::spawn(async move {
+        spawn_request_task(async move {
             let from = message.from;
             if let Err(error) = this.fetch(&node, message).await
                 && !node.group().folder.is_closed()
@@ -255,12 +257,13 @@ impl SnapshotFetcher {
         path: &Path,
     ) -> anyhow::Result<()> {
         let mut attempts = 1;
-        while let Err(error) = self.fetch_rest(folder, from, request.clone(), bytes, path).await {
+        let mut pauses = ATTEMPT_PAUSES;
+        while let Err(error) = self.fetch_rest(folder, from, request.clone(), bytes, path, &Progress::default()).await {
             if attempts == ATTEMPTS_MAX {
                 return Err(error);
             }
             attempts += 1;
-            folder.unless_closed(tokio::time::sleep(ATTEMPT_PAUSE)).await?;
+            folder.unless_closed(tokio::time::sleep(pauses.next_pause())).await?;
         }
         Ok(())
     }
@@ -273,6 +276,7 @@ impl SnapshotFetcher {
         request: SnapshotRequest,
         bytes: u64,
         path: &Path,
+        progress: &Progress,
     ) -> anyhow::Result<()> {
         let mut file = fs::OpenOptions::new().create(true).append(true).open(path).await?;
         let mut offset = file.metadata().await?.len();
@@ -296,6 +300,7 @@ impl SnapshotFetcher {
                 // Otherwise the write could outlive this attempt, and land in the middle of the next one.
                 file.flush().await?;
                 offset += data.len() as u64;
+                progress.advance();
             }
         }
         if offset > bytes {

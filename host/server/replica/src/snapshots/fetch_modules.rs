@@ -11,6 +11,7 @@ use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{DirectoryState, SnapshotRequest};
 use telegraft_raft::{Index, Message, NodeId};
 use telegraft_server_base::disk::space::Space;
+use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
 use tokio::task::spawn_blocking;
 
 use super::fetch::SnapshotFetcher;
@@ -18,6 +19,36 @@ use crate::{group::folder::FolderUsers, start::module_files};
 
 /// Interval at which to look for missing files.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Number of failed attempts that are no condition. After its start, a host needs a moment to connect to the others.
+const TOLERATED_FAILURES: u32 = 3;
+
+/// The controller that fetches the modules that are missing on this host.
+pub struct MissingModules(pub SnapshotFetcher);
+
+impl Controller for MissingModules {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("missing_modules", Scope::Host)
+            .scan_every(INTERVAL)
+            .retry_pause_max(INTERVAL)
+            .tolerated_failures(TOLERATED_FAILURES)
+            .cancellation(Cancellation::Never)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        vec![()]
+    }
+
+    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+        // A snapshot's modules may be on their way.
+        let Some(_running) = self.0.try_begin_fetch(DIRECTORY_GROUP) else { return Ok(Next::Postponed(INTERVAL)) };
+        match self.0.fetch_modules(&self.0.host.directory.current(), None, progress).await {
+            Some(why) => bail!("modules that are missing here cannot be fetched from other hosts: {why}"),
+            None => Ok(Next::AtNextScan),
+        }
+    }
+}
 
 impl SnapshotFetcher {
     /// Fetches the modules of a state of the directory, which is the snapshot of a message. Those that no host sends
@@ -25,33 +56,13 @@ impl SnapshotFetcher {
     pub(super) async fn fetch_modules_of(&self, message: &Message) {
         let Some(snapshot) = &message.snapshot else { return };
         if let Ok(state) = DirectoryState::decode(snapshot.data.clone()) {
-            let _ = self.fetch_modules(&state.into(), Some(message.from)).await;
-        }
-    }
-
-    /// Fetches the modules that are missing on this host, as long as it runs.
-    pub async fn fetch_missing_modules(self) {
-        let mut logged_failure = None;
-        loop {
-            let state = self.host.directory.current();
-            // A snapshot's modules may be on their way.
-            if let Some(_running) = self.try_begin_fetch(DIRECTORY_GROUP) {
-                let failure = self.fetch_modules(&state, None).await;
-                // Each reason is logged once, not at every attempt.
-                if let Some(why) = &failure
-                    && failure != logged_failure
-                {
-                    tracing::warn!("modules that are missing here cannot be fetched from other hosts: {why}");
-                }
-                logged_failure = failure;
-            }
-            tokio::time::sleep(INTERVAL).await;
+            let _ = self.fetch_modules(&state.into(), Some(message.from), &Progress::default()).await;
         }
     }
 
     /// Fetches the modules that this host lacks, from the first host that has them, beginning with `first`. Returns why
     /// one could not be fetched; `None` if this host has them all.
-    async fn fetch_modules(&self, state: &State, first: Option<NodeId>) -> Option<String> {
+    async fn fetch_modules(&self, state: &State, first: Option<NodeId>, progress: &Progress) -> Option<String> {
         let mut failed = None;
         let files = module_files(&self.host.settings.data_dir);
         for (digest, module) in state.modules.iter().filter(|(digest, module)| !files.has(digest, module)) {
@@ -59,7 +70,7 @@ impl SnapshotFetcher {
             let connected = peers.iter().filter(|(id, peer)| Some(**id) != first && peer.connected());
             let mut why = Some(format!("{digest}: no other host is connected"));
             for from in first.into_iter().chain(connected.map(|(id, _)| *id)) {
-                let fetched = self.fetch_module(from, &files, state.index, *digest, module).await;
+                let fetched = self.fetch_module(from, &files, state.index, *digest, module, progress).await;
                 why = fetched.err().map(|error| format!("{digest}: {}", chain(&*error)));
                 if why.is_none() {
                     break;
@@ -78,6 +89,7 @@ impl SnapshotFetcher {
         index: Index,
         digest: Digest,
         module: &StoredModule,
+        progress: &Progress,
     ) -> anyhow::Result<()> {
         let partial = files.path(&digest).with_extension("part");
         if let Some(folder) = partial.parent() {
@@ -87,7 +99,7 @@ impl SnapshotFetcher {
         }
         let request = SnapshotRequest { group: DIRECTORY_GROUP, index, name: digest.to_string(), ..Default::default() };
         // The modules stay as long as the host runs.
-        self.fetch_rest(&FolderUsers::default(), from, request, module.stored, &partial).await?;
+        self.fetch_rest(&FolderUsers::default(), from, request, module.stored, &partial, progress).await?;
         let is_complete = module.is_complete();
         let files = files.clone();
         spawn_blocking(move || {

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_node::Node;
 use telegraft_ports::{FaultKind, LogReader, Machine};
-use telegraft_server_base::process::faults::{Fault, Faults};
+use telegraft_server_base::process::faults::{Fault, Faults, spawn_task};
 use telegraft_server_member::host::state::HostState;
 use tokio::sync::mpsc;
 
@@ -194,7 +194,7 @@ impl Tasks {
         };
         pools.clock.wake(&turn.group, &bell);
         let (turn, turns) = Task::supervise("turn", pools.faults.clone(), Box::pin(turn.run()));
-        tokio::spawn(turns);
+        spawn_task("turn", pools.faults.clone(), turns);
         (Self { stop, bell, turn, apply }, handle)
     }
 

@@ -8,12 +8,12 @@ use std::{
         Arc,
         atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
 use telegraft_ports::memory::{HOST, Pressure};
-use telegraft_server_base::process::periodic;
+use telegraft_server_controllers::{Cancellation, Controller, Key, Next, Progress, Scope, Spec};
 use tokio::sync::oneshot;
 
 use crate::group::state::GroupState;
@@ -35,8 +35,8 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of closed machines whose memory is worth returning to the operating system.
 const CLOSED_MIN: usize = 32;
-/// Number of searches between two returns of memory.
-const RETURN_ROUNDS: u32 = 5;
+/// Minimum time between two returns of memory, unless memory is short.
+const RETURN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The open machines of a host. Cheap to clone.
 #[derive(Clone)]
@@ -46,6 +46,8 @@ struct Inner {
     max: usize,
     /// Machines closed since freed memory was last returned to the operating system.
     closed: AtomicUsize,
+    /// When freed memory was last returned.
+    returned_at: Mutex<Instant>,
     /// Number of machines with an open transaction.
     transactions: AtomicU32,
     state: Mutex<State>,
@@ -80,6 +82,7 @@ impl OpenMachines {
         Self(Arc::new(Inner {
             max: max.max(1),
             closed: AtomicUsize::new(0),
+            returned_at: Mutex::new(Instant::now()),
             transactions: AtomicU32::new(0),
             state: Mutex::default(),
         }))
@@ -128,24 +131,61 @@ impl OpenMachines {
         self.slot_for(group)
     }
 
-    /// Closes idle machines and returns freed memory, as long as the host lives.
-    pub async fn close_idle(self) {
-        for round in (0..RETURN_ROUNDS).cycle() {
-            periodic::wait(IDLE_CHECK_INTERVAL).await;
-            if (round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN) || HOST.pressure() >= Pressure::Shrink {
-                self.0.closed.store(0, Relaxed);
-                drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
-            }
-            let state = self.0.state.lock();
-            let wants_room = HOST.wants_room();
-            let surplus = state.open.len().saturating_sub(if wants_room { 0 } else { KEPT_OPEN });
-            let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group, wants_room));
-            idle.take(surplus).for_each(|group| group.files.ask_to_close());
-        }
+    /// Asks the idle machines to close, as far as too many are open.
+    fn close_idle(&self) {
+        let state = self.0.state.lock();
+        let wants_room = HOST.wants_room();
+        let surplus = state.open.len().saturating_sub(if wants_room { 0 } else { KEPT_OPEN });
+        let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group, wants_room));
+        idle.take(surplus).for_each(|group| group.files.ask_to_close());
+    }
+
+    /// Whether freed memory should be returned to the operating system now.
+    fn should_return_memory(&self) -> bool {
+        let is_worth_it = self.0.closed.load(Relaxed) >= CLOSED_MIN;
+        (is_worth_it && self.0.returned_at.lock().elapsed() >= RETURN_INTERVAL) || HOST.pressure() >= Pressure::Shrink
     }
 
     fn slot_for(&self, group: &Arc<GroupState>) -> OpenSlot {
         OpenSlot { machines: Some(self.clone()), group: group.clone() }
+    }
+}
+
+/// The two jobs of the controller of idle machines.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum IdleWork {
+    /// Closes idle machines.
+    Close,
+    /// Returns freed memory to the operating system.
+    ReturnMemory,
+}
+
+impl Key for IdleWork {}
+
+impl Controller for OpenMachines {
+    type Key = IdleWork;
+
+    fn spec(&self) -> Spec {
+        Spec::new("idle_machines", Scope::Host)
+            .scan_every(IDLE_CHECK_INTERVAL)
+            .concurrency(2)
+            .cancellation(Cancellation::Never)
+    }
+
+    fn keys(&self) -> Vec<IdleWork> {
+        if self.should_return_memory() { vec![IdleWork::Close, IdleWork::ReturnMemory] } else { vec![IdleWork::Close] }
+    }
+
+    async fn reconcile(&self, work: &IdleWork, _: &Progress) -> anyhow::Result<Next> {
+        match work {
+            IdleWork::Close => self.close_idle(),
+            IdleWork::ReturnMemory => {
+                self.0.closed.store(0, Relaxed);
+                *self.0.returned_at.lock() = Instant::now();
+                tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await?;
+            }
+        }
+        Ok(Next::AtNextScan)
     }
 }
 
@@ -197,6 +237,8 @@ impl Drop for OpenSlot {
 mod tests {
     use std::thread;
 
+    use telegraft_server_base::process::tasks::{spawn_in, spawn_request_task};
+
     use super::*;
     use crate::group::files::FileRequest;
 
@@ -218,7 +260,7 @@ mod tests {
         thread::sleep(Duration::from_millis(5));
         groups[0].files.record_use();
 
-        let third = tokio::spawn({
+        let third = spawn_request_task({
             let machines = machines.clone();
             let group = groups[2].clone();
             async move { machines.acquire(&group).await }
@@ -242,7 +284,7 @@ mod tests {
         for id in 0..20 {
             let machines = machines.clone();
             let group = GroupState::new(id, 0);
-            tasks.spawn(async move {
+            spawn_in(&mut tasks, async move {
                 let place = machines.acquire(&group).await;
                 while group.files.next_request().await != FileRequest::Close {}
                 drop(place);

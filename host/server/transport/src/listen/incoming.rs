@@ -12,6 +12,7 @@ use std::{
 
 use futures::Stream;
 use telegraft_config::tls::stream::Stream as Socket;
+use telegraft_retry::Backoff;
 use telegraft_server_base::admission::bounds::Bound;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -28,9 +29,11 @@ use super::{
 };
 use crate::connections::{ConnectionSlot, Port};
 
-/// Pause after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
+/// Pauses after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
 /// would fail too.
-const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(200));
+/// Maximum time for which a new connection waits until another one has made room for it.
+const ROOM_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
 
@@ -81,7 +84,7 @@ impl ConnectionAcceptor {
             (Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use")
         };
         self.port.bounds.count_refusal(bound, why);
-        let end = Instant::now() + ACCEPT_RETRY_PAUSE;
+        let end = Instant::now() + ROOM_WAIT_MAX;
         while is_full() && Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -99,6 +102,7 @@ impl ConnectionAcceptor {
 
     /// Accepts sockets and drives their handshakes until one connection is ready for HTTP.
     async fn admit(&mut self) -> AcceptedConnection {
+        let mut pauses = ACCEPT_PAUSES;
         loop {
             let socket = tokio::select! {
                 biased;
@@ -131,7 +135,7 @@ impl ConnectionAcceptor {
                     if self.port.may_log() {
                         tracing::error!(port = self.port.name, %error, "connections cannot be accepted");
                     }
-                    tokio::time::sleep(ACCEPT_RETRY_PAUSE).await;
+                    tokio::time::sleep(pauses.next_pause()).await;
                 }
             }
         }

@@ -22,6 +22,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo, TokioTimer},
     server::conn::auto::Builder,
 };
+use telegraft_server_base::process::tasks::spawn_request_task;
 use tokio::{
     net::{TcpListener, TcpSocket},
     sync::watch,
@@ -103,7 +104,13 @@ where
         let mut connections = pin!(incoming.into_stream().take_until(until_shutdown(stopped)));
         while let Some(connection) = connections.next().await {
             let connection = connection.context("the client API failed")?;
-            tokio::spawn(serve_client(builder.clone(), port.clone(), connection, routes.clone(), closing.subscribe()));
+            spawn_request_task(serve_client(
+                builder.clone(),
+                port.clone(),
+                connection,
+                routes.clone(),
+                closing.subscribe(),
+            ));
         }
     }
     closing.send_replace(());

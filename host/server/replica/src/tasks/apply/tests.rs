@@ -3,6 +3,7 @@
 use telegraft_ports::{Digest, Outcome, WaitReason};
 use telegraft_proto::internal::{Call, Checkpoint, DigestReport};
 use telegraft_raft::{ConfState, Index, SnapshotMeta};
+use telegraft_server_base::process::tasks::spawn_request_task;
 
 use super::*;
 use crate::group::inbox::{Bell, completion_channel};
@@ -290,7 +291,7 @@ async fn a_long_entry_leaves_the_thread_to_other_tasks() {
     to_machine.send(entries(1..=1)).unwrap();
     drop(to_machine);
     let watched = group.clone();
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         while !watched.is_migrating() {
             tokio::task::yield_now().await;
         }
