@@ -45,7 +45,10 @@ async fn a_position_outside_the_window_is_refused_with_the_oldest_one() -> Resul
         ensure!(events(stream, 3).await?.iter().map(|event| &event.position).eq(&kept));
     }
     refused(watch(host, topics(&[], "")).await, Code::ResourceExhausted, "OVERLOADED")?;
+    let status = at(host, &["status"]).await?;
+    ensure!(status.code == 1 && status.stdout.contains("refuses further ones (events.subscribers_max)"), "{status:?}");
     drop(streams);
+    until("the end of the condition", PATIENCE, async || at(host, &["status", "--json"]).await?.json()).await?;
     until("room for a subscriber", PATIENCE, async || Ok(watch(host, topics(&[], "")).await?)).await?;
     cluster.passed()
 }

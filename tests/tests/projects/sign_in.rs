@@ -303,6 +303,9 @@ async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() 
     assert_eq!(browser.send(host, "POST /_telegraft/sign-in").await?.status, 503);
     let status = format!("{:?}", desk.0.run(1, ADMIN, "status").await?);
     ensure!(status.contains(&note), "{status}");
+    assert_eq!(desk.0.run(1, ADMIN, "status").await?.code, 0, "one failure may be a lost packet");
+    assert_eq!(browser.send(host, "POST /_telegraft/sign-in").await?.status, 503);
+    assert_eq!(desk.0.run(1, ADMIN, "status").await?.code, 1);
 
     let provider = Provider::start(&address.to_string()).await?;
     let callback = provider.consent(&browser.begin(host, "").await?, user("ada"))?;

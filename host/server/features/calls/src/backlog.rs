@@ -3,10 +3,14 @@
 
 use std::time::Duration;
 
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::modules::{CALLS_HELD, CALLS_STUCK, MACHINE_HELD, RESULTS_FILL_DATABASE, RESULTS_PARKED},
+};
 use telegraft_config::settings::format_roughly;
 use telegraft_machine::ALARM_ATTEMPTS_MAX;
 use telegraft_proto::v1::CallSummary;
-use telegraft_server_cluster::machines::Machine;
+use telegraft_server_cluster::machines::{Machine, problems::Problems};
 
 /// The time from which a pending call counts as stuck. With the default policy, six attempts have failed by then.
 const STUCK_AFTER: Duration = Duration::from_mins(1);
@@ -20,7 +24,7 @@ pub struct Backlog {
     pub oldest_age: Duration,
     /// Whether nothing is sent because results have filled the machine.
     pub lacks_room: bool,
-    /// Whether its hold is worth a warning even without pending calls.
+    /// Whether its hold is worth a note even without pending calls.
     is_marked: bool,
 }
 
@@ -48,49 +52,55 @@ impl Backlog {
         !self.calls.held && self.oldest_age >= STUCK_AFTER
     }
 
-    /// Describes the parked results of the machine that `name` names.
-    pub fn parked_results_problem(&self, name: impl FnOnce() -> String) -> Option<String> {
-        (self.calls.parked > 0).then(|| {
-            format!(
-                "the handlers of {} of the module's calls failed {ALARM_ATTEMPTS_MAX} times, and their results are parked: \
-                 `telegraft machine calls --parked --machine {}` says why. Fix the cause, then retry or cancel them; see \
-                 docs/operating/outgoing-calls.md",
-                self.calls.parked,
-                name()
-            )
-        })
+    /// Reports what needs an operator. `name` gives the machine's name, which most machines never need.
+    pub fn report(&self, name: impl Fn() -> String, problems: &mut Problems) {
+        if self.calls.parked > 0 {
+            problems.add(self.parked_condition(name()));
+        }
+        if self.is_held() || self.is_stuck() {
+            problems.add(self.waiting_condition(name()));
+        } else if self.calls.held && self.is_marked {
+            let name = name();
+            let message = release_advice(&name);
+            problems.add(Condition::new(&MACHINE_HELD, Subject::Machine(name), message));
+        }
     }
 
-    /// Describes the machine's calls that wait, if it is held or they are stuck. That is only a warning: nothing is
-    /// lost yet, and a clone may be held on purpose. `name` gives the machine's name.
-    pub fn warning(&self, name: impl FnOnce() -> String) -> Option<String> {
-        let release_advice = |name| {
-            format!(
-                "the machine is held: if its original no longer runs, `telegraft machine calls release --machine {name}` lets it send"
-            )
-        };
-        let advice = if self.is_held() {
-            release_advice(name())
-        } else if self.calls.held && self.is_marked {
-            // No call is pending, so the advice is the whole warning.
-            return Some(release_advice(name()));
-        } else if !self.is_stuck() {
-            return None;
+    fn parked_condition(&self, name: String) -> Condition {
+        let message = format!(
+            "the handlers of {} of the module's calls failed {ALARM_ATTEMPTS_MAX} times, and their results are parked: \
+             `telegraft machine calls --parked --machine {name}` says why. Fix the cause, then retry or cancel them; see \
+             docs/operating/outgoing-calls.md",
+            self.calls.parked
+        );
+        Condition::new(&RESULTS_PARKED, Subject::Machine(name), message)
+    }
+
+    /// The condition of calls that are held or stuck.
+    fn waiting_condition(&self, name: String) -> Condition {
+        let list_command = format!("`telegraft machine calls --machine {name}`");
+        let (kind, advice) = if self.is_held() {
+            (&CALLS_HELD, release_advice(&name))
         } else if self.lacks_room {
-            format!(
-                "results that wait for their handlers have filled database_bytes: see `telegraft machine calls --machine {}`",
-                name()
-            )
+            let advice = format!("results that wait for their handlers have filled database_bytes: see {list_command}");
+            (&RESULTS_FILL_DATABASE, advice)
         } else {
-            format!("it is stuck: `telegraft machine calls --machine {}` says why", name())
+            (&CALLS_STUCK, format!("it is stuck: {list_command} says why"))
         };
         let pending = self.calls.pending;
         let waited = format_roughly(Duration::from_secs(self.oldest_age.as_secs()));
-        Some(format!(
+        let message = format!(
             "the oldest of the module's calls ({pending} pending) has waited for {waited}, and {advice}; see \
              docs/operating/outgoing-calls.md"
-        ))
+        );
+        Condition::new(kind, Subject::Machine(name), message)
     }
+}
+
+fn release_advice(name: &str) -> String {
+    format!(
+        "the machine is held: if its original no longer runs, `telegraft machine calls release --machine {name}` lets it send"
+    )
 }
 
 /// The calls of many machines, counted.

@@ -9,7 +9,7 @@ use telegraft_proto::internal::{DropMachine, begin_sealing::Change};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     machines::{Machine, Machines},
-    operations::operation::Operation,
+    operations::operation::MachineOperations,
 };
 
 use crate::{permits::authorize_drop, receiving::empty_reply, shipping::set_route};
@@ -39,7 +39,7 @@ pub async fn step(machines: Arc<Machines>, sender: &Machine, shipment: &Shipment
         DropStep::End(reply) => return Ok(ShipmentOutcome::Sent(reply)),
         DropStep::Drop(group) => group,
     };
-    let operation = Operation { machines, who: who.map_err(Refusal::defect)?, timeout: None };
+    let operation = MachineOperations::new(&machines).begin(who.map_err(Refusal::defect)?, None);
     let change = Change::Drop(DropMachine { name: name.to_owned(), sealed: None, group });
     let dropped = operation.drop_or_rename(change, false).await;
     Ok(ShipmentOutcome::Sent(

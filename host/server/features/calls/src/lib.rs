@@ -12,7 +12,7 @@
 //! | `receiving` | the calls of other machines, at the receiver's leader |
 //! | `shipping` | one step with calls of another machine: who has the name, and which host leads it |
 //! | `dropping` | one step with a call that drops a machine |
-//! | `sending` | the task of a machine that has made calls |
+//! | `sending` | the task of a machine that has made calls, and the controller that starts it |
 //! | `logins` | the call that ends a user's logins |
 //! | `permits` | what a machine may call, by a directory that is recent enough |
 //! | `release` | what must be allowed before a held machine may send |
@@ -38,8 +38,9 @@ mod state;
 
 use std::sync::Arc;
 
+use telegraft_conditions::{Condition, Subject, kinds::modules::CLUSTER_HELD};
 use telegraft_server_base::{
-    process::faults::{Faults, spawn_task},
+    process::faults::Faults,
     telemetry::page::{Page, Row},
 };
 use telegraft_server_cluster::machines::{
@@ -50,14 +51,14 @@ use telegraft_server_cluster::machines::{
 pub use self::state::Calls;
 use self::{
     backlog::{Backlog, BacklogTotals},
+    sending::SenderStarter,
     state::MachineCalls,
 };
 
 impl Feature for Calls {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let faults = &machines.shared().faults;
-        spawn_task("keys of secrets", faults.clone(), self.keys.clone().watch_for_changes());
-        spawn_task("callers", faults.clone(), sending::spawn_sender_tasks(self, machines.clone()));
+        let faults = machines.shared.faults.clone();
+        machines.controllers.start(SenderStarter { calls: self, machines: Arc::downgrade(machines), faults });
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
@@ -70,17 +71,16 @@ impl Feature for Calls {
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
-        let host = &machines.shared().host;
+        let host = &machines.host;
         match subject {
-            ReportScope::Host => {
-                problems.warnings.extend(self.keys.current().missing_keys_warning(&host.directory.current()))
+            ReportScope::Host => {}
+            ReportScope::Cluster => {
+                if let Some(message) = hold::warning(&host.directory.current()) {
+                    problems.add(Condition::new(&CLUSTER_HELD, Subject::Cluster, message));
+                }
             }
-            ReportScope::Cluster => problems.warnings.extend(hold::warning(&host.directory.current())),
             ReportScope::Machine(machine) => {
-                let backlog = Backlog::of_machine(machine);
-                let name = || host.machine_name(machine.group.id);
-                problems.troubles.extend(backlog.parked_results_problem(name));
-                problems.warnings.extend(backlog.warning(name));
+                Backlog::of_machine(machine).report(|| host.machine_name(machine.group.id), problems);
             }
         }
     }

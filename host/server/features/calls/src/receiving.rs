@@ -19,7 +19,7 @@ pub(super) fn empty_reply(why: impl Into<String>) -> DeliverReply {
 
 /// Has the calls applied in their order, as far as that is possible now.
 pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverRequest) -> DeliverReply {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let record = host.directory.current().machines.get(&request.group).cloned();
     let (Some((machine, outgoing)), Some(record)) = (calls.machines.get_by_group(request.group), record) else {
         return empty_reply(format!("the receiver does not run on host {}", host.id()));
@@ -45,7 +45,7 @@ pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverReques
     if request.epoch == record.epoch && machine.check_epoch(request.epoch).is_err() {
         // The machine's log has a higher fence than the directory knows of. Resolving the name, as for a client's call,
         // repairs that, so that the sender's next attempt can succeed.
-        let _ = machines.resolve_for_calls(&record.name).await;
+        let _ = machines.resolver.resolve_for_calls(&record.name).await;
     }
     reply
 }

@@ -60,7 +60,7 @@ pub async fn set_secret(
     let NewSecret { machines, name, value, destinations, scheme, for_routes, overlap_s } = request;
     check_secret(&value).map_err(Refusal::bad_call)?;
     let mut destinations = forms::secret_destinations(&destinations)?;
-    let directory = cluster.current_directory(requester.deadline()).await?;
+    let directory = cluster.directory.current_state(requester.deadline()).await?;
     let secrets = directory.rules_for_operators(RuleKind::Secret, None);
     let existing = secrets.into_iter().find(|candidate| candidate.machines == machines && candidate.name == name);
     // If the new record takes anything from the existing one, the directory must refuse it after a concurrent change.

@@ -23,11 +23,13 @@ use telegraft_proto::{
     v1::{CallResult, CallSummary},
 };
 use telegraft_raft::{Index, Role, Storage, Term};
+use telegraft_retry::Backoff;
 use telegraft_server_base::{
-    process::faults::spawn_task,
+    process::faults::{Faults, spawn_task},
     refusal::{Cause, INDEX_KEY, Refusal},
 };
 use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_controllers::{Controller, MachineKey, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::condition::{clock_problem, disk_space_problem};
 use telegraft_server_outside::{sender::SendPermit, shares::Share};
 use telegraft_server_replica::group::status::ReplicaStatus;
@@ -43,34 +45,54 @@ use crate::{
     state::{Calls, MachineCalls},
 };
 
-/// Pause after the calls could not be read, and between looks at a machine that may not send.
+/// The pauses after the calls could not be read.
+const LOAD_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
+/// Pause between looks at a machine that may not send.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The changes of a machine's calls, one message for each batch of entries. The task takes them as fast as they come.
 type Changes = mpsc::UnboundedReceiver<Vec<(Index, CallChange)>>;
 
-/// Starts a task for each machine that has calls. Runs as long as the host.
-pub async fn spawn_sender_tasks(calls: Arc<Calls>, machines: Arc<Machines>) {
-    loop {
-        let groups = calls.callers.take().await;
-        for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.get_by_group(group)) {
-            if outgoing.has_task.swap(true, Relaxed) {
-                continue;
-            }
-            let sending = SenderTask {
-                machines: Arc::downgrade(&machines),
-                calls: calls.clone(),
-                machine: machine.clone(),
-                outgoing,
-                leaders: LeaderCache::default(),
-            };
-            let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
-            machine.replica.add_task(task.clone());
-            // The replica may have stopped before it had the task.
-            if calls.machines.get(&machine).is_none() {
-                task.abort();
-            }
+/// The controller that starts a task for each machine that has calls.
+pub struct SenderStarter {
+    pub calls: Arc<Calls>,
+    /// Only for the tasks, whose calls may reach, create or drop any machine.
+    pub machines: Weak<Machines>,
+    pub faults: Faults,
+}
+
+impl Controller for SenderStarter {
+    type Key = MachineKey;
+
+    fn spec(&self) -> Spec {
+        Spec::new("call_senders", Scope::Host).scan_on_trigger(&self.calls.callers.added)
+    }
+
+    fn keys(&self) -> Vec<MachineKey> {
+        self.calls.callers.groups.lock().iter().copied().map(MachineKey).collect()
+    }
+
+    async fn reconcile(&self, key: &MachineKey, _: &Progress) -> anyhow::Result<Next> {
+        // Removed first, so that a replica which starts again during this step is listed again.
+        self.calls.callers.groups.lock().remove(&key.0);
+        let Some((machine, outgoing)) = self.calls.machines.get_by_group(key.0) else { return Ok(Next::AtNextScan) };
+        if outgoing.has_task.swap(true, Relaxed) {
+            return Ok(Next::AtNextScan);
         }
+        let sending = SenderTask {
+            machines: self.machines.clone(),
+            calls: self.calls.clone(),
+            machine: machine.clone(),
+            outgoing,
+            leaders: LeaderCache::default(),
+        };
+        let task = spawn_task("calls", self.faults.clone(), sending.run());
+        machine.replica.add_task(task.clone());
+        // The replica may have stopped before it had the task.
+        if self.calls.machines.get(&machine).is_none() {
+            task.abort();
+        }
+        Ok(Next::AtNextScan)
     }
 }
 
@@ -134,6 +156,7 @@ impl SenderTask {
     async fn lead(&self, term: Term) -> Infallible {
         // The first index whose calls no earlier leader or sender can have attempted.
         let mut own_from = None;
+        let mut load_pauses = LOAD_PAUSES;
         loop {
             let (change_sender, mut changes) = mpsc::unbounded_channel();
             let mut last_change_index =
@@ -146,12 +169,13 @@ impl SenderTask {
             let from = *own_from.get_or_insert_with(|| block_in_place(|| first_of_term(&*self.machine.log, term)));
             match self.load_sender(last_change_index, from).await {
                 Ok(sender) => {
+                    load_pauses.reset();
                     *self.outgoing.sender.lock() = Some(Box::new(sender));
                     own_from = Some(self.drive_sender(changes).await + 1);
                 }
                 Err(refusal) => {
                     tracing::debug!(group = self.machine.group.id, refusal = %chain(&refusal), "calls have to wait");
-                    sleep(POLL_INTERVAL).await;
+                    sleep(load_pauses.next_pause()).await;
                 }
             }
         }

@@ -95,12 +95,13 @@ async fn create_receiver(
     let directory = host.confirmations.recent().await?;
     let who = machine_as_client(&directory, name_in(from, &directory)?);
     let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
-    if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {
+    if let Err(unknown) = machines.first_writes.permit_first_write(&who, name, refusal.clone()) {
         return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
     }
     // Each call is tried in turn, because some may be unable to create the machine, such as those of unknown methods.
     for call in shipment.new_calls() {
         let Err(refused) = machines
+            .first_writes
             .create_by_write(&who, name, &call, shipment.first_call_time_us(), from.writes.deadline(None))
             .await
         else {
@@ -134,7 +135,7 @@ async fn next_step(from: &Machine, directory: &State, shipment: &Shipment) -> Re
 /// Takes a request to the leader of its group. Tries the leader that this host's replica knows, else the host that last
 /// answered, else a random voter, and follows one redirect.
 async fn deliver(machines: &Machines, calls: &Calls, leaders: &LeaderCache, request: DeliverRequest) -> DeliverReply {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let group = request.group;
     let any_voter = || {
         let mut voters = host.directory.current().machines.get(&group)?.voters.clone();
@@ -161,7 +162,7 @@ async fn deliver(machines: &Machines, calls: &Calls, leaders: &LeaderCache, requ
 /// Delivers calls to the host `id`, which has the receiving machine, directly if that is this host. If the host does
 /// not answer, the result is an empty reply that says so.
 async fn deliver_to_host(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     if id == host.id() {
         return receive(machines, calls, request).await;
     }

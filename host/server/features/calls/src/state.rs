@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeSet,
-    mem,
     sync::{Arc, atomic::AtomicBool},
 };
 
@@ -11,8 +10,8 @@ use parking_lot::Mutex;
 use telegraft_machine::{MachineReader, Sender};
 use telegraft_proto::internal::{AttemptsReply, CallAttempts};
 use telegraft_server_cluster::machines::per_machine::PerMachine;
+use telegraft_server_controllers::Trigger;
 use telegraft_server_outside::{keys::KeyFile, sender};
-use tokio::sync::Notify;
 
 use crate::rounds::ProposalLimiter;
 
@@ -71,8 +70,8 @@ impl Calls {
 /// The machines that have calls, and may have no task yet.
 #[derive(Default)]
 pub struct Callers {
-    groups: Mutex<BTreeSet<u64>>,
-    added: Notify,
+    pub(super) groups: Mutex<BTreeSet<u64>>,
+    pub(super) added: Trigger,
 }
 
 impl Callers {
@@ -87,12 +86,6 @@ impl Callers {
 
     fn add(&self, group: u64) {
         self.groups.lock().insert(group);
-        self.added.notify_one();
-    }
-
-    /// Waits for machines, and takes their groups.
-    pub(super) async fn take(&self) -> BTreeSet<u64> {
-        self.added.notified().await;
-        mem::take(&mut self.groups.lock())
+        self.added.wake();
     }
 }

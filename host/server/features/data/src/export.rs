@@ -14,7 +14,10 @@ use telegraft_proto::v1::{
     Consistency, ExportMachine, ExportPart, ExportedFile, export_machine::Format as RequestedFormat, export_part::Part,
 };
 use telegraft_rows::{Format, Style};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    process::tasks::spawn_request_task,
+    refusal::{Cause, Refusal},
+};
 use telegraft_server_cluster::machines::{Machines, resolved::ResolvedMachine};
 use tokio::{
     sync::mpsc,
@@ -58,7 +61,7 @@ pub async fn export(
     // An empty read waits until this host's replica is as fresh as the request demands.
     machine.reads.run("export".to_owned(), Box::new(|_| Ok(Some((0, ())))), consistency, min_index, deadline).await?;
     let (client, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    tokio::spawn(async move {
+    spawn_request_task(async move {
         let path = folder.path().join("export");
         let sent = async { send_file(write_file(&machine, what, &path, &client).await?, &path, &client).await }.await;
         // A failure to remove the folder is logged there.

@@ -47,6 +47,10 @@ pub async fn change(
     check_session(&client_id, request_id)?;
     machine.check_origin(&name, &origin, requester.deadline()).await?;
     check_repair_possible(machine, requester).await?;
+    // An older host would refuse such a statement, and its replica would then differ.
+    if sql.to_ascii_lowercase().contains("_telegraft_files") {
+        requester.require_feature(ClusterFeature::FileList, "changes that name `_telegraft_files`").await?;
+    }
     let detail = audit_text(&sql);
     let caller = requester.who.authorize_call(requester.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));

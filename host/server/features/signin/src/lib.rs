@@ -8,12 +8,14 @@
 //! | `browser` | cookies, origins, where a user may be sent, and the page of a refusal |
 //! | `flow` | what binds a provider's answer to the browser that has asked |
 //! | `provider` | a provider's endpoints, and how it differs from others |
-//! | `requests` | the requests to a provider, and which of their failures `telegraft status` shows |
+//! | `requests` | the requests to a provider, and which of their failures an operator may have to repair |
+//! | `failures` | those failures as conditions |
 //! | `user` | what counts of a provider's statements about a user |
 
 #![deny(unsafe_code)]
 
 pub mod browser;
+mod failures;
 mod flow;
 pub mod provider;
 mod requests;

@@ -28,6 +28,7 @@ use tokio::{
 };
 
 use crate::{
+    failures::Failures,
     flow::Flow,
     provider::{Endpoints, GOOGLE},
     user::User,
@@ -37,8 +38,6 @@ use crate::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an issuer's configuration is kept.
 const CONFIGURATION_CACHE_TIME: Duration = Duration::from_mins(5);
-/// How long the failure of an endpoint is reported, unless it answers again.
-const REPORT_TIME: Duration = Duration::from_hours(1);
 /// The name under which all sign-ins share the sender. No machine can have it.
 const SENDER: &str = "_sign-in";
 
@@ -48,16 +47,13 @@ pub struct SignIn {
     http: Arc<Sender>,
     /// By issuer, with the time of their request.
     endpoints_cache: Mutex<BTreeMap<String, (Instant, Arc<Endpoints>)>>,
-    /// By endpoint, with their time.
-    failures: Mutex<BTreeMap<String, (Instant, String)>>,
+    pub(crate) failures: Failures,
 }
 
 impl Feature for SignIn {
     fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         if let ReportScope::Host = subject {
-            let failures = self.failures.lock();
-            let recent = failures.values().filter(|(at, _)| at.elapsed() < REPORT_TIME);
-            problems.warnings.extend(recent.map(|(_, text)| text.clone()));
+            self.failures.conditions().into_iter().for_each(|condition| problems.add(condition));
         }
     }
 }
@@ -95,7 +91,7 @@ impl CodeExchange<'_> {
 impl SignIn {
     /// Creates the feature. `keys` protect its cookies, and decrypt the secrets of clients.
     pub fn new(keys: Arc<KeyFile>, http: Arc<Sender>) -> Arc<Self> {
-        Arc::new(Self { keys, http, endpoints_cache: Mutex::default(), failures: Mutex::default() })
+        Arc::new(Self { keys, http, endpoints_cache: Mutex::default(), failures: Failures::default() })
     }
 
     /// The endpoints of the provider `issuer`, from its OpenID configuration, which is fetched and then cached for
@@ -110,8 +106,17 @@ impl SignIn {
             return Ok(endpoints);
         }
         let url = Url::parse(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
-        let configuration = self.fetch_json(&url, None, None).await.context("its OpenID configuration")?;
-        let endpoints = Arc::new(Endpoints::from_configuration(issuer, &configuration)?);
+        let (status, configuration) =
+            self.fetch_with_status(&url, None, None).await.context("its OpenID configuration")?;
+        let endpoints = configuration
+            .context("its OpenID configuration")
+            .and_then(|configuration| Endpoints::from_configuration(issuer, &configuration));
+        // A server's own error is already recorded for the endpoint.
+        if status < 500 {
+            let cause = endpoints.as_ref().err().map(|error| format!("{error:#}"));
+            self.failures.record(issuer, cause.as_deref());
+        }
+        let endpoints = Arc::new(endpoints?);
         self.endpoints_cache.lock().insert(issuer.to_owned(), (Instant::now(), endpoints.clone()));
         Ok(endpoints)
     }
@@ -203,12 +208,7 @@ impl SignIn {
     /// Begins or ends the report of an endpoint's failure.
     fn record_outcome(&self, url: &Url, failure: Option<&str>) {
         let endpoint = format!("{}{:.200}", url.origin().ascii_serialization(), url.path());
-        let mut failures = self.failures.lock();
-        failures.retain(|known, (at, _)| *known != endpoint && at.elapsed() < REPORT_TIME);
-        if let Some(why) = failure {
-            let text = format!("sign-ins fail at {endpoint}: {why}; see docs/modules/sign-in.md");
-            failures.insert(endpoint, (Instant::now(), text));
-        }
+        self.failures.record(&endpoint, failure);
     }
 }
 
@@ -378,7 +378,7 @@ mod tests {
             let body = json!({ "error": error }).to_string();
             let (user, _) = github.trade(&[(status, body.as_str())]).await;
             assert!(user.is_err_and(|why| format!("{why:#}").ends_with(error)), "{error}");
-            let has_note = github.sign_in.failures.lock().values().any(|(_, text)| text.contains("id or secret"));
+            let has_note = github.sign_in.failures.conditions().iter().any(|one| one.message.contains("id or secret"));
             assert_eq!(has_note, is_reported, "{error}");
         }
     }

@@ -110,7 +110,7 @@ impl SignInRequest<'_> {
 
     /// The project's rules, and the cluster's secrets.
     async fn rules(&self) -> Result<(Arc<SignInRules>, Rules), Refusal> {
-        let directory = self.machines.shared().host.confirmations.recent().await?;
+        let directory = self.machines.host.confirmations.recent().await?;
         let rules = self.logins.rules(&directory, self.project).ok_or_else(|| denied("the project has no sign-in"))?;
         Ok((rules, directory.rules))
     }
@@ -255,12 +255,7 @@ impl SignInRequest<'_> {
     /// Counts and logs a failure that an operator may have to repair.
     fn record_failure(&self, provider: &SignInProvider, error: &anyhow::Error) -> Refusal {
         let why = format!("signing in with {} has failed: {}", provider.name, chain(&**error));
-        self.machines
-            .shared()
-            .host
-            .ports
-            .bounds
-            .count_refusal(Bound::RouteAccess, &format!("{}: {why:?}", self.project));
+        self.machines.host.ports.bounds.count_refusal(Bound::RouteAccess, &format!("{}: {why:?}", self.project));
         Refusal::new(Cause::IssuerDown, why)
     }
 
@@ -296,14 +291,14 @@ impl SignInRequest<'_> {
     /// Clears the browser's login cookie. If its login has not ended yet, this first ends it in the directory, so that
     /// a copy of the cookie stops working too.
     async fn sign_out(&self) -> HttpResult {
-        let directory = self.machines.shared().host.confirmations.recent().await?;
+        let directory = self.machines.host.confirmations.recent().await?;
         if let Some(login) = self.login().filter(|login| !directory.has_login_ended(login, directory.confirmation)) {
             let end =
                 EndLogins { project: login.project, principal: login.principal, only: login.id, time_us: now_us() };
             let writes = &self.machines.directory.replica.writes;
             let deadline = writes.deadline(None);
             let (index, _) = writes.submit(command(Body::EndLogins(end)), deadline).await?;
-            self.machines.shared().host.directory.wait_until(deadline, |state| state.index >= index).await;
+            self.machines.host.directory.wait_until(deadline, |state| state.index >= index).await;
         }
         let mut response = browser::json(&json!({}));
         set_cookie(&mut response, self.head, LOGIN_COOKIE, "", 0);

@@ -7,6 +7,10 @@ pub mod requests;
 
 use std::sync::Arc;
 
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::modules::{ALARMS_HELD, ALARMS_PARKED},
+};
 use telegraft_machine::ALARM_ATTEMPTS_MAX;
 use telegraft_server_base::{
     process::faults::{Faults, spawn_task},
@@ -49,20 +53,22 @@ impl Feature for Alarms {
         let held = held_alarm_count(machine);
         let name = || machine.host.machine_name(machine.group.id);
         if parked > 0 {
-            problems.troubles.push(format!(
+            let message = format!(
                 "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
                  `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them; see \
                  docs/modules/alarms.md",
                 name()
-            ));
+            );
+            problems.add(Condition::new(&ALARMS_PARKED, Subject::Machine(name()), message));
         }
         if held > 0 {
-            problems.warnings.push(format!(
+            let message = format!(
                 "the module's alarms ({held} set) are held since the restore: if the original no longer runs, \
                  `telegraft machine calls release --machine {}` \
                  lets them fire",
                 name()
-            ));
+            );
+            problems.add(Condition::new(&ALARMS_HELD, Subject::Machine(name()), message));
         }
     }
 

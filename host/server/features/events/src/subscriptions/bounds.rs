@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_conditions::{Condition, Subject, kinds::modules::SUBSCRIBERS_AT_LIMIT};
 use telegraft_config::settings::{EventSettings, Settings, format_size};
 use telegraft_machine::{LiveWork, Subscription};
 use telegraft_ports::memory::{HOST, Holder, Pressure};
@@ -104,6 +105,17 @@ impl Subscribers {
                 self.shared_statements.load(Relaxed),
             ),
         ]
+    }
+
+    /// The condition of a host that admits no further subscriber.
+    pub fn limit_condition(&self) -> Option<Condition> {
+        let max = self.settings.subscribers_max;
+        // With a limit of zero, the operator has turned subscriptions off.
+        if max == 0 || self.count.load(Relaxed) < max {
+            return None;
+        }
+        let message = format!("this host has {max} subscribers, and refuses further ones (events.subscribers_max)");
+        Some(Condition::new(&SUBSCRIBERS_AT_LIMIT, Subject::Host, message))
     }
 
     /// Counts events that were sent to a client.

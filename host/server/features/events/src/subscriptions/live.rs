@@ -62,7 +62,7 @@ impl LiveStream {
         caller: Option<Caller>,
         timeout: Option<Duration>,
     ) -> Result<Self, Refusal> {
-        let machine = machines.resolve_for_calls(&name).await?;
+        let machine = machines.resolver.resolve_for_calls(&name).await?;
         if !(1..=READS_MAX).contains(&reads.len()) {
             return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
         }

@@ -14,8 +14,9 @@ use telegraft_machine::{LiveLane, LiveReads};
 use telegraft_ports::Cancellation;
 use telegraft_proto::v1::Consistency;
 use telegraft_raft::Index;
+use telegraft_retry::Backoff;
 use telegraft_server_base::{
-    process::simulated::SimulatedConditions,
+    process::{faults::spawn_task, simulated::SimulatedConditions},
     refusal::{Cause, Refusal, subscription_ended},
 };
 use telegraft_server_replica::process::threads::cpu_time;
@@ -31,8 +32,8 @@ use super::{
 
 /// Time after which a turn of the quick lane is canceled, which moves the client that holds it up to the slow lane.
 const QUICK_TURN_MAX: Duration = Duration::from_millis(100);
-/// Pause after a turn that could not run.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pauses after turns that could not run.
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_millis(500));
 /// How long a turn may be due, beyond its time limit, before the streams end. The threads for reads may hang on a disk.
 const TURN_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
@@ -60,7 +61,7 @@ impl LiveHub {
         let reads = LiveReads::new(stored.reader.clone(), move |lane| notified[lane as usize].notify_one());
         let (closed, first) = watch::channel(None);
         let hub = Arc::new(Self { stored, reads, closed, due_since: Arc::default() });
-        tokio::spawn(run(hub.clone(), due));
+        spawn_task("live reads", hub.stored.faults.clone(), run(hub.clone(), due));
         (hub, first)
     }
 
@@ -78,6 +79,7 @@ impl LiveHub {
     /// notified when that begins.
     async fn run_lane(&self, lane: LiveLane, due: &Notify) {
         let mut earliest = Instant::now();
+        let mut retry_pauses = RETRY_PAUSES;
         let throttle = &self.stored.subscribers.live_throttles[lane as usize];
         loop {
             if self.reads.index_for_next_turn(lane).is_none() {
@@ -95,8 +97,11 @@ impl LiveHub {
             let _permit = throttle.acquire_permit().await;
             let requested_at = Instant::now();
             earliest = match self.run_turn(lane, needed).await {
-                Ok(time) => throttle.spend(requested_at, time),
-                Err(_) => Instant::now() + RETRY_PAUSE,
+                Ok(time) => {
+                    retry_pauses.reset();
+                    throttle.spend(requested_at, time)
+                }
+                Err(_) => Instant::now() + retry_pauses.next_pause(),
             };
         }
     }

@@ -47,14 +47,18 @@ use telegraft_server_base::{
     refusal::{Cause, INDEX_KEY, OLDEST_KEY, ORIGIN_KEY, Refusal, subscription_ended},
     telemetry::page::{Labels, Page},
 };
-use telegraft_server_cluster::machines::{Feature, Machine, Machines, per_machine::PerMachine};
+use telegraft_server_cluster::machines::{
+    Feature, Machine, Machines,
+    per_machine::PerMachine,
+    problems::{Problems, ReportScope},
+};
 use telegraft_server_replica::routing::reads::until_linearizable;
 
 use self::{
     bounds::Subscribers,
     hub::Hub,
     live_hub::{CloseReceiver, LiveHub},
-    polls::Polls,
+    polls::{Poller, Polls},
     stored::EventSource,
 };
 pub use self::{event::Event, subscriber::Subscriber};
@@ -91,17 +95,18 @@ impl Subscriptions {
 
     /// Ends all subscriptions, and refuses further ones, because the host stops.
     pub fn close(&self) {
-        self.machines.running.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
+        self.machines.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
     }
 }
 
 impl Feature for Subscriptions {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        spawn_task("polls", machines.shared().faults.clone(), self.polls.clone().serve(machines.clone()));
+        let host = machines.host.clone();
+        machines.controllers.start(Poller { polls: self.polls.clone(), host, running: machines.running.clone() });
     }
 
-    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.machines.insert(machine, MachineEvents::new(machine, self));
+    fn replica_starts(&self, machine: &Arc<Machine>, faults: &Faults) {
+        self.machines.insert(machine, MachineEvents::new(machine, self, faults.clone()));
     }
 
     fn replica_stops(&self, machine: &Machine) {
@@ -110,10 +115,18 @@ impl Feature for Subscriptions {
         }
     }
 
+    fn report(&self, _: &Machines, scope: ReportScope<'_>, problems: &mut Problems) {
+        if let ReportScope::Host = scope
+            && let Some(condition) = self.subscribers.limit_condition()
+        {
+            problems.add(condition);
+        }
+    }
+
     fn metrics(&self, _: &Machines, page: &mut Page) {
         page.add_rows(self.subscribers.metrics());
         let count = |events: &MachineEvents| events.live_hub().map_or(0, |hub| hub.reads.count() as u64);
-        let reads = self.machines.running.all().iter().map(|(_, events)| count(events)).sum();
+        let reads = self.machines.all().iter().map(|(_, events)| count(events)).sum();
         page.add_rows([("live_reads", "Different reads that are live on this host.", reads)]);
         let help = "Time from applying a change until a waiting client's live results are ready.";
         page.add_histograms("telegraft_live_delay_seconds", help, [(Labels::new(), &self.subscribers.live_delays)]);
@@ -131,7 +144,11 @@ pub struct MachineEvents {
 
 impl MachineEvents {
     /// Creates the events of a machine. They cost nothing until there is a subscriber.
-    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscriptions: &Subscriptions) -> Self {
+    fn new(
+        Machine { host, group, node, reader, reads, .. }: &Machine,
+        subscriptions: &Subscriptions,
+        faults: Faults,
+    ) -> Self {
         let stored = EventSource {
             host: host.clone(),
             group: group.clone(),
@@ -141,6 +158,7 @@ impl MachineEvents {
             polls: subscriptions.polls.clone(),
             is_stale: false.into(),
             subscribers: subscriptions.subscribers.clone(),
+            faults,
         };
         Self { stored: Arc::new(stored), hub: Mutex::new(Ok(Weak::new())), live: Mutex::new(Ok(Weak::new())) }
     }
@@ -306,7 +324,7 @@ impl MachineEvents {
             return Ok((hub, id));
         }
         let (hub, id) = Hub::open(self.stored.clone());
-        tokio::spawn(upkeep::run(hub.clone()));
+        spawn_task("subscriptions", self.stored.faults.clone(), upkeep::run(hub.clone()));
         *current = Ok(Arc::downgrade(&hub));
         Ok((hub, id))
     }

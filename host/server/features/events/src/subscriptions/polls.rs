@@ -14,10 +14,11 @@ use parking_lot::Mutex;
 use telegraft_proto::internal::LogEndsRequest;
 use telegraft_raft::{ConfState, Index, NodeId};
 use telegraft_server_base::process::periodic;
-use telegraft_server_cluster::machines::{Machines, for_peers::log_ends};
-use telegraft_server_member::calling::client::Call;
+use telegraft_server_cluster::machines::RunningMachines;
+use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec, Trigger};
+use telegraft_server_member::{calling::client::Call, host::state::HostState};
 use telegraft_server_replica::group::state::GroupState;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::oneshot;
 
 /// Interval of the polls.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +36,7 @@ struct PollRequest {
 pub struct Polls {
     /// Those for the next poll. Each hub waits for one at a time.
     requests: Mutex<Vec<PollRequest>>,
-    requested: Notify,
+    requested: Trigger,
 }
 
 impl Polls {
@@ -44,48 +45,69 @@ impl Polls {
     pub async fn next(&self, group: &GroupState) -> Option<Index> {
         let (answer, answered) = oneshot::channel();
         let members = group.members();
-        self.requests.lock().push(PollRequest { group: group.id, members, answer });
-        self.requested.notify_one();
-        answered.await.ok()?
-    }
-
-    /// Polls whenever there are questions.
-    pub async fn serve(self: Arc<Self>, machines: Arc<Machines>) {
-        loop {
-            self.requested.notified().await;
-            periodic::wait(INTERVAL).await;
-            let questions = std::mem::take(&mut *self.requests.lock());
-            let mut groups_by_host = BTreeMap::<NodeId, BTreeSet<u64>>::new();
-            for PollRequest { group, members, .. } in &questions {
-                for voter in members.voters.iter().chain(&members.voters_outgoing) {
-                    groups_by_host.entry(*voter).or_default().insert(*group);
-                }
-            }
-            let asking = groups_by_host
-                .into_iter()
-                .map(|(id, groups)| fetch_log_ends(&machines, id, groups.into_iter().collect()));
-            let ends: BTreeMap<_, _> = join_all(asking).await.into_iter().collect();
-            for PollRequest { group, members, answer } in questions {
-                // The hub may have closed.
-                let _ = answer.send(committed_max(&members, |id| ends.get(&id)?.get(&group).copied()));
-            }
+        let is_first = {
+            let mut requests = self.requests.lock();
+            requests.push(PollRequest { group: group.id, members, answer });
+            requests.len() == 1
+        };
+        if is_first {
+            self.requested.wake();
         }
+        answered.await.ok()?
     }
 }
 
-/// Where a host's logs end, by their groups, as far as it tells.
-async fn fetch_log_ends(machines: &Machines, id: NodeId, groups: Vec<u64>) -> (NodeId, BTreeMap<u64, Index>) {
-    let host = &machines.shared().host;
-    let reply = if id == host.id() {
-        log_ends(machines, &groups)
-    } else {
-        Call::to(host, id)
-            .with_timeout(TIMEOUT)
-            .log_ends(LogEndsRequest { groups: groups.clone() })
-            .await
-            .unwrap_or_default()
-    };
-    (id, groups.into_iter().zip(reply.last_indexes).filter(|(_, last)| *last != 0).collect())
+/// The controller that polls while hubs have questions.
+pub struct Poller {
+    pub polls: Arc<Polls>,
+    pub host: Arc<HostState>,
+    pub running: Arc<RunningMachines>,
+}
+
+impl Poller {
+    /// Where a host's logs end, by their groups, as far as it tells.
+    async fn fetch_log_ends(&self, id: NodeId, groups: Vec<u64>) -> (NodeId, BTreeMap<u64, Index>) {
+        let reply = if id == self.host.id() {
+            self.running.log_ends(&groups)
+        } else {
+            let request = LogEndsRequest { groups: groups.clone() };
+            // A majority is enough, so a host that does not answer is no failure of the poll.
+            Call::to(&self.host, id).with_timeout(TIMEOUT).log_ends(request).await.unwrap_or_default()
+        };
+        (id, groups.into_iter().zip(reply.last_indexes).filter(|(_, last)| *last != 0).collect())
+    }
+}
+
+impl Controller for Poller {
+    type Key = ();
+
+    fn spec(&self) -> Spec {
+        Spec::new("subscription_polls", Scope::Host).scan_on_trigger(&self.polls.requested).retry_pause_max(INTERVAL)
+    }
+
+    fn keys(&self) -> Vec<()> {
+        if self.polls.requests.lock().is_empty() { Vec::new() } else { vec![()] }
+    }
+
+    async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
+        // Collects the questions of all hubs. A hub asks again as soon as it has its answer.
+        periodic::wait(INTERVAL).await;
+        let questions = std::mem::take(&mut *self.polls.requests.lock());
+        let mut groups_by_host = BTreeMap::<NodeId, BTreeSet<u64>>::new();
+        for PollRequest { group, members, .. } in &questions {
+            for voter in members.voters.iter().chain(&members.voters_outgoing) {
+                groups_by_host.entry(*voter).or_default().insert(*group);
+            }
+        }
+        let asking =
+            groups_by_host.into_iter().map(|(id, groups)| self.fetch_log_ends(id, groups.into_iter().collect()));
+        let ends: BTreeMap<_, _> = join_all(asking).await.into_iter().collect();
+        for PollRequest { group, members, answer } in questions {
+            // The hub may have closed.
+            let _ = answer.send(committed_max(&members, |id| ends.get(&id)?.get(&group).copied()));
+        }
+        Ok(Next::AtNextScan)
+    }
 }
 
 /// The highest index that can be committed, by the known ends of the voters' logs. `None` unless a majority's are

@@ -9,7 +9,10 @@ use telegraft_machine::{MachineReader, OutsideWindow, Position, Subscription};
 use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::Consistency;
 use telegraft_raft::Index;
-use telegraft_server_base::refusal::{Cause, OLDEST_KEY, Refusal};
+use telegraft_server_base::{
+    process::{faults::Faults, tasks::spawn_in},
+    refusal::{Cause, OLDEST_KEY, Refusal},
+};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
     group::{inbox::NodeHandle, state::GroupState},
@@ -41,6 +44,8 @@ pub struct EventSource {
     pub is_stale: AtomicBool,
     /// What the subscribers of all machines hold.
     pub subscribers: Arc<Subscribers>,
+    /// Stops the host if the task of a hub panics. Its streams would otherwise stay open, and get nothing.
+    pub faults: Faults,
 }
 
 /// The next events of a subscription.
@@ -95,7 +100,7 @@ impl EventSource {
     ) -> Result<T, Refusal> {
         let source = self.clone();
         let mut task = JoinSet::new();
-        task.spawn(async move {
+        spawn_in(&mut task, async move {
             // Waits before taking a permit, because the machine may be busy with a long write.
             source.group.until_visible(needed, deadline).await;
             let permit = source.subscribers.acquire_read_permit(deadline).await?;

@@ -34,11 +34,11 @@ pub async fn begin(
     timeout: Option<Duration>,
     connection_class: ConnectionClass,
 ) -> Result<Subscriber, Refusal> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     check_selection(&watch)?;
     subscriptions.subscribers.check_topics(watch.topics.len(), watch.prefixes.len(), &host.ports.bounds)?;
     let WatchEvents { machine: name, topics, after, prefixes, method, request } = watch;
-    let machine = machines.resolve_for_calls(&name).await?;
+    let machine = machines.resolver.resolve_for_calls(&name).await?;
     let events = subscriptions.of_machine(&machine)?;
     let deadline = machine.writes.deadline(timeout);
     let after = events.parse_position(&after, deadline).await?;

@@ -6,15 +6,16 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
 use telegraft_directory::{progress_in, request_bytes};
-use telegraft_machine::{Attempt, MachineReader, OutsideWindow, Position, RetryPauses, RetryState};
+use telegraft_machine::{Attempt, MachineReader, OutsideWindow, Position};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
     internal::{MachineRecord, Source, WebhookProgress, WebhookRecord},
     v1::Consistency,
 };
 use telegraft_raft::{Index, Term};
+use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
+use telegraft_server_cluster::machines::{Machine, RunningMachines, hold::Activity};
 use telegraft_server_outside::sender::Sender;
 use tokio::{
     sync::{Mutex, Semaphore, watch},
@@ -28,7 +29,9 @@ use super::{
 };
 
 /// The pauses after failed attempts.
-const PAUSES: RetryPauses = RetryPauses { first_ms: 250, max_ms: 60_000 };
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_mins(1));
+/// The pause after this host could not make an attempt. It does not grow, because the endpoint has not failed.
+const POSTPONED_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pause of a machine that is getting another name.
 const NAME_PAUSE: Duration = Duration::from_millis(250);
@@ -88,23 +91,12 @@ impl Deliveries {
 
 /// Whether a webhook waits for the release of a machine. A webhook from before a recovery of the cluster is never held,
 /// so that its delivery starts and reports that it has stopped.
-pub(super) fn is_held(machines: &Machines, machine: &Machine, webhook: &WebhookRecord) -> bool {
+pub(super) fn is_held(running: &RunningMachines, machine: &Machine, webhook: &WebhookRecord) -> bool {
     let host = &machine.host;
     let is_in_copy = webhook.is_restored
-        && (host.directory.current().holds_new_machines
-            || machines.running.main().is_none_or(|main| main.call_summary().held));
+        && (host.directory.current().holds_new_machines || running.main().is_none_or(|main| main.call_summary().held));
     machine.hold.holds_back(Activity::Webhook(webhook, is_in_copy), &machine.reader.call_totals())
         && webhook.origin == host.origin(webhook.group)
-}
-
-/// The retry policy for the next request. Its pauses have jitter, so that the machines of a prefix do not all retry at
-/// once.
-fn new_retry_policy() -> RetryState {
-    let percent = rand::random_range(75..=100);
-    RetryState::until_accepted(RetryPauses {
-        first_ms: PAUSES.first_ms * percent / 100,
-        max_ms: PAUSES.max_ms * percent / 100,
-    })
 }
 
 /// Why a webhook sends nothing more.
@@ -136,8 +128,8 @@ pub struct Delivery {
     begins_by: Option<Index>,
     /// Number of failed attempts at the present size of requests.
     attempts: u32,
-    /// The attempts since the endpoint has last accepted a request.
-    retries: RetryState,
+    /// The pauses since the endpoint has last accepted a request.
+    pauses: Backoff,
     /// What the machine was restored from; empty if it was not.
     source: Source,
     /// The entry after which it begins at the earliest.
@@ -181,7 +173,7 @@ impl Delivery {
             progress,
             begins_by,
             attempts: 0,
-            retries: new_retry_policy(),
+            pauses: PAUSES,
             source,
             begins_after,
             size,
@@ -425,7 +417,7 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        self.retries = new_retry_policy();
+        self.pauses.reset();
         self.attempts = 0;
     }
 
@@ -437,7 +429,10 @@ impl Delivery {
             self.progress.failure = failure;
             self.report();
         }
-        Duration::from_micros(self.retries.record_attempt(&attempt.0, 0).unwrap_or_default())
+        match attempt.0 {
+            Attempt::Postponed(_) => POSTPONED_PAUSE,
+            _ => self.pauses.next_pause().max(attempt.retry_after()),
+        }
     }
 
     /// Queues the present progress for the next report to the directory.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use telegraft_conditions::{Condition, Subject, kinds::modules::WEBHOOK_HELD};
 use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP, State, lag_us, old_secret, progress_in, request_bytes};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
@@ -10,7 +11,10 @@ use telegraft_proto::{
     v1::{NewWebhook, UpdateWebhook, Webhook, WebhookMachines},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use telegraft_server_cluster::{
+    machines::{Machines, problems::Problems},
+    requester::Requester,
+};
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::forms::webhook_urls;
 
@@ -54,7 +58,7 @@ pub async fn create(
         record.machines = machine;
         record.since_us = requester.host.clock.now_us();
     } else {
-        let machine = machines.resolve_for_calls(&machine).await?;
+        let machine = machines.resolver.resolve_for_calls(&machine).await?;
         let Position { index, number } =
             first_position(&*subscriptions.of_machine(&machine)?, &after, requester.deadline()).await?;
         machine.check_name()?;
@@ -133,7 +137,7 @@ async fn require_webhook_options(machines: &Machines, requester: &Requester<'_>)
 
 /// A webhook for clients, with a summary of its machines if it is for a prefix.
 fn webhook_summary(machines: &Machines, record: &WebhookRecord) -> Webhook {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let directory = host.directory.current();
     let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let held = number(
@@ -156,21 +160,23 @@ fn webhook_summary(machines: &Machines, record: &WebhookRecord) -> Webhook {
     Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), held, ..worst }
 }
 
-/// A warning for each webhook that waits for a release. Its events leave the machines' windows meanwhile.
-pub fn held_warnings(machines: &Machines, directory: &State) -> Vec<String> {
+/// Reports each webhook that waits for a release. Its events leave the machines' windows meanwhile.
+pub(super) fn report_held(machines: &Machines, directory: &State, problems: &mut Problems) {
     let is_waiting = |record: &WebhookRecord| {
         directory.webhook_machines(record).any(|machine| waits_for_release(machines, machine, record))
     };
-    let warning = |name: &str| {
-        format!("the webhook {name} waits for the release of a held machine: see `telegraft webhook list`")
-    };
-    directory.webhooks.values().filter(|record| is_waiting(record)).map(|record| warning(&record.name)).collect()
+    for record in directory.webhooks.values().filter(|record| is_waiting(record)) {
+        let name = &record.name;
+        let message =
+            format!("the webhook {name} waits for the release of a held machine: see `telegraft webhook list`");
+        problems.add(Condition::new(&WEBHOOK_HELD, Subject::Webhook(name.clone()), message));
+    }
 }
 
 /// Whether this host's replica of a machine shows that a webhook waits for a release.
 fn waits_for_release(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
     (record.needs_release || webhook.is_restored)
-        && machines.running.by_group(record.group).is_some_and(|machine| is_held(machines, &machine, webhook))
+        && machines.running.by_group(record.group).is_some_and(|machine| is_held(&machines.running, &machine, webhook))
 }
 
 /// A webhook with its progress in one machine, and without its secrets.
