@@ -27,6 +27,7 @@ export async function replicasOf(hosts: Member[], machines: string[]) {
   return lists.flatMap(
     (list) =>
       list?.status?.machines.map((status, place) => ({
+        host: list.status!,
         hostId: list.status!.hostId,
         status,
         activity: list.activity[place],
@@ -50,6 +51,3 @@ export function RoleBadge({ status }: { status: MachineStatus }) {
   const tone = status.role === Role.LEADER ? "accent" : status.role === Role.CANDIDATE ? "warn" : "plain";
   return <Badge tone={tone}>{Role[status.role]?.toLowerCase()}</Badge>;
 }
-
-export const problemsOf = (status?: MachineStatus) =>
-  status ? [status.halted, ...status.troubles, ...status.alarms].filter(Boolean) : [];

@@ -29,16 +29,18 @@ test("a wrong token is refused, and the right one shows the cluster", async () =
   await inspect(page, "sign-in");
   await signIn(page, ADMIN);
   await seen(page, "3 of 3");
-  await row(page, "leader").waitFor();
+  await row(card(page, "Hosts"), "leader").waitFor();
+  await seen(page.locator(".tiles"), "1 host");
+  await seen(row(card(page, "Background work"), "call_senders"), "each host");
   await page.getByRole("img", { name: "All links are up" }).waitFor();
 });
 
 test("a drain is shown until the host resumes", async () => {
-  await button(row(page, "Host 3"), "Drain").click();
+  await button(row(card(page, "Hosts"), "Host 3"), "Drain").click();
   await confirm(page, "Drain");
   await seen(page.getByRole("log"), "Host 3 is drained");
   await inspect(page, "cluster");
-  await button(row(page, "Host 3"), "Resume").click();
+  await button(row(card(page, "Hosts"), "Host 3"), "Resume").click();
   await confirm(page, "Resume");
   await stage.untilAllVote();
 });
@@ -284,8 +286,9 @@ test("the calls of a restored machine are released, retried and canceled", async
 
   const own = await stage.open(stage.hosts[0], "/ui");
   await signIn(own, ADMIN);
-  const notice = row(card(own, "Machines that need attention"), "the machine is held");
-  await notice.waitFor();
+  const notice = row(card(own, "Conditions"), "the machine is held");
+  await seen(notice, "warning");
+  await seen(notice, "Otherwise cancel the calls.");
   await inspect(own, "cluster-held");
   await notice.getByRole("link", { name: "copy" }).click();
   await visit(own, "Outgoing calls");
@@ -401,7 +404,7 @@ test("the page leaves a host that hangs", async () => {
 test("two people on different hosts see every message once and in order, while the leader is killed", async () => {
   await visit(page, "Cluster");
   await until(() => stage.call("telegraft.v1.Cluster/TransferLeader", { to: 1 }));
-  await seen(row(page, "Host 1"), "leader");
+  await seen(row(card(page, "Hosts"), "Host 1"), "leader");
   async function enter(name, host) {
     const { token } = await stage.call("telegraft.v1.Access/CreateToken", { name, grants: ["write@main"] });
     const own = await stage.open(host, "/ui/chat");
@@ -451,7 +454,10 @@ test("two people on different hosts see every message once and in order, while t
 
   // The console was opened on the killed host too.
   await seen(page.getByRole("banner"), /:\d+[12]0$/);
-  await seen(row(page, "Host 1"), "down");
+  await seen(row(card(page, "Hosts"), "Host 1"), "down");
+  await seen(row(card(page, "Conditions"), "host_unreachable"), "error");
+  await seen(page.locator(".tiles"), "0 hosts");
+  await inspect(page, "cluster-conditions");
   await seen(page.getByRole("log"), /Host [23] was elected leader of main/);
   await inspect(page, "cluster-failed");
 });

@@ -1,18 +1,18 @@
-// The hosts, the links between them, and what changes while the page is open.
+// What is wrong, the hosts, the links between them, their background work, and what changes while the page is open.
 
 import { Monitor } from "../../generated/telegraft/v1/monitor_pb";
-import { ChangeHost_Change, Cluster, HostState } from "../../generated/telegraft/v1/telegraft_pb";
+import { ChangeHost_Change, Cluster, HostState, type HostStatus } from "../../generated/telegraft/v1/telegraft_pb";
+import { Conditions, mergeConditions } from "../conditions";
 import { announce, confirm } from "../dialogs";
 import { bytes, count, counted, duration, rounded, time } from "../format";
-import { RoleBadge, lagOf, leaderOf, listHosts, orNothing, problemsOf, type Member } from "../hosts";
+import { RoleBadge, lagOf, leaderOf, listHosts, orNothing, type Member } from "../hosts";
 import { Badge, Card, Empty, Failure, Heading, Table, Tiles, type Tone } from "../parts";
-import { Link } from "../route";
 import { askAt, change, members } from "../session";
 import { useLoad } from "../store";
+import { Controllers } from "./controllers";
 
 const PAUSE_MS = 1000;
 const CHANGES_MAX = 50;
-const NOTICES_MAX = 20;
 const HOUR_US = 3_600_000_000n;
 
 type Seen = Awaited<ReturnType<typeof look>>;
@@ -29,7 +29,7 @@ async function look(
   },
 ) {
   const [replicas, activity, links, sampled] = await Promise.all([
-    orNothing(askAt(member.address, Monitor.method.replicas, { machines: [machine] })),
+    orNothing(askAt(member.address, Monitor.method.replicas, { machines: [machine], overview: true })),
     orNothing(askAt(member.address, Monitor.method.activity, {})),
     orNothing(askAt(member.address, Cluster.method.hosts, {})),
     orNothing(askAt(member.address, Monitor.method.samples, { afterUs: before?.sampledUs })),
@@ -145,60 +145,39 @@ function drainOrResume(host: Seen) {
   );
 }
 
-/** What the leaders say about the alarms, webhooks and calls of all machines. */
-function Notices({ hosts }: { hosts: Seen[] }) {
-  const machines = hosts.flatMap((host) => host.activity?.machines ?? []);
-  const all = machines.flatMap(({ name, notices }) => notices.map((text) => ({ name, text })));
-  if (!all.length) return null;
-  all.sort((one, other) => one.name.localeCompare(other.name));
+/** How many more failures the cluster can take, by the host that sees the fewest. */
+function marginOf(hosts: HostStatus[]) {
+  const margins = hosts.flatMap(({ margin }) => margin ?? []);
+  margins.sort((one, other) => other.machinesWithoutMajority - one.machinesWithoutMajority || one.hosts - other.hosts);
+  const least = margins.at(0);
+  if (!least) return undefined;
+  const zones = margins.flatMap((margin) => margin.zones ?? []);
+  const further = least.weakestCount - least.weakestMachines.length;
+  const weakest = least.weakestMachines.join(", ") + (further > 0 ? ` and ${count(further)} more` : "");
   return (
-    <Card
-      title="Machines that need attention"
-      flush
-      tools={
-        all.length > NOTICES_MAX && <span class="muted">{`The first ${NOTICES_MAX} of ${count(all.length)}`}</span>
-      }
-    >
-      <Table
-        label="List of notices"
-        rows={all.slice(0, NOTICES_MAX)}
-        columns={[
-          [
-            "Machine",
-            ({ name }) => (
-              <Link page="machine" machine={name}>
-                {name}
-              </Link>
-            ),
-          ],
-          ["Notice", ({ text }) => text, "wide"],
-        ]}
-      />
-    </Card>
+    <>
+      {counted(least.hosts, "host")}
+      {zones.length > 0 && `, ${counted(Math.min(...zones), "zone")}`}
+      <br />
+      <small>{`${least.machinesWithoutMajority ? "No majority" : "Least margin"}: ${weakest}`}</small>
+    </>
   );
 }
 
-function warningsOf(host: Seen) {
-  // The two replies may differ in a duration.
-  const plain = (text: string) => text.replace(/\d+\w*/g, "");
-  const listed = host.activity?.machines.find(({ name }) => name === host.status?.machine)?.notices ?? [];
-  const isListed = (text: string) => listed.some((notice) => plain(notice) === plain(text));
-  const unreachable = members.includes(host.clientAddress)
+/** Why the page lacks the conditions of a host that runs. */
+function whyUnseen(host: Seen) {
+  const why = members.includes(host.clientAddress)
     ? "it is connected to the cluster, but this browser gets no answer from its client address"
     : "it has joined after this page was loaded: reload the page to see it";
-  const all = [
-    host.activity?.notReady,
-    ...(host.own?.alarms ?? []),
-    ...problemsOf(host.status).filter((text) => !isListed(text)),
-    !host.own && host.connected && unreachable,
-  ];
-  return [...new Set(all.filter(Boolean))].map((text) => `Host ${host.hostId}: ${text}`);
+  return `Host ${host.hostId}: ${why}`;
 }
 
 export function ClusterPage({ machine }: { machine: string }) {
   const { value: view, error } = useLoad<View>((before) => load(machine, before), [machine], PAUSE_MS);
   const hosts = view?.hosts ?? [];
-  const own = hosts.find((host) => host.own)?.own;
+  const statuses = hosts.flatMap((host) => host.own ?? []);
+  const own = statuses.at(0);
+  const omittedCounts = statuses.flatMap(({ conditions }) => Object.values(conditions?.omitted ?? {}));
   const total = (of: (host: Seen) => number, show: (sum: number) => string) =>
     hosts.some((host) => host.activity) ? show(hosts.reduce((sum, host) => sum + of(host), 0)) : undefined;
   return (
@@ -215,6 +194,7 @@ export function ClusterPage({ machine }: { machine: string }) {
       <Tiles
         items={[
           ["Hosts up", view && `${hosts.filter((host) => host.own || host.connected).length} of ${hosts.length}`],
+          ["Can still lose", marginOf(statuses)],
           ["Machines with a leader", total((host) => Number(host.activity?.machinesLeading ?? 0), count)],
           ["Writes per second", total((host) => host.writes, rounded)],
           ["Reads per second", total((host) => host.reads, rounded)],
@@ -224,7 +204,7 @@ export function ClusterPage({ machine }: { machine: string }) {
           ],
         ]}
       />
-      <Notices hosts={hosts} />
+      <Conditions rows={mergeConditions(statuses)} omitted={omittedCounts.reduce((sum, one) => sum + Number(one), 0)} />
       <Card title="Hosts" flush>
         <Table
           label="List of hosts"
@@ -287,9 +267,12 @@ export function ClusterPage({ machine }: { machine: string }) {
           </Card>
         </div>
       )}
-      {hosts.flatMap(warningsOf).map((text) => (
-        <p class="notice warn">{text}</p>
-      ))}
+      {hosts
+        .filter((host) => !host.own && host.connected)
+        .map((host) => (
+          <p class="notice warn">{whyUnseen(host)}</p>
+        ))}
+      <Controllers hosts={statuses} />
     </>
   );
 }

@@ -1,9 +1,10 @@
 // One machine: its replicas and its limits.
 
 import { Cluster, Machines, Role } from "../../generated/telegraft/v1/telegraft_pb";
+import { Conditions, mergeConditions } from "../conditions";
 import { announce, confirm } from "../dialogs";
 import { bytes, count, named } from "../format";
-import { RoleBadge, lagOf, leaderOf, listHosts, problemsOf, replicasOf } from "../hosts";
+import { RoleBadge, lagOf, leaderOf, listHosts, replicasOf } from "../hosts";
 import { Card, Failure, Field, Heading, Table, Tiles } from "../parts";
 import { ask, change } from "../session";
 import { useLoad } from "../store";
@@ -66,6 +67,12 @@ export function MachinePage({ machine }: { machine: string }) {
           ["Size of the data", known && bytes(known.databaseBytesUsed)],
         ]}
       />
+      <Conditions
+        rows={mergeConditions(
+          all.map(({ host }) => host),
+          machine,
+        )}
+      />
       <Card title="Replicas" flush>
         <Table
           label="List of replicas"
@@ -92,9 +99,6 @@ export function MachinePage({ machine }: { machine: string }) {
           ]}
         />
       </Card>
-      {all.flatMap(({ hostId, status }) =>
-        problemsOf(status).map((text) => <p class="notice warn">{`Host ${hostId}: ${text}`}</p>),
-      )}
       {replicas.value && (
         <Card title="Limits" flush>
           <Table

@@ -2,10 +2,11 @@
 
 import { useMemo, useState } from "preact/hooks";
 
-import { Machines, type MachineInfo } from "../../generated/telegraft/v1/telegraft_pb";
+import { Machines, Severity, type MachineInfo } from "../../generated/telegraft/v1/telegraft_pb";
+import { KindBadge, mergeConditions } from "../conditions";
 import { announce, confirm } from "../dialogs";
 import { bytes, count, counted, named } from "../format";
-import { leaderOf, listHosts, problemsOf, replicasOf } from "../hosts";
+import { leaderOf, listHosts, replicasOf } from "../hosts";
 import { Badge, Card, Failure, Field, Heading, Table } from "../parts";
 import { Link, go, route } from "../route";
 import { ask, change } from "../session";
@@ -93,10 +94,15 @@ export function MachinesPage() {
     const leader = leaderOf(own);
     return { info, own, leader, best: leader ?? own.at(0) };
   });
-  function state({ own, leader }: NonNullable<typeof rows>[number]) {
+  function state({ info, own, leader }: NonNullable<typeof rows>[number]) {
     if (!own.length) return replicas ? <Badge>unknown</Badge> : "";
-    if (own.some(({ status }) => problemsOf(status).length)) return <Badge tone="warn">needs attention</Badge>;
-    if (!own.some(({ status }) => status.leaderId)) return <Badge tone="bad">no leader</Badge>;
+    const worst = mergeConditions(
+      own.map(({ host }) => host),
+      info.name,
+    ).at(0)?.condition;
+    if (worst && worst.severity > Severity.INFO) return <KindBadge condition={worst} />;
+    // A short election is no condition.
+    if (!own.some(({ status }) => status.leaderId)) return <Badge>no leader</Badge>;
     return leader?.activity.quiescent ? <Badge>idle</Badge> : <Badge tone="good">running</Badge>;
   }
   const created = (name: string) => {
