@@ -75,6 +75,52 @@ async fn shared(site: &Site, old: Option<&Handshake>) -> Result<Handshake> {
     .await
 }
 
+/// Starts the hosts that are not running, and creates a cluster that orders at once. It is not healthy before that has
+/// succeeded.
+async fn create_without_certificate(site: &mut Site) -> Result<()> {
+    for id in site.cluster.ids() {
+        let host = site.cluster.host_mut(id)?;
+        if !host.is_running() {
+            host.start()?;
+        }
+        site.wait_for_status(id, "belongs to no cluster yet").await?;
+    }
+    site.ask(1, &["cluster", "init"]).await?.json()?;
+    until("three voters", PATIENCE, async || {
+        let hosts = site.hosts().await?;
+        ensure!(hosts.iter().filter(|host| host["votes"].as_u64() >= Some(2)).count() == 3, "{hosts:?}");
+        Ok(())
+    })
+    .await?;
+    site.ask(1, &["machine", "create", "shop"]).await?.json().map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_cannot_reach_the_ca_is_named_and_another_one_orders_after_the_pause() -> Result<()> {
+    let mut site = Site::prepare(3).await?;
+    let ports = PortBlock::reserve()?;
+    let ca = ports.addresses(1).client;
+    let key_file = site.cluster.folder()?.join("secrets.key");
+    fs::write(&key_file, "ab".repeat(32))?;
+    let keys = format!(
+        "[tls.acme]\nurl = 'https://{ca}/dir'\ndomains = ['{DOMAIN}']\nretry_time = '15s'\n[secrets]\nkey_file = {key_file:?}"
+    );
+    (1..=3).try_for_each(|id| site.configure(id, id, &keys))?;
+    let _programs = pebble(&site, ca, &ports)?;
+    // Host 1, which founds the cluster and so leads the directory, does not trust the CA.
+    site.cluster.host_mut(1)?.start()?;
+    process::set_variable("SSL_CERT_FILE", text(&site.client_ca()));
+    create_without_certificate(&mut site).await?;
+
+    site.wait_for_status(2, "an order has failed on host 1").await?;
+    site.wait_for_status(2, "host 1 cannot order a certificate").await?;
+    shared(&site, None).await?;
+    // Neither the runtime's retries nor the move of the duty have caused an attempt within the pause.
+    let attempts = site.cluster.host(1)?.output()?.matches("ordering a certificate").count();
+    ensure!(attempts == 1, "host 1 has made {attempts} attempts");
+    site.cluster.passed()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_orders_and_renews_one_certificate_and_reports_a_failing_ca() -> Result<()> {
     let mut site = Site::prepare(3).await?;
@@ -92,9 +138,9 @@ async fn a_cluster_orders_and_renews_one_certificate_and_reports_a_failing_ca() 
     process::set_variable("SSL_CERT_FILE", text(&site.client_ca()));
 
     let hanging = TcpListener::bind(ca)?;
-    site.create().await?;
-    site.ask(1, &["machine", "create", "shop"]).await?.json()?;
+    create_without_certificate(&mut site).await?;
     site.wait_for_status(1, "is missing: an order has failed").await?;
+    ensure!(site.ask(1, &["status"]).await?.json().is_err(), "a missing certificate does not fail `status`");
     failed(&site.ask(1, &["machine", "create", "_acme"]).await?, 1, &["begins with a letter or a digit"])?;
     drop(hanging);
 

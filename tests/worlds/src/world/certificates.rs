@@ -71,8 +71,9 @@ async fn presented(ca: &Authority, host: u8) -> Result<usize> {
 
 async fn until_noted(operator: &Operator, host: u8, text: &str) -> Result<()> {
     let is_noted = async || {
-        let notes = operator.attempt(host, "status").await?.document["notes"].to_string();
-        ensure!(notes.contains(text), "no {text:?} in {notes}");
+        // It is a note at first, and a problem when the certificate is about to expire.
+        let status = operator.attempt(host, "status").await?.document.to_string();
+        ensure!(status.contains(text), "no {text:?} in {status}");
         Ok(())
     };
     operator.stage.until("`status` does not say why a certificate is due", is_noted).await

@@ -35,6 +35,8 @@ pub struct Record {
     pub attempts: u32,
     /// Why the last finished attempt has failed. Empty after a success.
     pub failure: String,
+    /// The host that has made that attempt; 0 if an older version has written the record.
+    pub failed_host: u64,
     /// The earliest time of another attempt.
     pub next_s: u64,
     /// The digest that hosts show the CA.
@@ -63,6 +65,11 @@ impl Certificate {
         ensure!(facts.has_domain(domain), "the CA's certificate is for another name");
         ensure!(seconds(facts.expires) > now_s, "the CA's certificate has expired: check this host's clock");
         Ok(Self { begins_s: seconds(facts.valid_from), expires_s: seconds(facts.expires), ..new })
+    }
+
+    /// When three quarters of the time for its renewal have passed. That leaves a week of 90 days.
+    pub fn urgent_from_s(&self) -> u64 {
+        self.expires_s - self.expires_s.saturating_sub(self.begins_s) / 12
     }
 
     /// The form in which a port presents it.
@@ -168,6 +175,11 @@ mod tests {
             let begun = minutes(3, |record, now_s| record.succeed(certificate(now_s, now_s + days * DAY), &settings()));
             assert_eq!(begun, [0, days * 960, days * 1_920]);
         }
+    }
+
+    #[test]
+    fn a_renewal_becomes_urgent_in_the_last_twelfth_of_a_life() {
+        assert_eq!(certificate(10 * DAY, 130 * DAY).urgent_from_s(), 120 * DAY);
     }
 
     #[test]

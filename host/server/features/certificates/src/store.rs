@@ -4,10 +4,13 @@
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use telegraft_conditions::Subject;
 use telegraft_config::settings::AcmeSettings;
-use telegraft_directory::{State, command};
+use telegraft_directory::{ClusterFeature, State, command};
 use telegraft_proto::internal::{ChangeRules, Command, Rule, RuleKind, directory_command::Body};
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::machines::DirectoryHandle;
+use telegraft_server_controllers::Key;
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::KeyFile;
 
 use crate::record::Record;
@@ -18,8 +21,30 @@ const OWNER: &str = "_acme";
 /// Reads and writes records.
 #[derive(Clone)]
 pub struct Store {
-    pub machines: Arc<Machines>,
+    pub host: Arc<HostState>,
+    pub directory: DirectoryHandle,
     pub keys: Arc<KeyFile>,
+}
+
+/// One of `tls.acme.domains`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DomainKey(pub String);
+
+impl Key for DomainKey {
+    fn subject(&self) -> Option<Subject> {
+        Some(Subject::Domain(self.0.clone()))
+    }
+}
+
+/// Why the cluster orders no certificates now. `None` if it may order.
+pub fn ordering_obstacle(state: &State) -> Option<&'static str> {
+    if state.holds_new_machines {
+        Some("this cluster is a copy, and orders none before its release")
+    } else if !state.supports(ClusterFeature::AcmeChallenges) {
+        Some("the cluster orders none before all hosts run this version")
+    } else {
+        None
+    }
 }
 
 /// The secrets of all domains.
@@ -34,17 +59,20 @@ pub fn secret<'s>(state: &'s State, domain: &str) -> Option<&'s Rule> {
 
 impl Store {
     pub fn settings(&self) -> &AcmeSettings {
-        &self.machines.shared().host.settings.tls.acme
+        &self.host.settings.tls.acme
+    }
+
+    pub fn domains(&self) -> Vec<DomainKey> {
+        self.settings().domains.iter().cloned().map(DomainKey).collect()
     }
 
     pub fn now_s(&self) -> u64 {
-        self.machines.shared().host.clock.now_us() / 1_000_000
+        self.host.clock.now_us() / 1_000_000
     }
 
     /// The directory's state, as a majority confirms it.
     pub async fn current_state(&self) -> Result<Arc<State>> {
-        let state =
-            self.machines.directory.current_state(self.machines.directory.replica.writes.deadline(None)).await?;
+        let state = self.directory.current_state(self.directory.replica.writes.deadline(None)).await?;
         // Without the newest keys, storing a record could undo `telegraft secret reencrypt`. If the file is broken, its
         // earlier keys stay in use.
         let _ = self.keys.reload().await;
@@ -66,7 +94,7 @@ impl Store {
 
     /// The command that stores a record, unless the domain's secret in `state` has changed.
     pub fn put_command(&self, state: &State, domain: &str, record: &Record) -> Result<Command> {
-        let set_us = self.machines.shared().host.clock.now_us();
+        let set_us = self.host.clock.now_us();
         let rule = Rule { machines: OWNER.to_owned(), name: domain.to_owned(), set_us, ..Rule::default() };
         Ok(command(Body::ChangeRules(ChangeRules {
             kind: RuleKind::Secret.into(),
@@ -81,7 +109,7 @@ impl Store {
     /// or if the secret was removed.
     pub async fn update(&self, domain: &str, record: &Record) -> Result<bool> {
         let state = self.current_state().await?;
-        let writes = &self.machines.directory.replica.writes;
+        let writes = &self.directory.replica.writes;
         if self.decrypt_record(secret(&state, domain))?.began_s != record.began_s {
             return Ok(false);
         }
