@@ -23,8 +23,8 @@ use tower::Service;
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit of an ordinary change.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit of a call that may compile a module or migrate data.
-pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time limit of a call that may compile a module or migrate data. No call has a longer one.
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause before a call is repeated.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Number of machines that are called at once. A host lets 16 calls inspect machines at a time, and other callers need
@@ -44,6 +44,8 @@ pub struct ClusterApi {
     handler: Arc<dyn Fn(http::Request<Body>) -> ResponseFuture + Send + Sync>,
     metadata: MetadataMap,
     timeout: Option<Duration>,
+    /// Is told whenever a call has ended.
+    observer: Option<Arc<dyn Fn() + Send + Sync>>,
     /// The machines that the deployment defers. They are neither called nor waited for.
     pub(crate) deferred: Arc<BTreeSet<String>>,
 }
@@ -51,7 +53,13 @@ pub struct ClusterApi {
 impl ClusterApi {
     /// An API whose calls this function answers, such as a host's own services.
     pub fn new(answer: impl Fn(http::Request<Body>) -> ResponseFuture + Send + Sync + 'static) -> Self {
-        Self { handler: Arc::new(answer), metadata: MetadataMap::new(), timeout: None, deferred: Arc::default() }
+        Self {
+            handler: Arc::new(answer),
+            metadata: MetadataMap::new(),
+            timeout: None,
+            observer: None,
+            deferred: Arc::default(),
+        }
     }
 
     /// The API of a host. Each call gets the `metadata`, and the `timeout` instead of its usual one.
@@ -63,6 +71,12 @@ impl ClusterApi {
     #[must_use]
     pub fn deferring(self, machines: impl IntoIterator<Item = String>) -> Self {
         Self { deferred: Arc::new(machines.into_iter().collect()), ..self }
+    }
+
+    /// This API, which calls `observer` whenever a call has ended. That shows that a long deployment does not hang.
+    #[must_use]
+    pub fn observed_by(self, observer: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { observer: Some(Arc::new(observer)), ..self }
     }
 
     /// Wraps a message in a request with the caller's metadata and a time limit. `limit` applies unless the API has its
@@ -81,6 +95,9 @@ impl ClusterApi {
         limit: Duration,
     ) -> Result<T, Status> {
         let reply = tokio::time::timeout(self.timeout.unwrap_or(limit), call).await;
+        if let Some(observer) = &self.observer {
+            observer();
+        }
         reply.map_err(|_| Status::deadline_exceeded("no host has answered in time"))?.map(Response::into_inner)
     }
 }

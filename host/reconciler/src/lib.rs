@@ -27,7 +27,7 @@ mod reconcile;
 mod steps;
 mod trials;
 
-pub use api::{ClusterApi, ResponseFuture};
+pub use api::{ClusterApi, LONG_TIMEOUT, ResponseFuture};
 pub use catch_up::CatchUpError;
 pub use direct::{DeploymentFiles, DirectDeployment};
 pub use observe::Observation;

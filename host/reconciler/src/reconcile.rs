@@ -8,6 +8,7 @@ use telegraft_project::{ObservedCluster, Plan, Step};
 use telegraft_proto::v1::{
     GetRollout, Project, RevisionProgress, Rollout, revision_progress::State, rollout, rollouts_client::RolloutsClient,
 };
+use telegraft_retry::Backoff;
 use tonic::{Code, Status};
 
 use crate::{
@@ -21,8 +22,8 @@ pub(crate) const PLANS_MAX: u32 = 8;
 const MADE_LISTED_MAX: usize = 100;
 /// Maximum length of each text in that list, in characters.
 const MADE_CHARACTERS_MAX: usize = 200;
-/// Longest pause after a transient failure.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The pauses after transient failures.
+const RETRY_PAUSES: Backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(2));
 
 /// Whoever deploys a revision: the directory's leader, or the command line.
 pub trait Driver: Sync {
@@ -45,8 +46,14 @@ pub trait Driver: Sync {
 /// Continues a deployment from its `progress`, and returns its final progress. The deployment fails when the cluster
 /// refuses a step, when transient failures have lasted for `retry_timeout`, or after `PLANS_MAX` plans.
 pub async fn reconcile(driver: &impl Driver, progress: RevisionProgress, retry_timeout: Duration) -> RevisionProgress {
-    let mut reconciler =
-        Reconciler { driver, progress, fewest_steps_left: u32::MAX, failing_since: None, step_rolls_back: false };
+    let mut reconciler = Reconciler {
+        driver,
+        progress,
+        fewest_steps_left: u32::MAX,
+        failing_since: None,
+        backoff: RETRY_PAUSES,
+        step_rolls_back: false,
+    };
     let steps_undone = || Status::failed_precondition("the step was made several times, and something else undoes it");
     let mut plans = 0_u32;
     let mut last_error = steps_undone();
@@ -106,6 +113,7 @@ struct Reconciler<'d, D> {
     fewest_steps_left: u32,
     /// When the first transient failure since the last progress happened.
     failing_since: Option<Instant>,
+    backoff: Backoff,
     /// Whether the current step is itself the rollback of a rollout, so that the state "rolled back" means success.
     step_rolls_back: bool,
 }
@@ -203,11 +211,14 @@ impl<D: Driver> Reconciler<'_, D> {
     /// Reports a transient failure, and pauses before the next attempt. Returns `false`, without a pause, if such
     /// failures have lasted for `retry_timeout`.
     async fn pause_before_retry(&mut self, why: &str, retry_timeout: Duration) -> bool {
+        if self.failing_since.is_none() {
+            self.backoff.reset();
+        }
         let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         if failing_for < retry_timeout {
             self.progress.why = why.to_owned();
             self.driver.report(&self.progress);
-            tokio::time::sleep(failing_for.clamp(RETRY_PAUSE, RETRY_PAUSE_MAX)).await;
+            tokio::time::sleep(self.backoff.next_pause()).await;
         }
         failing_for < retry_timeout
     }

@@ -1,147 +1,155 @@
-//! Brings deferred machines up to date, while this host leads the directory. A revision that has finished without some
-//! machines *owes* them its changes. Each machine is retried at its own pace, so one that stays away holds up no other.
+//! The controller of deferred machines. A revision that has finished without some machines *owes* them its changes.
+//! Each machine is a key of its own, so one that stays away holds up no other.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use futures::{FutureExt as _, future::join_all};
+use anyhow::{Context as _, Result};
 use prost::Message as _;
+use telegraft_conditions::Subject;
 use telegraft_directory::OWED_REASON_BYTES_MAX;
 use telegraft_ports::truncate_text;
 use telegraft_project::owed_machines;
 use telegraft_proto::{
     internal::{ReportRevision, RevisionFence, directory_command::Body},
-    v1::{Revision, RevisionProgress},
+    v1::RevisionProgress,
 };
-use telegraft_reconciler::{CatchUpError, ClusterApi};
+use telegraft_reconciler::CatchUpError;
 use telegraft_server_access::who::Who;
-use telegraft_server_cluster::{machines::Machines, requester::Requester};
-use tokio::{
-    sync::Semaphore,
-    time::{Instant, sleep},
-};
+use telegraft_server_cluster::{machines::DirectoryHandle, requester::Requester};
+use telegraft_server_controllers::{Cancellation, Controller, Key, Next, Progress, Scope, Spec};
 
-use crate::own_api::Deployments;
+use crate::own_api::{Deployments, stall_limit};
 
-/// Interval at which this host looks whether an owed machine has been dropped, or has its hosts back. That needs no
-/// call.
+/// Interval at which this host looks whether an owed machine has its hosts back. That needs no call.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longest pause after an attempt that got no answer. The pause doubles from [`POLL_INTERVAL`].
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Pause after an attempt that got no answer.
+const PAUSE_AFTER_SILENCE: Duration = Duration::from_secs(2);
 /// Pause after a refusal. It is long because each attempt copies the machine for a dry run.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
 /// Number of machines that are tried at once, like those of a rollout.
 const CONCURRENT_MACHINES_MAX: usize = 8;
 
-/// The work of applying one revision to the machines that it owes.
-pub struct CatchUp<'a> {
-    project: &'a str,
-    revision: Revision,
-    history: Vec<Revision>,
-    /// Both act for the revision's author.
-    requester: Requester<'a>,
-    api: ClusterApi,
-    permits: Semaphore,
+/// Applies revisions to the machines that they owe.
+pub struct DeferredMachines {
+    pub deployments: Arc<Deployments>,
+    pub directory: DirectoryHandle,
 }
 
-impl<'a> CatchUp<'a> {
-    /// Reads the revision. `None` if it owes nothing, or the directory does not answer.
-    pub async fn begin(
-        deployments: &Deployments,
-        machines: &'a Machines,
-        project: &'a str,
-        number: u64,
-    ) -> Option<Self> {
-        let host = &*machines.shared().host;
-        let directory = &machines.directory.replica.writes;
-        let state = machines.directory.current_state(directory.deadline(None)).await.ok()?;
-        let record = state.owing_revisions().find(|one| one.project == project && one.number == number)?;
-        let actor = record.catch_up.as_ref()?.actor.clone();
-        let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });
-        Some(Self {
-            project,
-            revision: state.revision(project, number)?,
-            history: state.revisions(project),
-            api: deployments.api(who.clone()).ok()?,
-            requester: Requester { who, timeout: None, host, directory },
-            permits: Semaphore::new(CONCURRENT_MACHINES_MAX),
-        })
+/// A machine that a revision owes.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OwedMachineKey {
+    project: String,
+    number: u64,
+    machine: String,
+    /// A machine that is dropped becomes a new key, so it does not wait out the pause after a refusal.
+    exists: bool,
+}
+
+impl Key for OwedMachineKey {
+    fn subject(&self) -> Option<Subject> {
+        Some(Subject::Machine(self.machine.clone()))
+    }
+}
+
+impl Controller for DeferredMachines {
+    type Key = OwedMachineKey;
+
+    fn spec(&self) -> Spec {
+        Spec::new("deferred_machines", Scope::Cluster)
+            .scan_on_change(self.directory.host.directory.subscribe())
+            .scan_on_change(self.deployments.is_serving.subscribe())
+            .concurrency(CONCURRENT_MACHINES_MAX)
+            .stall_limit(stall_limit(&self.directory.host))
+            .cancellation(Cancellation::WhenObsolete)
     }
 
-    /// Works until the directory knows that no machine is owed any more.
-    pub async fn finish(&self) {
-        let mut tasks = Vec::new();
-        for machine in owed_machines(&self.revision) {
-            tasks.push(self.settle(machine).boxed());
+    fn keys(&self) -> Vec<OwedMachineKey> {
+        let mut keys = Vec::new();
+        if !*self.deployments.is_serving.borrow() {
+            return keys;
         }
-        join_all(tasks).await;
-    }
-
-    /// Brings one machine up to date, and then removes it from the revision's list of owed machines.
-    async fn settle(&self, machine: &str) {
-        self.bring_up_to_date(machine).await;
-        while !self.report(|progress| progress.owed.retain(|owed| owed.machine != machine)).await {
-            sleep(POLL_INTERVAL).await;
+        let state = self.directory.host.directory.current();
+        for record in state.owing_revisions() {
+            let Some(revision) = state.revision(&record.project, record.number) else { continue };
+            keys.extend(owed_machines(&revision).map(|machine| OwedMachineKey {
+                project: record.project.clone(),
+                number: record.number,
+                machine: machine.to_owned(),
+                exists: state.machine(machine).is_some(),
+            }));
         }
+        keys
     }
 
-    /// Works until a machine has the revision, or no longer exists.
-    async fn bring_up_to_date(&self, machine: &str) {
-        let project = self.project;
-        let number = self.revision.number;
-        let mut pause = POLL_INTERVAL;
-        let mut next_attempt = Instant::now();
-        while let Some(has_majority) = self.has_majority(machine) {
-            if !has_majority || Instant::now() < next_attempt {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
-            let permit = self.permits.acquire().await;
-            let attempt = self.api.catch_up(project, &self.revision, &self.history, machine).boxed().await;
-            drop(permit);
-            match attempt {
-                Ok(()) => return tracing::info!(project, number, machine, "a revision has reached a deferred machine"),
+    async fn reconcile(&self, key: &OwedMachineKey, progress: &Progress) -> Result<Next> {
+        if self.lacks_majority(&key.machine) {
+            return Ok(Next::Postponed(POLL_INTERVAL));
+        }
+        let project = key.project.as_str();
+        let number = key.number;
+        let machine = key.machine.as_str();
+        let state = self.directory.current_state(self.directory.replica.writes.deadline(None)).await?;
+        let record = state.owing_revisions().find(|one| one.project == project && one.number == number);
+        let Some(catch_up) = record.and_then(|record| record.catch_up.clone()) else { return Ok(Next::AtNextScan) };
+        let author = Who::of_revision(catch_up.actor, RevisionFence { project: project.to_owned(), number });
+        if state.machine(machine).is_some() {
+            let revision = state.revision(project, number).context("the directory lacks the revision")?;
+            let history = state.revisions(project);
+            let api = self.deployments.api_for_step(author.clone(), progress)?;
+            match Box::pin(api.catch_up(project, &revision, &history, machine)).await {
+                Ok(()) => tracing::info!(project, number, machine, "a revision has reached a deferred machine"),
+                // The machine is the cause, and the project has a condition for as long as the machine is owed.
                 Err(CatchUpError::Transient(status)) => {
                     tracing::debug!(project, number, machine, why = status.message(), "a deferred machine is not back");
-                    pause = PAUSE_MAX.min(2 * pause);
+                    return Ok(Next::Postponed(PAUSE_AFTER_SILENCE));
                 }
                 Err(CatchUpError::Refused(why)) => {
                     tracing::warn!(project, number, machine, why, "a deferred machine refuses its revision");
-                    pause = if self.report_refusal(machine, &why).await { PAUSE_AFTER_REFUSAL } else { PAUSE_MAX };
+                    self.report(key, author, |stored| note_refusal(stored, machine, &why)).await?;
+                    return Ok(Next::After(PAUSE_AFTER_REFUSAL));
                 }
             }
-            next_attempt = Instant::now() + pause;
         }
+        self.report(key, author, |stored| stored.owed.retain(|owed| owed.machine != machine)).await?;
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl DeferredMachines {
+    /// Whether a machine exists, and too few of its hosts are connected to this one.
+    fn lacks_majority(&self, machine: &str) -> bool {
+        let host = &self.directory.host;
+        host.directory.current().machine(machine).is_some_and(|record| {
+            record.voters.iter().filter(|id| !host.is_down(**id)).count() <= record.voters.len() / 2
+        })
     }
 
-    /// Whether most hosts of a machine are connected to this one; `None` if there is no such machine.
-    fn has_majority(&self, machine: &str) -> Option<bool> {
-        let state = self.requester.host.directory.current();
-        let voters = &state.machine(machine)?.voters;
-        Some(voters.iter().filter(|id| !self.requester.host.is_down(**id)).count() > voters.len() / 2)
-    }
-
-    async fn report_refusal(&self, machine: &str, why: &str) -> bool {
-        let note = |progress: &mut RevisionProgress| {
-            if let Some(owed) = progress.owed.iter_mut().find(|owed| owed.machine == machine) {
-                truncate_text(why, OWED_REASON_BYTES_MAX).clone_into(&mut owed.why);
-            }
-        };
-        self.report(note).await
-    }
-
-    /// Reports a change of the revision's progress. Returns whether the directory has it.
-    async fn report(&self, change: impl FnOnce(&mut RevisionProgress)) -> bool {
-        let number = self.revision.number;
-        let revision = self.requester.host.directory.current().revision(self.project, number);
+    /// Has the directory store a change of the revision's progress.
+    async fn report(
+        &self,
+        key: &OwedMachineKey,
+        author: Who,
+        change: impl FnOnce(&mut RevisionProgress),
+    ) -> Result<()> {
+        let host = &*self.directory.host;
+        let revision = host.directory.current().revision(&key.project, key.number);
         let stored = revision.and_then(|revision| revision.progress).unwrap_or_default();
         let mut progress = stored.clone();
         change(&mut progress);
         if progress == stored {
-            return true;
+            return Ok(());
         }
-        progress.changed_us = self.requester.host.clock.now_us();
-        let report =
-            ReportRevision { project: self.project.to_owned(), number, progress: progress.encode_to_vec().into() };
-        self.requester.change_directory(Body::ReportRevision(report)).await.is_ok()
+        progress.changed_us = host.clock.now_us();
+        let progress = progress.encode_to_vec().into();
+        let report = ReportRevision { project: key.project.clone(), number: key.number, progress };
+        let requester = Requester { who: author, timeout: None, host, directory: &self.directory.replica.writes };
+        requester.change_directory(Body::ReportRevision(report)).await.context("the outcome was not recorded")?;
+        Ok(())
+    }
+}
+
+fn note_refusal(progress: &mut RevisionProgress, machine: &str, why: &str) {
+    if let Some(owed) = progress.owed.iter_mut().find(|owed| owed.machine == machine) {
+        truncate_text(why, OWED_REASON_BYTES_MAX).clone_into(&mut owed.why);
     }
 }

@@ -1,14 +1,16 @@
-//! Drives the running revisions while this host leads the directory. The steps are made in the name of the revision's
-//! author, and their progress is reported to the directory.
+//! The controller of the running revisions. A revision's changes are made in the name of its author, and their
+//! progress is reported to the directory.
 
 use std::{
     collections::BTreeSet,
     convert::Infallible,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use anyhow::Context as _;
 use prost::Message as _;
+use telegraft_conditions::Subject;
 use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::truncate_text;
 use telegraft_project::{Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
@@ -20,7 +22,8 @@ use telegraft_proto::{
 use telegraft_reconciler::{ClusterApi, Driver, reconcile};
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::{machines::Machines, requester::Requester};
+use telegraft_server_cluster::{machines::DirectoryHandle, requester::Requester};
+use telegraft_server_controllers::{Cancellation, Controller, Key, Next, Progress, Scope, Spec};
 use tokio::{
     sync::{Mutex, OnceCell, watch},
     task::block_in_place,
@@ -29,73 +32,64 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    catching_up::CatchUp,
     hidden_values::{Hasher, rebind_command, unseal},
-    own_api::Deployments,
+    own_api::{Deployments, stall_limit},
 };
 
-/// Pause before a report of progress within a step, and before one is repeated.
+/// Pause before a report of progress, so that quick changes make one write.
 const REPORT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum length of the reason in a report, in bytes. The directory keeps no more.
 const WHY_BYTES_MAX: usize = 8 << 10;
+/// Number of projects that are deployed at a time. Most of a deployment is waiting, so this is generous.
+const CONCURRENT_REVISIONS_MAX: usize = 64;
 
-/// Sleeps while it has no revision to drive.
-pub async fn drive_revisions(deployments: &Deployments, machines: &Machines) {
-    let mut states = machines.shared().host.directory.subscribe();
-    let mut leadership = machines.directory.replica.group.watch_leadership();
-    let mut driven = BTreeSet::new();
-    let mut drivers = FuturesUnordered::new();
-    loop {
-        let state = states.borrow_and_update().clone();
-        if machines.directory.replica.group.leads() {
-            for record in state.running_revisions().chain(state.owing_revisions()) {
-                let id = (record.project.clone(), record.number);
-                if driven.insert(id.clone()) {
-                    drivers.push(drive_revision(deployments, machines, id.0, id.1).boxed());
-                }
-            }
-        } else {
-            drivers.clear();
-            driven.clear();
-        }
-        drop(state);
-        tokio::select! {
-            biased;
-            changed = leadership.changed() => if changed.is_err() { return },
-            Some(ended) = drivers.next() => driven.retain(|id| *id != ended),
-            changed = states.changed() => if changed.is_err() { return },
-        }
+/// Deploys the running revisions. One step takes a revision from its stored progress to its end.
+pub struct RunningRevisions {
+    pub deployments: Arc<Deployments>,
+    pub directory: DirectoryHandle,
+}
+
+/// One revision of a project.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RevisionKey {
+    project: String,
+    number: u64,
+}
+
+impl Key for RevisionKey {
+    fn subject(&self) -> Option<Subject> {
+        Some(Subject::Project(self.project.clone()))
     }
 }
 
-/// Drives a running revision until it has ended, or catches up on the machines that a finished one owes. Also returns,
-/// after a pause, if it cannot begin. Returns the project and the number, so that the caller knows which task has
-/// ended.
-async fn drive_revision(deployments: &Deployments, machines: &Machines, project: String, number: u64) -> (String, u64) {
-    let mut states = machines.shared().host.directory.subscribe();
-    let run = async {
-        match RevisionDriver::begin(deployments, machines, &project, number).await {
-            Some(run) => match run.finish().await {},
-            None => sleep(REPORT_PAUSE).await,
-        }
-    };
-    let catch_up = async {
-        if let Some(catch_up) = CatchUp::begin(deployments, machines, &project, number).await {
-            catch_up.finish().await;
-        }
-        sleep(REPORT_PAUSE).await;
-    };
-    let is_owing = states.borrow().is_owing(&project, number);
-    let lasts =
-        |state: &State| if is_owing { state.is_owing(&project, number) } else { state.is_running(&project, number) };
-    let ended = async { states.wait_for(|state| !lasts(state)).await.is_ok() };
-    tokio::select! {
-        biased;
-        _ = ended => {}
-        () = run, if !is_owing => {}
-        () = catch_up, if is_owing => {}
+impl Controller for RunningRevisions {
+    type Key = RevisionKey;
+
+    fn spec(&self) -> Spec {
+        Spec::new("revisions", Scope::Cluster)
+            .scan_on_change(self.directory.host.directory.subscribe())
+            .scan_on_change(self.deployments.is_serving.subscribe())
+            .concurrency(CONCURRENT_REVISIONS_MAX)
+            .stall_limit(stall_limit(&self.directory.host))
+            .retry_pause_max(Duration::from_secs(2))
+            // No change may begin after an operator has canceled the revision.
+            .cancellation(Cancellation::WhenObsolete)
     }
-    (project, number)
+
+    fn keys(&self) -> Vec<RevisionKey> {
+        if !*self.deployments.is_serving.borrow() {
+            return Vec::new();
+        }
+        let state = self.directory.host.directory.current();
+        state.running_revisions().map(|one| RevisionKey { project: one.project.clone(), number: one.number }).collect()
+    }
+
+    async fn reconcile(&self, key: &RevisionKey, progress: &Progress) -> anyhow::Result<Next> {
+        if let Some(driver) = RevisionDriver::begin(self, key, progress).await? {
+            Box::pin(driver.finish()).await.context("the end of the revision was not recorded")?;
+        }
+        Ok(Next::AtNextScan)
+    }
 }
 
 /// One revision, on the directory's leader.
@@ -116,25 +110,27 @@ struct RevisionDriver<'a> {
 }
 
 impl<'a> RevisionDriver<'a> {
-    /// Reads the revision from the current directory. `None` if it no longer runs, or the directory does not answer.
+    /// Reads the revision from the current directory. `None` if it no longer runs.
     async fn begin(
-        deployments: &'a Deployments,
-        machines: &'a Machines,
-        project: &'a str,
-        number: u64,
-    ) -> Option<Self> {
-        let host = &*machines.shared().host;
-        let directory = &machines.directory.replica.writes;
+        controller: &'a RunningRevisions,
+        key: &'a RevisionKey,
+        step_progress: &Progress,
+    ) -> Result<Option<Self>, Refusal> {
+        let deployments = &*controller.deployments;
+        let host = &*controller.directory.host;
+        let directory = &controller.directory.replica.writes;
+        let project = key.project.as_str();
+        let number = key.number;
         // A new leader may not have applied the last reports of the one before.
-        let state = machines.directory.current_state(directory.deadline(None)).await.ok()?;
-        let record = state.running_revisions().find(|one| one.project == project && one.number == number)?;
-        let RevisionRun { actor, sealed } = record.run.clone()?;
+        let state = controller.directory.current_state(directory.deadline(None)).await?;
+        let record = state.running_revisions().find(|one| one.project == project && one.number == number);
+        let Some(RevisionRun { actor, sealed }) = record.and_then(|record| record.run.clone()) else { return Ok(None) };
+        let Some(revision) = state.revision(project, number) else { return Ok(None) };
         let who = Who::of_revision(actor, RevisionFence { project: project.to_owned(), number });
-        let revision = state.revision(project, number)?;
-        Some(Self {
+        Ok(Some(Self {
             deployments,
             project,
-            api: deployments.api(who.clone()).ok()?.deferring(revision.deferred.clone()),
+            api: deployments.api_for_step(who.clone(), step_progress)?.deferring(revision.deferred.clone()),
             revision,
             history: state.revisions(project),
             sealed,
@@ -142,11 +138,11 @@ impl<'a> RevisionDriver<'a> {
             requester: Requester { who, timeout: None, host, directory },
             progress: watch::Sender::default(),
             fenced: OnceCell::new(),
-        })
+        }))
     }
 
-    /// Deploys the revision, and reports its end until this is dropped.
-    async fn finish(&self) -> Infallible {
+    /// Deploys the revision, and records its end.
+    async fn finish(&self) -> Result<(), Refusal> {
         let project = self.project;
         let number = self.revision.number;
         tracing::info!(project, number, "this host drives a revision");
@@ -165,10 +161,7 @@ impl<'a> RevisionDriver<'a> {
             end.owed = self.revision.deferred.iter().map(owed).collect();
         }
         tracing::info!(project, number, state = end.state().as_str_name(), "a revision has ended");
-        loop {
-            self.write_progress(end.clone()).await;
-            sleep(REPORT_PAUSE).await;
-        }
+        self.write_progress(end).await
     }
 
     /// Stores the revision's progress in the directory whenever it changes, until this future is dropped. It pauses
@@ -189,15 +182,15 @@ impl<'a> RevisionDriver<'a> {
     async fn store_progress(&self) -> bool {
         let mut stored = self.stored.lock().await;
         let newest = self.progress.borrow().clone();
-        if *stored != newest && !self.write_progress(newest.clone()).await {
+        if *stored != newest && self.write_progress(newest.clone()).await.is_err() {
             return false;
         }
         *stored = newest;
         true
     }
 
-    /// Returns whether the directory has taken the progress.
-    async fn write_progress(&self, mut progress: RevisionProgress) -> bool {
+    /// Has the directory store a progress.
+    async fn write_progress(&self, mut progress: RevisionProgress) -> Result<(), Refusal> {
         if !self.can_be_canceled() {
             progress.made.clear();
         }
@@ -212,7 +205,7 @@ impl<'a> RevisionDriver<'a> {
         self.requester
             .change_directory(Body::ReportRevision(ReportRevision { project, number, progress }))
             .await
-            .is_ok()
+            .map(drop)
     }
 
     fn can_be_canceled(&self) -> bool {

@@ -9,16 +9,18 @@
 //! | `checks` | what would refuse a step, before the first one is made |
 //! | `uploads` | that the files of a new revision outlast its checks |
 //! | `submission` | the way from a request to a stored revision, and its permissions |
-//! | `driver` | the running revisions, on the directory's leader |
-//! | `catching_up` | the machines that a revision still owes, on the directory's leader |
+//! | `driver` | the controller of the running revisions |
+//! | `catching_up` | the controller of the machines that a revision still owes |
 //! | `cancellation` | an operator's order to end a revision |
-//! | `reports` | lists, drift and warnings |
+//! | `reports` | lists and drift |
+//! | `conditions` | what is wrong with a project |
 
 #![deny(unsafe_code)]
 
 pub mod cancellation;
 mod catching_up;
 mod checks;
+mod conditions;
 mod driver;
 mod hidden_values;
 mod own_api;
@@ -36,17 +38,16 @@ use telegraft_server_cluster::machines::{
 use tokio::sync::watch;
 
 pub use self::own_api::{Deployments, OwnApi};
+use self::{catching_up::DeferredMachines, driver::RunningRevisions};
 
 impl Deployments {
     /// Takes and drives revisions, until the host is `stopped`.
     pub fn serve(self: Arc<Self>, machines: Arc<Machines>, api: OwnApi, mut stopped: watch::Receiver<()>) {
         *self.own_api.lock() = Some(api);
-        spawn_task("deployments", machines.shared().faults.clone(), async move {
-            tokio::select! {
-                biased;
-                _ = stopped.changed() => {}
-                () = driver::drive_revisions(&self, &machines) => {}
-            }
+        self.is_serving.send_replace(true);
+        spawn_task("deployments", machines.shared.faults.clone(), async move {
+            let _ = stopped.changed().await;
+            self.is_serving.send_replace(false);
             // The API's services hold this feature, so keeping the API here would be a reference cycle.
             *self.own_api.lock() = None;
         });
@@ -54,9 +55,19 @@ impl Deployments {
 }
 
 impl Feature for Deployments {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        machines
+            .controllers
+            .start(RunningRevisions { deployments: self.clone(), directory: machines.directory.clone() });
+        machines.controllers.start(DeferredMachines { deployments: self, directory: machines.directory.clone() });
+    }
+
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
-        if let ReportScope::Cluster = subject {
-            problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
-        }
+        let conditions = match subject {
+            ReportScope::Cluster => conditions::of_revisions(&machines.host.directory.current()),
+            ReportScope::Host => conditions::of_sign_in(&machines.host.directory.current(), &self.keys.current()),
+            ReportScope::Machine(_) => return,
+        };
+        conditions.into_iter().for_each(|condition| problems.add(condition));
     }
 }

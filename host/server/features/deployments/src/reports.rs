@@ -1,15 +1,12 @@
-//! What operators see of revisions: their list, what has drifted, and a host's warnings.
+//! What operators see of revisions: their list, and what has drifted.
 
 use std::time::{Duration, Instant};
 
 use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::truncate_text;
-use telegraft_project::{differences, list_names, machines_left_behind, machines_of, owed_machines, rollback_target};
-use telegraft_proto::{
-    internal::RuleKind,
-    v1::{
-        DeployPlan, ListRevisions, Revision, RevisionList, RevisionProgress, revision_progress::State as RevisionState,
-    },
+use telegraft_project::{differences, machines_of, owed_machines, rollback_target};
+use telegraft_proto::v1::{
+    DeployPlan, ListRevisions, Revision, RevisionList, revision_progress::State as RevisionState,
 };
 use telegraft_reconciler::Observation;
 use telegraft_server_access::who::Who;
@@ -118,64 +115,6 @@ fn has_not_reached(revision: &Revision, machine: &str) -> bool {
     } else {
         revision.deferred.iter().any(|deferred| deferred == machine)
     }
-}
-
-/// A warning for each project whose newest revision waits, has failed, or has not reached all machines.
-pub(crate) fn warnings(state: &State) -> Vec<String> {
-    let warning = |project: &str| {
-        let number = state.last_revision(project);
-        let progress = state.revision(project, number)?.progress?;
-        let what = match progress.state() {
-            RevisionState::Running => "waits",
-            RevisionState::Done if state.is_owing(project, number) => {
-                return Some(owed_machines_warning(project, number, &progress));
-            }
-            RevisionState::Failed if progress.canceled => "has ended",
-            RevisionState::Failed => "has failed",
-            RevisionState::Done | RevisionState::Unspecified => return None,
-        };
-        let done = progress.steps_done;
-        let all = progress.steps;
-        let why = progress.why.lines().next()?;
-        Some(format!(
-            "revision {number} of the project {project} {what} after {done} of {all} steps: {why}. See `telegraft deploy --status`"
-        ))
-    };
-    let mut warnings = Vec::new();
-    for rule in state.rules_for_operators(RuleKind::Project, None) {
-        warnings.extend(warning(&rule.name));
-        warnings.extend(left_behind_warning(state, &rule.name));
-    }
-    warnings
-}
-
-/// A warning if a failed or canceled revision has ended the attempts to reach deferred machines that still exist.
-fn left_behind_warning(state: &State, project: &str) -> Option<String> {
-    // Reading all revisions is slow, and the newest one of most projects shows that there is nothing to find.
-    let progress = state.revision(project, state.last_revision(project))?.progress?;
-    if progress.state() != RevisionState::Failed && !progress.canceled {
-        return None;
-    }
-    let mut names = machines_left_behind(&state.revisions(project));
-    names.retain(|name| state.machine(name).is_some());
-    if names.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "the project {project} has left {} behind: the cluster no longer tries to reach deferred machines until the next \
-         `telegraft deploy`",
-        list_names(&names)
-    ))
-}
-
-fn owed_machines_warning(project: &str, number: u64, progress: &RevisionProgress) -> String {
-    let names: Vec<String> = progress.owed.iter().map(|owed| owed.machine.clone()).collect();
-    let reason = progress.owed.iter().find_map(|owed| owed.why.lines().next());
-    let outlook = reason.map_or_else(|| ", and keeps trying".to_owned(), |why| format!(": {why}"));
-    format!(
-        "revision {number} of the project {project} has not reached {}{outlook}. See `telegraft deploy --status`",
-        list_names(&names)
-    )
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ impl Submission<'_> {
             } else {
                 let found = cluster::find(
                     self.machines,
-                    self.machines.compiler(),
+                    &self.machines.compiler,
                     &self.requester,
                     &module.digest,
                     &entry.machines,
@@ -201,7 +201,7 @@ impl Submission<'_> {
                 Change::RollOut(StartRollout { digest, .. }) | Change::Template(SetTemplate { module: digest, .. })
                     if has_signers && !digest.is_empty() =>
                 {
-                    cluster::find(self.machines, self.machines.compiler(), &self.requester, digest, &step.target)
+                    cluster::find(self.machines, &self.machines.compiler, &self.requester, digest, &step.target)
                         .await?;
                 }
                 // The rollout may be for machines that have left the project, which no earlier check has covered.

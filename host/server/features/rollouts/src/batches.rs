@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use telegraft_directory::{MachineOutcome, command};
 use telegraft_ports::chain;
@@ -17,16 +18,17 @@ use telegraft_proto::internal::{
     ReportRollout, RolloutOutcomes, RolloutRecord, RolloutTaskReply, directory_command::Body, rollout_task::Task,
     taken_step::Outcome,
 };
+use telegraft_server_controllers::Progress;
 use telegraft_server_member::host::state::HostState;
-use tokio::time::{sleep, sleep_until};
+use tokio::time::sleep_until;
 
 use crate::{
     peers::TurnId,
     tasks::{TASK_TIME_MAX, Worker},
 };
 
-/// Interval between two reports, and pause before anything is tried again.
-pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between two reports, and pause before a machine is tried again.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of failed attempts before a machine is given up, at least. Others may have kept it waiting.
 const ATTEMPTS_MIN: usize = 5;
 
@@ -74,32 +76,34 @@ impl AttemptOutcome {
 }
 
 /// One turn of a rollout, on the directory's leader.
-pub struct RolloutTurn {
+pub struct RolloutTurn<'a> {
     /// Carries out the tasks.
-    pub worker: Worker,
+    pub worker: &'a Worker,
     /// Which turn of which rollout this is.
     pub id: TurnId,
+    /// Advances whenever a task or a report ends.
+    pub progress: &'a Progress,
 }
 
-impl RolloutTurn {
+impl RolloutTurn<'_> {
     /// This host.
     pub fn host(&self) -> &HostState {
-        &self.worker.machines.shared().host
+        &self.worker.host
     }
 
     /// The rollout's record, as long as the turn lasts and this host leads.
     pub fn record(&self) -> Option<Arc<RolloutRecord>> {
-        let leads = self.worker.machines.directory.replica.group.leads();
+        let leads = self.worker.directory.replica.group.leads();
         let directory = self.host().directory.current();
         directory.rollouts.get(&self.id.rollout).filter(|rollout| leads && rollout.runs_in(self.id.turn)).cloned()
     }
 
     /// Waits for `work`, unless the turn ends first.
     pub async fn unless_over<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let TurnId { rollout: number, turn } = self.id;
+        let mut states = self.host().directory.subscribe();
         let until_over = async {
-            while self.record().is_some() {
-                sleep(POLL_INTERVAL).await;
-            }
+            let _ = states.wait_for(|state| !state.rollouts.get(&number).is_some_and(|one| one.runs_in(turn))).await;
         };
         tokio::select! {
             biased;
@@ -110,7 +114,7 @@ impl RolloutTurn {
 
     /// Has `task` carried out for machines, and reports their outcomes. Begins no further task when the turn is over,
     /// or when too many machines have refused. Returns those that have passed.
-    pub async fn run_tasks(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Vec<u64> {
+    pub async fn run_tasks(&self, groups: &[u64], at_once: usize, task: fn(u64) -> Task) -> Result<Vec<u64>> {
         let started_at = Instant::now();
         let mut refusals_left = self.refusals_allowed();
         let new =
@@ -119,7 +123,7 @@ impl RolloutTurn {
         let mut under_way = FuturesUnordered::new();
         let mut passed = Vec::new();
         let mut outcomes = RolloutOutcomes::default();
-        let mut next_report = started_at + POLL_INTERVAL;
+        let mut next_report = started_at + REPORT_INTERVAL;
         loop {
             if refusals_left.is_none() || self.record().is_none() {
                 queue.clear();
@@ -133,12 +137,16 @@ impl RolloutTurn {
             let (machine, attempt) = tokio::select! {
                 biased;
                 () = sleep_until(next_report.into()) => {
-                    self.report_outcomes(&mut outcomes).await;
-                    next_report = Instant::now() + POLL_INTERVAL;
+                    // Failing would abandon the tasks that are under way, and the next report has these outcomes too.
+                    if let Err(error) = self.report_outcomes(&mut outcomes).await {
+                        tracing::debug!(number = self.id.rollout, "{}", chain(&*error));
+                    }
+                    next_report = Instant::now() + REPORT_INTERVAL;
                     continue;
                 }
                 Some(ended) = under_way.next() => ended,
             };
+            self.progress.advance();
             let group = machine.group;
             match attempt {
                 AttemptOutcome::Passed(reached) => {
@@ -156,10 +164,8 @@ impl RolloutTurn {
                 },
             }
         }
-        while !self.report_outcomes(&mut outcomes).await && self.record().is_some() {
-            sleep(POLL_INTERVAL).await;
-        }
-        passed
+        self.report_outcomes(&mut outcomes).await?;
+        Ok(passed)
     }
 
     /// How many more machines may refuse without stopping the rollout. `None` if too many have refused, or the turn is
@@ -206,31 +212,29 @@ impl RolloutTurn {
             waiting.failures = 0;
             waiting.failing_since = None;
         }
-        Ok(PendingMachine { due: now + POLL_INTERVAL, ..waiting })
+        Ok(PendingMachine { due: now + REPORT_INTERVAL, ..waiting })
     }
 
-    /// Reports outcomes, and takes them away if that has succeeded. Returns whether none is left.
-    async fn report_outcomes(&self, outcomes: &mut RolloutOutcomes) -> bool {
-        let report = ReportRollout { outcomes: Some(outcomes.clone()), ..ReportRollout::default() };
-        let is_done = *outcomes == RolloutOutcomes::default() || self.report(report).await;
-        if is_done {
+    /// Reports outcomes, and takes them away if that has succeeded.
+    async fn report_outcomes(&self, outcomes: &mut RolloutOutcomes) -> Result<()> {
+        if *outcomes != RolloutOutcomes::default() {
+            self.report(ReportRollout { outcomes: Some(outcomes.clone()), ..ReportRollout::default() }).await?;
             *outcomes = RolloutOutcomes::default();
         }
-        is_done
+        Ok(())
     }
 
-    /// Reports to the directory. Returns whether this host has applied the report.
-    pub async fn report(&self, report: ReportRollout) -> bool {
+    /// Reports to the directory, and waits until this host has applied the report.
+    pub async fn report(&self, report: ReportRollout) -> Result<()> {
         let TurnId { rollout: number, turn } = self.id;
-        let directory = &self.worker.machines.directory.replica.writes;
+        let directory = &self.worker.directory.replica.writes;
         let report = ReportRollout { number, turn, time_us: self.host().clock.now_us(), ..report };
         let deadline = directory.deadline(None);
-        match directory.submit(command(Body::ReportRollout(report)), deadline).await {
-            Ok((index, _)) => self.host().directory.wait_until(deadline, |state| state.index >= index).await,
-            Err(refusal) => {
-                tracing::debug!(number, refusal = %chain(&refusal), "a rollout's progress was not recorded");
-                false
-            }
-        }
+        let submitted = directory.submit(command(Body::ReportRollout(report)), deadline).await;
+        let (index, _) = submitted.context("the rollout's progress was not recorded")?;
+        let is_applied = self.host().directory.wait_until(deadline, |state| state.index >= index).await;
+        ensure!(is_applied, "this host's copy of the directory lacks the rollout's progress");
+        self.progress.advance();
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `driver` | the order of a rollout's work, on the directory's leader |
+//! | `driver` | the controller: the order of a rollout's work |
 //! | `batches` | many machines at a time: retries, and the reports of their outcomes |
 //! | `canaries` | the machines on which a module is tried first |
 //! | `tasks`, `peers` | what a host does for a driver; how a driver asks it |
@@ -25,30 +25,29 @@ pub mod templates;
 
 use std::sync::Arc;
 
-use telegraft_server_base::{process::faults::spawn_task, telemetry::page::Page};
+use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::{
     Feature, Machines,
     problems::{Problems, ReportScope},
 };
 
-use self::tasks::Worker;
+use self::{driver::RolloutDriver, tasks::Worker};
 
 /// The rollouts of the cluster.
 pub struct Rollouts;
 
 impl Feature for Rollouts {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let worker = Worker { machines: machines.clone(), compiler: machines.compiler().clone() };
-        spawn_task("rollouts", machines.shared().faults.clone(), driver::drive_rollouts(worker));
+        machines.controllers.start(RolloutDriver::new(Worker::new(machines)));
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         if let ReportScope::Cluster = subject {
-            problems.warnings.extend(reports::warnings(&machines.shared().host.directory.current()));
+            reports::conditions(&machines.host.directory.current()).into_iter().for_each(|one| problems.add(one));
         }
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        metrics::render(&machines.shared().host, page);
+        metrics::render(&machines.host, page);
     }
 }

@@ -37,7 +37,7 @@ impl Worker {
         task: Task,
     ) -> Result<RolloutTaskReply, Refusal> {
         let TurnId { rollout: number, turn } = turn_id;
-        let host = &self.machines.shared().host;
+        let host = &self.host;
         let time = if matches!(task, Task::Survey(_)) { SURVEY_TIMEOUT } else { TASK_TIME_MAX };
         // Other tasks may stall a disk themselves, and would do so again with each attempt.
         let ends_at_stall = matches!(task, Task::Compile(_));
@@ -63,17 +63,17 @@ impl Worker {
 
     /// The hosts that have joined the cluster.
     pub(super) fn hosts(&self) -> Vec<NodeId> {
-        let state = self.machines.shared().host.directory.current();
+        let state = self.host.directory.current();
         state.present_hosts().filter(|host| host.state() != HostStatus::Invited).map(|host| host.id).collect()
     }
 
     /// The host to ask about a machine. After failures, its voters take turns: one replica may have halted.
     pub(super) fn host_for(&self, machine: &MachineRecord, failures: usize) -> NodeId {
-        let host = &self.machines.shared().host;
+        let host = &self.host;
         let up: Vec<_> = machine.voters.iter().filter(|id| failures > 0 && !host.is_down_or_stalled(**id)).collect();
         match failures.checked_rem(up.len()) {
             Some(position) => *up[position],
-            None => self.machines.forwarding_target(&machine.name, false).map_or(host.id(), |peer| peer.address.id),
+            None => self.forwarding.forwarding_target(&machine.name, false).map_or(host.id(), |peer| peer.address.id),
         }
     }
 

@@ -1,7 +1,11 @@
-//! What operators see of rollouts: in replies, and among a host's warnings.
+//! What operators see of rollouts: in replies, and as conditions.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
 
+use telegraft_conditions::{Condition, Subject, kinds::projects::ROLLOUT_STOPPED};
 use telegraft_directory::{MachineOutcome, State};
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -60,14 +64,18 @@ pub fn outcomes(state: &State, rollout: &RolloutRecord, is_visible: impl Fn(&str
     all.into_iter().map(shown).collect()
 }
 
-/// A warning for each rollout that has stopped.
-pub fn warnings(state: &State) -> Vec<String> {
+/// A condition for each rollout that has stopped.
+pub fn conditions(state: &State) -> Vec<Condition> {
     let stopped = state.rollouts.values().filter(|rollout| rollout.state() == RolloutState::Stopped);
-    let warning = |RolloutRecord { number, machines, why, .. }: &RolloutRecord| {
-        format!(
-            "rollout {number} for {machines} has stopped: {why}. See `telegraft rollout show {number}` and \
-             docs/operating/rollouts.md"
-        )
-    };
-    stopped.map(|rollout| warning(rollout)).collect()
+    stopped.map(|rollout| stopped_condition(rollout)).collect()
+}
+
+fn stopped_condition(rollout: &RolloutRecord) -> Condition {
+    let RolloutRecord { number, machines, why, changed_us, .. } = rollout;
+    let message = format!(
+        "rollout {number} for {machines} has stopped: {why}. See `telegraft rollout show {number}` and \
+         docs/operating/rollouts.md"
+    );
+    let stopped_at = UNIX_EPOCH + Duration::from_micros(*changed_us);
+    Condition::new(&ROLLOUT_STOPPED, Subject::Rollout(*number), message).since(stopped_at)
 }

@@ -21,6 +21,7 @@ use telegraft_server_cluster::{
         cluster::{self, digest_of, permit_prefix},
         names::{PREFIX_DIGITS_MIN, label},
     },
+    machines::Machines,
     requester::Requester,
 };
 
@@ -35,7 +36,7 @@ const AT_ONCE_MAX: u32 = 64;
 const LISTED_MAX: usize = 8;
 
 /// Starts a rollout, or returns the open one that does the same.
-pub async fn start(worker: &Worker, requester: &Requester<'_>, request: StartRollout) -> Result<Rollout, Refusal> {
+pub async fn start(local: &Machines, requester: &Requester<'_>, request: StartRollout) -> Result<Rollout, Refusal> {
     let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first, returns } = request;
     permit_prefix(requester, &machines).await?;
     if returns {
@@ -44,7 +45,7 @@ pub async fn start(worker: &Worker, requester: &Requester<'_>, request: StartRol
     if at_once > AT_ONCE_MAX {
         return Err(Refusal::bad_call(format!("`at_once` is {at_once}, at most {AT_ONCE_MAX} are allowed")));
     }
-    let module = cluster::find(&worker.machines, &worker.compiler, requester, &digest, &machines).await?;
+    let module = cluster::find(local, &local.compiler, requester, &digest, &machines).await?;
     let new = new_record(requester, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
     let deferred = deferred_groups(requester, &new.machines);
@@ -96,7 +97,7 @@ async fn submit(requester: &Requester<'_>, body: Body) -> Result<Rollout, Refusa
 pub async fn revert(worker: &Worker, requester: &Requester<'_>, request: RevertMachines) -> Result<Rollout, Refusal> {
     let RevertMachines { machines, from_digest, discard_since_activation: discards } = request;
     permit_prefix(requester, &machines).await?;
-    let state = worker.machines.directory.current_state(requester.deadline()).await?;
+    let state = worker.directory.current_state(requester.deadline()).await?;
     let newest = state.rollouts.values().rev().find(|rollout| prefixes_overlap(&rollout.machines, &machines));
     let active = worker.survey_all(&machines).await.into_values().filter_map(|machine| machine.module);
     let active: BTreeMap<_, _> = active.map(|module| (module.digest.clone(), module)).collect();

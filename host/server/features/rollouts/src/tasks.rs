@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_directory::ModuleFiles;
 use telegraft_machine::trial::Candidate;
 use telegraft_ports::chain;
 use telegraft_proto::{
@@ -25,8 +26,12 @@ use telegraft_server_cluster::{
         cluster::{digest_of, read_module_bytes},
         requests::candidate,
     },
-    machines::{Machines, inheritance::until_inherited, initial_config::effective_limits, resolved::ResolvedMachine},
+    machines::{
+        DirectoryHandle, Forwarding, MachineResolver, Machines, RunningMachines, inheritance::until_inherited,
+        initial_config::effective_limits, resolved::ResolvedMachine,
+    },
 };
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
@@ -42,20 +47,36 @@ const HISTORY_MAX: usize = 16;
 /// The parts of a host that carry out tasks. Cheap to clone.
 #[derive(Clone)]
 pub struct Worker {
-    /// The machines that run on this host.
-    pub machines: Arc<Machines>,
-    /// Compiles modules.
-    pub compiler: Compiler,
+    pub(crate) host: Arc<HostState>,
+    pub(crate) directory: DirectoryHandle,
+    pub(crate) forwarding: Forwarding,
+    running: Arc<RunningMachines>,
+    resolver: MachineResolver,
+    compiler: Compiler,
+    module_files: ModuleFiles,
 }
 
 impl Worker {
+    /// Takes the handles that tasks need.
+    pub fn new(machines: &Machines) -> Self {
+        Self {
+            host: machines.host.clone(),
+            directory: machines.directory.clone(),
+            forwarding: machines.forwarding.clone(),
+            running: machines.running.clone(),
+            resolver: machines.resolver.clone(),
+            compiler: machines.compiler.clone(),
+            module_files: machines.modules.files.clone(),
+        }
+    }
+
     /// Carries out a task.
     ///
     /// # Errors
     ///
     /// Returns what has kept this host from it, this time.
     pub async fn carry_out(&self, request: RolloutTask) -> Result<RolloutTaskReply, Refusal> {
-        let directory = &self.machines.shared().host.directory;
+        let directory = &self.host.directory;
         if !directory.wait_until(Instant::now() + CATCH_UP_TIME, |state| state.index >= request.directory_index).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the host's copy of the directory is behind"));
         }
@@ -85,10 +106,10 @@ impl Worker {
 
     /// Describes replicas from memory, without opening or waking any.
     fn survey(&self, prefix: &str) -> RolloutTaskReply {
-        let state = self.machines.shared().host.directory.current();
+        let state = self.host.directory.current();
         let here = state
             .machines_with_prefix(Selector(prefix).stem(), None)
-            .filter_map(|one| self.machines.running.by_group(one.group));
+            .filter_map(|one| self.running.by_group(one.group));
         let surveyed = here.map(|machine| SurveyedMachine {
             group: machine.group.id,
             data_bytes: machine.reader.data_bytes(),
@@ -109,7 +130,7 @@ impl Worker {
     async fn compile(&self, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
         let digest = digest_of(module)?;
         let compiler = self.compiler.clone();
-        let files = self.machines.module_files().clone();
+        let files = self.module_files.clone();
         let compiled = spawn_blocking(move || compiler.prepare(&digest, || files.bytes(&digest))).await;
         let compiled = compiled.map_err(|e| Refusal::panicked("the compiler", e))?.map_err(Refusal::read_failed)?;
         Ok(compiled.map_or_else(|bad| refusal_reply(chain(&bad)), |_| RolloutTaskReply::default()))
@@ -118,9 +139,9 @@ impl Worker {
     /// The machine of a group, when this host has applied all of its entries. `None` while it is still applying one,
     /// which may be the long migration of an earlier attempt.
     async fn caught_up_machine(&self, group: u64) -> Result<Option<ResolvedMachine>, Refusal> {
-        let state = self.machines.shared().host.directory.current();
+        let state = self.host.directory.current();
         let moved = || Refusal::new(Cause::NoSuchTarget, "the machine was renamed or dropped");
-        let machine = self.machines.resolve_for_reading(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
+        let machine = self.resolver.resolve_for_reading(&state.machines.get(&group).ok_or_else(moved)?.name).await?;
         if machine.group.id != group {
             return Err(moved());
         }
@@ -168,12 +189,7 @@ impl Worker {
                 Err(refusal) => return Ok(refusal_reply(refusal.full_message())),
             }
             let digest = machine
-                .add_cluster_module(
-                    &self.machines.directory.replica.writes,
-                    &module,
-                    effective_limits(machine)?.limits,
-                    None,
-                )
+                .add_cluster_module(&self.directory.replica.writes, &module, effective_limits(machine)?.limits, None)
                 .await?;
             Body::Activate(Activate {
                 step: Some(step),

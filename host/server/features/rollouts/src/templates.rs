@@ -44,7 +44,7 @@ pub async fn set(
             requester.permit(Permission::Modules, &pattern)?;
             Some(ClusterModule {
                 reuse,
-                ..cluster::find(machines, machines.compiler(), requester, digest, &pattern).await?
+                ..cluster::find(machines, &machines.compiler, requester, digest, &pattern).await?
             })
         }
     };
