@@ -30,7 +30,7 @@ use crate::{
     links,
     state::{Files, StorageOperation},
     storage::{self, split_location, with_step_timeout},
-    tasks,
+    tasks::TaskRunner,
 };
 
 /// About what a download buffers of its storage's answer, in bytes.
@@ -54,7 +54,7 @@ pub async fn answer(
     project: &Project,
     request: &Parts,
 ) -> Result<Response<Content>, TransferError> {
-    let host = &machines.shared().host;
+    let host = &machines.host;
     let now_s = host.clock.now_us() / 1_000_000;
     let link = links::verify(&files.keys.current(), &host.cluster_prefix(), &request.uri, now_s)
         .ok_or(TransferError::BadLink)?;
@@ -65,7 +65,8 @@ pub async fn answer(
     };
     let is_own = |name: &str| project.machines.iter().any(|selector| Selector(selector).covers(name));
     let record = state.machines.get(&link.group).filter(|record| is_own(&record.name)).ok_or(TransferError::Gone)?;
-    let row = tasks::run_on_voter(machines, record, Task::Find(link.id.to_string()))
+    let row = TaskRunner::new(machines)
+        .run_on_voter(record, Task::Find(link.id.to_string()))
         .await?
         .rows
         .pop()

@@ -9,41 +9,72 @@
 //! | `upload`, `download`, `error` | the two transfers, and why they fail |
 //! | `links` | the proofs of links, and how long they last |
 //! | `spans` | which states of machines the scheduled backups can restore |
-//! | `claims` | which objects restored machines need of their originals |
-//! | `removal` | when an object may go |
-//! | `rounds` | who removes objects, and how often |
+//! | `claims`, `leases` | which objects restored machines need of their originals; how long that counts |
+//! | `removal`, `waiting` | when an object may go; why the others stay |
+//! | `folders` | which changes of hosts would strand a folder of files |
+//! | `projects` | which projects have files |
+//! | `rounds` | the controllers that record claims and remove objects |
+//! | `storage_checks` | the controller that finds a storage which this host cannot use |
 
 #![deny(unsafe_code)]
 
 mod claims;
 pub mod download;
 mod error;
+mod folders;
+mod leases;
 mod links;
+mod projects;
 mod removal;
 mod rounds;
 mod spans;
 mod state;
 mod storage;
+mod storage_checks;
 pub mod tasks;
 pub mod upload;
+mod waiting;
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use telegraft_server_base::{
-    process::faults::{Faults, spawn_task},
-    telemetry::page::{Page, Row},
+    process::faults::Faults,
+    telemetry::page::{Page, Row, labels},
 };
 use telegraft_server_cluster::machines::{
     Feature, Machine, Machines,
     problems::{Problems, ReportScope},
 };
 
-use self::links::Signer;
-pub use self::{error::TransferError, state::Files, storage::check_host};
+pub use self::{
+    error::TransferError,
+    folders::{check_join, check_removal},
+    state::Files,
+    storage::check_host,
+};
+use self::{
+    links::Signer,
+    projects::StorageList,
+    rounds::{FileClaims, FileRemoval, Rounds},
+    storage_checks::StorageChecks,
+    tasks::TaskRunner,
+    waiting::Reason,
+};
 
 impl Feature for Files {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        spawn_task("removal of files", machines.shared().faults.clone(), rounds::drive(self, machines.clone()));
+        let storages = Arc::new(StorageList::new(machines.host.clone()));
+        let rounds = Arc::new(Rounds {
+            files: self.clone(),
+            tasks: TaskRunner::new(machines),
+            directory: machines.directory.clone(),
+            storages: storages.clone(),
+            histories: Mutex::default(),
+        });
+        machines.controllers.start(FileClaims(rounds.clone()));
+        machines.controllers.start(FileRemoval(rounds));
+        machines.controllers.start(StorageChecks { files: self, host: machines.host.clone(), storages });
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
@@ -51,13 +82,28 @@ impl Feature for Files {
         machine.reader.set_linker(Arc::new(signer));
     }
 
-    fn report(&self, _: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
+    fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         if let ReportScope::Host = subject {
-            problems.warnings.extend(self.warnings());
+            let has_duties = machines.directory.replica.group.leads();
+            self.conditions(&machines.host, has_duties).into_iter().for_each(|condition| problems.add(condition));
+        }
+        if let ReportScope::Cluster = subject {
+            let waiting = self.waiting.lock();
+            waiting.iter().filter_map(|(project, bytes)| bytes.condition(project)).for_each(|one| problems.add(one));
         }
     }
 
-    fn metrics(&self, _: &Machines, page: &mut Page) {
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        // Only the host with the duty knows, so a sum over all hosts is right.
+        let has_duties = machines.directory.replica.group.leads();
+        let bytes_of = |reason: &str| -> u64 {
+            if has_duties { self.waiting.lock().values().map(|bytes| bytes.with_label(reason)).sum() } else { 0 }
+        };
+        page.add_labeled_metric(
+            "telegraft_file_deleted_bytes",
+            "Bytes of deleted files that are still stored, by the reason. It is 0 on all hosts but the directory's leader.",
+            Reason::LABELS.map(|reason| (labels(&[("reason", reason)]), bytes_of(reason))),
+        );
         let counts = &self.counts;
         page.add_rows([
             (

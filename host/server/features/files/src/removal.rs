@@ -4,29 +4,37 @@
 //! 1. The machine that it was uploaded to is done with it. Either that machine is not held, has deleted the file
 //!    `keep_deleted` ago, and no scheduled backup leads to a state with it. Or the machine and all its backups have
 //!    been gone for `keep_deleted`. A file that no state can attach any more waits for no backup.
-//! 2. No restored machine has a [claim](crate::claims) on it. A claimant gives up its claim by the first rule.
+//! 2. No restored machine has a [claim](crate::claims) on it. A claimant gives up its claim by the first rule, and
+//!    another cluster loses its claims when its [lease](crate::leases) ends.
 //! 3. The previous round has also found it free. A backup or a restore that was under way then is visible now.
 //!
-//! None of these becomes false again, so a deposed leader that is still removing objects does no harm.
+//! None of these becomes false again, unless a cluster returns after its lease has ended. So a deposed leader that is still removing objects does no harm.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use anyhow::{Context as _, Result};
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_object_store::{Location, streams::is_missing};
+use telegraft_ports::chain;
 use telegraft_proto::{
+    Selector,
     internal::{
         BackupSpan, FileRow, FileTask, ForgetFiles, HostState, MachineRecord, change_files::Change, file_task::Task,
     },
-    v1::FileStorage,
+    v1::{FileStorage, Project},
 };
-use telegraft_server_cluster::machines::Machines;
-use telegraft_site::files::FileId;
+use telegraft_server_controllers::Progress;
+use telegraft_site::files::{FileId, is_name};
 
 use crate::{
-    claims::Claims,
+    claims::{Claims, IdsByOrigin},
+    leases::{HELD_TERM, RELEASED_TERM},
     storage::{self, DRAFT_SUFFIX, list_names, put, split_location, split_origin, with_step_timeout},
-    tasks::{self, ROWS_MAX, may_have_inherited_files},
+    tasks::{ROWS_MAX, TaskRunner, may_have_inherited_files},
+    waiting::{Reason, WaitingBytes},
 };
 
 /// Maximum number of a machine's files that one round removes.
@@ -34,86 +42,160 @@ const REMOVALS_MAX: usize = 100_000;
 /// Number of objects that are removed at a time.
 const CONCURRENT_REMOVALS_MAX: usize = 8;
 
-/// Files by an origin, each list sorted.
-pub type IdsByOrigin = BTreeMap<String, Vec<FileId>>;
 /// The backups of all hosts, by origin.
 type Spans = BTreeMap<String, Vec<BackupSpan>>;
+/// What machines need of one project's objects, by the origins of those machines.
+type Needs = BTreeMap<String, IdsByOrigin>;
 
-/// What a machine has of a project's objects.
+/// What a machine has of the objects in the storage.
 #[derive(Default)]
 struct MachineSurvey {
-    /// The files that were uploaded to other machines, by the origins of those.
-    inherited: IdsByOrigin,
-    /// The files that the machine is done with, and for each whether it was uploaded to this machine.
-    unneeded: Vec<(FileId, bool)>,
+    /// The files that were uploaded to other machines, by the projects and the origins of those.
+    inherited: BTreeMap<String, IdsByOrigin>,
+    deleted: Vec<DeletedFile>,
+    /// The size of the deleted files that a rollback would attach again.
+    kept_bytes: u64,
+}
+
+/// A deleted file whose row a machine still has.
+struct DeletedFile {
+    id: FileId,
+    size: u64,
+    /// Whether it was uploaded to this machine.
+    is_own: bool,
+    /// Why the machine is not done with it.
+    reason_to_keep: Option<Reason>,
+}
+
+/// The claims that concern a project.
+pub struct ProjectClaims {
+    /// Those on the project's objects.
+    own: Claims,
+    /// Those in the other projects whose objects the project's machines serve.
+    borrowed: Vec<Claims>,
+    /// Why the claims in another project could not be recorded. The project's own objects can be removed all the same.
+    pub borrowing_failure: Option<anyhow::Error>,
+}
+
+/// What a round of removal has found.
+#[derive(Default)]
+pub struct Findings {
+    /// The files that are free for the first time.
+    pub free: IdsByOrigin,
+    pub waiting: WaitingBytes,
 }
 
 /// One look at a project's storage.
 pub struct RemovalRound<'r> {
-    pub machines: &'r Machines,
+    pub tasks: &'r TaskRunner,
     /// Current when the round began. So if a machine was replaced by a restored one, this state has the claimant.
     pub directory: &'r State,
-    pub project: &'r str,
+    pub project: &'r Project,
     pub storage: &'r FileStorage,
-    /// The project's part of the storage.
-    pub location: Location,
+    /// The whole storage, which other projects may share.
+    pub root: Location,
     pub now_us: u64,
+    /// Advances with each answer of a host, and with each batch of the storage's.
+    pub progress: &'r Progress,
 }
 
 impl RemovalRound<'_> {
     /// Records the claims of the restored machines whose groups are above `after`. If one does not answer, this goes on
     /// with the others, but then fails, because that machine may need any object.
-    pub async fn update_claims(&self, after: u64) -> Result<Claims> {
-        let mut claims = Claims::read(&self.location, after).await?;
+    pub async fn update_claims(&self, after: u64) -> Result<ProjectClaims> {
         let mut outcome = Ok(());
-        // Each existing claim begins as an empty list, so that it is removed unless the survey still finds such rows.
-        let mut emptied: BTreeMap<String, IdsByOrigin> = BTreeMap::new();
-        for (uploader, claimant) in claims.pairs() {
-            emptied.entry(claimant).or_default().insert(uploader, Vec::new());
-        }
+        let mut surveys = Vec::new();
         for record in self.records(|record| record.group > after && may_have_inherited_files(record)) {
-            let claimant = self.origin(record);
-            match self.survey(record, None).await {
-                Ok(rows) => {
-                    let mut needed = emptied.remove(&claimant).unwrap_or_default();
-                    needed.extend(rows.inherited);
-                    for (uploader, ids) in needed {
-                        claims.set(&uploader, &claimant, &ids).await?;
-                    }
-                }
+            match self.survey(record, &[]).await {
+                Ok(survey) => surveys.push((record, survey.inherited)),
                 Err(error) => outcome = Err(error),
+            }
+        }
+        let needs_in = |project: &str| -> Needs {
+            let concerned = surveys.iter().filter(|(record, _)| project == self.project.name || self.serves(record));
+            concerned
+                .map(|(record, all)| (self.origin(record), all.get(project).cloned().unwrap_or_default()))
+                .collect()
+        };
+        let own = self.update_claims_in(&self.project.name, after, &needs_in(&self.project.name)).await?;
+        let mut claims = ProjectClaims { own, borrowed: Vec::new(), borrowing_failure: None };
+        let named: BTreeSet<String> = surveys.iter().flat_map(|(_, all)| all.keys().cloned()).collect();
+        for project in self.borrowed_projects(named).await? {
+            match self.update_claims_in(&project, after, &needs_in(&project)).await {
+                Ok(borrowed) => claims.borrowed.push(borrowed),
+                Err(error) => {
+                    let why = format!("its machines have files of the project {project}, and cannot protect them");
+                    claims.borrowing_failure = Some(error.context(why));
+                }
             }
         }
         outcome.map(|()| claims)
     }
 
-    /// Removes the files that are free now, and were free in the previous round too. Returns the files that are free
-    /// for the first time, which the next round gets as `previously_free`. Adds to the count `removed` even if it fails
-    /// later.
+    async fn update_claims_in(&self, project: &str, after: u64, needs: &Needs) -> Result<Claims> {
+        let mut claims = Claims::read(&self.root.within(project), self.tasks.host.cluster_prefix(), after).await?;
+        self.progress.advance();
+        let term = if self.directory.holds_new_machines { HELD_TERM } else { RELEASED_TERM };
+        claims.update(needs, self.now_us, term).await?;
+        self.progress.advance();
+        Ok(claims)
+    }
+
+    /// The other projects in which this one's machines may have claims: those that their rows have `named` now, and at
+    /// any earlier time. The storage remembers them, because a dropped machine's backups still need its claims.
+    async fn borrowed_projects(&self, named: BTreeSet<String>) -> Result<BTreeSet<String>> {
+        let marks = self.location().within("_borrowed");
+        let is_project = |name: &String| is_name(name) && !name.ends_with(DRAFT_SUFFIX);
+        let marked = list_names(&marks, usize::MAX, Some).await?;
+        let mut projects: BTreeSet<String> = marked.into_iter().filter(is_project).collect();
+        for project in named {
+            if project != self.project.name && !projects.contains(&project) {
+                put(&marks, &project, Vec::new()).await?;
+                projects.insert(project);
+            }
+        }
+        Ok(projects)
+    }
+
+    /// Removes the files that are free now, and were `previously_free` too. Adds to the count `removed` even if it
+    /// fails later.
     pub async fn remove(
         &self,
-        mut claims: Claims,
+        claims: &mut ProjectClaims,
         previously_free: &IdsByOrigin,
-        removed: &mut u64,
-    ) -> Result<IdsByOrigin> {
-        let mut free = IdsByOrigin::new();
-        if self.directory.holds_new_machines || with_step_timeout(is_missing(&self.location)).await? {
-            return Ok(free);
+        removed: &AtomicU64,
+    ) -> Result<Findings> {
+        let mut findings = Findings::default();
+        if self.directory.holds_new_machines || with_step_timeout(is_missing(&self.location())).await? {
+            return Ok(findings);
         }
+        claims.own.end_expired(self.now_us).await?;
         let spans = self.backup_spans().await?;
         let was_free =
             |origin: &str, id: FileId| previously_free.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok());
         // First the objects of machines that no longer exist, which only a listing of the storage finds.
-        for origin in self.expired_origins(&mut claims, &spans).await? {
+        let with_objects = with_step_timeout(self.location().list_children()).await?;
+        let expired = self.expired_origins(&with_objects, claims, &spans).await?;
+        let claims = &claims.own;
+        for origin in with_objects.into_iter().filter(|origin| self.is_gone(origin)) {
+            if !expired.contains(&origin) {
+                let reason = if spans.contains_key(&origin) { Reason::DroppedMachine } else { Reason::KeepDeleted };
+                self.count_dropped(&origin, Some(reason), claims, &mut findings.waiting).await;
+                continue;
+            }
             let unclaimed = |name: String| {
                 FileId::parse(name.trim_end_matches(DRAFT_SUFFIX)).filter(|id| !claims.is_claimed(&origin, *id))
             };
-            let mut ids = list_names(&self.location.within(&origin), REMOVALS_MAX, unclaimed).await?;
+            let mut ids = list_names(&self.location().within(&origin), REMOVALS_MAX, unclaimed).await?;
+            self.progress.advance();
             ids.sort_unstable();
             ids.dedup();
             let (due, new): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| was_free(&origin, *id));
             self.remove_objects(&origin, &due, removed).await?;
-            free.insert(origin, new);
+            if claims.is_claimed_by_other_cluster(&origin) {
+                self.count_dropped(&origin, None, claims, &mut findings.waiting).await;
+            }
+            findings.free.insert(origin, new);
         }
         // Then those of existing machines. A row is forgotten only after its object is gone, or belongs to another
         // machine.
@@ -121,22 +203,74 @@ impl RemovalRound<'_> {
             let origin = self.origin(record);
             let own_spans = spans.get(&origin).map_or(&[][..], Vec::as_slice);
             // A machine without a majority keeps only its own objects, and `status` shows it already.
-            let Ok(MachineSurvey { unneeded: mut done, .. }) = self.survey(record, Some(own_spans)).await else {
-                continue;
-            };
-            done.retain(|(id, _)| !claims.is_claimed(&origin, *id));
-            let (due, new): (Vec<_>, Vec<_>) =
-                done.into_iter().take(REMOVALS_MAX).partition(|(id, _)| was_free(&origin, *id));
+            let Ok(survey) = self.survey(record, own_spans).await else { continue };
+            let free = self.free_files(record, survey, claims, &mut findings.waiting);
+            let (due, new): (Vec<_>, Vec<_>) = free.into_iter().partition(|file| was_free(&origin, file.id));
             for chunk in due.chunks(ROWS_MAX) {
-                let own_ids: Vec<_> = chunk.iter().filter(|(_, is_own)| *is_own).map(|(id, _)| *id).collect();
+                let own_ids: Vec<_> = chunk.iter().filter(|file| file.is_own).map(|file| file.id).collect();
                 self.remove_objects(&origin, &own_ids, removed).await?;
-                let ids = chunk.iter().map(|(id, _)| id.to_string()).collect();
-                tasks::change(self.machines, record, Change::Forget(ForgetFiles { ids })).await?;
+                let ids = chunk.iter().map(|file| file.id.to_string()).collect();
+                self.tasks.change(record, Change::Forget(ForgetFiles { ids })).await?;
             }
-            free.insert(origin, new.into_iter().map(|(id, _)| id).collect());
+            findings.free.insert(origin, new.into_iter().map(|file| file.id).collect());
         }
-        free.retain(|_, ids| !ids.is_empty());
-        Ok(free)
+        findings.free.retain(|_, ids| !ids.is_empty());
+        Ok(findings)
+    }
+
+    /// Those of a machine's deleted files that are free. The others count as `waiting`, unless they are another
+    /// machine's objects.
+    fn free_files(
+        &self,
+        record: &MachineRecord,
+        survey: MachineSurvey,
+        claims: &Claims,
+        waiting: &mut WaitingBytes,
+    ) -> Vec<DeletedFile> {
+        let origin = self.origin(record);
+        if self.serves(record) {
+            waiting.add(Reason::Rollback, survey.kept_bytes);
+        }
+        let mut free = Vec::new();
+        for file in survey.deleted {
+            match file.reason_to_keep.clone().or_else(|| claims.reason_to_keep(&origin, file.id)) {
+                Some(reason) if file.is_own => waiting.add(reason, file.size),
+                None if free.len() < REMOVALS_MAX => free.push(file),
+                Some(_) | None => {}
+            }
+        }
+        free
+    }
+
+    /// Counts the objects of a dropped machine as `waiting`: for this `reason`, or else for other clusters' claims. Those
+    /// that a machine of this cluster claims are in use. A failure only makes the count too low.
+    async fn count_dropped(&self, origin: &str, reason: Option<Reason>, claims: &Claims, waiting: &mut WaitingBytes) {
+        let listed = with_step_timeout(self.location().within(origin).list()).await;
+        self.progress.advance();
+        let objects =
+            listed.inspect_err(|error| tracing::debug!(origin, "files were not counted: {}", chain(&**error)));
+        for object in objects.unwrap_or_default() {
+            let claim = FileId::parse(&object.name).and_then(|id| claims.reason_to_keep(origin, id));
+            if claim != Some(Reason::RestoredMachine)
+                && let Some(reason) = reason.clone().or(claim)
+            {
+                waiting.add(reason, object.bytes);
+            }
+        }
+    }
+
+    /// The project's part of the storage.
+    fn location(&self) -> Location {
+        self.root.within(&self.project.name)
+    }
+
+    /// Whether the project's links lead to a machine's files, whichever project their rows name.
+    fn serves(&self, record: &MachineRecord) -> bool {
+        self.project.machines.iter().any(|selector| Selector(selector).covers(&record.name))
+    }
+
+    fn is_gone(&self, origin: &str) -> bool {
+        is_dropped(origin, &self.tasks.host.cluster_prefix(), self.directory, &self.storage.former_clusters)
     }
 
     /// Machines of the whole cluster: one that was renamed or restored may be outside the project.
@@ -146,29 +280,40 @@ impl RemovalRound<'_> {
     }
 
     fn origin(&self, record: &MachineRecord) -> String {
-        self.machines.shared().host.origin(record.group)
+        self.tasks.host.origin(record.group)
     }
 
-    /// Reads a machine's rows. Without the spans of its backups, it is done with none.
-    async fn survey(&self, record: &MachineRecord, spans: Option<&[BackupSpan]>) -> Result<MachineSurvey> {
+    /// Reads those of a machine's rows that concern this project. `spans` are those of the machine's backups.
+    async fn survey(&self, record: &MachineRecord, spans: &[BackupSpan]) -> Result<MachineSurvey> {
         let own_origin = self.origin(record);
-        let mut rows = MachineSurvey::default();
+        let is_served = self.serves(record);
+        let mut survey = MachineSurvey::default();
         let mut after = String::new();
         loop {
-            let reply = tasks::run_on_voter(self.machines, record, Task::SurveyAfter(after)).await;
+            let reply = self.tasks.run_on_voter(record, Task::SurveyAfter(after)).await;
+            self.progress.advance();
             let reply = reply.with_context(|| format!("the machine {} does not say which it needs", record.name))?;
+            survey.kept_bytes = reply.kept_bytes;
             for row in &reply.rows {
-                let place = split_location(&row.location).filter(|(project, _)| *project == self.project);
-                let (Some((_, uploader)), Some(id)) = (place, FileId::parse(&row.id)) else { continue };
-                if uploader != own_origin {
-                    rows.inherited.entry(uploader.to_owned()).or_default().push(id);
+                let Some((project, uploader)) = split_location(&row.location) else { continue };
+                let Some(id) = FileId::parse(&row.id) else { continue };
+                let is_own = uploader == own_origin;
+                // Only the project that has an object removes it. The project that serves it must protect it too.
+                if project != self.project.name && (is_own || !is_served) {
+                    continue;
                 }
-                if !reply.is_held && spans.is_some_and(|spans| is_unneeded(row, self.storage, self.now_us, spans)) {
-                    rows.unneeded.push((id, uploader == own_origin));
+                if !is_own {
+                    let by_uploader = survey.inherited.entry(project.to_owned()).or_default();
+                    by_uploader.entry(uploader.to_owned()).or_default().push(id);
+                }
+                if row.deleted_index != 0 {
+                    let held = reply.is_held.then_some(Reason::HeldMachine);
+                    let reason_to_keep = held.or_else(|| reason_to_keep(row, self.storage, self.now_us, spans));
+                    survey.deleted.push(DeletedFile { id, size: row.size, is_own, reason_to_keep });
                 }
             }
             if reply.next.is_empty() {
-                return Ok(rows);
+                return Ok(survey);
             }
             after = reply.next;
         }
@@ -185,7 +330,8 @@ impl RemovalRound<'_> {
         let mut spans = Spans::new();
         for id in hosts {
             let task = FileTask { task: Some(Task::Backups(true)), ..FileTask::default() };
-            let reply = tasks::run_on_host(self.machines, id, task).await;
+            let reply = self.tasks.run_on_host(id, task).await;
+            self.progress.advance();
             for span in reply.with_context(|| format!("the backups of host {id} are not known"))?.backups {
                 spans.entry(span.origin.clone()).or_default().push(span);
             }
@@ -198,13 +344,17 @@ impl RemovalRound<'_> {
     ///
     /// The storage has a mark with the time since which each was found gone. This creates the missing marks, and
     /// removes those of machines that have a backup again, or have left nothing behind.
-    async fn expired_origins(&self, claims: &mut Claims, spans: &Spans) -> Result<BTreeSet<String>> {
-        let marks = self.location.within("_dropped");
-        let pairs = claims.pairs();
-        let cluster = self.machines.shared().host.cluster_prefix();
-        let is_gone = |origin: &str| is_dropped(origin, &cluster, self.directory, &self.storage.former_clusters);
-        let mut gone: BTreeSet<String> = with_step_timeout(self.location.list_children()).await?.into_iter().collect();
-        gone.extend(pairs.iter().map(|(_, claimant)| claimant.clone()));
+    async fn expired_origins(
+        &self,
+        with_objects: &[String],
+        claims: &mut ProjectClaims,
+        spans: &Spans,
+    ) -> Result<BTreeSet<String>> {
+        let marks = self.location().within("_dropped");
+        let mut all_claims: Vec<&mut Claims> = claims.borrowed.iter_mut().chain([&mut claims.own]).collect();
+        let is_gone = |origin: &str| self.is_gone(origin);
+        let mut gone: BTreeSet<String> = with_objects.iter().cloned().collect();
+        gone.extend(all_claims.iter().flat_map(|claims| claims.pairs()).map(|(_, claimant)| claimant));
         gone.retain(|origin| is_gone(origin) && !spans.contains_key(origin));
         let mut unmarked = gone.clone();
         let mut ended = BTreeSet::new();
@@ -221,20 +371,19 @@ impl RemovalRound<'_> {
         for origin in unmarked {
             put(&marks, &format!("{origin}-{}", self.now_us), Vec::new()).await?;
         }
-        for (uploader, claimant) in pairs {
-            if ended.contains(&claimant) {
-                claims.set(&uploader, &claimant, &[]).await?;
-            }
+        for claims in &mut all_claims {
+            claims.end(&ended).await?;
         }
         Ok(ended)
     }
 
-    async fn remove_objects(&self, origin: &str, ids: &[FileId], removed: &mut u64) -> Result<()> {
-        let place = &self.location.within(origin);
+    async fn remove_objects(&self, origin: &str, ids: &[FileId], removed: &AtomicU64) -> Result<()> {
+        let place = &self.location().within(origin);
         for chunk in ids.chunks(CONCURRENT_REMOVALS_MAX) {
             let chunk: Vec<String> = chunk.iter().map(FileId::to_string).collect();
             let removals: Vec<_> = chunk.iter().map(|id| storage::remove(place, id)).collect();
-            *removed += futures::future::try_join_all(removals).await?.len() as u64;
+            removed.fetch_add(futures::future::try_join_all(removals).await?.len() as u64, Relaxed);
+            self.progress.advance();
         }
         Ok(())
     }
@@ -245,13 +394,19 @@ fn has_passed(time_ms: u64, since_us: u64, now_us: u64) -> bool {
     now_us.saturating_sub(since_us) / 1_000 >= time_ms
 }
 
-/// Whether no state of a machine needs a file any more.
-fn is_unneeded(row: &FileRow, storage: &FileStorage, now_us: u64, spans: &[BackupSpan]) -> bool {
+/// Why a state of a machine may still need a deleted file; `None` if none does.
+fn reason_to_keep(row: &FileRow, storage: &FileStorage, now_us: u64, spans: &[BackupSpan]) -> Option<Reason> {
     let has_it = |span: &BackupSpan| span.first < row.deleted_index && span.last >= row.reserved_index;
     let has_waited = |time_ms: u64| has_passed(time_ms, row.deleted_us, now_us);
     // A module may delete a complete upload early. A restored state could attach that until it expires.
     let is_useless = !row.was_attached && (row.sha256.is_empty() || has_waited(storage.attach_within_ms));
-    row.deleted_index != 0 && (is_useless || (has_waited(storage.keep_deleted_ms) && !spans.iter().any(has_it)))
+    if is_useless {
+        None
+    } else if has_waited(storage.keep_deleted_ms) {
+        spans.iter().any(has_it).then_some(Reason::Backup)
+    } else {
+        Some(Reason::KeepDeleted)
+    }
 }
 
 /// Whether a machine certainly no longer exists.
@@ -281,14 +436,13 @@ mod tests {
         let span = |first, last| [BackupSpan { origin: String::new(), first, last }];
         let storage = FileStorage { keep_deleted_ms: 7, attach_within_ms: 1, ..FileStorage::default() };
         let done = |row: &FileRow, after_ms: u64, spans: &[BackupSpan]| {
-            is_unneeded(row, &storage, 500 + after_ms * 1_000, spans)
+            reason_to_keep(row, &storage, 500 + after_ms * 1_000, spans).is_none()
         };
         assert!(done(&row, 7, &[]) && !done(&row, 6, &[]));
         assert!(!done(&row, 7, &span(5, u64::MAX)), "an earlier backup and the archive");
         assert!(!done(&row, 7, &span(19, 19)) && !done(&row, 7, &span(1, 10)));
         assert!(done(&row, 7, &span(20, u64::MAX)));
         assert!(done(&row, 7, &span(1, 9)), "those of a former name end before the upload");
-        assert!(!done(&FileRow::default(), 7, &[]), "it is not deleted");
         let broken = FileRow { was_attached: false, ..row };
         assert!(done(&broken, 0, &span(5, 30)));
         let unattached = FileRow { sha256: "ab".to_owned(), ..broken };

@@ -10,12 +10,17 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use telegraft_conditions::{
+    Condition, Subject,
+    kinds::projects::{FILE_REMOVAL_WAITING, FILE_TRANSFER_FAILED, FILE_TRANSFERS_FAILING},
+};
 use telegraft_object_store::streams::PART_BYTES;
 use telegraft_ports::{
     chain,
     memory::{HOST, Holder},
     truncate_text,
 };
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::{
     client::Client,
     keys::KeyFile,
@@ -23,7 +28,7 @@ use telegraft_server_outside::{
 };
 use tokio::time::timeout;
 
-use crate::error::TransferError;
+use crate::{error::TransferError, waiting::WaitingBytes};
 
 /// How long a transfer waits for memory.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -31,7 +36,9 @@ const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
 const TRANSFER_BYTES_MIN: u64 = 128 << 10;
 /// How long a failure is reported, unless the same work succeeds.
 const REPORT_TIME: Duration = Duration::from_hours(1);
-/// Maximum length of its reason, which a bucket's server chooses, in bytes.
+/// How long the failure of a transfer fails `status`. After that, nobody knows whether the storage still fails.
+const FAILING_TIME: Duration = Duration::from_mins(10);
+/// Maximum length of a failure's reason, which a bucket's server chooses, in bytes.
 const REASON_BYTES_MAX: usize = 600;
 
 /// What a host does with a project's storage.
@@ -40,6 +47,29 @@ pub(crate) enum StorageOperation {
     Upload,
     Download,
     Removal,
+    Claim,
+}
+
+impl StorageOperation {
+    fn is_transfer(self) -> bool {
+        matches!(self, Self::Upload | Self::Download)
+    }
+
+    /// What cannot be done to files if this fails.
+    fn participle(self) -> &'static str {
+        match self {
+            Self::Upload => "stored",
+            Self::Download => "read",
+            Self::Removal => "removed",
+            Self::Claim => "claimed for restored machines",
+        }
+    }
+
+    /// Says in one line why this has failed.
+    pub(crate) fn describe_failure(self, project: &str, error: &anyhow::Error) -> String {
+        let why = truncate_text(&chain(&**error), REASON_BYTES_MAX).replace(char::is_control, " ");
+        format!("files of the project {project} cannot be {}: {why}; see docs/modules/files.md", self.participle())
+    }
 }
 
 #[derive(Default)]
@@ -67,7 +97,7 @@ impl Memory {
         let shares = match work {
             StorageOperation::Upload if bytes > PART_BYTES => &self.long_uploads,
             StorageOperation::Upload => &self.short_uploads,
-            StorageOperation::Download | StorageOperation::Removal => &self.downloads,
+            StorageOperation::Download | StorageOperation::Removal | StorageOperation::Claim => &self.downloads,
         };
         shares.take(&Arc::from(machine), bytes.clamp(TRANSFER_BYTES_MIN, PART_BYTES)).await
     }
@@ -78,6 +108,8 @@ pub struct Files {
     pub(crate) keys: Arc<KeyFile>,
     pub(crate) client: Client,
     pub(crate) counts: Counts,
+    /// What the last round of removal on this host has found, by project.
+    pub(crate) waiting: Mutex<BTreeMap<String, WaitingBytes>>,
     memory: Memory,
     failures: Mutex<BTreeMap<(String, StorageOperation), (Instant, String)>>,
 }
@@ -90,6 +122,7 @@ impl Files {
             keys,
             client: Client::default(),
             counts: Counts::default(),
+            waiting: Mutex::default(),
             memory: Memory::new(HOST.share(Holder::Http)),
             failures: Mutex::default(),
         })
@@ -108,18 +141,12 @@ impl Files {
 
     /// Records a failure for operators. Returns what a user may know of it.
     pub(crate) fn record_failure(&self, project: &str, work: StorageOperation, error: &anyhow::Error) -> TransferError {
-        let what = match work {
-            StorageOperation::Upload => "stored",
-            StorageOperation::Download => "read",
-            StorageOperation::Removal => "removed",
-        };
-        let why = truncate_text(&chain(&**error), REASON_BYTES_MAX).replace(char::is_control, " ");
-        let text = format!("files of the project {project} cannot be {what}: {why}; see docs/modules/files.md");
+        let text = work.describe_failure(project, error);
         self.counts.failures.fetch_add(1, Relaxed);
         if self.failures.lock().insert((project.to_owned(), work), (Instant::now(), text.clone())).is_none() {
             tracing::warn!("{text}");
         }
-        TransferError::Storage(what)
+        TransferError::Storage(work.participle())
     }
 
     /// Ends the report of a failure.
@@ -127,10 +154,26 @@ impl Files {
         self.failures.lock().remove(&(project.to_owned(), work));
     }
 
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    /// The recent failures that no success has followed. Those of rounds count only while this host `has_duties`.
+    pub(crate) fn conditions(&self, host: &HostState, has_duties: bool) -> Vec<Condition> {
+        let directory = host.directory.current();
+        let has_files = |project: &str| directory.project(project).and_then(|one| one.current?.files).is_some();
         let mut failures = self.failures.lock();
-        failures.retain(|_, (at, _)| at.elapsed() < REPORT_TIME);
-        failures.values().map(|(_, text)| text.clone()).collect()
+        failures.retain(|(project, work), (failed_at, _)| {
+            failed_at.elapsed() < REPORT_TIME && (has_duties || work.is_transfer()) && has_files(project)
+        });
+        let mut conditions = Vec::new();
+        for ((project, work), (failed_at, text)) in failures.iter() {
+            let kind = if !work.is_transfer() {
+                &FILE_REMOVAL_WAITING
+            } else if failed_at.elapsed() < FAILING_TIME {
+                &FILE_TRANSFERS_FAILING
+            } else {
+                &FILE_TRANSFER_FAILED
+            };
+            conditions.push(Condition::new(kind, Subject::Project(project.clone()), text));
+        }
+        conditions
     }
 }
 

@@ -6,9 +6,11 @@
 //! | `PROJECT/ORIGIN/ID` | a file that was uploaded to the machine of this origin. It never changes |
 //! | `PROJECT/ORIGIN/ID.part` | its draft |
 //! | `PROJECT/_claims/ORIGIN-CLAIMANT` | the ids of the origin's files that a restored machine needs: sorted, 16 bytes each, big-endian |
+//! | `PROJECT/_leases/CLUSTER-TIME` | empty. The claims of this cluster's machines expire at this microsecond |
+//! | `PROJECT/_borrowed/OTHER` | empty. Machines of the project have had claims in the project `OTHER` |
 //! | `PROJECT/_dropped/ORIGIN-TIME` | empty. Since this microsecond, neither the machine nor a backup of it has been seen |
 
-use std::{path::PathBuf, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::TryStreamExt as _;
@@ -23,7 +25,7 @@ use telegraft_proto::{
     v1::{FileStorage, Project},
 };
 use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
-use telegraft_server_outside::{client::Url, guarded::Guard};
+use telegraft_server_outside::{addresses::Reach, client::Url, guarded::Guard};
 use telegraft_site::files::{check, is_name};
 use tokio::{task::block_in_place, time::timeout};
 
@@ -50,21 +52,76 @@ pub fn check_host(host: &HostState, storage: &FileStorage) -> Result<(), &'stati
     if storage.bucket.is_empty() && shared_files_root(host).is_none() { Err(ONE_HOST) } else { Ok(()) }
 }
 
-/// The folder that has the `folder` of each project. `None` unless all hosts see the same one, which is the case for a
-/// single host, for the hosts of `telegraft dev`, and if an operator has made it a symbolic link.
+/// The folder that has the `folder` of each project.
+pub struct FilesRoot {
+    path: PathBuf,
+    /// Whether other hosts can see it: it is that of `telegraft dev`, or an operator has made it a symbolic link.
+    pub is_shared: bool,
+}
+
+impl FilesRoot {
+    pub fn of(host: &HostState) -> Self {
+        block_in_place(|| {
+            let data = host.settings.data_dir.as_path();
+            let configured = anchor::name_of(data);
+            let of_dev = configured.ancestors().nth(2).filter(|folder| folder.join(TEST_USERS_FILE).exists());
+            let path = of_dev.unwrap_or(data).join("files");
+            Self { is_shared: of_dev.is_some() || path.is_symlink(), path }
+        })
+    }
+
+    /// Whether a project's folder has any object. Its objects are three levels below it.
+    pub fn has_files(&self, folder: &str) -> bool {
+        let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let is_origin = |path: &PathBuf| path.file_name().and_then(|name| split_origin(name.to_str()?)).is_some();
+        let origins = || entries(self.path.join(folder)).flat_map(entries).filter(is_origin);
+        is_name(folder) && block_in_place(|| origins().flat_map(entries).next().is_some())
+    }
+}
+
+/// The path of the [`FilesRoot`]. `None` unless all hosts see the same one.
 fn shared_files_root(host: &HostState) -> Option<PathBuf> {
-    block_in_place(|| {
-        let data = host.settings.data_dir.as_path();
-        let configured = anchor::name_of(data);
-        let of_dev = configured.ancestors().nth(2).filter(|folder| folder.join(TEST_USERS_FILE).exists());
-        let all = of_dev.unwrap_or(data).join("files");
-        (of_dev.is_some() || all.is_symlink() || host.directory.current().present_hosts().count() == 1).then_some(all)
-    })
+    let root = FilesRoot::of(host);
+    (root.is_shared || host.directory.current().present_hosts().count() == 1).then_some(root.path)
 }
 
 /// The `[files]` that hosts serve.
 pub fn storage_of(project: &Project) -> Option<&FileStorage> {
     project.current.as_ref()?.files.as_ref()
+}
+
+/// The settings of a project or of this host do not lead to a storage. Has the reason.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct Unusable(anyhow::Error);
+
+/// How this host reaches a storage.
+pub enum Route<'p> {
+    Folder(PathBuf),
+    Bucket { storage: &'p FileStorage, url: Url, reach: Reach, credentials: String },
+}
+
+/// Finds the way to a project's storage from the settings alone.
+pub fn resolve<'p>(
+    files: &Files,
+    host: &HostState,
+    directory: &ConfirmedDirectory,
+    project: &'p Project,
+) -> Result<Route<'p>> {
+    let storage = storage_of(project).context("it has no [files]")?;
+    check(storage, &project.machines).map_err(|why| anyhow!(why))?;
+    ensure!(is_name(&project.name), "its name cannot be that of a folder");
+    if storage.bucket.is_empty() {
+        return Ok(Route::Folder(shared_files_root(host).context(ONE_HOST)?.join(&storage.folder)));
+    }
+    let url = Url::parse(&storage.endpoint)?;
+    let keys = files.keys.current();
+    let rules = &directory.rules;
+    let owner = project.machines.iter().find(|one| rules.nearest(RuleKind::Secret, one, &storage.secret).is_some());
+    let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
+    let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.settings.destinations.loopback };
+    let (reach, credentials) = guard.for_signing(&url, &storage.secret)?;
+    Ok(Route::Bucket { storage, url, reach, credentials })
 }
 
 /// The storage of a project. Sends no request.
@@ -74,23 +131,19 @@ pub async fn open(
     directory: &ConfirmedDirectory,
     project: &Project,
 ) -> Result<Location> {
-    let storage = storage_of(project).context("it has no [files]")?;
-    check(storage, &project.machines).map_err(|why| anyhow!(why))?;
-    ensure!(is_name(&project.name), "its name cannot be that of a folder");
-    if storage.bucket.is_empty() {
-        return Ok(Location::Folder(shared_files_root(host).context(ONE_HOST)?.join(&storage.folder)));
+    match resolve(files, host, directory, project).map_err(Unusable)? {
+        Route::Folder(folder) => Ok(Location::Folder(folder)),
+        Route::Bucket { storage, url, reach, credentials } => {
+            let client = files.client.pool_for(&url, reach).await?;
+            let access = BucketAccess {
+                endpoint: &storage.endpoint,
+                region: &storage.region,
+                credentials: &credentials,
+                client,
+            };
+            Location::with_access(&storage.bucket, access)
+        }
     }
-    let url = Url::parse(&storage.endpoint)?;
-    let keys = files.keys.current();
-    let rules = &directory.rules;
-    let owner = project.machines.iter().find(|one| rules.nearest(RuleKind::Secret, one, &storage.secret).is_some());
-    let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
-    let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.settings.destinations.loopback };
-    let (reach, credentials) = guard.for_signing(&url, &storage.secret)?;
-    let client = files.client.pool_for(&url, reach).await?;
-    let access =
-        BucketAccess { endpoint: &storage.endpoint, region: &storage.region, credentials: &credentials, client };
-    Location::with_access(&storage.bucket, access)
 }
 
 /// The project and the origin in the `location` of a row, which may come from any backup.

@@ -1,6 +1,6 @@
 //! What a host asks of a machine's rows of files, wherever its replicas are. Every task is safe to repeat.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use prost::Message as _;
 use telegraft_directory::ClusterFeature;
@@ -11,10 +11,13 @@ use telegraft_proto::internal::{
     change_files::Change, command::Body, file_task::Task,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::machines::{Machine, Machines, hold::Activity};
-use telegraft_server_member::calling::{
-    client::{Call, Failure},
-    refusals,
+use telegraft_server_cluster::machines::{Machine, Machines, RunningMachines, hold::Activity};
+use telegraft_server_member::{
+    calling::{
+        client::{Call, Failure},
+        refusals,
+    },
+    host::state::HostState,
 };
 use tokio::{
     task::spawn_blocking,
@@ -24,7 +27,7 @@ use tonic::Code;
 
 use crate::{
     spans,
-    storage::{LIST_TIMEOUT, split_location},
+    storage::{FilesRoot, LIST_TIMEOUT, split_location},
 };
 
 /// Number of rows that one task looks at, or that one entry changes.
@@ -41,88 +44,94 @@ pub(crate) fn may_have_inherited_files(record: &MachineRecord) -> bool {
     record.needs_release || !record.restored.is_empty()
 }
 
-/// Gets a change applied.
-pub(crate) async fn change(
-    machines: &Machines,
-    record: &MachineRecord,
-    change: Change,
-) -> Result<ChangedFiles, Refusal> {
-    let reply = run_on_voter(machines, record, Task::Change(ChangeFiles { change: Some(change) })).await?;
-    reply.changed.ok_or_else(|| Refusal::defect("a change of files has no outcome"))
-}
-
-/// Has one of a machine's voters carry out a task.
-pub(crate) async fn run_on_voter(
-    machines: &Machines,
-    record: &MachineRecord,
-    task: Task,
-) -> Result<FileTaskReply, Refusal> {
-    let host = &machines.shared().host;
-    let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task) };
-    // The machine may have moved during a long upload.
-    let mut voters =
-        host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
-    // This host first, then those that are connected.
-    voters.sort_by_key(|id| (*id != host.id(), host.is_down_or_stalled(*id)));
-    let mut last_refusal = Refusal::new(Cause::NoSuchTarget, "the machine was dropped");
-    for id in voters.into_iter().cycle().take(ATTEMPTS_MAX) {
-        match run_on_host(machines, id, task.clone()).await {
-            Err(refusal) if matches!(refusal.cause.code(), Code::Unavailable | Code::DeadlineExceeded) => {
-                last_refusal = refusal
-            }
-            answer => return answer,
-        }
-        sleep(RETRY_PAUSE).await;
-    }
-    Err(last_refusal)
-}
-
-/// Has one host carry out a task.
-pub(crate) async fn run_on_host(machines: &Machines, id: u64, task: FileTask) -> Result<FileTaskReply, Refusal> {
-    let host = &machines.shared().host;
-    let time = if matches!(task.task, Some(Task::Backups(_))) { LIST_TIMEOUT } else { ATTEMPT_TIMEOUT };
-    let silent = || Refusal::new(Cause::LeaderChanged, format!("host {id} does not answer"));
-    if id == host.id() {
-        return timeout(time, Box::pin(carry_out(machines, task))).await.map_err(|_| silent())?;
-    }
-    Call::to(host, id).with_timeout(time).files(task).await.map_err(|failure| match failure {
-        Failure::Status(status) => refusals::from_status_if_sent_by_host(&status).unwrap_or_else(silent),
-        Failure::Unknown | Failure::TimedOut => silent(),
-    })
-}
-
 /// Carries out a task on this host.
 ///
 /// # Errors
 ///
 /// If its machine does not run here or has no majority, or the backups cannot be listed.
-pub async fn carry_out(
-    machines: &Machines,
-    FileTask { group, epoch, task }: FileTask,
-) -> Result<FileTaskReply, Refusal> {
-    let host = &machines.shared().host;
-    let mut reply = FileTaskReply::default();
-    let directory = host.directory.current();
-    let replica = machines.running.by_group(group).zip(directory.machines.get(&group));
-    let found = if directory.supports(ClusterFeature::Files) { replica } else { None };
-    let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
-    match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
-        (Task::Backups(_), _) => {
-            reply.backups =
-                spans::of_host(host).await.map_err(|error| Refusal::new(Cause::ReadFailed, chain(&*error)))?;
-        }
-        (_, None) => return Err(not_ready()),
-        (Task::Change(_), Some((_, record))) if record.awaits_copies => return Err(not_ready()),
-        (Task::Change(change), Some((machine, _))) => {
-            reply.changed = Some(submit(&machine, epoch, change).await?);
-        }
-        (Task::Find(id), Some((machine, _))) => {
-            let file = read(&machine, move |reader| reader.file(&id)).await?;
-            reply.rows.extend(file.filter(|file| file.state == FileState::Attached).map(row_of));
-        }
-        (Task::SurveyAfter(after), Some((machine, record))) => return survey(&machine, record, after).await,
+pub async fn carry_out(machines: &Machines, task: FileTask) -> Result<FileTaskReply, Refusal> {
+    TaskRunner::new(machines).carry_out(task).await
+}
+
+/// Has tasks carried out, by this host or by others.
+pub(crate) struct TaskRunner {
+    pub host: Arc<HostState>,
+    running: Arc<RunningMachines>,
+}
+
+impl TaskRunner {
+    pub(crate) fn new(machines: &Machines) -> Self {
+        Self { host: machines.host.clone(), running: machines.running.clone() }
     }
-    Ok(reply)
+
+    /// Gets a change applied.
+    pub(crate) async fn change(&self, record: &MachineRecord, change: Change) -> Result<ChangedFiles, Refusal> {
+        let reply = self.run_on_voter(record, Task::Change(ChangeFiles { change: Some(change) })).await?;
+        reply.changed.ok_or_else(|| Refusal::defect("a change of files has no outcome"))
+    }
+
+    /// Has one of a machine's voters carry out a task.
+    pub(crate) async fn run_on_voter(&self, record: &MachineRecord, task: Task) -> Result<FileTaskReply, Refusal> {
+        let host = &self.host;
+        let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task) };
+        // The machine may have moved during a long upload.
+        let mut voters =
+            host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
+        // This host first, then those that are connected.
+        voters.sort_by_key(|id| (*id != host.id(), host.is_down_or_stalled(*id)));
+        let mut last_refusal = Refusal::new(Cause::NoSuchTarget, "the machine was dropped");
+        for id in voters.into_iter().cycle().take(ATTEMPTS_MAX) {
+            match self.run_on_host(id, task.clone()).await {
+                Err(refusal) if matches!(refusal.cause.code(), Code::Unavailable | Code::DeadlineExceeded) => {
+                    last_refusal = refusal
+                }
+                answer => return answer,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Err(last_refusal)
+    }
+
+    /// Has one host carry out a task.
+    pub(crate) async fn run_on_host(&self, id: u64, task: FileTask) -> Result<FileTaskReply, Refusal> {
+        let host = &self.host;
+        let time = if matches!(task.task, Some(Task::Backups(_))) { LIST_TIMEOUT } else { ATTEMPT_TIMEOUT };
+        let silent = || Refusal::new(Cause::LeaderChanged, format!("host {id} does not answer"));
+        if id == host.id() {
+            return timeout(time, Box::pin(self.carry_out(task))).await.map_err(|_| silent())?;
+        }
+        Call::to(host, id).with_timeout(time).files(task).await.map_err(|failure| match failure {
+            Failure::Status(status) => refusals::from_status_if_sent_by_host(&status).unwrap_or_else(silent),
+            Failure::Unknown | Failure::TimedOut => silent(),
+        })
+    }
+
+    async fn carry_out(&self, FileTask { group, epoch, task }: FileTask) -> Result<FileTaskReply, Refusal> {
+        let host = &self.host;
+        let mut reply = FileTaskReply::default();
+        let directory = host.directory.current();
+        let replica = self.running.by_group(group).zip(directory.machines.get(&group));
+        let found = if directory.supports(ClusterFeature::Files) { replica } else { None };
+        let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
+        match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
+            (Task::Backups(_), _) => {
+                reply.backups =
+                    spans::of_host(host).await.map_err(|error| Refusal::new(Cause::ReadFailed, chain(&*error)))?;
+            }
+            (Task::ProbeFolder(folder), _) => reply.has_folder = FilesRoot::of(host).has_files(&folder),
+            (_, None) => return Err(not_ready()),
+            (Task::Change(_), Some((_, record))) if record.awaits_copies => return Err(not_ready()),
+            (Task::Change(change), Some((machine, _))) => {
+                reply.changed = Some(submit(&machine, epoch, change).await?);
+            }
+            (Task::Find(id), Some((machine, _))) => {
+                let file = read(&machine, move |reader| reader.file(&id)).await?;
+                reply.rows.extend(file.filter(|file| file.state == FileState::Attached).map(row_of));
+            }
+            (Task::SurveyAfter(after), Some((machine, record))) => return survey(&machine, record, after).await,
+        }
+        Ok(reply)
+    }
 }
 
 async fn submit(machine: &Machine, epoch: u64, change: ChangeFiles) -> Result<ChangedFiles, Refusal> {
@@ -164,16 +173,23 @@ async fn survey(machine: &Machine, record: &MachineRecord, after: String) -> Res
     if !is_held {
         expire(machine).await?;
     }
+    let kept_bytes = machine.reader.file_totals().bytes(FileState::Kept);
     // An idle machine is not woken. If this replica is behind, objects only stay longer.
     if !may_have_inherited_files(record) && machine.reader.file_totals().count(FileState::Deleted) == 0 {
-        return Ok(FileTaskReply::default());
+        return Ok(FileTaskReply { kept_bytes, ..FileTaskReply::default() });
     }
     let mut files = read(machine, move |reader| reader.files(&after, ROWS_MAX)).await?;
     let next = files.get(ROWS_MAX - 1).map(|last| last.id.clone()).unwrap_or_default();
     let is_inherited =
         |file: &StoredFile| split_location(&file.location).is_some_and(|(_, origin)| origin != machine.origin);
     files.retain(|file| file.state == FileState::Deleted || is_inherited(file));
-    Ok(FileTaskReply { rows: files.into_iter().map(row_of).collect(), next, is_held, ..FileTaskReply::default() })
+    Ok(FileTaskReply {
+        rows: files.into_iter().map(row_of).collect(),
+        next,
+        is_held,
+        kept_bytes,
+        ..FileTaskReply::default()
+    })
 }
 
 fn row_of(file: StoredFile) -> FileRow {

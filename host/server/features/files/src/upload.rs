@@ -19,7 +19,7 @@ use telegraft_proto::{
     internal::{CommitFile, ExpireFiles, MachineRecord, ReserveFile, change_files::Change, changed_files::Outcome},
     v1::{FileStorage, Project},
 };
-use telegraft_server_base::{refusal::Refusal, telemetry::histogram::micros};
+use telegraft_server_base::{process::tasks::spawn_request_task, refusal::Refusal, telemetry::histogram::micros};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_site::files::{FileId, UploadRequest, detect_type};
 use tokio::{
@@ -32,7 +32,7 @@ use crate::{
     error::TransferError,
     state::{Files, StorageOperation},
     storage::{self, DRAFT_SUFFIX, NO_KEY, STEP_TIMEOUT, with_step_timeout},
-    tasks,
+    tasks::TaskRunner,
 };
 
 /// How long the rest of a refused body is read.
@@ -58,7 +58,7 @@ impl UploadBody {
     /// response.
     pub fn linger(self) {
         let mut body = self.body;
-        tokio::spawn(timeout(LINGER_TIME, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        spawn_request_task(timeout(LINGER_TIME, async move { while let Some(Ok(_)) = body.frame().await {} }));
     }
 
     /// Exactly so many more bytes; `None` if the body breaks off.
@@ -106,7 +106,7 @@ impl Upload {
             return Ok(());
         }
         // Like a reservation, this first frees the quota of what has expired.
-        let changed = tasks::change(&self.machines, &self.record, Change::Expire(ExpireFiles {})).await?;
+        let changed = TaskRunner::new(&self.machines).change(&self.record, Change::Expire(ExpireFiles {})).await?;
         if changed.used_bytes.saturating_add(self.offer.size) > self.storage.quota {
             return Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes));
         }
@@ -119,7 +119,7 @@ impl Upload {
     ///
     /// Says what the user can do.
     pub async fn run(self, mut body: UploadBody) -> Result<CommitFile, TransferError> {
-        let task = tokio::spawn(async move {
+        let task = spawn_request_task(async move {
             let stored = self.store(&mut body).await;
             body.linger();
             stored
@@ -130,7 +130,7 @@ impl Upload {
     /// Reserves the quota, writes the object, and commits its row. If the transfer fails, frees the quota and removes
     /// what was written.
     async fn store(&self, body: &mut UploadBody) -> Result<CommitFile, TransferError> {
-        let host = &self.machines.shared().host;
+        let host = &self.machines.host;
         let size = self.offer.size;
         let _memory = self.files.reserve_memory(StorageOperation::Upload, &self.record.name, size).await?;
         let id = FileId(rand::random()).to_string();
@@ -154,7 +154,7 @@ impl Upload {
             Ok(file) => file,
             Err(failed) => {
                 let _ = self.change(Change::Abandon(id.clone())).await;
-                tokio::spawn(async move { storage::remove(&place, &id).await });
+                spawn_request_task(async move { storage::remove(&place, &id).await });
                 return Err(failed);
             }
         };
@@ -166,7 +166,7 @@ impl Upload {
     }
 
     async fn open(&self) -> anyhow::Result<Location> {
-        let host = &self.machines.shared().host;
+        let host = &self.machines.host;
         ensure!(self.files.keys.current().first_id().is_some(), NO_KEY);
         let directory = host.confirmations.recent().await?;
         storage::open(&self.files, host, &directory, &self.project).await
@@ -189,7 +189,7 @@ impl Upload {
         let last = loop {
             with_step_timeout(self.check_space(place, remaining_bytes)).await.map_err(failed)?;
             let bytes = remaining_bytes.min(PART_BYTES);
-            let time = self.machines.shared().host.ports.bounds.transfer_time(bytes);
+            let time = self.machines.host.ports.bounds.transfer_time(bytes);
             let part = timeout(time, body.read_part(bytes as usize)).await.map_err(|_| TransferError::TooSlow)?;
             let mut part = part.ok_or(TransferError::BrokeOff)?;
             if remaining_bytes == size {
@@ -218,14 +218,14 @@ impl Upload {
         let Location::Folder(folder) = place.clone() else { return Ok(()) };
         let free_afterward = spawn_blocking(move || free_bytes(&folder)).await??.saturating_sub(bytes);
         ensure!(
-            free_afterward >= self.machines.shared().host.settings.disk.free_alarm,
+            free_afterward >= self.machines.host.settings.disk.free_alarm,
             "less than disk.free_alarm would be free"
         );
         Ok(())
     }
 
     async fn change(&self, change: Change) -> Result<(), TransferError> {
-        let changed = tasks::change(&self.machines, &self.record, change).await?;
+        let changed = TaskRunner::new(&self.machines).change(&self.record, change).await?;
         match changed.outcome() {
             Outcome::Done => Ok(()),
             Outcome::OverQuota => Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes)),
