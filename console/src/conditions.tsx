@@ -85,7 +85,7 @@ function Details({ condition: { kind, action, runbook }, hostsByMessage }: Merge
       ))}
       {kind && (
         <p class="muted">
-          {action} See <code>{kind}</code> in {runbook}.
+          <code>{kind}</code>: {action} See {runbook}.
         </p>
       )}
     </>

@@ -154,14 +154,11 @@ function marginOf(hosts: HostStatus[]) {
   const zones = margins.flatMap((margin) => margin.zones ?? []);
   const further = least.weakestCount - least.weakestMachines.length;
   const weakest = least.weakestMachines.join(", ") + (further > 0 ? ` and ${count(further)} more` : "");
-  return (
-    <>
-      {counted(least.hosts, "host")}
-      {zones.length > 0 && `, ${counted(Math.min(...zones), "zone")}`}
-      <br />
-      <small>{`${least.machinesWithoutMajority ? "No majority" : "Least margin"}: ${weakest}`}</small>
-    </>
-  );
+  const zonesText = zones.length ? ` or ${counted(Math.min(...zones), "zone")}` : "";
+  return {
+    failures: counted(least.hosts, "host") + zonesText,
+    weakest: `${least.machinesWithoutMajority ? "No majority" : "Least margin"}: ${weakest}`,
+  };
 }
 
 /** Why the page lacks the conditions of a host that runs. */
@@ -177,6 +174,7 @@ export function ClusterPage({ machine }: { machine: string }) {
   const hosts = view?.hosts ?? [];
   const statuses = hosts.flatMap((host) => host.own ?? []);
   const own = statuses.at(0);
+  const margin = marginOf(statuses);
   const omittedCounts = statuses.flatMap(({ conditions }) => Object.values(conditions?.omitted ?? {}));
   const total = (of: (host: Seen) => number, show: (sum: number) => string) =>
     hosts.some((host) => host.activity) ? show(hosts.reduce((sum, host) => sum + of(host), 0)) : undefined;
@@ -194,7 +192,7 @@ export function ClusterPage({ machine }: { machine: string }) {
       <Tiles
         items={[
           ["Hosts up", view && `${hosts.filter((host) => host.own || host.connected).length} of ${hosts.length}`],
-          ["Can still lose", marginOf(statuses)],
+          ["Can still lose", margin?.failures],
           ["Machines with a leader", total((host) => Number(host.activity?.machinesLeading ?? 0), count)],
           ["Writes per second", total((host) => host.writes, rounded)],
           ["Reads per second", total((host) => host.reads, rounded)],
@@ -205,7 +203,7 @@ export function ClusterPage({ machine }: { machine: string }) {
         ]}
       />
       <Conditions rows={mergeConditions(statuses)} omitted={omittedCounts.reduce((sum, one) => sum + Number(one), 0)} />
-      <Card title="Hosts" flush>
+      <Card title="Hosts" flush tools={<span class="muted">{margin?.weakest}</span>}>
         <Table
           label="List of hosts"
           rows={view?.hosts}

@@ -9,6 +9,9 @@ type Row = { name: string; scope: string; hosts: ControllerOnHost[] };
 
 const SCOPES: Record<string, string> = { host: "each host", machine_leader: "machines' leaders", cluster: "one host" };
 
+const isFailing = ({ hosts }: Row) => hosts.some(({ status }) => status.failingSubjects);
+
+/** One row for each controller, the failing ones first. */
 function rowsOf(hosts: HostStatus[]): Row[] {
   const rows = new Map<string, Row>();
   for (const { hostId, controllers } of hosts) {
@@ -18,7 +21,9 @@ function rowsOf(hosts: HostStatus[]): Row[] {
       rows.set(status.name, row);
     }
   }
-  return [...rows.values()].sort((one, other) => one.name.localeCompare(other.name));
+  return [...rows.values()].sort(
+    (one, other) => Number(isFailing(other)) - Number(isFailing(one)) || one.name.localeCompare(other.name),
+  );
 }
 
 function State({ hosts }: Row) {
