@@ -55,7 +55,7 @@ impl Controller for CompiledCodeCleanup {
         if self.host.directory.current().supports(ClusterFeature::ModulePruning) { vec![()] } else { Vec::new() }
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let directory = self.host.directory.current();
         let Some(machines) = self.trial_workspace.all_machines() else { return Ok(Next::AtNextScan) };
         let compiler = self.compiler.clone();

@@ -87,7 +87,7 @@ impl Controller for ModuleCleanup {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), progress: &Progress) -> anyhow::Result<Next> {
         let host = &self.needs.host;
         let state = host.directory.current();
         let mut unneeded: BTreeSet<Digest> =
@@ -186,8 +186,8 @@ impl ModuleNeeds {
             may_need_any = may_need_any || !has_applied_all(&machine).await;
             digests.extend(modules_needed_by(&machine).into_iter().filter(|digest| candidates.contains(digest)));
             if machine.group.positions.first.get() <= machine.reader.modules_removed() {
-                // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it only
-                // if the modules are large compared with the log's limit or with the database.
+                // The log still has entries from before a removal. Compacting it needs a snapshot, which is worth it
+                // only if the modules are large compared with the log's limit or with the database.
                 may_need_any = true;
                 if candidate_bytes >= host.settings.snapshots.log_bytes.min(self.running.database_bytes(record.group)) {
                     machine.group.snapshots.request_full_compaction();

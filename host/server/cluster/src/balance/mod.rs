@@ -92,7 +92,7 @@ impl Controller for LeaderBalancer {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let transfers = self.choose_transfers();
         // The transfers are spread over half of the interval. All at once, they would delay the calls of other
         // machines.

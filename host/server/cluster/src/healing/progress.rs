@@ -138,7 +138,7 @@ impl Controller for ProgressWatch {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let observations = self.check();
         if is_isolated(&self.directory) {
             return Ok(Next::AtNextScan);

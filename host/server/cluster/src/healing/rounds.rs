@@ -62,7 +62,7 @@ impl Controller for Healer {
         if state.supports(ClusterFeature::Healing) && !state.is_healing_paused { vec![()] } else { Vec::new() }
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let host = &self.directory.host;
         let state = host.directory.current();
         let is_upgrading = host.peers.all().values().any(|peer| peer.connected() && !peer.has_same_engine());
@@ -112,8 +112,8 @@ impl Healer {
         let host = &self.directory.host;
         let survey = self.surveyor.take().await;
         let state = host.directory.current();
-        // A host is lost only if most hosts miss it, so that one failed link cannot make it lost. But a host that only this
-        // leader misses cannot follow the directory, so the leadership is then offered to a better connected host.
+        // A host is lost only if most hosts miss it, so that one failed link cannot make it lost. But a host that only
+        // this leader misses cannot follow the directory, so the leadership is then offered to a better connected host.
         let is_missed_by_most =
             |id: NodeId| survey.missed.values().filter(|missed| missed.contains(id)).count() > survey.missed.len() / 2;
         let newly_lost = self.presence.lock().newly_lost_hosts(&state.lost_hosts);
@@ -142,8 +142,8 @@ impl Healer {
             .map(|_| true)
     }
 
-    /// Offers the directory's leadership to the voter that misses the fewest hosts. Does nothing if no voter misses fewer
-    /// than this one.
+    /// Offers the directory's leadership to the voter that misses the fewest hosts. Does nothing if no voter misses
+    /// fewer than this one.
     async fn pass_on_leadership(&self, survey: &Survey) {
         let own_id = self.directory.host.id();
         let voters = self.directory.replica.group.members().voters;

@@ -68,8 +68,8 @@ impl Surveyor {
         }
     }
 
-    /// Takes a survey: asks all hosts that are neither down nor stalled, including this one. Those that do not answer are
-    /// left out.
+    /// Takes a survey: asks all hosts that are neither down nor stalled, including this one. Those that do not answer
+    /// are left out.
     pub async fn take(&self) -> Survey {
         let host = &self.host;
         let ask = |id| async move { Some((id, Call::to(host, id).survey(SurveyRequest {}).await.ok()?)) };

@@ -35,7 +35,7 @@ impl Controller for PresenceWatch {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let host = &self.directory.host;
         let state = host.directory.current();
         // Time in which this host was without the others says nothing about them.

@@ -77,7 +77,7 @@ impl Controller for DisplacementWatch {
         if self.has_reported.load(Relaxed) { Vec::new() } else { vec![()] }
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let host = self.host.clone();
         let examine = move || anchor::first_displaced().map(|folder| prepare_stop_message(&host, &folder));
         if let Some(message) = spawn_blocking(examine).await? {

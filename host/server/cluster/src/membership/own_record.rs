@@ -41,7 +41,7 @@ impl Controller for OwnRecord {
         if self.next_command().is_some() { vec![()] } else { Vec::new() }
     }
 
-    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), progress: &Progress) -> anyhow::Result<Next> {
         // The founder would take a withheld directory for one that it has yet to create.
         if self.directory.until_published().now_or_never().is_none() {
             return Ok(Next::Postponed(RETRY_PAUSE_MAX));

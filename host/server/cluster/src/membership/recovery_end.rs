@@ -41,7 +41,7 @@ impl Controller for RecoveryEnd {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), progress: &Progress) -> anyhow::Result<Next> {
         // This host may have been draining. Then the others could not be removed.
         self.set_state(self.directory.host.id(), Standing::Active).await?;
         for id in &self.lost_hosts {

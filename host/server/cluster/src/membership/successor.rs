@@ -130,7 +130,7 @@ impl Controller for ReplacementWatch {
         if *self.is_due.borrow() || self.host.leading.is_stopping() { Vec::new() } else { vec![()] }
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let removal = self.host.removal_message();
         let reason =
             if removal.is_some() { Some(RETURNED_LATE.to_owned()) } else { self.storage.describe_log_damage().await };

@@ -56,7 +56,7 @@ impl Controller for IdleInstances {
         vec![()]
     }
 
-    async fn reconcile(&self, (): &(), _progress: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, _key: &(), _progress: &Progress) -> anyhow::Result<Next> {
         let compiler = self.compiler.clone();
         if compiler.restored_bytes() == 0 {
             // Only counts of calls are left, so this needs no thread.

@@ -16,7 +16,8 @@ use crate::machines::RunningMachines;
 const PAUSE: Duration = Duration::from_hours(24);
 /// Time from the host's start to the first check, and the interval at which new machines are looked for.
 const SCAN_INTERVAL: Duration = Duration::from_mins(30);
-/// Time without progress after which a check counts as hanging. To keep its rate, that of a large machine rests for long.
+/// Time without progress after which a check counts as hanging. To keep its rate, that of a large machine rests for
+/// long.
 const STALL_LIMIT: Duration = Duration::from_hours(2);
 /// Average rate, in bytes of a database per second.
 const RATE: u64 = 8 << 20;

@@ -1,6 +1,6 @@
-//! Takes a snapshot of a machine, and compacts its log behind it. Two snapshots of each machine are kept. The log begins
-//! after the older one, so that a follower that is a little behind needs no snapshot, and a rehearsal can begin there.
-//! It begins earlier while its archive lacks entries.
+//! Takes a snapshot of a machine, and compacts its log behind it. Two snapshots of each machine are kept. The log
+//! begins after the older one, so that a follower that is a little behind needs no snapshot, and a rehearsal can begin
+//! there. It begins earlier while its archive lacks entries.
 
 use std::{
     sync::Arc,
@@ -73,8 +73,8 @@ pub async fn take_now(machines: &Machines, machine: Arc<Machine>) -> Result<(Sna
     taken.ok_or_else(|| Refusal::new(Cause::ReadFailed, changing))
 }
 
-/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must hold the machine's lock on
-/// snapshots. Returns false if that was not possible at this moment.
+/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must hold the machine's
+/// lock on snapshots. Returns false if that was not possible at this moment.
 ///
 /// # Errors
 ///
@@ -118,7 +118,8 @@ impl SnapshotTaker {
         self.locks.lock(group).await
     }
 
-    /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
+    /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this
+    /// moment.
     pub async fn take_and_compact(
         &self,
         machine: &Machine,
@@ -181,8 +182,8 @@ impl SnapshotTaker {
         Ok(())
     }
 
-    /// Carries out a waiting compaction of the log, as far as features such as the archive of backups no longer need its
-    /// entries.
+    /// Carries out a waiting compaction of the log, as far as features such as the archive of backups no longer need
+    /// its entries.
     pub fn run_pending_compaction(&self, machine: &Machine) {
         let host = &machine.host;
         let group = &machine.group;
@@ -194,8 +195,8 @@ impl SnapshotTaker {
         // On a disk that is getting full, the compaction does not wait for them.
         let held_after = if host.space.level() < Level::Low { needed_after } else { None };
         let Some(through) = compactions.take(held_after) else { return };
-        // The machine may have applied entries that this host's node does not know to be committed yet. The node may still
-        // replace its own entries at those indexes, so the compaction waits.
+        // The machine may have applied entries that this host's node does not know to be committed yet. The node may
+        // still replace its own entries at those indexes, so the compaction waits.
         if through > group.positions.commit.get() {
             compactions.request(through);
             return;
