@@ -1,4 +1,4 @@
-//! The pages of the manual that are generated from the program.
+//! The pages of the manual, and the other files, that are generated from the program.
 
 use std::{env, fs};
 
@@ -12,15 +12,23 @@ use crate::repository::in_repository;
 ///
 /// If the page is outdated.
 pub fn ensure_current(name: &str, text: &str) -> Result<()> {
-    let page = format!("docs/reference/{name}.md");
-    let file = in_repository(&page);
     let text = format!("{}\n\n<!-- Generated from the program by `make reference`. -->\n", text.trim_end());
+    ensure_file_current(&format!("docs/reference/{name}.md"), &text)
+}
+
+/// Like [`ensure_current`], for any generated file. `path` begins at the repository's root.
+///
+/// # Errors
+///
+/// If the file is outdated.
+pub fn ensure_file_current(path: &str, text: &str) -> Result<()> {
+    let file = in_repository(path);
     if env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
-        fs::write(&file, &text)?;
+        fs::write(&file, text)?;
     }
     let found = fs::read_to_string(&file).unwrap_or_default();
     let first = text.lines().zip(found.lines()).find(|(wanted, found)| wanted != found);
-    ensure!(found == text, "{page} is outdated, and `make reference` writes it. Wanted and found: {first:#?}");
+    ensure!(found == text, "{path} is outdated, and `make reference` writes it. Wanted and found: {first:#?}");
     Ok(())
 }
 

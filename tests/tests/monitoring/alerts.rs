@@ -1,8 +1,10 @@
 //! The alert rules and the dashboard's queries, in a real Prometheus that scrapes a real cluster. `make alerts-check`
 //! runs these tests, because they need the programs `prometheus` and `promtool`.
 
-use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
+use std::{collections::BTreeSet, fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
+use serde_json::json;
+use telegraft_conditions::{Severity, kinds};
 use telegraft_proto::{
     beacon::{Emit, step::Action},
     v1::{LiveRead, LiveReads, events_client::EventsClient},
@@ -11,10 +13,11 @@ use telegraft_tests::{
     alarms,
     probe::{PROBE, Probe, QUERY},
     process,
+    repository::in_repository,
 };
 use tokio::process::{Child, Command};
 
-use super::*;
+use super::{alert_rules::METRIC_ALERTS, *};
 
 /// Pause between two questions to Prometheus.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -25,26 +28,40 @@ async fn promtool(arguments: &[&str], input: Stdio) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
+/// How Prometheus reaches the hosts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scheme {
+    Http,
+    Https,
+}
+
+/// The manual's configuration of Prometheus, with these targets instead of its examples.
+fn documented_configuration(scheme: Scheme, targets: &[SocketAddr]) -> Result<String> {
+    let page = fs::read_to_string(in_repository("docs/operating/monitoring.md"))?;
+    let mut blocks = page.split("```yaml\n").skip(1).filter_map(|rest| Some(rest.split_once("```")?.0));
+    let has_scheme = |block: &&str| block.contains("scheme: https") == (scheme == Scheme::Https);
+    let block = blocks.find(has_scheme).context("the page has no such configuration")?;
+    let examples = r#"["10.0.0.1:7402", "10.0.0.2:7402", "10.0.0.3:7402"]"#;
+    ensure!(block.contains(examples), "other targets in\n{block}");
+    let targets: Vec<String> = targets.iter().map(SocketAddr::to_string).collect();
+    Ok(block.replace(examples, &format!("{targets:?}")))
+}
+
 /// A Prometheus with the shipped rules, whose alerts fire without their waiting times.
 struct Prometheus {
     url: String,
-    /// The alerts that have not been seen firing.
+    /// The alerts on other metrics than conditions that have not been seen firing.
     left: BTreeSet<String>,
     _process: Child,
 }
 
 impl Prometheus {
-    fn start(cluster: &Cluster) -> Result<Self> {
-        let folder = cluster.folder()?;
+    /// Starts Prometheus in `folder`, with a configuration that has no section `global`.
+    fn start(folder: &Path, configuration: &str) -> Result<Self> {
         let rules = fs::read_to_string(shipped("alerts.yml"))?;
         let at_once: Vec<&str> = rules.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
         fs::write(folder.join("alerts.yml"), at_once.join("\n"))?;
-        let targets = cluster.ids().into_iter().map(|id| Ok(cluster.host(id)?.addresses().http.to_string()));
-        let settings = format!(
-            "global: {{scrape_interval: 1s, evaluation_interval: 500ms}}\nrule_files: [alerts.yml]\n\
-             scrape_configs: [{{job_name: telegraft, static_configs: [{{targets: {:?}}}]}}]\n",
-            targets.collect::<Result<Vec<_>>>()?
-        );
+        let settings = format!("global: {{scrape_interval: 1s, evaluation_interval: 500ms}}\n{configuration}");
         fs::write(folder.join("prometheus.yml"), settings)?;
         let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut command = Command::new("prometheus");
@@ -53,9 +70,9 @@ impl Prometheus {
             "--storage.tsdb.path=series",
             &format!("--web.listen-address={address}"),
         ]);
-        command.current_dir(&folder).stderr(fs::File::create(folder.join("prometheus.log"))?).kill_on_drop(true);
+        command.current_dir(folder).stderr(fs::File::create(folder.join("prometheus.log"))?).kill_on_drop(true);
         process::prepare(command.as_std_mut());
-        let names = rules.lines().filter_map(|line| line.trim_start().strip_prefix("- alert: Telegraft"));
+        let names = METRIC_ALERTS.iter().filter_map(|alert| alert.name.strip_prefix("Telegraft"));
         Ok(Self {
             url: format!("http://{address}"),
             left: names.map(str::to_owned).collect(),
@@ -76,9 +93,9 @@ impl Prometheus {
         .await
     }
 
-    /// Checks that these alerts do not fire before the fault, and do after it.
+    /// Checks that the rules on other metrics with these names do not fire before the fault, and do after it.
     async fn fires(&mut self, names: &[&str], fault: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
-        let firing = |name| format!("ALERTS{{alertname=\"Telegraft{name}\",alertstate=\"firing\"}}");
+        let firing = |name| format!("ALERTS{{alertname=\"Telegraft{name}\",alertstate=\"firing\",kind=\"\"}}");
         for name in names {
             self.until(&firing(name), false).await?;
         }
@@ -123,7 +140,73 @@ impl Disk {
 #[tokio::test]
 #[ignore = "needs promtool: make alerts-check"]
 async fn the_rules_pass_their_tests() -> Result<()> {
+    promtool(&["check", "rules", "--lint-fatal", &shipped("alerts.yml").to_string_lossy()], Stdio::null()).await?;
     promtool(&["test", "rules", &shipped("alerts_test.yml").to_string_lossy()], Stdio::null()).await.map(drop)
+}
+
+#[tokio::test]
+#[ignore = "needs promtool: make alerts-check"]
+async fn each_kind_of_condition_fires_one_alert_unless_it_is_only_information() -> Result<()> {
+    let mut tests = Vec::new();
+    for kind in kinds::of_hosts() {
+        let labels = format!(r#"job="telegraft",kind="{}",severity="{}""#, kind.name, kind.severity.name());
+        let due_minute = kind.alert_after.as_secs().div_ceil(60);
+        // The condition moves from one host to another, as a duty does.
+        let series = [
+            json!({"series": r#"up{job="telegraft",instance="a"}"#, "values": format!("1x{due_minute}")}),
+            json!({"series": format!(r#"telegraft_condition{{instance="a",{labels}}}"#), "values": format!("1 0x{due_minute}")}),
+            json!({"series": format!(r#"telegraft_condition{{instance="b",{labels}}}"#), "values": format!("0 2x{due_minute}")}),
+        ];
+        let count_of = |matchers: &str, count: u8| {
+            let query = format!(r#"count(ALERTS{{alertstate="firing"{matchers}}}) or vector(0)"#);
+            let samples = json!([{"labels": "{}", "value": count}]);
+            json!({"expr": query, "eval_time": format!("{due_minute}m"), "exp_samples": samples})
+        };
+        let mut checks = vec![count_of("", u8::from(kind.severity > Severity::Info))];
+        if kind.severity == Severity::Critical {
+            checks.push(count_of(r#",severity="critical""#, 1));
+        }
+        tests.push(json!({"name": kind.name, "interval": "1m", "input_series": series, "promql_expr_test": checks}));
+    }
+    let file = tempfile::NamedTempFile::new()?;
+    // YAML includes JSON.
+    fs::write(&file, json!({"rule_files": [shipped("alerts.yml")], "tests": tests}).to_string())?;
+    promtool(&["test", "rules", &file.path().to_string_lossy()], Stdio::null()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs prometheus and promtool: make alerts-check"]
+async fn the_documented_configuration_scrapes_hosts_with_tls() -> Result<()> {
+    for requires_access in [false, true] {
+        let folder = tempfile::tempdir()?;
+        let cluster = start_with_tls_folder(folder.path(), requires_access).await?;
+        let configuration = documented_configuration(Scheme::Https, &[cluster.host(1)?.addresses().http])?;
+        fs::copy(folder.path().join("certs/client-ca.pem"), folder.path().join("client-ca.pem"))?;
+        let prometheus = Prometheus::start(folder.path(), &configuration)?;
+        prometheus.until(r#"up{job="telegraft"} == 1 and on (instance) telegraft_condition"#, true).await?;
+        prometheus.until(r#"ALERTS{alertname=~"TelegraftHostDown|TelegraftClusterDown"}"#, false).await?;
+        cluster.passed()?;
+    }
+    Ok(())
+}
+
+/// Starts a cluster of one host whose three ports take only TLS. Its certificates are in `certs` below `folder`.
+async fn start_with_tls_folder(folder: &Path, requires_access: bool) -> Result<Cluster> {
+    let certs = folder.join("certs");
+    let create = ["certs", "create", "--json", "--for-host", "a=127.0.0.1", "--folder", &certs.to_string_lossy()];
+    telegraft(&create).await?.json()?;
+    let mut tables = format!("[tls]\nfolder = {:?}\n", certs.join("hosts/a"));
+    if requires_access {
+        let token_file = folder.join("admin.token");
+        fs::write(&token_file, "the-admin-token-of-the-monitoring-tests")?;
+        tables = format!(
+            "{tables}require_client_cert = true\n[access]\nrequired = true\nadmin_token_file = {token_file:?}\n"
+        );
+    }
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    // `start_host` would wait for an answer without TLS.
+    cluster.host_mut(1)?.start()?;
+    Ok(cluster)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,7 +225,9 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     let issuer = IssuerSite::start().await?;
     let tables = tables + &with_certificate(&certs, "365d").await? + &issuer.with_a_key().await;
     let mut cluster = start(&tables, telegraft_modules::KV).await?;
-    let mut prometheus = Prometheus::start(&cluster)?;
+    let targets = cluster.ids().into_iter().map(|id| Ok(cluster.host(id)?.addresses().http));
+    let configuration = documented_configuration(Scheme::Http, &targets.collect::<Result<Vec<_>>>()?)?;
+    let mut prometheus = Prometheus::start(&cluster.folder()?, &configuration)?;
     put(&cluster, "a", 9_500).await?;
     prometheus.until("sum(up) == 3", true).await?;
     prometheus.until("ALERTS", false).await?;
@@ -176,6 +261,7 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     break_hosts(&mut cluster, &mut prometheus).await?;
     prometheus.fires(&["DiskLow"], async || disk.fill_below(disk.free_alarm)).await?;
     prometheus.fires(&["DiskFull"], async || disk.fill_below(disk.free_min)).await?;
+    prometheus.fires(&["ClusterDown"], async || cluster.kill(1)).await?;
     ensure!(prometheus.left.is_empty(), "no fault has fired {:?}", prometheus.left);
     cluster.passed()
 }
@@ -266,6 +352,8 @@ async fn delay_a_live_read(cluster: &Cluster, prometheus: &mut Prometheus) -> Re
 async fn let_calls_wait(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {
     let restored = calls::Restored::create(cluster).await?;
     prometheus.fires(&["CallsHeld"], async || restored.call().await).await?;
+    // The condition holds too, and fires no second alert.
+    prometheus.until(r#"telegraft_condition{kind="calls_held"} > 0 unless on (kind) ALERTS"#, true).await?;
     restored.json("machine calls release --machine v/1").await?;
     prometheus.fires(&["CallsStuck"], async || restored.let_time_pass()).await?;
     prometheus.fires(&["ResultsParked"], async || restored.park().await).await?;
@@ -305,6 +393,7 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
     let database = cluster.host(3)?.data_dir().join("machines/1/machine.db");
     let stop = async || cluster.host_mut(3)?.terminate(PATIENCE).map(drop);
     prometheus.fires(&["HostDown", "PeerUnreachable"], stop).await?;
+    prometheus.until(r#"ALERTS{alertname="TelegraftNoMargin",severity="error"}"#, true).await?;
     let damage = async || {
         fs::write(&database, vec![0xa5; usize::try_from(fs::metadata(&database)?.len())?])?;
         cluster.host_mut(3)?.simulate_disk()?;

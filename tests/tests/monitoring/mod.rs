@@ -1,9 +1,11 @@
 //! Tests what operators see of a cluster (docs/operating/monitoring.md): health, metrics, logs, the commands that show
 //! them, traces, and the files in deploy/monitoring.
 
+mod alert_rules;
 mod alerts;
 mod calls;
 mod commands;
+mod conditions;
 mod health;
 mod machines;
 mod metrics;
