@@ -40,6 +40,13 @@ async fn until_reported(
     .await
 }
 
+/// Adds a host to three, and waits until it runs `main`.
+async fn add_fourth_host(cluster: &mut Cluster) -> Result<()> {
+    let id = cluster.join(1)?;
+    until("the new host", PATIENCE, async || cluster.machine(id).await.map(drop)).await?;
+    until_status(cluster, 1, true, "").await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_host_that_fails_shrinks_the_margin_until_the_directory_has_no_majority() -> Result<()> {
     let mut cluster = start_in_zones(Plan::default(), "1h", "abc").await?;
@@ -82,9 +89,10 @@ async fn a_host_without_a_replica_reports_a_machine_whose_hosts_are_all_down() -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_healed_cluster_has_its_margin_again_and_only_warns_of_the_lost_host() -> Result<()> {
-    let mut cluster = start(Plan { hosts: 4, ..Plan::default() }, "1s").await?;
-    let voters = create(&cluster, "shop", 3).await?;
-    let lost = *voters.iter().find(|id| **id != 1).context("no other voter")?;
+    let mut cluster = start(Plan::default(), "1s").await?;
+    create(&cluster, "shop", 3).await?;
+    add_fourth_host(&mut cluster).await?;
+    let lost = 3;
     run(&cluster, 1, "cluster healing pause").await?.json()?;
     cluster.kill(lost)?;
     until_reported(&cluster, 1, &[("no_margin", Severity::Error)], |margin| margin.zones.is_none()).await?;
@@ -122,12 +130,13 @@ async fn a_replica_that_cannot_start_takes_the_margin_although_its_host_is_up() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drained_host_may_stop_without_taking_the_margin() -> Result<()> {
-    let mut cluster = start(Plan { hosts: 4, ..Plan::default() }, "1h").await?;
-    run(&cluster, 1, "cluster drain 4 --timeout 30s").await?.json()?;
-    cluster.kill(4)?;
-    until("host 4 to be missed", PATIENCE, async || {
+    let mut cluster = start(Plan::default(), "1h").await?;
+    add_fourth_host(&mut cluster).await?;
+    run(&cluster, 1, "cluster drain 3 --timeout 30s").await?.json()?;
+    cluster.kill(3)?;
+    until("host 3 to be missed", PATIENCE, async || {
         let peers = cluster.machine(1).await?.peers;
-        ensure!(peers.iter().any(|peer| peer.host_id == 4 && !peer.connected), "{peers:?}");
+        ensure!(peers.iter().any(|peer| peer.host_id == 3 && !peer.connected), "{peers:?}");
         Ok(())
     })
     .await?;
