@@ -192,20 +192,28 @@ async fn the_documented_configuration_scrapes_hosts_with_tls() -> Result<()> {
 
 /// Starts a cluster of one host whose three ports take only TLS. Its certificates are in `certs` below `folder`.
 async fn start_with_tls_folder(folder: &Path, requires_access: bool) -> Result<Cluster> {
-    let certs = folder.join("certs");
-    let create = ["certs", "create", "--json", "--for-host", "a=127.0.0.1", "--folder", &certs.to_string_lossy()];
+    let path = |name: &str| folder.join(name).to_string_lossy().into_owned();
+    let certs = path("certs");
+    let create = ["certs", "create", "--json", "--for-host", "a=127.0.0.1", "--for-client", "ada", "--folder", &certs];
     telegraft(&create).await?.json()?;
-    let mut tables = format!("[tls]\nfolder = {:?}\n", certs.join("hosts/a"));
+    let mut tables = format!("[tls]\nfolder = {:?}\n", path("certs/hosts/a"));
+    let mut flags = vec![format!("--ca={}", path("certs/client-ca.pem"))];
     if requires_access {
-        let token_file = folder.join("admin.token");
+        let token_file = path("admin.token");
         fs::write(&token_file, "the-admin-token-of-the-monitoring-tests")?;
         tables = format!(
             "{tables}require_client_cert = true\n[access]\nrequired = true\nadmin_token_file = {token_file:?}\n"
         );
+        flags.push(format!("--cert={}", path("certs/clients/ada/client.pem")));
+        flags.push(format!("--key={}", path("certs/clients/ada/client.key")));
+        flags.push(format!("--token-file={token_file}"));
     }
     let mut cluster = Cluster::prepare(Plan { hosts: 1, tables, ..Plan::default() }).await?;
-    // `start_host` would wait for an answer without TLS.
+    // `start_all` would call the host without TLS.
     cluster.host_mut(1)?.start()?;
+    flags.push(format!("--host={}", cluster.host(1)?.addresses().client));
+    let init: Vec<&str> = ["cluster", "init", "--json"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+    until("a cluster", PATIENCE, async || telegraft(&init).await?.json()).await?;
     Ok(cluster)
 }
 
