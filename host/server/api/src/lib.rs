@@ -66,6 +66,7 @@ use telegraft_proto::{
         webhooks_server::WebhooksServer,
     },
 };
+use telegraft_server_backups::archive::marks::MarksService;
 use telegraft_server_base::process::faults::{Faults, spawn_task};
 use telegraft_server_cluster::modules::descriptors;
 use telegraft_server_transport::listen::ShutdownReceiver;
@@ -149,7 +150,8 @@ impl Services {
         let server =
             PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
         let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
-        let router = Routes::new(server).into_axum_router().layer(limit);
+        let marks = MarksService::server(self.features.backups.clone(), self.host.clone());
+        let router = Routes::new(server).add_service(marks).into_axum_router().layer(limit);
         let for_others = self.relayed_calls.clone();
         let host = self.host.clone();
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
