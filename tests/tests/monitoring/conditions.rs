@@ -97,7 +97,7 @@ async fn status_and_the_metrics_list_the_controllers_of_each_host() -> Result<()
     let mut cluster = Cluster::prepare(Plan::default()).await?;
     cluster.start_all().await?;
     until("a step on each host", PATIENCE, async || {
-        let status = at(cluster.client(1)?, &["--json", "status"]).await?.json()?;
+        let status = at(cluster.client(1)?, &["--json", "status", "--controllers"]).await?.json()?;
         let controllers = status["controllers"].as_array().context("no controllers")?;
         let has_sampled = |one: &&Value| one["name"] == "samples" && one["last_success_us"].is_u64();
         ensure!(controllers.iter().filter(has_sampled).count() == 3, "{controllers:?}");

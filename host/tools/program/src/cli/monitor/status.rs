@@ -98,7 +98,11 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
         verdict = judge_with_digests(&mut replies, target, machine).await;
     }
     if output.json {
-        output.json(&json::as_json(&replies, &verdict))?;
+        let mut document = json::as_json(&replies, &verdict);
+        if args.controllers {
+            document["controllers"] = controllers::to_json(&answers(&replies));
+        }
+        output.json(&document)?;
     } else {
         table::print(&replies, &verdict, args.digest, output);
         if args.memory {

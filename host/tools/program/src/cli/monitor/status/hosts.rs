@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use telegraft_cli_base::secure;
 use telegraft_conditions::{
-    Subject,
+    Kind, Subject,
     kinds::{
         command::{CLUSTERS_DIFFER, DRAINED_HOST_STOPPED, HOST_UNCHECKED, HOST_WAITING, TEST_SWITCH_SET},
         hosts::HOST_UNREACHABLE,
@@ -58,7 +58,7 @@ pub fn check(replies: &[HostReply], mut reported: Vec<Finding>) -> (HostView, Ve
             Err(why) => findings.push(view.check_silent_host(&answers, &reply.address, why)),
             Ok(status) if !status.waiting.is_empty() => {
                 let message = format!("{}: {}", reply.address, status.waiting);
-                let waiting = Finding::new(&HOST_WAITING, view.subject(&reply.address), message);
+                let waiting = view.finding(&HOST_WAITING, &reply.address, message);
                 // Right after `cluster init`, the other hosts still say that there is no cluster.
                 findings.push(if clusters.is_empty() { waiting } else { waiting.transient() });
             }
@@ -78,17 +78,19 @@ pub fn check(replies: &[HostReply], mut reported: Vec<Finding>) -> (HostView, Ve
 }
 
 impl HostView {
-    /// The host at an address. An address that no member has can only be blamed on the cluster.
-    fn subject(&self, address: &str) -> Subject {
-        self.listed.get(address).map_or(Subject::Cluster, |host| Subject::Peer(host.id))
+    /// A condition of the host at `address`. If no member is known there, the address stands for the host's id.
+    fn finding(&self, kind: &'static Kind, address: &str, message: String) -> Finding {
+        let mut finding = Finding::new(kind, Subject::Host, message);
+        finding.condition.subject =
+            self.listed.get(address).map_or_else(|| address.to_owned(), |host| host.id.to_string());
+        finding
     }
 
     /// The condition of the host at `address`, which has not answered.
     fn check_silent_host(&mut self, answers: &[&HostStatus], address: &str, why: &str) -> Finding {
-        let subject = self.subject(address);
         match self.listed.get(address) {
             Some(ListedHost { id, is_drained: true }) => {
-                Finding::new(&DRAINED_HOST_STOPPED, subject, format!("host {id} is drained, and does not answer"))
+                self.finding(&DRAINED_HOST_STOPPED, address, format!("host {id} is drained, and does not answer"))
             }
             Some(ListedHost { id, .. }) if secure::is_public() && members::is_connected(answers, *id) => {
                 self.unchecked.insert(*id);
@@ -97,11 +99,11 @@ impl HostView {
                 let message = format!(
                     "host {id} is connected to the cluster, but cannot be checked from here, at {address}: {why}"
                 );
-                Finding::new(&HOST_UNCHECKED, subject, message)
+                self.finding(&HOST_UNCHECKED, address, message)
             }
             _ => {
                 let message = format!("{address} cannot be reached ({}): {why}", HOST_UNREACHABLE.runbook);
-                Finding::new(&HOST_UNREACHABLE, subject, message)
+                self.finding(&HOST_UNREACHABLE, address, message)
             }
         }
     }
@@ -116,9 +118,9 @@ pub fn test_switches(answers: &[&HostStatus]) -> Vec<Finding> {
         }
     }
     let finding = |(switch, ids): (&str, BTreeSet<u64>)| {
-        let message =
-            format!("{switch} is set on {}; it is only for tests and development", name_hosts(&Vec::from_iter(ids)));
-        Finding::new(&TEST_SWITCH_SET, Subject::Setting(switch.to_owned()), message)
+        let reporters = Vec::from_iter(ids);
+        let message = format!("{switch} is set on {}; it is only for tests and development", name_hosts(&reporters));
+        Finding { reporters, ..Finding::new(&TEST_SWITCH_SET, Subject::Setting(switch.to_owned()), message) }
     };
     hosts.into_iter().map(finding).collect()
 }

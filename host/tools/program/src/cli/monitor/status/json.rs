@@ -7,11 +7,10 @@ use telegraft_cli_base::modules::info_json;
 use telegraft_proto::v1::{CallSummary, MachineStatus};
 
 use super::{
-    controllers,
     finding::Finding,
     lines::{Line, Lines},
     margin, memory,
-    replies::{HostReply, answers},
+    replies::HostReply,
     table::role_name,
     verdict::Verdict,
 };
@@ -44,7 +43,7 @@ pub fn as_json(replies: &[HostReply], verdict: &Verdict) -> Value {
         "ok": verdict.exit().is_none(), "leader": verdict.shown.leader, "troubles": texts(troubles),
         "notes": texts(notes), "conditions": verdict.findings.iter().map(condition_json).collect::<Vec<_>>(),
         "conditions_omitted": verdict.omitted, "margin": verdict.margin.as_ref().map(margin::to_json),
-        "controllers": controllers::to_json(&answers(replies)), "hosts": hosts,
+        "hosts": hosts,
     })
 }
 
