@@ -107,6 +107,8 @@ pub(crate) struct Transaction {
     pub(crate) ignores_programs: bool,
     /// See [`Database::only_estimate_programs`].
     pub(crate) estimates_programs: bool,
+    /// See [`Database::hide_file_list`].
+    pub(crate) hides_file_list: bool,
 }
 
 /// State that lives as long as a guest's call.

@@ -32,6 +32,12 @@ CREATE INDEX _telegraft_files_state ON _telegraft_files(state, time_us, id);
 CREATE TABLE _telegraft_file_totals(state INTEGER PRIMARY KEY, files INTEGER NOT NULL, bytes INTEGER NOT NULL) STRICT;
 ";
 
+/// The name under which guests and exports list the attached files.
+pub const FILE_LIST: &str = "_telegraft_files";
+/// What guests see of the files, as a subquery. Its length decides results.
+pub const ATTACHED_FILES: &str = "(SELECT id, name, content_type, size, sha256, uploader, time_us AS attached_us \
+                                  FROM _telegraft_files WHERE state = 2)";
+
 /// How far a file has come. The numbers are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileState {

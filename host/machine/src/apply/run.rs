@@ -297,12 +297,14 @@ impl Core {
         let engine = &self.options().engine;
         let is_first_bounded = is_first_bounded_engine(engine);
         let is_estimating = is_estimating_engine(engine);
-        let counts_programs = is_estimating || engine == engine_name();
+        let is_current = engine == engine_name();
+        let counts_programs = is_estimating || is_current;
         let database = self.database_mut()?;
         database.bound_statements((counts_programs || is_first_bounded).then_some(STATEMENT_BYTES_MAX));
         database.ignore_programs(!counts_programs);
         database.only_estimate_programs(is_estimating);
         database.use_first_text_rules(is_first_bounded);
+        database.hide_file_list(!is_current);
         Ok(())
     }
 

@@ -7,12 +7,20 @@ use std::{
     path::Path,
 };
 
-use rusqlite::{Connection, Row, Statement, limits::Limit, types::ValueRef as Sql};
+use rusqlite::{
+    Connection, Row, Statement,
+    limits::Limit,
+    params_from_iter,
+    types::{Value as SqlValue, ValueRef as Sql},
+};
 use telegraft_ports::{Cancellation, Digest, MachineFault};
 use telegraft_proto::v1::ExportedFile;
 use telegraft_rows::{Kind, Style, ValueRef, Writer};
 use telegraft_sqlite::{
-    BackgroundWork, Database, Sink, SqlEnd, SqlLimits, StoreError, fault, files::file_fault, on_large_stack, quote,
+    BackgroundWork, Database, Sink, SqlEnd, SqlLimits, StoreError, fault,
+    files::file_fault,
+    on_large_stack, quote,
+    stored_files::{self, ATTACHED_FILES, FILE_LIST, FileState},
 };
 
 use super::{reader::MachineReader, select::SelectError};
@@ -74,6 +82,10 @@ impl MachineReader {
         let _priority = BackgroundWork::begin();
         let exported = on_large_stack(|| match what {
             Export::Database => self.export_database(path, cancellation).map(Ok),
+            Export::Table(table, style) if table.eq_ignore_ascii_case(FILE_LIST) => {
+                let sql = format!("SELECT * FROM {FILE_LIST} ORDER BY id");
+                self.export_rows(&sql, "", Destination { file: &file, path }, *style, cancellation)
+            }
             Export::Table(table, style) => {
                 // An index would change the order of the rows.
                 let sql = format!("SELECT * FROM {} NOT INDEXED", quote(table));
@@ -121,8 +133,8 @@ impl MachineReader {
         })
     }
 
-    /// Fills an empty file row by row. So it has neither deleted rows nor the host's tables, and no checksums in its
-    /// pages.
+    /// Fills an empty file row by row. So it has neither deleted rows nor the host's own tables, and no checksums in
+    /// its pages.
     fn export_database(&self, path: &Path, cancellation: &Cancellation) -> Result<ExportedFile, MachineFault> {
         let failed = |error| fault("cannot export the database", error);
         let copy = open_copy(path, cancellation.clone()).map_err(failed)?;
@@ -135,6 +147,7 @@ impl MachineReader {
                 to.pragma_update(None, "application_id", application_id(&active.record.name)).map_err(failed)?;
                 to.pragma_update(None, "user_version", version.cast_signed()).map_err(failed)?;
             }
+            copy_file_list(from, to).map_err(failed)?;
             Ok((meta.applied, copy_tables(from, to).map_err(failed)?))
         })?;
         // After the rows, this is faster, and no trigger fires.
@@ -194,6 +207,26 @@ fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<Sche
         kept_states::copy_sequences(from, to)?;
     }
     Ok((objects, rows))
+}
+
+/// Lists the attached files in a table, if there are any. Their bytes stay in the project's storage.
+fn copy_file_list(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
+    if !stored_files::has_tables(from)? || stored_files::total(from, FileState::Attached)?.0 == 0 {
+        return Ok(());
+    }
+    to.execute_batch(&format!(
+        "CREATE TABLE {FILE_LIST}(id TEXT PRIMARY KEY, name TEXT, content_type TEXT, size INTEGER, sha256 TEXT, \
+         uploader TEXT, attached_us INTEGER)"
+    ))?;
+    let mut insert = to.prepare(&format!("INSERT INTO {FILE_LIST} VALUES (?, ?, ?, ?, ?, ?, ?)"))?;
+    let mut select = from.prepare(&format!("SELECT * FROM {ATTACHED_FILES}"))?;
+    let columns = select.column_count();
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        let values = (0..columns).map(|column| row.get(column)).collect::<rusqlite::Result<Vec<SqlValue>>>()?;
+        insert.execute(params_from_iter(values))?;
+    }
+    Ok(())
 }
 
 /// Writes the rows of a statement to a file.

@@ -12,7 +12,7 @@ use std::{
 use prost::Message as _;
 use telegraft_fixtures::ORDERS;
 use telegraft_machine::{
-    BackupLabel,
+    BackupLabel, Export,
     FileState::{self, Attached, Deleted, Kept, Reserved, Uploaded},
     Linker,
     LiveLane::Quick,
@@ -20,12 +20,13 @@ use telegraft_machine::{
 };
 use telegraft_ports::{Cancellation, Code};
 use telegraft_proto::internal::{
-    ChangeFiles, ChangedFiles, CommitFile, ExpireFiles, ForgetFiles, Limits, Remove, ReserveFile,
+    ChangeFiles, ChangedFiles, CommitFile, ExpireFiles, ForgetFiles, Limits, Remove, ReserveFile, RunSql,
     change_files::Change,
     changed_files::Outcome::{self, Done, Gone, OverQuota},
     command::Body,
     rollback::Way,
 };
+use telegraft_sqlite::Value;
 
 use crate::{
     probe::{PROBE, Rig, activation, call, code, command, set},
@@ -169,6 +170,59 @@ fn a_deleted_file_stays_while_a_rollback_can_bring_back_its_row() {
     let index = rig.next();
     rig.one(Body::Remove(Remove { rollbacks: Some(0), ..Remove::default() })).unwrap();
     assert_eq!((states(&rig), rig.reader.file("a").unwrap().unwrap().index), (vec![Deleted; 3], index));
+}
+
+/// The first column of a statement's rows, which has texts.
+fn selected(rig: &Rig, sql: &str) -> Vec<String> {
+    let (_, result) = rig.reader.select(sql, &Cancellation::default()).unwrap().unwrap();
+    let text = |value| if let Value::Text(text) = value { text } else { panic!("{value:?} is no text") };
+    result.unwrap().rows.values.into_iter().map(text).collect()
+}
+
+fn statement(sql: &str) -> Body {
+    Body::RunSql(RunSql { sql: sql.to_owned(), rows: 1, ..RunSql::default() })
+}
+
+#[test]
+fn sql_lists_the_attached_files_and_deletes_those_whose_rows_are_gone() {
+    const ALL: &str = "SELECT id FROM _telegraft_files ORDER BY id";
+    let mut rig = papers();
+    assert!(selected(&rig, ALL).is_empty());
+    for id in ["a", "b", "c"] {
+        attach_new(&mut rig, id);
+    }
+    upload(&mut rig, "d");
+    rig.one(write("Delete", "c", false)).unwrap();
+    assert_eq!(selected(&rig, ALL), ["a", "b"]);
+    let described = "SELECT f.sha256 || f.size FROM _telegraft_files AS f JOIN papers USING (id) WHERE f.id = 'b'";
+    assert_eq!(selected(&rig, described), ["ab10"]);
+
+    rig.one(statement("DELETE FROM papers WHERE id = 'a'")).unwrap();
+    assert_eq!(states(&rig), [Attached, Attached, Deleted, Uploaded]);
+    for refused in [
+        "UPDATE _telegraft_files SET size = 0",
+        "INSERT INTO _telegraft_files(id) VALUES ('e')",
+        "DELETE FROM _telegraft_files WHERE location = ''",
+        "DELETE FROM _telegraft_file_totals",
+    ] {
+        assert!(rig.one(statement(refused)).is_err(), "{refused}");
+    }
+    rig.one(statement("DELETE FROM _telegraft_files WHERE id NOT IN (SELECT id FROM papers)")).unwrap();
+    assert_eq!(states(&rig), [Deleted, Attached, Deleted, Uploaded]);
+    assert_eq!(selected(&rig, ALL), ["b"]);
+}
+
+#[test]
+fn an_exported_database_lists_the_attached_files() {
+    let mut rig = papers();
+    attach_new(&mut rig, "a");
+    upload(&mut rig, "b");
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("export.db");
+    rig.reader.export(&Export::Database, &path, &Cancellation::default()).unwrap().unwrap().unwrap();
+    let exported = rusqlite::Connection::open(path).unwrap();
+    let sql = "SELECT group_concat(id || ' ' || size || ' ' || sha256) FROM _telegraft_files";
+    assert_eq!(exported.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap(), "a 10 ab");
 }
 
 #[test]

@@ -21,6 +21,7 @@ use crate::{
     call::GuestCall,
     effects::Effects,
     functions,
+    marks::FILES_TABLE,
     names::{is_reserved, reserved_name_refusal},
 };
 
@@ -85,6 +86,8 @@ pub(crate) struct Policy {
     creates_index: AtomicBool,
     /// Whether the host is checking foreign keys, which is charged to the running call.
     is_checking_keys: AtomicBool,
+    /// Whether the running statement has the subquery that lists the files.
+    lists_files: AtomicBool,
     /// Whether a row has the largest row id.
     has_rowid_max: AtomicBool,
     /// The state that this connection shares with SQL functions.
@@ -158,6 +161,16 @@ impl Policy {
     /// Whether the host is checking foreign keys.
     pub(crate) fn checks_keys(&self) -> bool {
         self.is_checking_keys.load(Relaxed)
+    }
+
+    /// Allows or refuses reads of the host's table of files from here on.
+    pub(crate) fn set_lists_files(&self, on: bool) {
+        self.lists_files.store(on, Relaxed);
+    }
+
+    /// Whether the running statement may read the host's table of files.
+    pub(crate) fn lists_files(&self) -> bool {
+        self.lists_files.load(Relaxed)
     }
 
     /// Whether the last compiled statement is CREATE INDEX.
@@ -364,7 +377,7 @@ impl Policy {
     /// Decides whether a guest's statement may read `column` of `table`. It denies reserved names, the column `path` of
     /// `json_tree`, and the pragma tables and virtual table modules that guests may not use.
     fn authorize_read(&self, table: &str, column: &str) -> Authorization {
-        if is_reserved(table) {
+        if is_reserved(table) && !(table == FILES_TABLE && self.lists_files()) {
             return self.deny(reserved_name_refusal(table));
         }
         let lower = table.to_ascii_lowercase();

@@ -4,7 +4,7 @@
 //!    `sqlite_sequence` and `sqlite_version`), is refused before SQLite sees it. SQL cannot compute an identifier, so
 //!    this alone keeps a guest from naming the host's tables by any means (`ALTER … RENAME TO`, views, triggers). It
 //!    also keeps guest statements and host statements apart in the statement cache: every statement of the host
-//!    contains `_telegraft_`.
+//!    contains `_telegraft_`. The one exception is `_telegraft_files`, which the host replaces by a subquery first.
 //! 2. **Authorizer.** SQLite reports each action of a statement while it compiles it. Only allowed actions pass.
 //! 3. **Functions.** Every function that SQLite has registered and that a module may not use is replaced by one that
 //!    returns an error, because SQLite does not call the authorizer everywhere in a schema. Functions that would ask

@@ -1,6 +1,6 @@
 //! Tells statements that change rows from all others.
 
-use super::{context::StatementContext, prepare::PreparedStatement};
+use super::{context::StatementContext, file_list::FileListStatement, prepare::PreparedStatement};
 use crate::{
     connection::Database,
     cost::tokens::{Token, Tokens},
@@ -26,11 +26,12 @@ impl Database {
         if !first.is_some_and(|first| BEGINNINGS.iter().any(|word| first.is(word))) {
             return Err(not_a_change());
         }
-        let expanded = self.expand_searches(sql)?;
-        let mut prepared =
-            PreparedStatement::new(&mut StatementContext::borrow_from(self)?, expanded.as_deref().unwrap_or(sql))?;
-        let parameter_count = prepared.statement().parameter_count();
-        if prepared.kind.read_only {
+        let listing = self.expand_file_list(sql)?;
+        let (parameter_count, is_read_only) = match &listing {
+            Some(listing) => self.with_file_list(|database| database.compile_change(listing.sql()))?,
+            None => self.compile_change(sql)?,
+        };
+        if is_read_only && !matches!(listing, Some(FileListStatement::Deletion(_))) {
             Err(not_a_change())
         } else if parameter_count == parameters {
             Ok(())
@@ -38,5 +39,13 @@ impl Database {
             let why = format!("the statement has {parameter_count} parameters, {parameters} were given");
             Err(SqlEnd::Guest(StoreError::Invalid(why)))
         }
+    }
+
+    /// Compiles a statement. Returns the number of its parameters, and whether it only reads.
+    fn compile_change(&mut self, sql: &str) -> Result<(usize, bool), SqlEnd> {
+        let expanded = self.expand_searches(sql)?;
+        let mut prepared =
+            PreparedStatement::new(&mut StatementContext::borrow_from(self)?, expanded.as_deref().unwrap_or(sql))?;
+        Ok((prepared.statement().parameter_count(), prepared.kind.read_only))
     }
 }

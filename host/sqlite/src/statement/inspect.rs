@@ -5,6 +5,7 @@ use telegraft_guest_text::{Rewritten, rewrite};
 
 use super::{
     context::StatementContext,
+    file_list::FileListStatement,
     prepare::PreparedStatement,
     rows::{RowCollector, Sink as _},
     text::refusal,
@@ -21,6 +22,12 @@ impl Database {
     /// Compiles a statement for the guest's call, and does not run it. Returns the number of its parameters, and the
     /// names of its columns.
     pub fn describe(&mut self, sql: &str) -> Result<(usize, Vec<String>), SqlEnd> {
+        let Some(listing) = self.expand_file_list(sql)? else { return self.describe_expanded(sql) };
+        let (parameters, columns) = self.with_file_list(|database| database.describe_expanded(listing.sql()))?;
+        Ok((parameters, if matches!(listing, FileListStatement::Deletion(_)) { Vec::new() } else { columns }))
+    }
+
+    fn describe_expanded(&mut self, sql: &str) -> Result<(usize, Vec<String>), SqlEnd> {
         let rewritten = self.policy.as_host(|| rewrite(&self.conn, sql, self.policy.call.text_rules()));
         let sql = match rewritten.map_err(refusal)? {
             None => sql.to_owned(),

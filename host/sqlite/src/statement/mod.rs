@@ -13,6 +13,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
+//! | `file_list` | writes out its uses of the list of files |
 //! | `prepare` | checks its text, charges for its compilation, and compiles it |
 //! | `bind` | binds its parameters |
 //! | `definition` | refuses a definition whose text shows that it can never run |
@@ -38,6 +39,7 @@ mod classify;
 mod context;
 mod ddl;
 mod definition;
+mod file_list;
 mod generated_columns;
 mod inspect;
 mod prepare;
@@ -63,6 +65,7 @@ use self::{
     bind::bind,
     context::StatementContext,
     ddl::DdlTableSizes,
+    file_list::{FileListStatement, refuse_expanded_text},
     prepare::PreparedStatement,
     references::{ForeignKeysOffGuard, drops_without_keys},
     result::decide_result,
@@ -74,7 +77,6 @@ use crate::{
     connection::{Database, SchemaSize},
     cost::{compiling::text_steps, reach::REACH_MIN},
     errors::SqlEnd,
-    names::refuse_text,
     policy::Mode,
     value::{Rows, Value},
 };
@@ -140,14 +142,26 @@ impl Database {
         }
     }
 
-    /// Runs one statement to its end, or those that stand for it if it concerns a text index. Returns the number of
-    /// rows that it changed.
+    /// Runs one statement to its end. Returns the number of rows that it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+        match self.expand_file_list(sql)? {
+            None => self.run_expanded(sql, params, sink),
+            Some(FileListStatement::Read(sql)) => {
+                self.with_file_list(|database| database.run_expanded(&sql, params, sink))
+            }
+            Some(FileListStatement::Deletion(query)) => self.delete_selected_files(&query, params),
+        }
+    }
+
+    /// Runs a statement whose list of files is written out, or those that stand for it if it concerns a text index.
+    fn run_expanded(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
         match self.policy.as_host(|| telegraft_guest_text::rewrite(&self.conn, sql, self.policy.call.text_rules())) {
             Ok(None) => self.run_and_index(sql, params, sink),
             // A statement that names the host's tables gets the ordinary refusal, which must not depend on whether they
             // exist.
-            _ if refuse_text(sql).is_some() => self.run_and_index(sql, params, sink),
+            _ if refuse_expanded_text(sql, self.policy.lists_files()).is_some() => {
+                self.run_and_index(sql, params, sink)
+            }
             Ok(Some(Rewritten::Search(sql))) => self.run_and_index(&sql, params, sink),
             rewritten => {
                 let mut context = StatementContext::borrow_from(self)?;

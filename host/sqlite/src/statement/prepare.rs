@@ -4,13 +4,12 @@
 use rusqlite::{CachedStatement, ErrorCode, Statement, StatementStatus};
 use telegraft_ports::Cause;
 
-use super::{classify::classify, context::StatementContext};
+use super::{classify::classify, context::StatementContext, file_list::refuse_expanded_text};
 use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
     cost::{compiling::text_steps, reach::REACH_MIN, tokens::Part},
     errors::{SqlEnd, end_call},
     footprint::MemoryEstimate,
-    names::refuse_text,
     policy,
     value::StoreError,
 };
@@ -53,7 +52,7 @@ impl<'d> PreparedStatement<'d> {
     /// Charges and compiles the statement.
     pub(super) fn new(context: &mut StatementContext<'d>, sql: &str) -> Result<PreparedStatement<'d>, SqlEnd> {
         context.policy.begin_prepare();
-        if let Some(why) = refuse_text(sql) {
+        if let Some(why) = refuse_expanded_text(sql, context.policy.lists_files()) {
             return Err(SqlEnd::Guest(StoreError::Denied(why.to_owned())));
         }
         let text = text_steps(sql);

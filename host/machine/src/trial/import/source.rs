@@ -71,11 +71,12 @@ impl SourceObject {
     }
 }
 
-/// The objects of a database that are not SQLite's own, in the order in which they were made.
+/// The objects of a database, in the order in which they were made. Leaves out SQLite's own, and an export's list of
+/// files, which gives the importing machine no files.
 pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<SourceObject>> {
     let mut select = conn.prepare(
         "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND lower(substr(name, 1, 7)) <> 'sqlite_' \
-         ORDER BY rowid",
+         AND tbl_name <> '_telegraft_files' ORDER BY rowid",
     )?;
     let object = |row: &rusqlite::Row<'_>| {
         Ok(SourceObject { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
