@@ -14,7 +14,7 @@ use crate::{
     file::Backup,
     plan::{Plan, PlannedMachine, Source},
     points::unix_micros,
-    replay,
+    replay::{self, Replay},
     scratch::scratch_folder,
     timeline::Timeline,
 };
@@ -213,16 +213,23 @@ async fn timeline_of(machine: &PlannedMachine, file: Option<&Backup>, compiler: 
                 .map_err(failed)?
         }
         (Source::File(_), None) => return Err(Error::refused("the backup is not open")),
-        (Source::Archive(replay), _) => {
-            let backup = replay.open_first_backup().await.map_err(failed)?;
-            match replay.log_exchanges_calls().await.map_err(failed)? {
-                None => return timeline_of_backup(backup).await,
-                Some(false) if never_exchanged_calls(&backup).await? => return Ok(Timeline::default()),
-                Some(_) => replay.with_call_tracking().run(compiler.clone(), folder.path(), |_| {}).await?,
-            }
-        }
+        (Source::Archive(replay), _) => match timeline_without_replay(replay).await {
+            Ok(Some(timeline)) => return Ok(timeline),
+            Err(error) if !replay.has_other_backup() => return Err(error),
+            _ => replay.with_call_tracking().run(compiler.clone(), folder.path(), |_| {}).await?,
+        },
     };
     Ok(state.take_timeline())
+}
+
+/// The timeline of a machine whose log adds no calls to its backup. `None` if the log must be replayed.
+async fn timeline_without_replay(replay: &Replay) -> Result<Option<Timeline>, Error> {
+    let backup = replay.open_first_backup().await.map_err(|why| unusable(&why))?;
+    match replay.log_exchanges_calls().await.map_err(|why| unusable(&why))? {
+        None => timeline_of_backup(backup).await.map(Some),
+        Some(false) if never_exchanged_calls(&backup).await? => Ok(Some(Timeline::default())),
+        Some(_) => Ok(None),
+    }
 }
 
 /// Whether a backup says that its machine has never exchanged a call.

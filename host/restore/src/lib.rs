@@ -5,6 +5,8 @@
 //! |---|---|
 //! | [`mod@file`], [`contents`], [`stream`], [`compression`] | reading and checking a backup |
 //! | [`points`], [`scheduled`] | the scheduled backups of one machine, and of a whole cluster |
+//! | [`check`] | reading all scheduled backups and segments of a machine, to find damage |
+//! | [`segments`] | reading the archived entries of a machine, from segments and from bundles |
 //! | [`plan`], [`records`] | the machines and the records that a restore begins with |
 //! | [`arrival`] | the machines that the receiving cluster keeps, and whether they fit the restored ones |
 //! | [`projects`] | whether a project's page and routes belong to the active modules |
@@ -15,6 +17,7 @@
 
 pub mod alignment;
 pub mod arrival;
+pub mod check;
 pub mod compression;
 pub mod consistent_cut;
 pub mod contents;
@@ -28,5 +31,6 @@ pub mod replay;
 pub mod roll_forward;
 pub mod scheduled;
 pub mod scratch;
+pub mod segments;
 pub mod stream;
 pub mod timeline;

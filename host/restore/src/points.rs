@@ -8,12 +8,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use serde_json::{Value, json};
 use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_object_store::{
     Location,
-    names::{SegmentFile, StoredBackup, archive_location, last_reachable_index, machine_of_location, segments_after},
+    bundles::{ArchivedLog, BundleCache},
+    names::{SegmentFile, StoredBackup, last_reachable_index, machine_of_location},
     shared::open_backup,
 };
 use telegraft_raft::Index;
@@ -117,7 +118,9 @@ pub struct MachineArchive {
     pub location: Location,
     /// The machine that they come from.
     pub origin: String,
-    /// The segments, sorted.
+    /// The places that have its entries.
+    pub log: ArchivedLog,
+    /// The entries in each of those places, sorted. A replay takes out those that it cannot use.
     pub segments: Vec<SegmentFile>,
     /// The backups, by index.
     pub backups: Vec<StoredBackup>,
@@ -139,14 +142,28 @@ impl MachineArchive {
             origins.entry(kept.origin.clone()).or_default().push(kept);
         }
         ensure!(!origins.is_empty(), "{} has no backups that a host has written: {ADVICE}", folder.display());
+        let bundles = BundleCache::default();
         let mut all = Vec::new();
-        for (origin, mut backups) in origins {
-            backups.sort_by_key(|kept| kept.index);
-            let after_index = 0;
-            let segments = segments_after(&archive_location(&location, &origin), after_index).await?;
-            all.push(Self { location: location.clone(), origin, segments, backups });
+        for (origin, backups) in origins {
+            all.push(Self::with_log(location.clone(), origin, backups, &bundles).await?);
         }
         Ok(all)
+    }
+
+    /// Lists the archived log that belongs to these backups of one origin.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be listed.
+    pub async fn with_log(
+        location: Location,
+        origin: String,
+        mut backups: Vec<StoredBackup>,
+        bundles: &BundleCache,
+    ) -> anyhow::Result<Self> {
+        backups.sort_by_key(|kept| kept.index);
+        let log = ArchivedLog::list(&location, &origin, bundles).await?;
+        Ok(Self { location, origin, segments: log.segments(), log, backups })
     }
 
     /// The newest entry in any of the files.
@@ -155,9 +172,9 @@ impl MachineArchive {
         backups.chain(self.segments.iter().map(|segment| segment.last)).max().unwrap_or(0)
     }
 
-    /// Finds how to reach a point. Returns the newest backup before the point, and the index up to which segments must
-    /// be read. For a time, that is the end of the segment in which the time passes, and the replay finds the exact
-    /// entry.
+    /// Finds how to reach a point. Returns the newest readable backup before the point, and the index up to which
+    /// segments must be read. For a time, that is the end of the segment in which the time passes, and the replay finds
+    /// the exact entry.
     ///
     /// # Errors
     ///
@@ -172,12 +189,23 @@ impl MachineArchive {
                 (later.map_or(Index::MAX, |segment| segment.last), time_us)
             }
         };
+        // Why the best backup cannot be used. That is the cause if the older ones do not lead to the point.
+        let mut first_error = None;
         for kept in self.backups.iter().rev().filter(|kept| kept.index <= index) {
-            let (from, to) = self.range_from(kept).await?;
+            let (from, to) = match self.range_from(kept).await {
+                Ok(range) => range,
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue;
+                }
+            };
             if from.time_us > time_us {
                 continue;
             }
             if to.index < index && to.time_us < time_us {
+                if let Some(error) = first_error {
+                    return Err(error);
+                }
                 ensure!(to.index == self.newest_index(), "the archived log lacks entry {}", to.index + 1);
                 bail!(
                     "the archived log ends before it, and may lack writes. If the cluster runs, wait for \
@@ -188,30 +216,33 @@ impl MachineArchive {
             }
             return Ok((kept.clone(), index.min(to.index)));
         }
-        bail!("it is before the oldest backup")
+        Err(first_error.unwrap_or_else(|| anyhow!("it is before the oldest backup")))
     }
 
     /// Whether the point is a time, and the files have no entry after it.
     pub async fn ends_before(&self, point: Point) -> bool {
         let (Point::Time(time_us), Some(newest)) = (point, self.backups.last()) else { return false };
-        self.segments.iter().all(|segment| segment.time_us <= time_us)
-            && self.range_from(newest).await.is_ok_and(|(_, to)| to.time_us <= time_us)
+        if self.segments.iter().any(|segment| segment.time_us > time_us) {
+            return false;
+        }
+        // If a segment has the backup's last entry, the backup has no later time, and need not be readable.
+        self.segments.iter().any(|segment| segment.last >= newest.index)
+            || self.range_from(newest).await.is_ok_and(|(_, to)| to.time_us <= time_us)
     }
 
     /// The first and the last state that can be restored from a backup.
     async fn range_from(&self, kept: &StoredBackup) -> anyhow::Result<(LogPosition, LogPosition)> {
         let info = open_backup(&self.location, &kept.name()).await?.read_blocking(inspect_backup).await?;
-        let from =
-            LogPosition { index: kept.index, time_us: info.map_err(|bad| self.unusable_backup(kept, bad))?.time_us };
+        let from = LogPosition { index: kept.index, time_us: info.map_err(|bad| unusable_backup(kept, bad))?.time_us };
         let index = last_reachable_index(&self.segments, from.index);
         let times = self.segments.iter().filter(|segment| segment.last <= index).map(|segment| segment.time_us);
         Ok((from, LogPosition { index, time_us: times.fold(from.time_us, u64::max) }))
     }
 
-    /// The ranges of states that can be restored, the oldest first, and the errors of the backups that were left out.
+    /// The ranges of states that can be restored, the oldest first, and the errors of the files that were left out.
     pub async fn ranges(&self) -> (Vec<(LogPosition, LogPosition)>, Vec<String>) {
         let mut ranges = Vec::<(LogPosition, LogPosition)>::new();
-        let mut errors = Vec::new();
+        let mut errors = self.log.damage.clone();
         for kept in &self.backups {
             if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
                 match self.range_from(kept).await {
@@ -230,18 +261,11 @@ impl MachineArchive {
         let ranges = ranges.iter().map(|(from, to)| format!("\n  origin {origin} has {from} to {to}"));
         ranges.chain(errors.iter().map(|why| format!("\n  origin {origin}: {why}"))).collect()
     }
+}
 
-    /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its
-    /// state.
-    pub fn unusable_backup(&self, kept: &StoredBackup, bad: BadBackup) -> anyhow::Error {
-        let replaces = |other: &StoredBackup| {
-            other.index < kept.index && last_reachable_index(&self.segments, other.index) >= kept.index
-        };
-        let is_replaceable = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo | BadBackup::Malformed(..))
-            && self.backups.iter().any(replaces);
-        let advice = if is_replaceable { " (move it aside to replay from an older one)" } else { "" };
-        anyhow::Error::new(bad).context(format!("the backup {} cannot be used{advice}", kept.name()))
-    }
+/// The error for a backup that was not read.
+pub(crate) fn unusable_backup(kept: &StoredBackup, bad: BadBackup) -> anyhow::Error {
+    anyhow::Error::new(bad).context(format!("the backup {} cannot be used", kept.name()))
 }
 
 #[cfg(test)]

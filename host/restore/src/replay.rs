@@ -1,15 +1,19 @@
 //! Computes a state to restore on this computer, from a backup and the log after it.
+//!
+//! A replay tries every way to its point before it gives up: an older backup in place of one that cannot be used, and
+//! each other copy of the entries in a segment that cannot be used.
 
-use std::path::Path;
+use std::{cmp::Reverse, collections::BTreeSet, fs, io, path::Path};
 
 use anyhow::{Context as _, anyhow, ensure};
 use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
 use telegraft_object_store::{
     Content,
-    names::{SegmentFile, StoredBackup, archive_location, last_reachable_index},
-    shared::{open_backup, read_module},
+    bundles::{ArchivedLog, BundleCache, SegmentCopy},
+    names::{StoredBackup, last_reachable_index},
+    shared::open_backup,
 };
-use telegraft_ports::chain;
+use telegraft_ports::{Digest, chain};
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
@@ -17,8 +21,9 @@ use tokio::task::spawn_blocking;
 use crate::{
     error::Error,
     file::Backup,
-    points::{ARCHIVE_LAG_US, MachineArchive, Point, unix_micros},
+    points::{ARCHIVE_LAG_US, MachineArchive, Point, unix_micros, unusable_backup},
     roll_forward::{RollForward, UnconfirmedEntries},
+    segments::read_segment,
 };
 
 /// What a replay tells its caller.
@@ -27,7 +32,7 @@ pub enum Progress {
     Stage(&'static str),
     /// It has applied this number of entries.
     Applied(u64),
-    /// It ends with this warning.
+    /// The user should know this.
     Warning(String),
 }
 
@@ -41,6 +46,8 @@ pub struct Replay {
     through: Index,
     /// The id of the machine's origin, if the replay is to follow its calls.
     followed: Option<u64>,
+    /// The names of the copies of segments that could not be used.
+    unusable_copies: BTreeSet<String>,
 }
 
 /// Whether `--origin` names this origin of a machine, or its cluster.
@@ -76,7 +83,9 @@ impl Replay {
     /// If there are none. Says what can be restored.
     pub async fn from_archive(past: MachineArchive, point: Point) -> Result<Self, Error> {
         match past.path_to(point).await {
-            Ok((backup, through)) => Ok(Self { past, point, backup, through, followed: None }),
+            Ok((backup, through)) => {
+                Ok(Self { past, point, backup, through, followed: None, unusable_copies: BTreeSet::new() })
+            }
             Err(why) => Err(restore_refused(&past, point, &why).await),
         }
     }
@@ -168,7 +177,7 @@ impl Replay {
         let mut files = self.clone();
         let mut index = self.backup.index;
         while index < self.through {
-            let segment = files.segment_with(index + 1).await?;
+            let segment = files.segment_after(index, None).await?;
             if segment.exchanges_calls() {
                 return Ok(Some(true));
             }
@@ -190,8 +199,32 @@ impl Replay {
         self.open_first_backup().await.map(Some).map_err(|why| Error::refused(chain(&*why)))
     }
 
-    /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms,
-    /// of entries that another engine applied.
+    /// Whether another backup could take the place of the one with which the replay begins.
+    pub fn has_other_backup(&self) -> bool {
+        self.other_backup().is_some()
+    }
+
+    /// The newest other backup from which the archived log leads through that of the replay.
+    fn other_backup(&self) -> Option<&StoredBackup> {
+        self.past.backups.iter().rev().find(|kept| {
+            kept.index <= self.backup.index
+                && kept.name() != self.backup.name()
+                && last_reachable_index(&self.past.segments, kept.index) >= self.through
+        })
+    }
+
+    /// Whether the backup with which the replay begins cannot be used, although [another one](Self::has_other_backup)
+    /// might. Reads all of it.
+    pub async fn needs_other_backup(&self) -> bool {
+        let read = async {
+            self.open_first_backup().await?.read_blocking(|backup| read_backup(backup, None)).await??;
+            anyhow::Ok(())
+        };
+        self.has_other_backup() && read.await.is_err()
+    }
+
+    /// Computes the state in `folder`, which must be empty. Warns of the files that it cannot use, and of results that
+    /// no recorded digest confirms, of entries that another engine applied.
     ///
     /// # Errors
     ///
@@ -217,24 +250,20 @@ impl Replay {
         folder: &Path,
         report: impl Fn(Progress) + Clone + Send + 'static,
     ) -> anyhow::Result<RollForward> {
-        report(Progress::Stage("reading the backup"));
-        let to = folder.to_owned();
-        let unpacked = folder.to_owned();
-        let from = self.backup.index;
-        let content = self.open_first_backup().await?;
-        let info = content.read_blocking(move |backup| read_backup(backup, Some((&to, 0)))).await?;
-        let info = info.map_err(|bad| self.past.unusable_backup(&self.backup, bad))?;
-        let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
-        if state.index() != from {
-            let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
-            return Err(self.past.unusable_backup(&self.backup, bad));
+        if self.point == Point::Latest {
+            for why in &self.past.log.damage {
+                report(Progress::Warning(format!("{why}, so the newest archived entries may be missing")));
+            }
         }
+        report(Progress::Stage("reading the backup"));
+        let mut state = self.unpack_usable_backup(compiler, folder, report.clone()).await?;
+        let from = self.backup.index;
         if let Some(origin) = self.followed {
             state.follow_calls(origin)?;
         }
         report(Progress::Stage("replaying"));
         while state.index() < self.through {
-            let segment = self.segment_with(state.index() + 1).await?;
+            let segment = self.segment_after(state.index(), state.last_command_digest()).await?;
             if let Point::Time(time_us) = self.point
                 && let Some(later) = segment.first_after(time_us)
             {
@@ -267,13 +296,51 @@ impl Replay {
         Ok(state)
     }
 
+    /// Unpacks the replay's backup, or else the newest older one that can be used and leads to the point.
+    async fn unpack_usable_backup(
+        &mut self,
+        compiler: Compiler,
+        folder: &Path,
+        report: impl Fn(Progress),
+    ) -> anyhow::Result<RollForward> {
+        loop {
+            let error = match self.unpack_backup(compiler.clone(), folder).await {
+                Ok(state) => return Ok(state),
+                Err(error) => error,
+            };
+            let Some(other) = self.other_backup().cloned() else { return Err(error) };
+            report(Progress::Warning(format!("{error:#}. The replay begins with {} instead", other.name())));
+            let unusable = std::mem::replace(&mut self.backup, other).name();
+            self.past.backups.retain(|kept| kept.name() != unusable);
+            let unpacked = folder.to_owned();
+            spawn_blocking(move || empty_folder(&unpacked)).await?.context("cannot remove what was unpacked")?;
+        }
+    }
+
+    /// Unpacks the replay's backup in `folder`, and opens it.
+    async fn unpack_backup(&self, compiler: Compiler, folder: &Path) -> anyhow::Result<RollForward> {
+        let to = folder.to_owned();
+        let unpacked = folder.to_owned();
+        let content = self.open_first_backup().await?;
+        let info = content.read_blocking(move |backup| read_backup(backup, Some((&to, 0)))).await?;
+        let info = info.map_err(|bad| unusable_backup(&self.backup, bad))?;
+        let state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
+        if state.index() != self.backup.index {
+            let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
+            return Err(unusable_backup(&self.backup, bad));
+        }
+        Ok(state)
+    }
+
     /// Replays beyond the point, on a copy, until a checkpoint or the next backup confirms the entries up to `last`.
     /// Returns false if the usable files end before, and an error if the results differ.
     async fn is_confirmed_later(&mut self, mut copy: RollForward, last: Index) -> anyhow::Result<bool> {
         let next = self.past.backups.iter().find(|kept| kept.index >= copy.index()).cloned();
         let through = next.as_ref().map_or(Index::MAX, |kept| kept.index);
         while copy.index() < through {
-            let Ok(segment) = self.segment_with(copy.index() + 1).await else { return Ok(false) };
+            let Ok(segment) = self.segment_after(copy.index(), copy.last_command_digest()).await else {
+                return Ok(false);
+            };
             copy = match spawn_blocking(move || copy.apply(&segment, through, &|_| {})).await? {
                 Ok(copy) if copy.confirmed() >= last => return Ok(true),
                 Ok(copy) => copy,
@@ -290,35 +357,62 @@ impl Replay {
         Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
     }
 
-    /// Reads a segment that has this entry. Forgets those that cannot be used: another host may have written the entry
-    /// too.
-    async fn segment_with(&mut self, index: Index) -> anyhow::Result<Segment> {
-        let mut found = Err(anyhow!("no usable segment has entry {index}"));
-        while found.is_err()
-            && let Some(&next) = self.past.segments.iter().find(|one| (one.first..=one.last).contains(&index))
-        {
-            found = self.read(next).await.with_context(|| format!("the segment {} cannot be used", next.name()));
-            if found.is_err() {
-                self.past.segments.retain(|other| *other != next);
+    /// Reads a segment that has the entry after `index`. `previous` is the digest of the command at `index`.
+    ///
+    /// If no listed copy can be used, lists the archive again: hosts replace the parts of bundles by segments.
+    async fn segment_after(&mut self, index: Index, previous: Option<Digest>) -> anyhow::Result<Segment> {
+        let error = match self.listed_segment_after(index, previous).await {
+            Ok(segment) => return Ok(segment),
+            Err(error) => error,
+        };
+        let Ok(log) = ArchivedLog::list(&self.past.location, &self.past.origin, &BundleCache::default()).await else {
+            return Err(error);
+        };
+        self.past.log = log;
+        self.listed_segment_after(index, previous).await.or(Err(error))
+    }
+
+    /// Tries each listed copy of the entry after `index`, the longest first. One that continues another log is returned
+    /// only if there is no other, and the replay then refuses it.
+    async fn listed_segment_after(&mut self, index: Index, previous: Option<Digest>) -> anyhow::Result<Segment> {
+        let wanted = index + 1;
+        let log = self.past.log.clone();
+        let has_entry = |copy: &&SegmentCopy| (copy.segment().first..=copy.segment().last).contains(&wanted);
+        let mut copies: Vec<&SegmentCopy> = log.copies.iter().filter(has_entry).collect();
+        copies.retain(|copy| !self.unusable_copies.contains(&copy.name()));
+        copies.sort_by_key(|copy| Reverse(copy.segment().last));
+        let mut found = Err(anyhow!("no usable segment has entry {wanted}"));
+        for copy in copies {
+            match read_segment(&self.past.location, &self.past.origin, &log, copy).await {
+                Ok(segment) if previous.zip(segment.digest_at(index)).is_none_or(|(own, other)| own == other) => {
+                    return Ok(segment);
+                }
+                Ok(foreign) => found = Ok(foreign),
+                Err(error) => {
+                    self.forget_copy(copy);
+                    found = found.or(Err(error.context(format!("the segment {} cannot be used", copy.name()))));
+                }
             }
         }
         found
     }
 
-    /// Reads a segment, checks it against its name, and adds the modules that it only names.
-    async fn read(&self, archived: SegmentFile) -> anyhow::Result<Segment> {
-        let origin = self.past.origin.clone();
-        let content = archive_location(&self.past.location, &origin).read(&archived.name()).await?;
-        let mut segment = content.read_blocking(move |file| Segment::read(file, &origin)).await??;
-        ensure!(
-            SegmentFile::new(segment.indexes(), segment.time_us()) == archived,
-            "it has other entries than its name says"
-        );
-        for digest in segment.take_shared() {
-            segment.add_module(read_module(&self.past.location, &self.past.origin, digest).await?);
+    /// Leaves a copy out of further attempts, and out of the ranges that an error offers.
+    fn forget_copy(&mut self, copy: &SegmentCopy) {
+        self.unusable_copies.insert(copy.name());
+        if let Ok(at) = self.past.segments.binary_search(&copy.segment()) {
+            self.past.segments.remove(at);
         }
-        Ok(segment)
     }
+}
+
+/// Removes everything in a folder.
+fn empty_folder(folder: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
+    }
+    Ok(())
 }
 
 /// The error of a point that cannot be restored. It lists the ranges that can be.

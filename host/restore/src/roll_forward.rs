@@ -190,6 +190,12 @@ impl RollForward {
         Ok(self)
     }
 
+    /// The digest of the newest applied command; `None` before the first segment.
+    #[must_use]
+    pub fn last_command_digest(&self) -> Option<Digest> {
+        self.progress.last_command_digest
+    }
+
     /// Checks that a segment continues the applied entries, and stores its modules.
     fn prepare_for(&self, segment: &Segment) -> Result<(), MachineFault> {
         let index = self.index();

@@ -16,9 +16,9 @@ use telegraft_directory::{
 };
 use telegraft_object_store::{
     ListedFile, Location,
+    bundles::BundleCache,
     names::{
-        RECORDS_FOLDER, RecordsFile, StoredBackup, archive_location, machine_location, machine_of_location,
-        module_file, records_location, segments_after,
+        RECORDS_FOLDER, RecordsFile, StoredBackup, machine_location, machine_of_location, module_file, records_location,
     },
 };
 use telegraft_proto::internal::{ClusterRecords, Tenure};
@@ -48,6 +48,7 @@ pub struct BackupFolder {
     recorded: Vec<ListedFile>,
     /// By the beginning of the cluster's id.
     clusters: BTreeMap<String, Backups>,
+    bundles: BundleCache,
 }
 
 /// What one cluster has written there.
@@ -100,7 +101,8 @@ impl BackupFolder {
             }
         }
         drop(listed);
-        Ok((!clusters.is_empty()).then(|| Self { name: name.to_owned(), location, recorded, clusters }))
+        let bundles = BundleCache::default();
+        Ok((!clusters.is_empty()).then(|| Self { name: name.to_owned(), location, recorded, clusters, bundles }))
     }
 
     /// The beginnings of the ids of the clusters that have written here.
@@ -229,12 +231,9 @@ impl ClusterBackups<'_> {
         let mut pasts = Vec::new();
         for (name, backups) in self.backups.get(&group).into_iter().flatten() {
             let location = machine_location(&self.folder.location, name);
-            let after_index = 0;
-            let segments = segments_after(&archive_location(&location, &origin), after_index).await?;
-            pasts.push((
-                name.as_str(),
-                MachineArchive { location, origin: origin.clone(), segments, backups: backups.clone() },
-            ));
+            let past =
+                MachineArchive::with_log(location, origin.clone(), backups.clone(), &self.folder.bundles).await?;
+            pasts.push((name.as_str(), past));
         }
         pasts.sort_by_key(|(_, past)| Reverse(past.newest_index()));
         Ok(pasts)

@@ -192,9 +192,42 @@ async fn the_log_waits_for_a_failing_archive_and_a_gap_ends_with_a_backup() -> R
         fs::write(segment, bytes)?;
     }
     files.expect_refusal(&cluster, last, "mixes two logs").await?;
-    fs::write(format!("{}/2020-01-01T00-00-00Z-{}-{last}.tar", files.main, files.origin), "")?;
-    files.expect_refusal(&cluster, last, "move it aside").await?;
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_goes_around_a_damaged_backup_and_a_damaged_segment() -> Result<()> {
+    let (files, mut lost, alice) = Files::start(1).await?;
+    let first = files.send(&lost, &alice).await?;
+    files.send(&lost, &alice).await?;
+    let last = files.send(&lost, &alice).await?;
+    let whole = lost.folder()?.join("main.tar");
+    let backup = at(lost.client(1)?, &["backup", &whole.to_string_lossy(), "--machine", "main"]).await?;
+    ensure!(backup.code == 0, "{backup:?}");
+    lost.kill(1)?;
+    // This one is the longest, so it is tried first.
+    fs::write(files.archive().join(format!("{last:020}-{first}-1.segment")), "damaged")?;
+
+    // Of two newer backups, one is empty, and the other has a wrong bit that only a complete read finds.
+    let newest = files.until_archived(last).await?[0]["to"]["index"].to_string();
+    let mut bytes = fs::read(whole)?;
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(format!("{}/2020-01-01T00-00-00Z-{}-{newest}.tar", files.main, files.origin), bytes)?;
+    fs::write(format!("{}/2020-01-01T00-00-00Z-{}-{first}.tar", files.main, files.origin), "")?;
+
+    let new = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    files.expect(&new, first, "first", 1).await?;
+    let latest = files.restore(&new, "latest", &["latest"]).await?;
+    ensure!(latest.code == 0 && latest.stderr.contains("The replay begins with"), "{latest:?}");
+    let all =
+        at(new.client(1)?, &["restore", files.main.trim_end_matches("/main"), "--all", "--replace", "--yes"]).await?;
+    ensure!(all.code == 0, "{all:?}");
+    for name in ["latest", "main"] {
+        ensure!(select(&new, name, "SELECT count(*) FROM messages").await? == "3", "{name}");
+    }
+    lost.passed()?;
+    new.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -408,11 +408,16 @@ impl RestoreSteps<'_> {
                 }
                 (Source::File(_), None) => Err(Failure::refused("the backup is not open")),
                 (Source::Archive(replay), _) => {
-                    match replay.backup_alone(machine.index).await.map_err(restore_failure)? {
-                        Some(content) => {
-                            restore_backup(connection, content, wanted, replace, force).await.map(at_planned_index)
-                        }
-                        None => {
+                    let alone = match replay.backup_alone(machine.index).await {
+                        Ok(Some(content)) => Some(restore_backup(connection, content, wanted, replace, force).await),
+                        Ok(None) => None,
+                        Err(error) => Some(Err(restore_failure(error))),
+                    };
+                    match alone {
+                        Some(Ok(restored)) => Ok(at_planned_index(restored)),
+                        Some(Err(failure)) if !replay.needs_other_backup().await => Err(failure),
+                        // The replay begins with an older backup if its own cannot be used.
+                        _ => {
                             let state = run_replay(replay.clone(), compiler.clone(), &folder, false).await?;
                             let state = ReplayedState { state, folder: &folder, newest_index: machine.index };
                             restore_replayed(connection, state, wanted, replace.is_some(), force)
