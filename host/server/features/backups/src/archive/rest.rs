@@ -22,10 +22,12 @@ use telegraft_server_cluster::{
 use telegraft_server_controllers::Progress;
 use tokio::time::timeout_at;
 
-use super::segments::{CatchUp, SegmentWriter};
-use crate::{
-    archive_state::ArchiveProgress, place::MachineLocation, recorder::RecordsWriter, sources::Sources, state::Backups,
+use super::{
+    bundler::write_bundles,
+    replica::ArchivedReplica,
+    segments::{CatchUp, SegmentWriter},
 };
+use crate::{place::MachineLocation, recorder::RecordsWriter, sources::Sources, state::Backups};
 
 /// Time limit for all machines when the host stops. Service managers allow 30 seconds or more for the whole stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(10);
@@ -60,16 +62,32 @@ impl<'a> Archiver<'a> {
     pub async fn before_stop(&self) {
         let directory = self.machines.host.directory.current();
         let deadline = Instant::now() + STOP_TIME_MAX;
-        let records: Vec<_> = directory.machines.values().cloned().collect();
-        let archive = |record: Arc<MachineRecord>| async move { archive_rest(self.backups, &record, deadline).await };
-        tokio::join!(
-            futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive),
-            self.write_records(deadline)
-        );
+        let records = directory.machines.values();
+        let replicas: Vec<_> = records.filter_map(|record| ArchivedReplica::find(self.backups, record)).collect();
+        tokio::join!(self.archive_all(&replicas, deadline), self.write_records(deadline));
+    }
+
+    /// Saves the committed entries of all replicas. The time may not suffice for a segment of each, so the machines that
+    /// have a key share a last bundle, and those without unsaved entries come last.
+    async fn archive_all(&self, replicas: &[ArchivedReplica<'_>], deadline: Instant) {
+        let host = &self.machines.host;
+        let has_key = |replica: &ArchivedReplica<'_>| replica.update(|known| known.key.is_some()) == Some(true);
+        let is_saved = |replica: &ArchivedReplica<'_>| {
+            replica.update(|known| known.saved_through) >= Some(committed_index(replica))
+        };
+        let bundled: Vec<_> = replicas.iter().filter(|replica| has_key(replica) && !is_saved(replica)).collect();
+        let progress = Progress::default();
+        let bundle = write_bundles(self.backups, host, &bundled, &progress);
+        // Segments get whatever this does not save, and report what they cannot save either.
+        let _ = timeout_at((Instant::now() + STOP_TIME_MAX / 2).into(), bundle).await;
+        let mut rest: Vec<_> = replicas.iter().filter(|replica| has_key(replica) || !is_saved(replica)).collect();
+        rest.sort_by_cached_key(|replica| is_saved(replica));
+        let steps: Vec<_> = rest.into_iter().map(|replica| archive_rest(replica, deadline)).collect();
+        futures::stream::iter(steps).buffer_unordered(MACHINES_AT_ONCE).collect::<()>().await;
     }
 
     async fn write_records(&self, deadline: Instant) {
-        if self.backups.archive_location.is_none() {
+        if self.backups.archive_location().is_none() {
             return;
         }
         let written = timeout_at(deadline.into(), RecordsWriter::new(self.machines).write_rest(self.backups)).await;
@@ -106,7 +124,7 @@ impl<'a> Archiver<'a> {
         let started_at = Instant::now();
         let timeout = timeout.unwrap_or(Duration::MAX);
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
-        let (Some(location), Some(record)) = (&self.backups.archive_location, record) else {
+        let (Some(location), Some(record)) = (self.backups.archive_location(), record) else {
             return Ok((change.await?, None));
         };
         let local_replica = self.machines.running.by_group(record.group);
@@ -121,7 +139,7 @@ impl<'a> Archiver<'a> {
         let after = local_replica.map_or(0, |machine| machine.group.positions.work.get());
 
         let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(started_at + STOP_TIME_MAX.min(timeout / 4 * 3));
-        let place = MachineLocation::of_machine(location, host, &record);
+        let place = MachineLocation::of_machine(&location, host, &record);
         let missing = until_archived(&place, before.map(|before| before.max(after)), deadline).await.err();
         let warning = missing.map(|why| {
             format!(
@@ -136,46 +154,43 @@ impl<'a> Archiver<'a> {
 
 /// Archives the rest of the log of a machine whose replica is about to be removed.
 pub(crate) async fn before_removal(backups: &Backups, record: &MachineRecord) {
-    archive_rest(backups, record, Instant::now() + REMOVAL_TIME_MAX).await;
+    if let Some(replica) = ArchivedReplica::find(backups, record) {
+        archive_rest(&replica, Instant::now() + REMOVAL_TIME_MAX).await;
+    }
 }
 
-/// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
-async fn archive_rest(backups: &Backups, record: &MachineRecord, deadline: Instant) {
-    let (Some(location), Some((machine, archived))) =
-        (&backups.archive_location, backups.archives.get_by_group(record.group))
-    else {
-        return;
-    };
-    let group = &machine.group;
-    let place = MachineLocation::of_machine(location, &machine.host, record);
-    let committed = || group.positions.commit.get().max(group.newest_applied_index());
-    let writer = SegmentWriter {
-        backups,
-        machine: &machine,
-        needs: &archived,
-        draft: format!("{}-{:08x}", place.draft(machine.host.id()), rand::random::<u32>()),
-        place,
-    };
-    let mut known = ArchiveProgress::default();
-    let mut last = committed();
+/// The newest entry that a replica knows to be committed.
+fn committed_index(replica: &ArchivedReplica<'_>) -> Index {
+    let group = &replica.machine.group;
+    group.positions.commit.get().max(group.newest_applied_index())
+}
+
+/// Writes a replica's committed entries as segments. Logs those that are not saved at the deadline.
+async fn archive_rest(replica: &ArchivedReplica<'_>, deadline: Instant) {
+    let ArchivedReplica { machine, needs, place, place_id, .. } = replica;
+    let draft = format!("{}-{:08x}", place.draft(machine.host.id()), rand::random::<u32>());
+    let writer = SegmentWriter { replica, draft };
+    let mut last = committed_index(replica);
     let archive = async {
         // Writes that were under way may be committed during the first pass.
         for _ in 0..2 {
-            last = committed();
-            if archived.through() >= last {
+            last = committed_index(replica);
+            if needs.through() >= last {
                 break;
             }
             ensure!(Instant::now() < deadline, TOO_SLOW);
-            group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-            ensure!(writer.catch_up(&mut known, &Progress::default()).await? == CatchUp::Done, NO_BACKUP);
+            machine.group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
+            ensure!(writer.catch_up(None, &Progress::default()).await? == CatchUp::Done, NO_BACKUP);
         }
-        ensure!(archived.through() >= last, "this host has not applied all of them");
+        ensure!(needs.through() >= last, "this host has not applied all of them");
         Ok(())
     };
     let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
-    if let Err(error) = ended {
-        let name = &record.name;
-        let first = archived.through() + 1;
+    let first = replica.update(|known| known.saved_through).unwrap_or(0) + 1;
+    if let Err(error) = ended
+        && first <= last
+    {
+        let name = &place_id.name;
         let why = chain(&*error);
         tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
     }
