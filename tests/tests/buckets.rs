@@ -15,6 +15,10 @@ use telegraft_tests::{
     process::set_variable,
 };
 
+use crate::backups::scheduled::{
+    self, files, next_backup, put_large, put_to, start_with_backups, until_condition, until_removed,
+};
+
 /// The secret key that the hosts have.
 const SECRET: &str = "a-key-that-nobody-may-see";
 /// The bucket's only prefix.
@@ -186,7 +190,7 @@ async fn a_refusal_raises_an_alarm_until_it_ends(store: &Store, cluster: &Cluste
     store.server.set_secret(SECRET);
     until("the end of the alarm", PATIENCE, async || {
         let alarms = alarms().await?;
-        ensure!(alarms.is_empty(), "{alarms}");
+        ensure!(!alarms.contains("SignatureDoesNotMatch"), "{alarms}");
         Ok(())
     })
     .await
@@ -283,5 +287,107 @@ async fn uploads_and_downloads_outlast_the_refusals_that_pass() -> Result<()> {
     let denied = at(host, &["backup", large]).await?;
     ensure!(denied.code != 0 && denied.stderr.contains("AccessDenied"), "{denied:?}");
     ensure!(store.server.rules().refused("AccessDenied") == 1, "a final refusal was tried again");
+    cluster.passed()
+}
+
+/// The backups of `main` once it has one with the entry at `index`. A marker of a draft may stay beside them.
+async fn until_stored(store: &Store, index: u64) -> Result<Vec<PathBuf>> {
+    until("a backup with the write", PATIENCE, async || {
+        let backups = store.backups("main")?;
+        let newest = backups.last().context("there is none")?.to_string_lossy();
+        let (_, stored) = newest.trim_end_matches(".tar").rsplit_once('-').context("no index")?;
+        ensure!(stored.parse::<u64>()? >= index, "{newest}");
+        Ok(backups.clone())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_continue_while_a_bucket_refuses_to_remove_or_overwrite_objects() -> Result<()> {
+    let store = Store::start().await?;
+    let folder = store.server.folder().join("backups/eu/telegraft");
+    store.server.rules().locks_objects = true;
+    let keys = "interval = \"1s\"\nkept = 1\nlog_interval = \"200ms\"\ncheck_interval = \"2s\"";
+    let cluster = start_with_backups(1, PLACE, keys).await?;
+    let mut locked = Vec::new();
+    for seed in 1..4 {
+        locked = until_stored(&store, put_large(&cluster, "main", seed).await?).await?;
+    }
+    until_condition(&cluster, "backup_removal_refused", true).await?;
+    ensure!(locked.len() >= 3, "{locked:?}");
+    scheduled::expect(&["backup", "verify", PLACE], 0, "undamaged").await?;
+
+    // Damage cannot be repaired in place now, so the next backup does without those files.
+    for (file, bytes) in files(&folder, ".pack").iter().chain(&files(&folder, ".wasm")) {
+        std::fs::write(file, vec![0; *bytes as usize])?;
+    }
+    until("a sound backup", 2 * PATIENCE, async || {
+        let newest = store.backups("main")?.pop().context("there is none")?;
+        let newest = format!("{PLACE}/main/{}", newest.file_name().context("no name")?.to_string_lossy());
+        scheduled::expect(&["backup", "verify", &newest], 0, "undamaged").await
+    })
+    .await?;
+
+    store.server.rules().locks_objects = false;
+    put_to(&cluster, "main", "small", Vec::new()).await?;
+    until_removed(&locked).await?;
+    until_condition(&cluster, "backup_removal_refused", false).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_in_a_cold_storage_class_are_no_damage_and_the_newest_backup_does_without_them() -> Result<()> {
+    let store = Store::start().await?;
+    let folder = store.server.folder().join("backups/eu/telegraft");
+    let keys = "interval = \"1s\"\nkept = 50\nlog_interval = \"0s\"\ncheck_interval = \"2s\"";
+    let cluster = start_with_backups(1, PLACE, keys).await?;
+    let old = next_backup(&cluster, &folder.join("main")).await?;
+    let names = files(&folder, "").into_keys().filter_map(|file| Some(file.file_name()?.to_str()?.to_owned()));
+    store.server.rules().cold_names = names.collect();
+
+    until_condition(&cluster, "backup_cold", true).await?;
+    until("a backup that can be read", PATIENCE, async || {
+        let newest = store.backups("main")?.pop().context("there is none")?;
+        let newest = format!("{PLACE}/main/{}", newest.file_name().context("no name")?.to_string_lossy());
+        scheduled::expect(&["backup", "verify", &newest], 0, "undamaged").await
+    })
+    .await?;
+    scheduled::expect(&["backup", "verify", PLACE], 1, "cold storage class").await?;
+    ensure!(!cluster.host(1)?.output()?.contains("damage"), "{}", cluster.host(1)?.tail(40));
+    until_condition(&cluster, "backup_failing", false).await?;
+
+    store.server.rules().cold_names.clear();
+    scheduled::expect(&["backup", "verify", &format!("{PLACE}/main/{old}")], 0, "undamaged").await?;
+    until_condition(&cluster, "backup_cold", false).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_machine_costs_no_request_and_a_backup_few_although_three_hosts_share_the_bucket() -> Result<()> {
+    let store = Store::start().await?;
+    let folder = store.server.folder().join("backups/eu/telegraft");
+    let keys = "interval = \"2s\"\nkept = 2\nlog_interval = \"0s\"\ncheck_interval = \"1 day\"";
+    let cluster = start_with_backups(3, PLACE, keys).await?;
+    scheduled::create_machine(&cluster, "idle").await?;
+    scheduled::until_backed_up(&folder.join("idle"), put_to(&cluster, "idle", "small", Vec::new()).await?).await?;
+    let back_up = async |seed| {
+        let index = put_large(&cluster, "main", seed).await?;
+        scheduled::until_backed_up(&folder.join("main"), index).await
+    };
+    // During these, the idle machine gets its first check, and loses the backups that are surplus.
+    for seed in 1..5 {
+        back_up(seed).await?;
+    }
+    store.server.rules().seen.clear();
+    let backup_count = 4;
+    for seed in 5..5 + backup_count {
+        back_up(seed).await?;
+    }
+    let seen = store.server.rules().seen.clone();
+    ensure!(seen.iter().all(|seen| !seen.line.contains("idle")), "{seen:#?}");
+    // These are the requests that stores charge most for. The cluster's records and modules account for three of them.
+    let costly_count =
+        seen.iter().filter(|seen| seen.line.starts_with("PUT") || seen.line.contains("list-type")).count();
+    ensure!(costly_count as u64 <= 22 * backup_count, "{costly_count}: {seen:#?}");
     cluster.passed()
 }

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use super::{
-    errors::{Connector, error_response, root_cause},
+    errors::{Connector, FailureKind, RequestError, error_response, root_cause},
     retry::{RetryPolicy, with_retries},
 };
 
@@ -228,7 +228,9 @@ impl Bucket {
 
     /// The error of a request: what failed, and the store's reason.
     fn request_error(&self, action: &str, key: &Path, error: &object_store::Error) -> anyhow::Error {
-        anyhow!("cannot {action} s3://{}/{key}: {}", self.name, root_cause(error))
+        let kind = error_response(error).map_or(FailureKind::Other, |response| response.kind);
+        RequestError { kind, message: format!("cannot {action} s3://{}/{key}: {}", self.name, root_cause(error)) }
+            .into()
     }
 
     /// The objects whose keys have no further `/` after the prefix.
@@ -286,7 +288,12 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<ListedFile>> {
         let after = self.key(name);
-        let list = || self.store.list_with_offset(Some(&self.prefix), &after).try_collect::<Vec<_>>();
+        let list = || {
+            let prefix = Some(&self.prefix);
+            let objects =
+                if name.is_empty() { self.store.list(prefix) } else { self.store.list_with_offset(prefix, &after) };
+            objects.try_collect::<Vec<_>>()
+        };
         let objects = with_retries(RetryPolicy::Throttling, list).await;
         Ok(objects
             .map_err(|e| self.request_error("list", &self.prefix, &e))?

@@ -1,7 +1,7 @@
 //! Turns the error responses of a bucket into errors that have only the code and the message. The errors of the crate
 //! `object_store` would contain the whole response, which may repeat parts of the request, such as a session token.
 
-use std::error::Error;
+use std::{error::Error, io};
 
 use http::StatusCode;
 use object_store::{
@@ -16,6 +16,61 @@ use object_store::{
 const TRANSIENT_CODES: [&str; 5] =
     ["RequestTimeout", "OperationAborted", "SlowDown", "Throttling", "ThrottlingException"];
 
+/// The code with which S3 refuses to read an object that must first be restored from a cold storage class.
+const COLD_CODE: &str = "InvalidObjectState";
+/// The number of the error `EIO`, which is the same on all systems that hosts run on.
+const INPUT_OUTPUT_ERROR: i32 = 5;
+
+/// What a failure in a folder or a bucket means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureKind {
+    /// The file does not exist.
+    Missing,
+    /// The file exists, but the disk cannot read it, or it lacks the bytes that were asked for.
+    Unreadable,
+    /// The object is in a cold storage class. It may be sound, but cannot be read now.
+    Cold,
+    /// The location has refused the request for good: for lack of a permission, or because it locks the file for some
+    /// time. Stores do not tell the two apart in any common way.
+    Refused,
+    /// Anything else, such as a store that does not answer.
+    Other,
+}
+
+impl FailureKind {
+    /// The kind of an error that a method of [`Location`](crate::Location) has returned.
+    #[must_use]
+    pub fn of(error: &anyhow::Error) -> Self {
+        let of_cause = |cause: &(dyn Error + 'static)| {
+            if let Some(failed) = cause.downcast_ref::<RequestError>() {
+                return Some(failed.kind);
+            }
+            let failed = cause.downcast_ref::<io::Error>()?;
+            Some(match failed.kind() {
+                io::ErrorKind::NotFound => Self::Missing,
+                io::ErrorKind::PermissionDenied => Self::Refused,
+                _ if failed.raw_os_error() == Some(INPUT_OUTPUT_ERROR) => Self::Unreadable,
+                _ => Self::Other,
+            })
+        };
+        error.chain().find_map(of_cause).unwrap_or(Self::Other)
+    }
+
+    /// Whether a read has failed because of its file, so that other files may well be read.
+    #[must_use]
+    pub fn is_about_file(self) -> bool {
+        matches!(self, Self::Missing | Self::Unreadable | Self::Cold)
+    }
+}
+
+/// A request to a bucket that has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct RequestError {
+    pub kind: FailureKind,
+    pub message: String,
+}
+
 /// An answer of the store, or of the service that gives credentials, that refuses a request.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
@@ -24,6 +79,8 @@ pub struct ErrorResponse {
     pub status: StatusCode,
     /// Whether the same request may succeed later.
     pub is_transient: bool,
+    /// What the refusal means.
+    pub kind: FailureKind,
     reason: String,
 }
 
@@ -45,7 +102,15 @@ impl ErrorResponse {
             StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE => false,
             _ => status.is_server_error() || element("Code").is_some_and(|code| TRANSIENT_CODES.contains(&code)),
         };
-        Self { status, is_transient, reason }
+        let kind = match status {
+            _ if element("Code") == Some(COLD_CODE) => FailureKind::Cold,
+            _ if is_transient => FailureKind::Other,
+            StatusCode::NOT_FOUND => FailureKind::Missing,
+            StatusCode::RANGE_NOT_SATISFIABLE => FailureKind::Unreadable,
+            StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN | StatusCode::CONFLICT => FailureKind::Refused,
+            _ => FailureKind::Other,
+        };
+        Self { status, is_transient, kind, reason }
     }
 }
 

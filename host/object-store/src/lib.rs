@@ -8,17 +8,23 @@
 //! | `bucket` | the requests to an S3 bucket |
 //! | `retry`, `errors` | which failed requests are retried, and the errors that a bucket answers with |
 //! | [`names`] | the names of the files of backups |
+//! | [`bundles`] | the newest log entries of many machines in one file |
+//! | [`verdict`] | what hosts have found when they last read a machine's backups |
+//! | `lease` | how a running restore keeps its files from being removed |
 //! | [`shared`] | scheduled backups, which share most of their data |
 //! | [`streams`] | uploads and downloads that pass through a host without touching its disk |
 
 #![forbid(unsafe_code)]
 
 mod bucket;
+pub mod bundles;
 mod errors;
+mod lease;
 pub mod names;
 mod retry;
 pub mod shared;
 pub mod streams;
+pub mod verdict;
 
 use std::{
     fmt,
@@ -48,6 +54,8 @@ use tokio::{
 use self::bucket::{Bucket, MultipartUpload, ObjectReader, PART_BYTES};
 pub use self::{
     bucket::{BucketAccess, Chunks, ListedFile},
+    errors::FailureKind,
+    lease::RestoreLease,
     retry::silence_retry_reports,
 };
 
@@ -271,6 +279,32 @@ impl Location {
         }
     }
 
+    /// Removes the location if it is an empty folder. A bucket has no folders to remove.
+    pub async fn remove_if_empty(&self) {
+        if let Self::Folder(folder) = self {
+            // An empty folder that stays does no harm.
+            let _ = run_path_io(folder, fs::remove_dir).await;
+        }
+    }
+
+    /// Writes an empty file, of which only the name and the time matter.
+    ///
+    /// # Errors
+    ///
+    /// If the location cannot be written.
+    pub async fn write_empty(&self, name: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Folder(folder) => {
+                let path = folder.join(name);
+                run_path_io(&path, File::create)
+                    .await?
+                    .map(drop)
+                    .with_context(|| format!("cannot write {}", path.display()))
+            }
+            Self::Bucket(bucket) => bucket.send_bytes(name, Vec::new()).await,
+        }
+    }
+
     /// Removes what is left of a [`Draft`] with this name, whose writer has ended.
     ///
     /// # Errors
@@ -409,6 +443,9 @@ enum MarkerState {
     Unwritten,
     /// The upload that the marker names, and when the marker was last written.
     Written(MultipartUpload, Instant),
+    /// The bucket locks the marker for some time, so it can be neither written again nor removed. The draft continues
+    /// without it. Other hosts take it for a leftover after a while, and a lifecycle rule has to abort a lost upload.
+    Locked,
     /// The file is complete, so the marker must not be written again.
     Finished,
 }
@@ -469,15 +506,26 @@ impl Draft {
         let mut marker = self.marker.lock().await;
         let previous_upload = match &*marker {
             // An earlier process may have left a marker with this name. Its upload is aborted before it is overwritten.
-            MarkerState::Unwritten => bucket.discard(&self.name).await.map(|()| MultipartUpload::default())?,
+            MarkerState::Unwritten => match bucket.discard(&self.name).await {
+                Err(error) if FailureKind::of(&error) == FailureKind::Refused => {
+                    *marker = MarkerState::Locked;
+                    return Ok(());
+                }
+                discarded => discarded.map(|()| MultipartUpload::default())?,
+            },
             MarkerState::Written(upload, written_at) => {
                 sleep_until(*written_at + MARKER_INTERVAL).await;
                 upload.clone()
             }
-            MarkerState::Finished => return Ok(()),
+            MarkerState::Locked | MarkerState::Finished => return Ok(()),
         };
         let upload = new_upload.unwrap_or(previous_upload);
         let result = bucket.write_marker(&self.name, &upload).await;
+        let is_refused = result.as_ref().is_err_and(|error| FailureKind::of(error) == FailureKind::Refused);
+        if is_refused && matches!(*marker, MarkerState::Written(..)) {
+            *marker = MarkerState::Locked;
+            return Ok(());
+        }
         *marker = MarkerState::Written(upload, Instant::now());
         result
     }
@@ -522,8 +570,12 @@ impl Draft {
         }
         let marker = std::mem::replace(&mut *self.marker.lock().await, MarkerState::Finished);
         match marker {
-            MarkerState::Written(..) => bucket.remove(draft).await,
-            MarkerState::Unwritten | MarkerState::Finished => Ok(()),
+            MarkerState::Written(..) => match bucket.remove(draft).await {
+                // The file is complete, and a marker that the bucket still locks is removed as a leftover later.
+                Err(error) if FailureKind::of(&error) == FailureKind::Refused => Ok(()),
+                removed => removed,
+            },
+            MarkerState::Unwritten | MarkerState::Locked | MarkerState::Finished => Ok(()),
         }
     }
 

@@ -10,6 +10,10 @@
 //! | `_cluster/CLUSTER-DIGEST.wasm` | a module that records, recipes or segments name |
 //! | `_cluster/CLUSTER.searched` | of hosts before 0.6.0: its time says when one has last searched for unused modules |
 //! | `_cluster/writer-CLUSTER-HOST-TOKEN` | empty; shows other hosts that they share the location with that one |
+//! | `_cluster/reading-RANDOM` | empty; a [restore is running](crate::RestoreLease) |
+//! | `_checks/ORIGIN/TIME.json` | the [verdict](crate::verdict) of the last check |
+//! | `MACHINE/ended-ORIGIN` | empty; its time says since when the machine is gone. Only with `backups.expire_after` |
+//! | `_branch-NUMBER/` | a location like this one, of a cluster that has found the files of a copy of itself here |
 //! | `_cluster/shared-files`, `_cluster/whole-files` | what `backups.whole_files = "auto"` means here. The first one wins |
 
 use std::time::SystemTime;
@@ -24,6 +28,32 @@ const INDEX_MAX: Index = 1 << 62;
 
 /// The name of the location of the clusters' records. No machine's name begins like it.
 pub const RECORDS_FOLDER: &str = "_cluster";
+
+/// The beginning of the name of a branch, before its number.
+const BRANCH_PREFIX: &str = "_branch-";
+
+/// The name of a branch within the location that `backups.folder` names.
+pub fn branch_name(number: u64) -> String {
+    format!("{BRANCH_PREFIX}{number}")
+}
+
+/// The location of a branch. The branch 0 is `root` itself.
+pub fn branch_location(root: &Location, number: u64) -> Location {
+    if number == 0 { root.clone() } else { root.within(&branch_name(number)) }
+}
+
+/// The names of the branches in a location, the oldest first.
+///
+/// # Errors
+///
+/// If they cannot be listed.
+pub async fn branches(root: &Location) -> anyhow::Result<Vec<String>> {
+    let names = root.list_children().await?;
+    let mut numbers: Vec<u64> =
+        names.iter().filter_map(|name| name.strip_prefix(BRANCH_PREFIX)?.parse().ok()).collect();
+    numbers.sort_unstable();
+    Ok(numbers.into_iter().map(branch_name).collect())
+}
 
 /// Whether a location within that of all machines may be a machine's.
 pub fn is_machine_folder(name: &str) -> bool {

@@ -1,8 +1,8 @@
-//! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, and a limit
-//! of one write a second to a key.
+//! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, a limit of
+//! one write a second to a key, retention periods, and cold storage classes.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -18,6 +18,11 @@ pub struct Rules {
     pub demands_checksums: bool,
     /// An object is written at most once a second, as in Cloudflare R2.
     pub limits_writes: bool,
+    /// No object can be removed or overwritten, as during the retention period of a bucket in Cloudflare R2 or Google
+    /// Cloud Storage.
+    pub locks_objects: bool,
+    /// The objects with these file names cannot be read until they are written again, as in S3 Glacier.
+    pub cold_names: BTreeSet<String>,
     /// Requests whose lines have this text get no answer.
     pub ignored: Option<String>,
     /// All requests so far.
@@ -55,9 +60,26 @@ impl Rules {
     pub(crate) fn judge<B>(&mut self, request: &Request<B>) -> Option<Refusal> {
         let line = format!("{} {}", request.method(), request.uri());
         let ordered = self.next.iter().position(|(text, _)| line.contains(text)).map(|at| self.next.remove(at).1);
-        let refusal = ordered.or_else(|| (request.method() == Method::PUT).then(|| self.judge_write(request))?);
+        let refusal = ordered.or_else(|| self.judge_by_rules(request));
         self.seen.push(Seen { line, refused: refusal.map(|(_, code)| code) });
         refusal
+    }
+
+    fn judge_by_rules<B>(&mut self, request: &Request<B>) -> Option<Refusal> {
+        let key = request.uri().to_string();
+        let name = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let changes_object = [Method::PUT, Method::DELETE].contains(request.method());
+        if changes_object && self.locks_objects && self.written.contains_key(&key) {
+            return Some((StatusCode::FORBIDDEN, "ObjectLockedByBucketPolicy"));
+        }
+        if request.method() == Method::GET && self.cold_names.contains(name) {
+            return Some((StatusCode::FORBIDDEN, "InvalidObjectState"));
+        }
+        if request.method() != Method::PUT {
+            return None;
+        }
+        self.cold_names.remove(name);
+        self.judge_write(request)
     }
 
     fn judge_write<B>(&mut self, request: &Request<B>) -> Option<Refusal> {

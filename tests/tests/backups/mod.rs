@@ -1,13 +1,17 @@
 //! Whole-cluster tests of backups: a machine continues in another cluster, or beside itself, from a file.
 
+mod bundles;
+mod checks;
+mod copies;
 mod disaster;
 mod ends;
 mod owners;
 mod pipes;
 mod points;
 mod projects;
+mod removal;
 mod safety;
-mod scheduled;
+pub mod scheduled;
 pub mod shared;
 mod site;
 mod whole;

@@ -10,7 +10,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::scheduled::{create_machine, noise, put_to, until_backed_up};
+use super::scheduled::{create_machine, put_large, put_to, until_backed_up};
 
 const MACHINES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -26,7 +26,7 @@ async fn start() -> Result<Cluster> {
     for name in MACHINES {
         create_machine(&cluster, name).await?;
         // This is enough for a pack, so the next backup prefers the same replica.
-        put_to(&cluster, name, "large", noise(0, 200 << 10)).await?;
+        put_large(&cluster, name, 0).await?;
     }
     Ok(cluster)
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use prost::Message as _;
 use telegraft_proto::{kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::{at, telegraft},
     polling::{PATIENCE, until},
 };
@@ -37,6 +37,45 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     noise
 }
 
+/// Starts hosts with the key-value module, and a `main` with enough data for a pack. Their backups go to `place`, with
+/// these further `keys` of the table `backups`.
+pub async fn start_with_backups(hosts: u64, place: impl AsRef<Path>, keys: &str) -> Result<Cluster> {
+    let tables = format!(
+        "[backups]\nfolder = {:?}\n{keys}\n[machine]\ndigest_interval = \"0s\"\n[telemetry]\nlog_level = \"info\"\n",
+        place.as_ref()
+    );
+    let mut cluster = Cluster::start_with(Plan { hosts, tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    put_large(&cluster, "main", 0).await?;
+    Ok(cluster)
+}
+
+/// Changes a row of `main`, whose backups are in this folder. Returns the name of the backup with that change.
+pub async fn next_backup(cluster: &Cluster, folder: &Path) -> Result<String> {
+    until_backed_up(folder, put_to(cluster, "main", "small", Vec::new()).await?).await
+}
+
+/// Waits until host 1 has a condition of this kind, or until it has none. Returns the condition's message.
+pub async fn until_condition(cluster: &Cluster, kind: &str, holds: bool) -> Result<String> {
+    until("the condition to change", PATIENCE, async || {
+        let conditions = cluster.client(1)?.status(false).await?.conditions.unwrap_or_default().conditions;
+        let found = conditions.iter().find(|condition| condition.kind == kind);
+        ensure!(found.is_some() == holds, "{kind}: {conditions:?}");
+        Ok(found.map(|condition| condition.message.clone()).unwrap_or_default())
+    })
+    .await
+}
+
+/// Waits until these files are gone.
+pub async fn until_removed<'a>(files: impl IntoIterator<Item = &'a PathBuf> + Clone) -> Result<()> {
+    until("the removal", PATIENCE, async || {
+        let left: Vec<_> = files.clone().into_iter().filter(|file| file.exists()).collect();
+        ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })
+    .await
+}
+
 /// Creates a machine with the module of `main`.
 pub async fn create_machine(cluster: &Cluster, name: &str) -> Result<()> {
     let created = at(cluster.client(1)?, &["machine", "create", name, "--from", "main"]).await?;
@@ -50,6 +89,15 @@ pub async fn put_to(cluster: &Cluster, machine: &str, key: &str, value: Vec<u8>)
     let put =
         WriteCall { machine: machine.to_owned(), method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
     until("a write", PATIENCE, async || Ok(cluster.client(1)?.write(put.clone(), PATIENCE).await?.index)).await
+}
+
+/// Replaces three values, which are too large for a backup's own file, and so go into a pack. Returns the last index.
+pub async fn put_large(cluster: &Cluster, machine: &str, seed: u64) -> Result<u64> {
+    let mut index = 0;
+    for number in 0..3 {
+        index = put_to(cluster, machine, &format!("large {number}"), noise(3 * seed + number, 64 << 10)).await?;
+    }
+    Ok(index)
 }
 
 /// Waits until a machine's folder has a backup with the entry at `index`, and no other one is being written. Returns the

@@ -15,7 +15,7 @@ use telegraft_tests::{
 
 use super::{
     backups_in,
-    scheduled::{expect, files, noise, put_to, until_backed_up},
+    scheduled::{expect, files, next_backup, noise, put_to, until_removed},
 };
 
 /// The data, which cannot be compressed.
@@ -29,11 +29,6 @@ fn has(file: &Path, mark: &[u8]) -> bool {
 
 async fn put(cluster: &Cluster, key: &str, value: Vec<u8>) -> Result<u64> {
     put_to(cluster, "main", key, value).await
-}
-
-/// Changes a row of `main`, whose backups are in this folder. Returns the name of the backup with that change.
-async fn next_backup(cluster: &Cluster, folder: &Path) -> Result<String> {
-    until_backed_up(folder, put(cluster, "small", Vec::new()).await?).await
 }
 
 /// Takes the backups in a location, whose files are in `folder`, through a small change, damage, and a deletion.
@@ -173,22 +168,7 @@ async fn a_location_with_earlier_backups_keeps_whole_files_also_when_those_are_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_that_is_removed_while_it_is_read_keeps_its_chunks() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let cluster = one_host(folder.path(), 1).await?;
-    let main = folder.path().join("main");
-    let first = main.join(next_backup(&cluster, &main).await?);
-    let read = main.join("read");
-    // What a restore has in its memory.
-    fs::copy(&first, &read)?;
-    put(&cluster, "large", noise(1, VALUE_BYTES)).await?;
-    until("its removal", PATIENCE, async || (!first.exists()).then_some(()).context("it is there")).await?;
-    expect(&["backup", "verify", &read.to_string_lossy()], 0, "undamaged").await?;
-    cluster.passed()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_damage() -> Result<()> {
+async fn backups_continue_after_a_kill_in_the_middle_of_one_and_without_lost_packs() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut cluster = one_host(folder.path(), 50).await?;
     let main = folder.path().join("main");
@@ -209,20 +189,10 @@ async fn backups_continue_after_a_kill_in_the_middle_of_one_and_status_names_dam
     left.retain(|pack, _| !before.contains_key(pack));
     fs::remove_file(module)?;
     before.keys().try_for_each(|pack| fs::write(pack, "damaged"))?;
-    let damaged = backups_in(&main)?;
     cluster.start_host(1).await?;
     let newest = main.join(next_backup(&cluster, &main).await?);
     expect(&["backup", "verify", &newest.to_string_lossy()], 0, "undamaged").await?;
-    ensure!(left.keys().all(|pack| !pack.exists()), "{left:?}");
-    for warns in [true, false] {
-        until("the status", PATIENCE, async || {
-            let ran = at(cluster.client(1)?, &["status"]).await?;
-            ensure!(format!("{ran:?}").contains("is damaged") == warns, "{ran:?}");
-            Ok(())
-        })
-        .await?;
-        damaged.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)?;
-    }
+    until_removed(left.keys()).await?;
     cluster.passed()
 }
 
@@ -261,7 +231,7 @@ async fn an_idle_machine_gets_a_new_backup_when_its_newest_one_is_empty_or_cut_s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_lost_module_of_a_template_is_written_again_although_no_record_changes() -> Result<()> {
+async fn the_lost_or_damaged_module_of_a_template_is_written_again_although_no_record_changes() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let sources = tempfile::tempdir()?;
     let cluster = one_host(folder.path(), 50).await?;
@@ -277,7 +247,9 @@ async fn the_lost_module_of_a_template_is_written_again_although_no_record_chang
         // The first removal may still precede the records.
         fs::remove_file(until("the module", PATIENCE, &written_module).await?)?;
     }
-    until("the module to be written again", PATIENCE, &written_module).await?;
+    let module = until("the module to be written again", PATIENCE, &written_module).await?;
+    fs::write(module, vec![0; telegraft_modules::CHAT.len()])?;
+    until("the repair of the module", PATIENCE, &written_module).await?;
     cluster.passed()
 }
 

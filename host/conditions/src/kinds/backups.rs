@@ -5,7 +5,18 @@ use std::time::Duration;
 use crate::kind::{Kind, Severity};
 
 /// All kinds of this file.
-pub const KINDS: &[&Kind] = &[&BACKUP_FAILING, &BACKUP_LATE, &BACKUP_DAMAGED, &ARCHIVE_FAILING, &ARCHIVE_GAP];
+pub const KINDS: &[&Kind] = &[
+    &BACKUP_FAILING,
+    &BACKUP_LATE,
+    &BACKUP_DAMAGED,
+    &BACKUP_UNRESTORABLE,
+    &BACKUP_UNCHECKED,
+    &BACKUP_COLD,
+    &BACKUP_REMOVAL_REFUSED,
+    &BACKUP_FORKED,
+    &ARCHIVE_FAILING,
+    &ARCHIVE_GAP,
+];
 
 /// A scheduled backup, or the backup of the cluster's records, cannot be written.
 pub const BACKUP_FAILING: Kind = Kind {
@@ -28,14 +39,67 @@ pub const BACKUP_LATE: Kind = Kind {
     alert_after: Duration::ZERO,
 };
 
-/// A backup that is still kept cannot be restored.
+/// A backup or a segment that is still kept cannot be restored, but the newest state can.
 pub const BACKUP_DAMAGED: Kind = Kind {
     name: "backup_damaged",
     severity: Severity::Warning,
-    summary: "Some of a machine's backups are damaged.",
-    action: "Find out what has changed or removed files in `backups.folder`. `telegraft backup verify` shows which \
-             backups you can still restore.",
-    runbook: "docs/operating/point-in-time.md",
+    summary: "Some of a machine's older backups or segments are damaged, and the cluster could not repair them.",
+    action: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can \
+             still restore. The condition ends when the damaged files are replaced or removed.",
+    runbook: "docs/operating/backup-storage.md",
+    alert_after: Duration::from_mins(15),
+};
+
+/// Damage has reached the newest state of a machine in the location.
+pub const BACKUP_UNRESTORABLE: Kind = Kind {
+    name: "backup_unrestorable",
+    severity: Severity::Error,
+    summary: "A machine's newest backup, or a segment after it, is damaged.",
+    action: "The host writes a new backup by itself. If the condition stays, run `telegraft backup` to another place, and \
+             then find out what damages the files in `backups.folder`.",
+    runbook: "docs/operating/backup-storage.md",
+    alert_after: Duration::from_mins(15),
+};
+
+/// The checks of backups fail, or do not keep up.
+pub const BACKUP_UNCHECKED: Kind = Kind {
+    name: "backup_unchecked",
+    severity: Severity::Warning,
+    summary: "Backups are not checked in time, so damage may go unnoticed.",
+    action: "Remove the cause that `telegraft status` names. If the checks are only too slow, raise \
+             `backups.check_rate_max` or `backups.check_interval`.",
+    runbook: "docs/operating/backup-storage.md",
+    alert_after: Duration::from_hours(1),
+};
+
+/// A lifecycle rule has moved files to a storage class from which they cannot be read at once.
+pub const BACKUP_COLD: Kind = Kind {
+    name: "backup_cold",
+    severity: Severity::Info,
+    summary: "Some backups need objects in a cold storage class, and cannot be checked or restored at once.",
+    action: "Do not remove them: they may be sound. Before you restore one, have the bucket retrieve its objects.",
+    runbook: "docs/operating/backup-storage.md",
+    alert_after: Duration::ZERO,
+};
+
+/// The location refuses to remove files that are no longer kept.
+pub const BACKUP_REMOVAL_REFUSED: Kind = Kind {
+    name: "backup_removal_refused",
+    severity: Severity::Info,
+    summary: "`backups.folder` refuses to remove old backups, so they take space and still have deleted data.",
+    action: "If the bucket has a retention period, wait for its end. Otherwise allow the hosts to delete objects.",
+    runbook: "docs/operating/backup-storage.md",
+    alert_after: Duration::ZERO,
+};
+
+/// Two clusters with the same id have written to one location.
+pub const BACKUP_FORKED: Kind = Kind {
+    name: "backup_forked",
+    severity: Severity::Error,
+    summary: "A copy of the cluster has written to `backups.folder`, so a restore from there may give the copy's data.",
+    action: "Stop the copy, or give it another `backups.folder`. Then set `backups.folder` on this cluster's hosts to the \
+             branch that `telegraft status` names, or to a new place.",
+    runbook: "docs/operating/backup-storage.md",
     alert_after: Duration::ZERO,
 };
 

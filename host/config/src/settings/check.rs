@@ -294,7 +294,7 @@ fn check_ranges(settings: &Settings, findings: &mut Findings) {
     let machine = &settings.machine;
     let snapshots = &settings.snapshots;
     // The key, its value, its minimum and its maximum.
-    let numbers: [(&'static str, u64, u64, u64); 25] = [
+    let numbers: [(&'static str, u64, u64, u64); 27] = [
         ("raft.message_bytes_max", raft.message_bytes_max, 1024, 64 << 20),
         ("raft.inflight_messages_max", raft.inflight_messages_max as u64, 1, 65_536),
         ("raft.inflight_bytes_max", raft.inflight_bytes_max, 1024, 4 << 30),
@@ -319,6 +319,8 @@ fn check_ranges(settings: &Settings, findings: &mut Findings) {
         ("machine.move_rate_max", machine.move_rate_max, 256 << 10, 1 << 40),
         ("snapshots.send_rate_max", snapshots.send_rate_max, 64 << 10, u64::MAX),
         ("backups.interval", settings.backups.interval.as_secs(), 1, u64::MAX),
+        ("backups.check_interval", settings.backups.time_between_checks().as_secs(), 1, u64::MAX),
+        ("backups.check_rate_max", settings.backups.check_rate_max, 1, u64::MAX),
         ("backups.kept", settings.backups.kept as u64, 1, 100_000),
     ];
     for (key, value, min, max) in numbers {

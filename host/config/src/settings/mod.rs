@@ -383,12 +383,27 @@ pub struct BackupSettings {
     /// Whether each backup and segment is complete by itself, as below feature level 12. `None`: the location decides.
     #[serde(serialize_with = "units::serialize_or_auto")]
     pub whole_files: Option<bool>,
+    /// Time after which all data of a machine's backups is read again. `None`: see [`Self::time_between_checks`].
+    #[serde(serialize_with = "units::serialize_duration_or_auto")]
+    pub check_interval: Option<Duration>,
+    /// Maximum bytes per second that this host reads for those checks.
+    #[serde(serialize_with = "units::serialize_size")]
+    pub check_rate_max: u64,
+    /// Time after which a backup is removed, once it no longer has its machine's present state. Zero: never.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub expire_after: Duration,
 }
 
 impl BackupSettings {
     /// Whether the host archives logs.
     pub fn archives_logs(&self) -> bool {
         !self.folder.as_os_str().is_empty() && !self.log_interval.is_zero()
+    }
+
+    /// The time after which a machine's backups are checked again. By default that is seven intervals: a week, with
+    /// daily backups.
+    pub fn time_between_checks(&self) -> Duration {
+        self.check_interval.unwrap_or(self.interval.saturating_mul(7))
     }
 }
 
@@ -475,6 +490,9 @@ impl Default for Settings {
                 kept: 7,
                 whole_files: None,
                 log_interval: Duration::from_secs(60),
+                check_interval: None,
+                check_rate_max: 16 * MIB,
+                expire_after: Duration::ZERO,
             },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },

@@ -57,6 +57,17 @@ pub(super) fn serialize_or_auto<S: Serializer>(
     }
 }
 
+/// Serializes a duration that may be left to the host.
+pub(super) fn serialize_duration_or_auto<S: Serializer>(
+    duration: &Option<Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match duration {
+        Some(duration) => serialize_duration(duration, serializer),
+        None => serializer.serialize_str("auto"),
+    }
+}
+
 /// Serializes a size as a person would write it: with a unit, or as a number if no unit divides it.
 pub(super) fn serialize_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     let text = format_size(*bytes);

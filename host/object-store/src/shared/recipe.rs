@@ -43,7 +43,7 @@ pub struct Recipe {
     /// The host whose replica was read. Others may have the same rows in other pages.
     #[prost(uint64, tag = "2")]
     pub source: u64,
-    /// The packs that it needs. The first one has gone unchecked for longest.
+    /// The packs that it needs.
     #[prost(message, repeated, tag = "3")]
     pub packs: Vec<Pack>,
     #[prost(message, repeated, tag = "4")]
@@ -54,6 +54,20 @@ pub struct Recipe {
     /// The content of the only pack, if that is too small for a file. Then `packs` is empty.
     #[prost(bytes = "bytes", tag = "6")]
     pub(super) inline: Bytes,
+    /// An entry that leads to this state. Hosts before 0.6.0 leave it out, and so do those without a replica.
+    #[prost(message, optional, tag = "7")]
+    pub last_entry: Option<EntryMark>,
+}
+
+/// Identifies an entry of a log. It tells apart two logs that continue from the same state.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct EntryMark {
+    /// Its index.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// The SHA-256 of its content.
+    #[prost(bytes = "vec", tag = "2")]
+    pub digest: Vec<u8>,
 }
 
 /// A file of chunks.
@@ -175,6 +189,18 @@ impl Recipe {
         self.is_consistent() && verified_message(file).is_some_and(|message| message.len() == self.encoded_len())
     }
 
+    /// The beginning of the complete backup, which has its description.
+    #[must_use]
+    pub fn description(&self) -> Vec<u8> {
+        self.parts.iter().take(2).flat_map(|part| part.literal.iter().copied()).collect()
+    }
+
+    /// Whether the `content` of the pack at this position has all chunks that the recipe needs of it. Blocks.
+    #[must_use]
+    pub fn has_chunks_in(&self, position: usize, content: &[u8]) -> bool {
+        self.chunks.iter().filter(|chunk| chunk.pack as usize == position).all(|chunk| chunk.load(content, 0).is_some())
+    }
+
     /// The modules that it needs.
     pub fn modules(&self) -> impl Iterator<Item = Digest> {
         self.parts.iter().filter_map(|part| Digest::try_from(&*part.module).ok())
@@ -189,6 +215,9 @@ pub struct Dependencies {
     pub packs: Vec<Pack>,
     #[prost(message, repeated, tag = "5")]
     parts: Vec<Part>,
+    /// See [`Recipe::last_entry`].
+    #[prost(message, optional, tag = "7")]
+    pub last_entry: Option<EntryMark>,
 }
 
 impl Dependencies {
@@ -198,25 +227,11 @@ impl Dependencies {
     ///
     /// If it cannot be read.
     pub async fn read(content: Content) -> anyhow::Result<Self> {
-        Ok(Self::read_if_usable(content).await?.unwrap_or_default())
-    }
-
-    /// Like [`Self::read`], but `None` if the recipe is damaged, or if the file has none and cannot be a whole backup
-    /// by its size.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be read.
-    pub async fn read_if_usable(content: Content) -> anyhow::Result<Option<Self>> {
         if !has_recipe(&content).await? {
-            // An archive consists of whole blocks. The description alone takes two, and the end of the archive two
-            // more.
-            let may_be_whole =
-                content.bytes > 4 * TAR_BLOCK_BYTES as u64 && content.bytes.is_multiple_of(TAR_BLOCK_BYTES as u64);
-            return Ok(may_be_whole.then(Self::default));
+            return Ok(Self::default());
         }
         let file = content.read_to_end(FILE_BYTES_MAX).await?;
-        Ok(spawn_blocking(move || Self::decode(verified_message(&file)?).ok()).await?)
+        Ok(spawn_blocking(move || Self::decode(verified_message(&file)?).ok()).await?.unwrap_or_default())
     }
 
     /// See [`Recipe::modules`].
@@ -250,7 +265,7 @@ impl Pack {
         Self { hash: chunk::hash(content).into(), bytes: content.len() as u64 }
     }
 
-    /// The name of its file. Keys are random, so no name is ever written twice.
+    /// The name of its file. Keys are random, so no other pack has it.
     #[must_use]
     pub fn name(&self) -> String {
         let mut name = String::new();
@@ -275,6 +290,15 @@ impl Chunk {
         Ok(Self { hash: hash.into(), key: key.into(), pack, offset, bytes })
     }
 
+    /// The bytes that its pack had at its place, computed from the `plain` ones. `None` if they have another size, as they
+    /// may with another version of the compressor.
+    pub fn stored_form(&self, plain: &[u8]) -> Option<Vec<u8>> {
+        let mut stored = chunk::pack(plain).ok()?;
+        let (key, nonce) = cipher(&self.key)?;
+        key.seal_in_place_append_tag(nonce, Aad::empty(), &mut stored).ok()?;
+        (stored.len() == self.bytes as usize).then_some(stored)
+    }
+
     /// Its place in its pack.
     pub fn range(&self) -> Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.bytes)
@@ -290,7 +314,7 @@ impl Chunk {
     }
 }
 
-/// Each key encrypts one message, so the nonce need not vary.
+/// Each key encrypts only the content of one chunk, so the nonce need not vary.
 fn cipher(key: &[u8]) -> Option<(LessSafeKey, Nonce)> {
     Some((LessSafeKey::new(UnboundKey::new(&AES_128_GCM, key).ok()?), Nonce::assume_unique_for_key([0; 12])))
 }

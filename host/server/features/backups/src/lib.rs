@@ -7,8 +7,10 @@
 //! | `owners`, `presence` | which host looks after a machine; which hosts share the location |
 //! | `schedule`, `timetable`, `write` | the controller of backups; when each is due; writing one |
 //! | `sharing` | whether the location gets whole files |
-//! | `packs`, `modules`, `module_removal` | the files that backups share: their checks, and their removal |
-//! | `idle` | whether the backup of an unchanged machine still has these |
+//! | `packs`, `modules` | the files that backups share |
+//! | `checks`, `verdicts`, `repair` | the controller that reads all backups; what it has found; mending damage |
+//! | `removal`, `expiry`, `module_removal` | the removal of old backups, of those of ended machines, and of unused modules |
+//! | `history`, `branch` | whether a file is this cluster's; where the cluster continues if one is not |
 //! | `chunks` | the chunks that backups give to a rebuild |
 //! | `archive`, `archive_state` | the archives of logs |
 //! | `records` | the cluster's records in backups, and their restoration |
@@ -22,8 +24,11 @@
 
 pub mod archive;
 mod archive_state;
+mod branch;
+mod checks;
 mod chunks;
-mod idle;
+mod expiry;
+mod history;
 mod module_removal;
 mod modules;
 mod needs;
@@ -33,6 +38,8 @@ mod place;
 mod presence;
 mod recorder;
 pub mod records;
+mod removal;
+mod repair;
 mod report;
 mod schedule;
 pub mod send;
@@ -41,6 +48,7 @@ mod source;
 mod sources;
 mod state;
 mod timetable;
+mod verdicts;
 mod write;
 
 use std::sync::Arc;
@@ -57,7 +65,9 @@ use telegraft_server_cluster::machines::{
 
 pub use self::state::Backups;
 use self::{
+    checks::Checks,
     chunks::BackupChunkSource,
+    expiry::Expiry,
     module_removal::ModuleRemoval,
     needs::ArchiveNeeds,
     presence::Presence,
@@ -68,20 +78,27 @@ use self::{
 
 impl Feature for Backups {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        if self.location.is_none() {
+        if self.root.is_none() {
             return;
         }
         let host = &machines.host;
+        self.branch.load(host);
+        let sources = Sources::new(host.clone(), machines.running.clone());
         let controllers = &machines.controllers;
         controllers.start(Presence::new(self.clone(), host.clone(), machines.directory.clone()));
         controllers.start(Scheduler {
             backups: self.clone(),
             host: host.clone(),
-            sources: Sources::new(host.clone(), machines.running.clone()),
+            sources: sources.clone(),
             workspace: machines.trial_workspace.clone(),
+            controllers: controllers.clone(),
         });
         controllers.start(Recorder::new(self.clone(), RecordsWriter::new(machines)));
         controllers.start(ModuleRemoval::new(self.clone(), host.clone(), machines.directory.clone()));
+        controllers.start(Checks::new(self.clone(), host.clone(), sources, machines.modules.files.clone()));
+        if !host.settings.backups.expire_after.is_zero() {
+            controllers.start(Expiry::new(self.clone(), host.clone(), machines.directory.clone()));
+        }
         archive::start_controllers(&self, machines);
     }
 
@@ -109,12 +126,12 @@ impl Feature for Backups {
     }
 
     fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
-        Some(Arc::new(BackupChunkSource::new(self.location.clone()?)))
+        Some(Arc::new(BackupChunkSource::new(self.location()?)))
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         if let ReportScope::Host = subject {
-            report::add_conditions(self, problems);
+            report::add_conditions(self, &machines.host.settings.backups, problems);
             archive::report(self, machines, problems);
         }
     }

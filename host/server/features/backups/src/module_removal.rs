@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_object_store::{
-    Location,
+    FailureKind, Location, RestoreLease,
     names::{ModuleUse, RECORDS_FOLDER, RecordsFile, StoredBackup, cluster_of_origin, is_machine_folder},
     shared::Dependencies,
 };
@@ -20,7 +20,7 @@ use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 use tokio::task::spawn_blocking;
 
-use crate::{modules::ModuleListing, place::SILENCE_MAX, state::Backups};
+use crate::{modules::ModuleListing, place::SILENCE_MAX, removal::tolerate_refusal, state::Backups};
 
 /// Time between the two searches, and before the first one after a start, unless `backups.interval` is shorter.
 const GRACE_PERIOD: Duration = Duration::from_hours(1);
@@ -58,7 +58,7 @@ impl Controller for ModuleRemoval {
     }
 
     async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
-        let Some(location) = &self.backups.location else { return Ok(Next::AtNextScan) };
+        let Some(location) = &self.backups.location() else { return Ok(Next::AtNextScan) };
         self.search(location, progress).await.context("unused modules cannot be removed from backups.folder")
     }
 }
@@ -84,10 +84,14 @@ impl ModuleRemoval {
             return Ok(Next::After(pause));
         }
         let unused = unused_of(found_before, location, &cluster, progress).await?;
+        if RestoreLease::is_held(location).await? {
+            return Ok(Next::Postponed(self.grace_period()));
+        }
         let modules = ModuleListing::list(location, &self.host).await?;
         for digest in unused {
             if modules.removal_candidates().contains(&digest) {
-                modules.remove(&digest).await?;
+                // A file that a bucket still locks is found again by the next search.
+                tolerate_refusal(modules.remove(&digest).await, &mut None)?;
                 progress.advance();
             }
         }
@@ -114,8 +118,11 @@ async fn unused_of(
             listed => listed?,
         };
         for file in listed {
-            for digest in modules_needed_by(&place, &file.name, cluster).await? {
-                modules.remove(&digest);
+            match modules_needed_by(&place, &file.name, cluster).await {
+                Ok(needed) => modules.retain(|digest| !needed.contains(digest)),
+                // A file in a cold storage class may need any module.
+                Err(error) if FailureKind::of(&error) == FailureKind::Cold => modules.clear(),
+                Err(error) => return Err(error),
             }
             progress.advance();
             if modules.is_empty() {

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_object_store::{
-    ListedFile, Location,
+    FailureKind, ListedFile, Location,
     names::{module_file, module_of_file, records_location},
 };
 use telegraft_ports::Digest;
@@ -16,10 +16,27 @@ use tokio::sync::Mutex;
 
 use crate::place::{is_abandoned, put_file};
 
-/// When this host has last written or verified the file of each module. The lock is held during that, because many
-/// machines get a module together, and one of them should do the work.
+/// What this host knows of the files of the modules.
 #[derive(Default)]
-pub struct VerifiedModules(Mutex<BTreeMap<Digest, Instant>>);
+pub struct VerifiedModules {
+    /// When this host has last written or verified each. The lock is held during that, because many machines get a module
+    /// together, and one of them should do the work.
+    verified_at: Mutex<BTreeMap<Digest, Instant>>,
+    /// The modules whose unusable files the location has refused to overwrite.
+    blocked: parking_lot::Mutex<BTreeSet<Digest>>,
+}
+
+impl VerifiedModules {
+    /// Whether a module cannot be shared now, so that backups and segments must have it themselves.
+    pub fn is_blocked(&self, digest: &Digest) -> bool {
+        self.blocked.lock().contains(digest)
+    }
+
+    /// Has the file of a module read again before it is next relied on.
+    pub async fn forget(&self, digest: &Digest) {
+        self.verified_at.lock().await.remove(digest);
+    }
+}
 
 /// The files of the cluster's modules, as they were listed.
 pub struct ModuleListing<'a> {
@@ -43,14 +60,9 @@ impl<'a> ModuleListing<'a> {
         self.files.contains_key(digest)
     }
 
-    /// The modules that have a file.
-    pub fn digests(&self) -> BTreeSet<Digest> {
-        self.files.keys().copied().collect()
-    }
-
     /// Writes a module whose file is missing or damaged. Reads each file once in `backups.interval`.
-    pub async fn ensure_stored(&self, verified: &VerifiedModules, digest: Digest, module: Bytes) -> anyhow::Result<()> {
-        let mut verified = verified.0.lock().await;
+    pub async fn ensure_stored(&self, modules: &VerifiedModules, digest: Digest, module: Bytes) -> anyhow::Result<()> {
+        let mut verified = modules.verified_at.lock().await;
         let bytes = module.len() as u64;
         verified.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
         if verified.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
@@ -63,8 +75,14 @@ impl<'a> ModuleListing<'a> {
                 tracing::warn!(file = name, "a module in backups.folder cannot be used, and is written again");
             }
             self.place.create().await?;
-            put_file(&self.place, self.host, &name, module).await?;
+            let written = put_file(&self.place, self.host, &name, module).await;
+            if self.has(&digest) && written.as_ref().is_err_and(|error| FailureKind::of(error) == FailureKind::Refused)
+            {
+                modules.blocked.lock().insert(digest);
+            }
+            written?;
         }
+        modules.blocked.lock().remove(&digest);
         verified.insert(digest, Instant::now());
         Ok(())
     }

@@ -3,40 +3,21 @@
 //! Hosts take no lock. A writer shows its draft before it relies on a pack, and no pack is removed while another host
 //! has a draft. The draft of a writer that was stalled for minutes may be gone, so a writer also looks for its packs at
 //! its end.
-//!
-//! Packs are removed before a backup, not after it, and a restore has half of `backups.interval` to finish after its
-//! backup was removed. What failed attempts have uploaded goes at once, so it does not pile up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::{Duration, Instant},
+    time::SystemTime,
 };
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use parking_lot::Mutex;
 use telegraft_object_store::{
-    ListedFile, Location,
+    FailureKind, ListedFile, Location,
     names::{PACK_SUFFIX, packs_location},
     shared::{Dependencies, Pack, Recipe},
 };
 use telegraft_server_controllers::Progress;
-use tokio::task::spawn_blocking;
 
-use crate::place::{DRAFT_PREFIX, MachineLocation, REMOVALS_AT_ONCE};
-
-/// Each backup verifies a part of the existing packs by reading them: one in `backups.kept` of their bytes, but at
-/// least one in so many.
-const CHECKED_ONE_IN: u64 = 16;
-/// The minimum that each backup verifies, in bytes.
-const CHECKED_BYTES_MIN: u64 = 8 << 20;
-/// A smaller pack counts as so many bytes, because each costs a request.
-const REQUEST_BYTES: u64 = 1 << 20;
-
-/// The unused packs that this host has not removed yet, for the sake of running restores. Has the time since which each
-/// is known to be unused, by origin and name. Without that, the packs would stay forever if backups followed each other
-/// without a pause.
-#[derive(Default)]
-pub struct SparedPacks(Mutex<BTreeMap<String, BTreeMap<String, Instant>>>);
+use crate::place::{DRAFT_PREFIX, MachineLocation, REMOVALS_AT_ONCE, is_abandoned};
 
 /// The packs of a machine, as they were listed.
 pub struct Packs {
@@ -59,100 +40,78 @@ impl Packs {
         self.files.get(&pack.name()).is_some_and(|file| file.bytes == pack.bytes)
     }
 
-    /// Removes the files that no backup has needed for the time `grace`. Does nothing while another host is writing a
-    /// backup, which may rely on any pack: that is, while there is a draft other than `own_draft`.
+    /// Removes the files that no backup needs. Returns `false` if they have to stay because a host is writing a backup.
+    /// This host must not be writing one of this machine.
     pub async fn remove_unused(
         &self,
         place: &MachineLocation,
         own_draft: &str,
-        spared: &SparedPacks,
-        grace: Duration,
+        progress: &Progress,
+    ) -> anyhow::Result<bool> {
+        self.remove_unless_needed(self.files.values().collect(), place, own_draft, progress).await
+    }
+
+    /// Removes what failed attempts have uploaded since the `last` backup was `written_at` this time. No restore can need
+    /// those files, so they go at once, and do not pile up.
+    pub async fn remove_leftovers(
+        &self,
+        place: &MachineLocation,
+        own_draft: &str,
+        last: &Recipe,
+        written_at: Option<SystemTime>,
+        progress: &Progress,
     ) -> anyhow::Result<()> {
-        let mut unused: BTreeSet<String> = self.files.keys().cloned().collect();
-        unused.retain(|name| name.ends_with(PACK_SUFFIX) || name.starts_with(DRAFT_PREFIX));
-        if unused.is_empty() {
-            return Ok(());
+        let needed: BTreeSet<String> = last.packs.iter().map(Pack::name).collect();
+        let newer = self.files.values().filter(|file| Some(file.modified) > written_at && !needed.contains(&file.name));
+        self.remove_unless_needed(newer.collect(), place, own_draft, progress).await.map(drop)
+    }
+
+    /// Removes those of the `candidates` that no backup names. Does nothing, and returns `false`, while there is a draft
+    /// other than `own_draft`: its backup may rely on any pack.
+    async fn remove_unless_needed(
+        &self,
+        mut candidates: Vec<&ListedFile>,
+        place: &MachineLocation,
+        own_draft: &str,
+        progress: &Progress,
+    ) -> anyhow::Result<bool> {
+        candidates.retain(|file| {
+            file.name.ends_with(PACK_SUFFIX) || (file.name.starts_with(DRAFT_PREFIX) && is_abandoned(file.modified))
+        });
+        if candidates.is_empty() {
+            return Ok(true);
         }
-        let Some(backups) = place.backups_if_no_other_draft(own_draft).await? else { return Ok(()) };
-        for name in &backups {
-            for pack in Dependencies::read(place.location.read(name).await?).await?.packs {
-                unused.remove(&pack.name());
+        let Some(backups) = place.backups_if_no_other_draft(own_draft).await? else { return Ok(false) };
+        for name in backups.iter().rev() {
+            let needed: BTreeSet<String> =
+                match async { Dependencies::read(place.location.read(name).await?).await }.await {
+                    Ok(dependencies) => dependencies.packs.iter().map(Pack::name).collect(),
+                    // A recipe that may become readable again may need any pack. They stay until that backup is removed.
+                    Err(error) if FailureKind::of(&error).is_about_file() => return Ok(true),
+                    Err(error) => return Err(error),
+                };
+            progress.advance();
+            candidates.retain(|file| !needed.contains(&file.name));
+            if candidates.is_empty() {
+                return Ok(true);
             }
-            if unused.is_empty() {
-                return Ok(());
-            }
-        }
-        // Old backups are removed when a new one is complete, so a restore of one may still run until `grace` after
-        // that. Packs that are newer than the newest backup come from failed attempts, and are not spared.
-        let unused_since = spared.0.lock().remove(&place.origin).unwrap_or_default();
-        if let Some(newest) = backups.last()
-            && let Some(written_at) = place.written_at(newest).await?
-            && written_at.elapsed().unwrap_or_default() < grace
-        {
-            let since = |name: &String| (name.clone(), unused_since.get(name).copied().unwrap_or_else(Instant::now));
-            let mut still_spared: BTreeMap<String, Instant> = unused.iter().map(since).collect();
-            still_spared.retain(|name, since| self.files[name].modified <= written_at && since.elapsed() < grace);
-            unused.retain(|name| !still_spared.contains_key(name));
-            spared.0.lock().insert(place.origin.clone(), still_spared);
         }
         // A listing can miss a draft that gets its name in that moment.
         if place.backups_if_no_other_draft(own_draft).await? != Some(backups) {
-            return Ok(());
-        }
-        let remove = |name: String| async move { self.location.remove(&name).await };
-        futures::stream::iter(unused).map(remove).buffer_unordered(REMOVALS_AT_ONCE).try_collect().await
-    }
-
-    /// The positions of the packs of the `last` backup that the next one may rely on.
-    ///
-    /// Verifies the first packs, and returns those last, so that successive backups verify all packs in turn. Once one
-    /// is lost, it verifies all. One that cannot be read is an error if this attempt `may_fail`, and otherwise counts
-    /// as lost.
-    pub async fn usable(
-        &self,
-        last: &Recipe,
-        machine: &str,
-        kept: u64,
-        may_fail: bool,
-        progress: &Progress,
-    ) -> anyhow::Result<Vec<usize>> {
-        let cost = |pack: &Pack| pack.bytes.max(REQUEST_BYTES);
-        let mut budget_bytes =
-            last.packs.iter().map(cost).sum::<u64>().div_ceil(kept.clamp(1, CHECKED_ONE_IN)).max(CHECKED_BYTES_MIN);
-        let mut is_any_lost = !last.packs.iter().all(|pack| self.has(pack));
-        let mut unchecked = Vec::new();
-        let mut checked = Vec::new();
-        for (position, pack) in last.packs.iter().enumerate() {
-            if budget_bytes == 0 && !is_any_lost {
-                unchecked.push(position);
-            } else if self.is_sound(pack).await.or_else(|error| if may_fail { Err(error) } else { Ok(false) })? {
-                checked.push(position);
-            } else {
-                is_any_lost = true;
-                tracing::error!(
-                    machine,
-                    file = pack.name(),
-                    "earlier backups need a file that cannot be used. The next one does without it"
-                );
-            }
-            progress.advance();
-            budget_bytes = budget_bytes.saturating_sub(cost(pack));
-        }
-        Ok([unchecked, checked].concat())
-    }
-
-    async fn is_sound(&self, pack: &Pack) -> anyhow::Result<bool> {
-        if !self.has(pack) {
             return Ok(false);
         }
-        let content = self.location.read(&pack.name()).await?.read_to_end(pack.bytes).await?;
-        Ok(spawn_blocking(move || Pack::from_content(&content)).await? == *pack)
+        // The first refusal ends the removal, and a bucket unlocks the oldest files first.
+        candidates.sort_by_key(|file| file.modified);
+        let names: Vec<String> = candidates.into_iter().map(|file| file.name.clone()).collect();
+        let remove = |name: String| async move { self.location.remove(&name).await };
+        let removals = futures::stream::iter(names).map(remove).buffered(REMOVALS_AT_ONCE);
+        removals.inspect_ok(|()| progress.advance()).try_collect::<()>().await.map(|()| true)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, time::SystemTime};
+    use std::{fs, time::Duration};
 
     use super::*;
 
@@ -170,12 +129,8 @@ mod tests {
         let drafts = [1, 2].map(|host| path(place.draft(host)));
         packs.iter().chain(&drafts).for_each(|file| fs::write(file, "").unwrap());
         let left = async || {
-            Packs::list(&place)
-                .await
-                .unwrap()
-                .remove_unused(&place, &place.draft(1), &SparedPacks::default(), Duration::ZERO)
-                .await
-                .unwrap();
+            let listed = Packs::list(&place).await.unwrap();
+            listed.remove_unused(&place, &place.draft(1), &Progress::default()).await.unwrap();
             packs.each_ref().map(|pack| pack.exists())
         };
         assert_eq!(left().await, [true, true]);
@@ -184,21 +139,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_pack_of_a_backup_that_was_just_removed_stays_but_not_that_of_a_failed_attempt() {
+    async fn the_pack_of_a_failed_attempt_is_a_leftover_but_not_that_of_a_removed_backup() {
         let folder = tempfile::tempdir().unwrap();
         let place = MachineLocation { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
         fs::create_dir(folder.path().join("chunks-a.7")).unwrap();
-        let now = SystemTime::now();
-        let hour = Duration::from_hours(1);
-        let spared = SparedPacks::default();
-        let newest = place.file_name(now, 1);
-        let files = [("chunks-a.7/a.pack", 3), (&*newest, 2), ("chunks-a.7/b.pack", 1)].map(|(name, age)| {
-            fs::File::create(folder.path().join(name)).unwrap().set_modified(now - hour * age).unwrap();
+        let hours_ago = |hours| SystemTime::now() - Duration::from_hours(hours);
+        let files = [("chunks-a.7/a.pack", 3), ("chunks-a.7/b.pack", 1)].map(|(name, age)| {
+            fs::File::create(folder.path().join(name)).unwrap().set_modified(hours_ago(age)).unwrap();
             folder.path().join(name)
         });
-        for (grace, left) in [(hour * 12, [true, true, false]), (hour, [false, true, false])] {
-            Packs::list(&place).await.unwrap().remove_unused(&place, "", &spared, grace).await.unwrap();
-            assert_eq!(files.each_ref().map(|file| file.exists()), left);
-        }
+        let packs = Packs::list(&place).await.unwrap();
+        packs.remove_leftovers(&place, "", &Recipe::default(), Some(hours_ago(2)), &Progress::default()).await.unwrap();
+        assert_eq!(files.map(|file| file.exists()), [true, false]);
     }
 }

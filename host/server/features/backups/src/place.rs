@@ -9,11 +9,12 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_object_store::{
-    ListedFile, Location,
+    FailureKind, ListedFile, Location,
     names::{ModuleUse, SegmentFile, StoredBackup, archive_location, machine_location},
 };
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
+use telegraft_server_controllers::Progress;
 use telegraft_server_member::host::state::HostState;
 use tokio::task::spawn_blocking;
 
@@ -34,6 +35,16 @@ pub struct MachineLocation {
     pub origin: String,
 }
 
+/// What the location of a machine has.
+pub struct Inspection {
+    /// The backups, the oldest first.
+    pub backups: Vec<StoredBackup>,
+    /// When the newest of them was complete.
+    pub written_at: Option<SystemTime>,
+    /// Whether another host is writing one.
+    pub is_being_written: bool,
+}
+
 impl MachineLocation {
     /// The place of a machine in the location of all machines.
     pub fn of_machine(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
@@ -52,9 +63,8 @@ impl MachineLocation {
         Ok(indexes.clone().min().zip(indexes.max()))
     }
 
-    /// The newest backup, and whether another host is writing one. Removes abandoned drafts, and this host's
-    /// `own_draft`.
-    pub async fn inspect(&self, own_draft: &str) -> anyhow::Result<(Option<StoredBackup>, bool)> {
+    /// Lists the backups and the drafts. Removes abandoned drafts, and this host's `own_draft`.
+    pub async fn inspect(&self, own_draft: &str) -> anyhow::Result<Inspection> {
         // The location of all machines must exist: its disk may not be mounted.
         self.location.create().await?;
         let listed = self.location.list().await?;
@@ -67,7 +77,9 @@ impl MachineLocation {
                 let _ = self.location.discard(name).await;
             }
         }
-        Ok((self.sorted_backups(listed).pop(), is_being_written))
+        let backups = self.sorted_backups(listed.clone());
+        let newest_file = backups.last().and_then(|newest| listed.iter().find(|file| file.name == newest.name()));
+        Ok(Inspection { written_at: newest_file.map(|file| file.modified), backups, is_being_written })
     }
 
     /// The beginning of the names of this machine's unfinished backups. Several clusters may share a place.
@@ -80,12 +92,26 @@ impl MachineLocation {
         format!("{}{host}", self.draft_prefix())
     }
 
-    /// The names of the backups, the oldest first; `None` while there is a draft other than `own_draft`.
+    /// The names of the backups, the oldest first; `None` while there is a fresh draft other than `own_draft`.
     pub async fn backups_if_no_other_draft(&self, own_draft: &str) -> anyhow::Result<Option<Vec<String>>> {
         let listed = self.location.list().await?;
         let prefix = self.draft_prefix();
-        let is_settled = listed.iter().all(|file| file.name == own_draft || !file.name.starts_with(&prefix));
+        let is_writer = |file: &ListedFile| file.name != own_draft && file.name.starts_with(&prefix);
+        let is_settled = listed.iter().all(|file| !is_writer(file) || is_abandoned(file.modified));
         Ok(is_settled.then(|| self.sorted_backups(listed).iter().map(StoredBackup::name).collect()))
+    }
+
+    /// The backups, the oldest first.
+    pub async fn backups(&self) -> anyhow::Result<Vec<StoredBackup>> {
+        Ok(self.sorted_backups(self.location.list().await?))
+    }
+
+    /// Like [`Self::backups`], but a folder that is missing has none.
+    pub async fn backups_if_any(&self) -> anyhow::Result<Vec<StoredBackup>> {
+        match self.backups().await {
+            Err(error) if FailureKind::of(&error) == FailureKind::Missing => Ok(Vec::new()),
+            listed => listed,
+        }
     }
 
     /// The names of the backups, the newest first.
@@ -98,31 +124,15 @@ impl MachineLocation {
         Ok(self.sorted_backups(self.location.list().await?).last().map(StoredBackup::name))
     }
 
-    /// When a file was written; `None` if it is gone.
-    pub async fn written_at(&self, name: &str) -> anyhow::Result<Option<SystemTime>> {
-        Ok(self.location.list().await?.iter().find(|file| file.name == name).map(|file| file.modified))
-    }
-
-    /// Removes the backups that are no longer kept, now that there is a new one with this name.
-    pub async fn remove_surplus(&self, name: &str, host: &HostState) -> anyhow::Result<()> {
-        let all = self.sorted_backups(self.location.list().await?);
-        for old in surplus(&all, host.settings.backups.interval, host.settings.backups.kept.max(1))
-            .filter(|old| old.name() != name)
-        {
-            self.location.remove(&old.name()).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes the segments that end before the oldest backup, and leftovers. Returns whether the archive had any
-    /// files.
-    pub async fn prune_archive(&self) -> anyhow::Result<bool> {
+    /// Removes the segments that end before the oldest backup, and leftovers.
+    pub async fn prune_archive(&self, progress: &Progress) -> anyhow::Result<()> {
         let archive = &self.archive();
         let beside = self.location.list().await?;
         let mut uses: Vec<ModuleUse> = beside.iter().filter_map(|file| ModuleUse::from_name(&file.name)).collect();
         let oldest = self.sorted_backups(beside).iter().map(|kept| kept.index).min().unwrap_or(0);
-        let listed = archive.list_after("0").await?;
-        let had_files = !listed.is_empty();
+        let mut listed = archive.list_after("0").await?;
+        // The first refusal ends the removal, and a bucket unlocks the oldest files first.
+        listed.sort_by_key(|file| file.modified);
         let prune = |ListedFile { name, modified, .. }| async move {
             match SegmentFile::from_name(&name) {
                 Some(segment) if segment.last <= oldest => archive.remove(&name).await,
@@ -130,12 +140,13 @@ impl MachineLocation {
                 _ => Ok(()),
             }
         };
-        futures::stream::iter(listed).map(prune).buffer_unordered(REMOVALS_AT_ONCE).try_collect::<()>().await?;
+        let removals = futures::stream::iter(listed).map(prune).buffered(REMOVALS_AT_ONCE);
+        removals.inspect_ok(|()| progress.advance()).try_collect::<()>().await?;
         uses.retain(|one| one.origin == self.origin && one.last <= oldest);
         for ended in uses {
             self.location.remove(&ended.name()).await?;
         }
-        Ok(had_files)
+        Ok(())
     }
 
     /// The name of a backup.
@@ -158,7 +169,7 @@ impl MachineLocation {
 /// follow a regular one within `interval`, are counted separately: the archive may ask for many, and they must not
 /// shorten the time that can be restored. The newest `kept` of those stay too, unless they are older than all regular
 /// ones that stay.
-fn surplus(all: &[StoredBackup], interval: Duration, kept: usize) -> impl Iterator<Item = &StoredBackup> {
+pub(super) fn surplus(all: &[StoredBackup], interval: Duration, kept: usize) -> impl Iterator<Item = &StoredBackup> {
     let mut regular = Vec::<usize>::new();
     let mut early = Vec::new();
     for (at, backup) in all.iter().enumerate() {
@@ -204,14 +215,14 @@ mod tests {
     async fn segments_stay_as_long_as_a_backup_before_their_end() {
         let folder = tempfile::tempdir().unwrap();
         let place = MachineLocation { location: Location::Folder(folder.path().to_owned()), origin: "a.7".to_owned() };
-        assert!(!place.prune_archive().await.unwrap());
+        place.prune_archive(&Progress::default()).await.unwrap();
         place.archive().create().await.unwrap();
         let segments =
             [(1, 9), (8, 10), (9, 11), (12, 15)].map(|(first, last)| SegmentFile { first, last, time_us: 0 });
         let segments = segments.map(|segment| folder.path().join("log-a.7").join(segment.name()));
         let backups = [10, 20].map(|index| folder.path().join(place.file_name(SystemTime::UNIX_EPOCH, index)));
         segments.iter().chain(&backups).for_each(|file| fs::write(file, "").unwrap());
-        assert!(place.prune_archive().await.unwrap());
+        place.prune_archive(&Progress::default()).await.unwrap();
         assert_eq!(segments.map(|file| file.exists()), [false, false, true, true]);
     }
 
@@ -223,7 +234,7 @@ mod tests {
         let root = Location::Folder(folder.path().to_owned());
         let place = MachineLocation { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
         let [one, two] = [1, 2].map(|host| place.draft(host));
-        assert!(place.inspect(&one).await.unwrap().0.is_none());
+        assert!(place.inspect(&one).await.unwrap().backups.is_empty());
         assert_eq!(place.file_name(at(1_700_000_000), 12), "2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar");
         let another = MachineLocation { origin: "0a1b2c3d.17".to_owned(), ..place.clone() };
         let names = [
@@ -237,15 +248,15 @@ mod tests {
         let listed = place.location.list().await.unwrap();
         let found: Vec<_> = place.sorted_backups(listed).into_iter().map(|kept| kept.index).collect();
         assert_eq!(found, [3, 7, 12]);
-        assert_eq!(place.inspect(&one).await.unwrap().0.map(|newest| newest.index), Some(12));
+        assert_eq!(place.inspect(&one).await.unwrap().backups.last().map(|newest| newest.index), Some(12));
         fs::write(orders.join(another.draft(1)), "").unwrap();
         assert!(
-            !place.inspect(&one).await.unwrap().1 && orders.join(another.draft(1)).exists(),
+            !place.inspect(&one).await.unwrap().is_being_written && orders.join(another.draft(1)).exists(),
             "that of another cluster"
         );
         fs::write(orders.join(&two), "").unwrap();
-        assert!(place.inspect(&one).await.unwrap().1, "another host is writing");
-        assert!(!place.inspect(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
+        assert!(place.inspect(&one).await.unwrap().is_being_written, "another host is writing");
+        assert!(!place.inspect(&two).await.unwrap().is_being_written && !orders.join(&two).exists(), "a leftover");
         let missing = MachineLocation { location: root.within("missing").within("orders"), ..place.clone() };
         assert!(missing.inspect(&one).await.is_err());
     }

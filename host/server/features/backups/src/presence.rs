@@ -9,28 +9,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::Context as _;
-use bytes::Bytes;
+use anyhow::{Context as _, anyhow};
 use parking_lot::Mutex;
 use telegraft_conditions::kinds::backups::BACKUP_FAILING;
 use telegraft_object_store::{
     Location,
     names::{TokenFile, records_location},
 };
+use telegraft_raft::NodeId;
 use telegraft_server_cluster::machines::DirectoryHandle;
 use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 
-use crate::{
-    owners::peer_tokens,
-    place::{SILENCE_MAX, put_file},
-    state::Backups,
-};
+use crate::{owners::peer_tokens, place::SILENCE_MAX, state::Backups};
 
 /// Interval at which the other hosts' tokens are compared with those that were examined.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two tokens, unless `backups.interval` is shorter. Each costs every host a listing.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_mins(5);
+/// Time limit for writing a token's file. Other hosts should not wait for this one as long as a request may be retried.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// The controller that announces this host, and examines the others' tokens.
 pub(crate) struct Presence {
@@ -54,25 +52,34 @@ impl Controller for Presence {
 
     fn keys(&self) -> Vec<()> {
         let is_announced = self.host.backups.token.load(Relaxed) != 0;
-        let has_work = if self.can_take_part() { self.needs_token() || self.has_new_tokens() } else { is_announced };
+        let has_work = if self.can_take_part() {
+            self.needs_token() || self.has_new_tokens() || self.later_branch().is_some()
+        } else {
+            is_announced
+        };
         if has_work { vec![()] } else { Vec::new() }
     }
 
     async fn reconcile(&self, (): &(), _: &Progress) -> anyhow::Result<Next> {
-        let Some(location) = &self.backups.location else { return Ok(Next::AtNextScan) };
+        let Some(location) = &self.backups.root else { return Ok(Next::AtNextScan) };
         if !self.can_take_part() {
             self.host.backups.token.store(0, Relaxed);
             return Ok(Next::AtNextScan);
         }
         let place = records_location(location);
         if self.needs_token() {
-            let written = self.write_token(&place).await;
+            let written = tokio::time::timeout(WRITE_TIME_MAX, self.write_token(&place)).await;
+            let written = written.unwrap_or_else(|_| Err(anyhow!("it does not answer")));
             self.host.backups.token.store(*written.as_ref().unwrap_or(&0), Relaxed);
             self.backups.owners.has_tried.store(true, Relaxed);
             self.backups.scheduler.wake();
             written.context("this host cannot write to backups.folder")?;
         }
         self.examine_tokens(&place).await?;
+        if let Some((id, number)) = self.later_branch() {
+            self.backups.branch.follow(&self.host, location, number, format!("host {id} has noticed that")).await?;
+            self.backups.scheduler.wake();
+        }
         Ok(Next::AtNextScan)
     }
 }
@@ -103,13 +110,22 @@ impl Presence {
         tokens.values().any(|token| !examined.contains_key(token))
     }
 
+    /// A host that shares the location and has a later [branch](crate::branch) than this one, and its number.
+    fn later_branch(&self) -> Option<(NodeId, u64)> {
+        let tokens = peer_tokens(&self.host);
+        let examined = self.backups.owners.examined_tokens.lock();
+        let sharing = tokens.into_iter().filter(|(_, token)| examined.get(token) == Some(&true));
+        let branches = sharing.filter_map(|(id, _)| Some((id, self.host.peer(id)?.condition().backups_branch)));
+        branches.max_by_key(|(_, number)| *number).filter(|(_, number)| *number > self.backups.branch())
+    }
+
     /// Writes the file of a new token. The name is new each time, because a bucket may refuse to overwrite an object.
     async fn write_token(&self, place: &Location) -> anyhow::Result<u64> {
         self.backups.owners.is_in_doubt.store(false, Relaxed);
         let token = rand::random_range(1..=u64::MAX);
         let file = TokenFile { cluster: self.host.cluster_prefix(), host: self.host.id(), token };
         place.create().await?;
-        put_file(place, &self.host, &file.name(), Bytes::new()).await?;
+        place.write_empty(&file.name()).await?;
         *self.written_at.lock() = Some(Instant::now());
         Ok(token)
     }

@@ -16,7 +16,7 @@ use telegraft_directory::{
     tenures,
 };
 use telegraft_object_store::{
-    ListedFile, Location,
+    FailureKind, ListedFile, Location, RestoreLease,
     names::{RecordsFile, module_file, records_location},
 };
 use telegraft_proto::internal::ClusterRecords;
@@ -26,8 +26,10 @@ use telegraft_server_member::host::state::HostState;
 use tokio::task::spawn_blocking;
 
 use crate::{
+    modules::ModuleListing,
     place::{DRAFT_PREFIX, SILENCE_MAX, is_abandoned, put_file},
     records::records_for_backup,
+    removal::tolerate_refusal,
     state::Backups,
 };
 
@@ -56,6 +58,8 @@ struct Version {
     index: u64,
     /// The id of the key that encrypts them.
     key_id: Option<String>,
+    /// The branch of the location.
+    branch: u64,
 }
 
 /// Writes the records whenever they have changed.
@@ -64,6 +68,8 @@ pub(crate) struct Recorder {
     writer: RecordsWriter,
     /// `None` before the first look, and after a failure.
     last_check: Mutex<Option<LastCheck>>,
+    /// When the files of the records' modules were last read. Until then, when this host has started.
+    modules_read_at: Mutex<Instant>,
 }
 
 impl Controller for Recorder {
@@ -86,13 +92,14 @@ impl Controller for Recorder {
         }
         let version = self.version_of(&host.directory.current());
         let is_settled = |check: &LastCheck| check.compared == version && !self.is_look_due(check, version.index);
-        if last_check.as_ref().is_some_and(is_settled) { Vec::new() } else { vec![()] }
+        if last_check.as_ref().is_some_and(is_settled) && !self.are_modules_due() { Vec::new() } else { vec![()] }
     }
 
     async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
         let state = self.writer.host.directory.current();
         let compared = self.version_of(&state);
         let index = state.index;
+        let are_modules_due = self.are_modules_due();
         let known = self.last_check.lock().take().filter(|check| !self.is_look_due(check, index));
         let essentials = known.as_ref().map(|check| check.essentials.clone());
         let written = self.writer.write_if_missing(&self.backups, state, essentials.as_deref(), progress).await;
@@ -103,17 +110,30 @@ impl Controller for Recorder {
             }
             None => known.map(|check| LastCheck { compared, ..check }),
         };
+        if are_modules_due {
+            let mended = self.writer.mend_modules(&self.backups, progress).await;
+            mended.context("the modules of the cluster's records could not be checked")?;
+            *self.modules_read_at.lock() = Instant::now();
+        }
         Ok(Next::AtNextScan)
     }
 }
 
 impl Recorder {
     pub(crate) fn new(backups: Arc<Backups>, writer: RecordsWriter) -> Self {
-        Self { backups, writer, last_check: Mutex::new(None) }
+        Self { backups, writer, last_check: Mutex::new(None), modules_read_at: Mutex::new(Instant::now()) }
+    }
+
+    fn are_modules_due(&self) -> bool {
+        self.modules_read_at.lock().elapsed() >= self.writer.host.settings.backups.time_between_checks()
     }
 
     fn version_of(&self, state: &State) -> Version {
-        Version { index: state.index, key_id: self.backups.keys.current().first_id().map(str::to_owned) }
+        Version {
+            index: state.index,
+            branch: self.backups.branch(),
+            key_id: self.backups.keys.current().first_id().map(str::to_owned),
+        }
     }
 
     /// The interval at which changes of only the webhooks' positions are written. Those change all the time.
@@ -126,7 +146,7 @@ impl Recorder {
     /// even with an unchanged directory, because the files may have been removed.
     fn is_look_due(&self, check: &LastCheck, index: u64) -> bool {
         let interval = if check.index == index { self.backups.interval } else { self.positions_interval() };
-        check.checked_at.elapsed() >= interval
+        check.checked_at.elapsed() >= interval || check.compared.branch != self.backups.branch()
     }
 }
 
@@ -176,7 +196,8 @@ impl RecordsWriter {
         known: Option<&ClusterRecords>,
         progress: &Progress,
     ) -> anyhow::Result<Option<ClusterRecords>> {
-        let Some(location) = &backups.location else { return Ok(None) };
+        let branch = backups.branch();
+        let Some(location) = &backups.location_of_branch(branch) else { return Ok(None) };
         if !state.supports(ClusterFeature::RecordBackups) || self.directory.replica.group.status.has_forked() {
             return Ok(None);
         }
@@ -203,7 +224,13 @@ impl RecordsWriter {
             essential_records(stored) == essentials
                 && stored.webhooks.iter().zip(&current.webhooks).all(|(one, other)| one.positions == other.positions)
         };
-        if previous.as_ref().is_some_and(|(_, stored)| stored.index > current.index) {
+        if let Some((file, stored)) = &previous
+            && stored.index > current.index
+        {
+            if self.is_beyond_log(stored.index).await {
+                let reason = format!("the file {} is beyond the end of the directory's log", file.name());
+                backups.branch_off(&host, branch, reason).await?;
+            }
             return Ok(Some(essentials));
         }
         // Also if the records are there, because a module may have been lost since they were written.
@@ -230,7 +257,39 @@ impl RecordsWriter {
         let file = RecordsFile { cluster, index: current.index, time_us, since_us };
         put_file(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
         files.push(file);
-        prune(&place, &host, &listed, &files).await.map(|()| Some(essentials))
+        // Files that a bucket still locks go with a later change.
+        tolerate_refusal(prune(&place, &host, &listed, &files).await, &mut None)?;
+        Ok(Some(essentials))
+    }
+
+    /// Reads the files of the modules that the records name, and writes those again that are damaged. No machine may have
+    /// such a module, so the checks of the machines do not cover it.
+    async fn mend_modules(&self, backups: &Backups, progress: &Progress) -> anyhow::Result<()> {
+        let Some(location) = backups.location() else { return Ok(()) };
+        let state = self.host.directory.current();
+        let host = self.host.clone();
+        let digests =
+            spawn_blocking(move || records::modules(&records::from_state(&state, |group| host.origin(group))));
+        let digests = digests.await?;
+        if digests.is_empty() {
+            return Ok(());
+        }
+        let listing = ModuleListing::list(&location, &self.host).await?;
+        for digest in digests.into_iter().filter(|digest| listing.has(digest)) {
+            let modules = self.modules.clone();
+            let module = spawn_blocking(move || modules.bytes(&digest)).await??;
+            tolerate_refusal(listing.ensure_stored(&backups.verified_modules, digest, module.into()).await, &mut None)?;
+            progress.advance();
+        }
+        Ok(())
+    }
+
+    /// Whether a majority confirms that the directory's log has no entry at this index, which a listed file names. Then
+    /// the file comes from a copy of the cluster, and not from a host that is ahead of this one.
+    async fn is_beyond_log(&self, index: u64) -> bool {
+        let deadline = Instant::now() + self.host.settings.requests.timeout;
+        self.directory.current_state(deadline).await.is_ok()
+            && index > self.directory.replica.group.newest_applied_index()
     }
 
     /// Writes the modules that the `saved` records name, unless they are `listed` in the place.
@@ -255,13 +314,16 @@ impl RecordsWriter {
     }
 }
 
-/// The newest file that is not damaged.
+/// The newest file that is neither damaged nor in a cold storage class.
 async fn newest_readable(
     place: &Location,
     files: &[RecordsFile],
 ) -> anyhow::Result<Option<(RecordsFile, ClusterRecords)>> {
     for file in files.iter().rev() {
-        let bytes = place.read(&file.name()).await?.read_to_end(RECORDS_BYTES_MAX).await?;
+        let bytes = match async { place.read(&file.name()).await?.read_to_end(RECORDS_BYTES_MAX).await }.await {
+            Err(error) if matches!(FailureKind::of(&error), FailureKind::Cold | FailureKind::Unreadable) => continue,
+            read => read?,
+        };
         match spawn_blocking(move || records::decode(&bytes)).await? {
             Ok(records) => return Ok(Some((file.clone(), records))),
             Err(error) => tracing::warn!(%error, file = file.name(), "a file in backups.folder cannot be used"),
@@ -272,6 +334,9 @@ async fn newest_readable(
 
 /// Removes leftovers, and the surplus of this cluster's `files`.
 async fn prune(place: &Location, host: &HostState, listed: &[ListedFile], files: &[RecordsFile]) -> anyhow::Result<()> {
+    if RestoreLease::is_among(listed) {
+        return Ok(());
+    }
     let backups = &host.settings.backups;
     let kept_for = backups.interval.saturating_mul(u32::try_from(backups.kept.saturating_add(1)).unwrap_or(u32::MAX));
     let oldest_us = host.clock.now_us().saturating_sub(u64::try_from(kept_for.as_micros()).unwrap_or(u64::MAX));

@@ -4,32 +4,107 @@ use std::time::{Duration, SystemTime};
 
 use telegraft_conditions::{
     Condition, Subject,
-    kinds::backups::{BACKUP_DAMAGED, BACKUP_LATE},
+    kinds::backups::{
+        BACKUP_COLD, BACKUP_DAMAGED, BACKUP_FORKED, BACKUP_LATE, BACKUP_REMOVAL_REFUSED, BACKUP_UNCHECKED,
+        BACKUP_UNRESTORABLE,
+    },
 };
+use telegraft_config::settings::{BackupSettings, format_roughly};
+use telegraft_object_store::{names::branch_name, verdict::Verdict};
+use telegraft_restore::points::{format_time, unix_micros};
 use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::problems::Problems;
 use telegraft_server_controllers::Controllers;
 
-use crate::{recorder, schedule, state::Backups};
+use crate::{recorder, schedule, state::Backups, verdicts::CheckState};
 
 /// Time beyond `backups.interval` after which a backup is late. An idle machine is asked every ten minutes whether it
 /// has changed, and a large backup takes a while.
 const LATE_AFTER: Duration = Duration::from_mins(30);
 
 /// Adds what is wrong with the backups that this host looks after.
-pub(crate) fn add_conditions(backups: &Backups, problems: &mut Problems) {
+pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, problems: &mut Problems) {
     if let Some((machine, current_at)) = backups.timetable.most_outdated()
         && let Some(late) = lateness(machine, current_at, backups.interval)
     {
         problems.add(late);
     }
-    for (machine, file) in backups.damaged.lock().iter() {
+    let mut overdue = Vec::new();
+    backups.verdicts.for_each(|state| {
+        let Some(verdict) = &state.verdict else { return };
+        problems.conditions.extend(damage(verdict));
+        problems.conditions.extend(coldness(verdict));
+        if is_check_overdue(state, settings) {
+            overdue.push(state.name.clone());
+        }
+    });
+    if let Some(machine) = overdue.first() {
         let message = format!(
-            "the backup {file} of the machine {machine} is damaged, and earlier ones may be: check them with \
-             `telegraft backup verify`, and remove those that fail; see docs/operating/point-in-time.md"
+            "the check of the backups of {} of this host's machines is overdue by more than {}, among them {machine}: \
+             backups.check_rate_max is too low for backups.check_interval, or backups.folder is too slow",
+            overdue.len(),
+            format_roughly(settings.time_between_checks()),
         );
-        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Machine(machine.clone()), message));
+        problems.add(Condition::new(&BACKUP_UNCHECKED, Subject::Host, message));
     }
+    let refusals = backups.timetable.refusals();
+    if let Some(why) = refusals.first() {
+        let count = refusals.len();
+        let message = format!("old backups of {count} of this host's machines stay in backups.folder for now: {why}");
+        problems.add(Condition::new(&BACKUP_REMOVAL_REFUSED, Subject::Host, message));
+    }
+    if backups.branch() != 0 {
+        let branch = settings.folder.join(branch_name(backups.branch()));
+        let message = format!(
+            "a copy of this cluster has written to backups.folder: {}. This cluster's backups continue in {}, so restore \
+             from there",
+            backups.branch.reason(),
+            branch.display(),
+        );
+        problems.add(Condition::new(&BACKUP_FORKED, Subject::Host, message));
+    }
+}
+
+/// The condition of a machine whose files are damaged.
+fn damage(verdict: &Verdict) -> Option<Condition> {
+    let (file, why) = verdict.damaged.last_key_value()?;
+    let machine = &verdict.machine;
+    let others = match verdict.damaged.len() - 1 {
+        0 => String::new(),
+        count => format!(", and so are {count} more of its backups and segments"),
+    };
+    let reach = match verdict.restorable {
+        None => "No backup of it can be restored".to_owned(),
+        Some(state) => format!("It can be restored up to index {} ({})", state.index, format_time(state.until_us)),
+    };
+    let message = format!("the backup file {file} of the machine {machine} is damaged ({why}){others}. {reach}");
+    // Without cold files, only damage makes a backup necessary.
+    let is_newest_lost = verdict.needs_backup_from.is_some() && verdict.cold.is_empty();
+    let kind = if is_newest_lost { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
+    Some(Condition::new(kind, Subject::Machine(machine.clone()), message))
+}
+
+/// The condition of a machine with files in a cold storage class.
+fn coldness(verdict: &Verdict) -> Option<Condition> {
+    let file = verdict.cold.last()?;
+    let machine = &verdict.machine;
+    let count = verdict.cold.len();
+    let message = format!(
+        "{count} of the backups and segments of the machine {machine} need objects in a cold storage class, among them \
+         {file}. They cannot be checked or restored until those are retrieved"
+    );
+    Some(Condition::new(&BACKUP_COLD, Subject::Machine(machine.clone()), message))
+}
+
+/// Whether a machine has missed a whole check, although this host has had the time for one.
+fn is_check_overdue(state: &CheckState, settings: &BackupSettings) -> bool {
+    let limit = settings.time_between_checks().max(LATE_AFTER);
+    state.owned_since.elapsed() > limit && state.verdict.as_ref().is_some_and(|it| age_of(it.checked_us) / 2 > limit)
+}
+
+/// The time since a moment in microseconds since the Unix epoch.
+fn age_of(time_us: u64) -> Duration {
+    Duration::from_micros(unix_micros(SystemTime::now()).saturating_sub(time_us))
 }
 
 /// The condition of a machine whose newest backup had its state at the time `current_at`, if the next one is late.
@@ -49,7 +124,21 @@ pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &m
     let age = backups.timetable.most_outdated().and_then(|(_, current_at)| current_at.elapsed().ok());
     // The cluster's records count as one machine.
     let failed_count = controllers.failures_of(schedule::NAME).len() + controllers.failures_of(recorder::NAME).len();
+    let mut damaged_count = 0;
+    let mut restorable_age = Duration::ZERO;
+    backups.verdicts.for_each(|state| {
+        damaged_count += u64::from(state.verdict.as_ref().is_some_and(|verdict| !verdict.damaged.is_empty()));
+        let restorable = state.verdict.as_ref().and_then(|verdict| verdict.restorable);
+        let age = restorable.map_or_else(|| state.owned_since.elapsed(), |restorable| age_of(restorable.until_us));
+        restorable_age = restorable_age.max(age);
+    });
     page.add_rows([
+        ("backups_damaged", "Machines of which the last check has found a damaged backup or segment.", damaged_count),
+        (
+            "backup_restorable_age_seconds",
+            "Age of the moment up to which checks have shown that all machines whose backups this host writes can be restored.",
+            restorable_age.as_secs(),
+        ),
         (
             "backup_age_seconds",
             "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",

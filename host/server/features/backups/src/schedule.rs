@@ -1,25 +1,28 @@
 //! The controller that writes backups at intervals: of the machines that this host [owns](crate::owners), also of those
-//! that have no replica here. It remembers each machine's newest backup, and so needs the location only to write one.
+//! that have no replica here. It remembers each machine's newest backup, and so needs the location only to write one,
+//! and to [remove](crate::removal) older ones. Both happen in the machine's step, so they never overlap.
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use telegraft_conditions::kinds::backups::BACKUP_FAILING;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_object_store::{Location, names::StoredBackup};
+use telegraft_object_store::{names::StoredBackup, verdict::Verdict};
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::Index;
 use telegraft_server_cluster::modules::trials::TrialWorkspace;
-use telegraft_server_controllers::{Cancellation, Controller, MachineKey, Next, Progress, Scope, Spec};
+use telegraft_server_controllers::{
+    Cancellation, Controller, Controllers, FailureCause, MachineKey, Next, Progress, Scope, Spec,
+};
 use telegraft_server_member::host::state::HostState;
 
 use crate::{
+    history::find_mismatch,
     place::{MachineLocation, SILENCE_MAX},
-    sharing::shares_data,
-    sources::{NO_SOURCE, Sources},
+    removal::{Removal, RemovalOutcome, RemovalPlan},
+    sources::Sources,
     state::Backups,
     timetable::Appointment,
     write::BackupAttempt,
@@ -34,8 +37,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(60);
 const IDLE_INTERVAL: Duration = Duration::from_mins(10);
 /// Number of machines that are backed up at a time. Each has some packs in memory.
 const MACHINES_AT_ONCE: usize = 3;
-/// Number of failures in a row after which a backup does without the files that it cannot read.
-const FAILURES_MAX: u32 = 3;
+/// Pause before a machine is looked at again whose replica is about to start.
+const START_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes the backups that are due.
 pub(crate) struct Scheduler {
@@ -43,6 +46,7 @@ pub(crate) struct Scheduler {
     pub host: Arc<HostState>,
     pub sources: Sources,
     pub workspace: Arc<TrialWorkspace>,
+    pub controllers: Controllers,
 }
 
 /// What a step has found out about a machine.
@@ -51,8 +55,21 @@ enum Finding {
     Recent(StoredBackup),
     /// This backup is older, but has the machine's present state.
     Unchanged(StoredBackup),
-    /// Another host is writing a backup, or has just written one.
-    OtherWriter,
+    /// Nothing can be done now: another host is writing a backup, or this one cannot tell yet whose the newest one is.
+    Unsettled,
+    /// A backup belongs to another history, for this reason.
+    Foreign(String),
+}
+
+/// The step of one machine.
+struct Step<'a> {
+    scheduler: &'a Scheduler,
+    record: &'a MachineRecord,
+    place: MachineLocation,
+    appointment: Appointment,
+    /// What the last check has found.
+    verdict: Option<Arc<Verdict>>,
+    progress: &'a Progress,
 }
 
 impl Controller for Scheduler {
@@ -71,161 +88,212 @@ impl Controller for Scheduler {
     }
 
     fn keys(&self) -> Vec<MachineKey> {
+        // A step that hangs in a folder returns no error, and the other hosts may still reach that folder.
+        if self.controllers.failures_of(NAME).iter().any(|failure| failure.cause == FailureCause::Stall) {
+            self.backups.owners.note_failure();
+        }
         let directory = self.host.directory.current();
         let division = self.backups.owners.division(&self.host);
         let timetable = &self.backups.timetable;
         let machines = directory.machines.values().filter(|record| record.group != DIRECTORY_GROUP);
-        timetable.set_machines(machines.filter(|record| division.is_own(record)).map(|record| &**record));
+        let branch = self.backups.branch();
+        timetable.set_machines(machines.filter(|record| division.is_own(record)).map(|record| &**record), branch);
         for (machine, archive) in self.backups.archives.all() {
             if archive.take_request()
                 && let Some(record) = directory.machines.get(&machine.group.id)
             {
-                timetable.request(record);
+                timetable.request(record, branch);
             }
         }
         timetable.forget_requests_unless(|group| directory.machines.contains_key(&group));
-        self.backups.idle.keep_only(|group| directory.machines.contains_key(&group));
-        self.backups.damaged.lock().retain(|name, _| directory.machine(name).is_some_and(|it| division.is_own(it)));
         timetable.due_groups().into_iter().map(MachineKey).collect()
     }
 
     async fn reconcile(&self, &MachineKey(group): &MachineKey, progress: &Progress) -> anyhow::Result<Next> {
-        let timetable = &self.backups.timetable;
         let record = self.host.directory.current().machines.get(&group).cloned();
-        let (Some(record), Some(appointment), Some(location)) =
-            (record, timetable.begin(group), &self.backups.location)
-        else {
+        let (Some(record), Some(appointment)) = (record, self.backups.timetable.begin(group)) else {
             return Ok(Next::AtNextScan);
         };
-        let interval = self.host.settings.backups.interval;
-        // The backup would hang, and its draft would keep the other hosts from writing one.
-        if self.host.is_stalled(self.host.id()) {
-            return Ok(Next::Postponed(SCAN_INTERVAL.min(interval)));
+        let Some(location) = self.backups.location_of_branch(appointment.branch) else { return Ok(Next::AtNextScan) };
+        // With a stalled disk the backup would hang, and its draft would keep the other hosts from writing one.
+        if self.host.is_stalled(self.host.id()) || self.sources.is_starting(&record) {
+            return Ok(Next::Postponed(START_PAUSE));
         }
-        let started_at = SystemTime::now();
-        match self.back_up_if_due(location, &record, &appointment, progress).await {
-            Ok(Finding::Recent(newest)) => {
-                let pause = interval.saturating_sub(newest.taken_at.elapsed().unwrap_or_default());
-                timetable.settle(&appointment, newest.taken_at, newest, pause);
-            }
-            Ok(Finding::Unchanged(newest)) => {
-                timetable.settle(&appointment, started_at, newest, IDLE_INTERVAL.min(interval / 2));
-            }
-            Ok(Finding::OtherWriter) => return Ok(Next::Postponed(SCAN_INTERVAL.min(interval / 2))),
-            Err(error) => {
-                timetable.note_failure(group);
-                self.backups.owners.note_failure();
-                return Err(error.context(format!("the backup of the machine {} could not be written", record.name)));
-            }
-        }
-        Ok(Next::AtNextScan)
+        let mut step = Step {
+            scheduler: self,
+            record: &record,
+            place: MachineLocation::of_machine(&location, &self.host, &record),
+            verdict: self.backups.verdicts.verdict_on(&record, appointment.branch),
+            appointment,
+            progress,
+        };
+        step.run().await.inspect_err(|_| self.backups.owners.note_failure())
     }
 }
 
-impl Scheduler {
-    /// Writes a backup of a machine, unless its newest one is recent, or the machine is unchanged since.
-    async fn back_up_if_due(
-        &self,
-        location: &Location,
-        record: &MachineRecord,
-        appointment: &Appointment,
-        progress: &Progress,
-    ) -> anyhow::Result<Finding> {
-        let host = &self.host;
-        let place = MachineLocation::of_machine(location, host, record);
-        let may_fail = appointment.failed_attempts < FAILURES_MAX;
-        let damaged = self.backups.damaged.lock().get(&record.name).cloned();
-        if let Some(name) = damaged
-            && matches!(place.written_at(&name).await, Ok(None))
-        {
-            self.backups.damaged.lock().remove(&record.name);
+impl Step<'_> {
+    /// Writes the backup that is due, and then removes the files that are due.
+    async fn run(&mut self) -> anyhow::Result<Next> {
+        let Scheduler { backups, host, .. } = self.scheduler;
+        let name = &self.record.name;
+        if self.appointment.is_look_due() {
+            let started_at = SystemTime::now();
+            let finding =
+                self.back_up_if_due().await.inspect_err(|_| backups.timetable.note_failure(self.record.group));
+            match finding.with_context(|| format!("the backup of the machine {name} could not be written"))? {
+                Finding::Recent(newest) => {
+                    let pause = backups.interval.saturating_sub(newest.taken_at.elapsed().unwrap_or_default());
+                    self.settle(newest.taken_at, newest, pause);
+                }
+                Finding::Unchanged(newest) => self.settle(started_at, newest, IDLE_INTERVAL.min(backups.interval / 2)),
+                Finding::Unsettled => return Ok(Next::Postponed(SCAN_INTERVAL.min(backups.interval / 2))),
+                Finding::Foreign(reason) => return self.branch_off(reason).await,
+            }
         }
-        if let Some(known) = &appointment.newest
-            && let Some(finding) = self.reason_to_keep(record, &place, known, may_fail).await?
+        let Some(plan) = self.appointment.removal.clone().filter(RemovalPlan::is_due) else {
+            return Ok(Next::AtNextScan);
+        };
+        let removal = Removal {
+            settings: &host.settings.backups,
+            place: &self.place,
+            own_draft: &self.place.draft(host.id()),
+            replica: self.scheduler.sources.own_replica(self.record),
+            may_expire: self.verdict.as_ref().is_none_or(|verdict| verdict.needs_backup_from.is_none()),
+            progress: self.progress,
+        };
+        let outcome = removal.run(plan).await;
+        match outcome.with_context(|| format!("older backups of the machine {name} could not be removed"))? {
+            RemovalOutcome::Planned(plan) => self.plan_removal(plan),
+            RemovalOutcome::Foreign(reason) => return self.branch_off(reason).await,
+        }
+        Ok(Next::AtNextScan)
+    }
+
+    /// Records that the `newest` backup had the machine's state at the time `current_at`.
+    fn settle(&self, current_at: SystemTime, newest: StoredBackup, pause: Duration) {
+        let backups = &self.scheduler.backups;
+        let is_new = self.appointment.newest.as_ref().is_none_or(|known| known.name() != newest.name());
+        backups.timetable.settle(&self.appointment, current_at, newest, pause);
+        if is_new {
+            backups.verdicts.note_backup(self.record.group);
+        }
+    }
+
+    /// Records what is left to remove. That is the owner's work, which finds it with its own next backup.
+    fn plan_removal(&mut self, plan: RemovalPlan) {
+        if self.appointment.is_own {
+            self.appointment.removal = Some(plan.clone());
+            self.scheduler.backups.timetable.plan_removal(&self.appointment, plan);
+        }
+    }
+
+    async fn branch_off(&self, reason: String) -> anyhow::Result<Next> {
+        let Scheduler { backups, host, .. } = self.scheduler;
+        backups.branch_off(host, self.appointment.branch, reason).await.map(|()| Next::AtNextScan)
+    }
+
+    /// Writes a backup of the machine, unless its newest one is recent, or the machine is unchanged since.
+    async fn back_up_if_due(&mut self) -> anyhow::Result<Finding> {
+        let Scheduler { backups, host, sources, workspace, .. } = self.scheduler;
+        if let Some(known) = &self.appointment.newest
+            && let Some(finding) = self.reason_to_keep(known).await?
         {
             return Ok(finding);
         }
         // Another host may have written a backup that this one does not know.
-        let (newest, is_being_written) = place.inspect(&place.draft(host.id())).await?;
-        if let Some(newest) = &newest {
-            self.backups.timetable.note_backup(record.group, newest.taken_at);
-        }
-        if is_being_written {
-            return Ok(Finding::OtherWriter);
-        }
-        let last_name = newest.as_ref().map(StoredBackup::name);
-        if let Some(newest) = &newest
-            && last_name != appointment.newest.as_ref().map(StoredBackup::name)
-            && let Some(finding) = self.reason_to_keep(record, &place, newest, may_fail).await?
+        let found = self.place.inspect(&self.place.draft(host.id())).await?;
+        if let Some(written_at) = found.written_at
+            && self.appointment.removal.is_none()
         {
+            self.plan_removal(RemovalPlan::after_takeover(written_at, &host.settings.backups));
+        }
+        let newest = found.backups.last();
+        if let Some(newest) = newest {
+            backups.timetable.note_backup(self.record.group, newest.taken_at);
+        }
+        if found.is_being_written {
+            return Ok(Finding::Unsettled);
+        }
+        if let Some(finding) = self.examine_unknown(&found.backups).await? {
             return Ok(finding);
         }
         if newest.is_none() {
             // A machine without a majority should fail here, before its draft costs requests.
-            self.newest_change(record).await?;
+            sources.newest_change(self.record).await?;
         }
+        crate::archive::note_backup_begins(backups, self.record.group);
         let attempt = BackupAttempt {
-            backups: &self.backups,
+            backups,
             host,
-            sources: &self.sources,
-            workspace: &self.workspace,
-            record,
-            place: &place,
-            progress,
+            sources,
+            workspace,
+            record: self.record,
+            place: &self.place,
+            progress: self.progress,
             started_at: SystemTime::now(),
-            failed_attempts: appointment.failed_attempts,
-            may_fail,
+            failed_attempts: self.appointment.failed_attempts,
+            verdict: self.verdict.as_deref(),
+            last_written_at: found.written_at,
         };
-        let Some(written) = attempt.write_after(last_name).await? else { return Ok(Finding::OtherWriter) };
-        tracing::info!(machine = record.name, index = written.index, "a backup was written");
-        let is_archived = place.prune_archive().await.context("it was written, but older segments remain")?;
-        let has_replica = self.backups.archives.get_by_group(record.group).is_some();
-        if !is_archived && newest.is_some() && host.settings.backups.archives_logs() && !has_replica {
+        let Some(written) = attempt.write_after(newest.map(StoredBackup::name)).await? else {
+            return Ok(Finding::Unsettled);
+        };
+        let machine = &self.record.name;
+        tracing::info!(machine, index = written.index, "a backup was written");
+        if newest.is_some() && self.lacks_archive().await {
             tracing::warn!(
-                machine = record.name,
+                machine,
                 "the machine's log is not archived here: a host with a replica needs this backups.folder"
             );
         }
+        self.plan_removal(self.appointment.removal.clone().unwrap_or_default().after_backup());
         Ok(Finding::Recent(written))
     }
 
-    /// Why no backup has to follow the `newest` one now. `None` if one has to.
-    async fn reason_to_keep(
-        &self,
-        record: &MachineRecord,
-        place: &MachineLocation,
-        newest: &StoredBackup,
-        may_fail: bool,
-    ) -> anyhow::Result<Option<Finding>> {
-        let archive = self.backups.archives.get_by_group(record.group);
-        let suits_archive = archive.is_none_or(|(_, archive)| newest.index >= archive.backup_from());
-        if suits_archive && newest.taken_at.elapsed().is_ok_and(|age| age < self.host.settings.backups.interval) {
-            return Ok(Some(Finding::Recent(newest.clone())));
-        }
-        if self.newest_change(record).await? > newest.index || !suits_archive {
-            return Ok(None);
-        }
-        let unreadable = |error| if may_fail { Err(error) } else { Ok(false) };
-        let is_complete = !shares_data(&self.backups, &self.host).await?
-            || self
-                .backups
-                .idle
-                .is_complete(&self.host, record.group, place, &newest.name())
-                .await
-                .or_else(unreadable)?;
-        Ok(is_complete.then(|| Finding::Unchanged(newest.clone())))
-    }
-
-    /// The newest entry that changed a machine, or may have, according to the first replica that answers.
-    async fn newest_change(&self, record: &MachineRecord) -> anyhow::Result<Index> {
-        let mut first_refusal = None;
-        for source in self.sources.ranked(record, None) {
-            let deadline = Instant::now() + self.host.settings.requests.timeout;
-            match source.newest_change(&self.host, &record.name, deadline).await {
-                Ok(index) => return Ok(index),
-                Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
+    /// Looks at the newest of the `listed` backups, and at the one with the highest index, unless they are the known one.
+    /// Returns why no backup follows them now.
+    async fn examine_unknown(&self, listed: &[StoredBackup]) -> anyhow::Result<Option<Finding>> {
+        let known_name = self.appointment.newest.as_ref().map(StoredBackup::name);
+        let is_unknown = |backup: &&StoredBackup| Some(backup.name()) != known_name;
+        let Some(newest) = listed.last() else { return Ok(None) };
+        let furthest = listed.iter().filter(|backup| backup.index > newest.index).max_by_key(|backup| backup.index);
+        let replica = self.scheduler.sources.own_replica(self.record);
+        for backup in furthest.into_iter().chain([newest]).filter(is_unknown) {
+            match find_mismatch(replica.as_ref(), &self.place, backup).await {
+                Ok(None) => {}
+                Ok(Some(reason)) => return Ok(Some(Finding::Foreign(reason))),
+                // No backup is due, so nothing has failed. After a start, the machine may not have a leader yet.
+                Err(_) if self.is_recent(newest) => return Ok(Some(Finding::Unsettled)),
+                Err(error) => return Err(error),
             }
         }
-        Err(first_refusal.map_or_else(|| anyhow!(NO_SOURCE), Into::into))
+        if is_unknown(&newest) { self.reason_to_keep(newest).await } else { Ok(None) }
+    }
+
+    fn is_recent(&self, backup: &StoredBackup) -> bool {
+        backup.taken_at.elapsed().is_ok_and(|age| age < self.scheduler.backups.interval)
+    }
+
+    /// Why no backup has to follow the `newest` one now. `None` if one has to.
+    async fn reason_to_keep(&self, newest: &StoredBackup) -> anyhow::Result<Option<Finding>> {
+        let archive = self.scheduler.backups.archives.get_by_group(self.record.group);
+        let suits_archive = archive.is_none_or(|(_, archive)| newest.index >= archive.backup_from());
+        let is_usable = self.verdict.as_ref().is_none_or(|verdict| {
+            !verdict.excludes(&newest.name()) && verdict.needs_backup_from.is_none_or(|index| newest.index >= index)
+        });
+        let is_enough = suits_archive && is_usable;
+        if is_enough && self.is_recent(newest) {
+            return Ok(Some(Finding::Recent(newest.clone())));
+        }
+        let is_unchanged = self.scheduler.sources.newest_change(self.record).await? <= newest.index;
+        Ok((is_enough && is_unchanged).then(|| Finding::Unchanged(newest.clone())))
+    }
+
+    /// Whether no host archives the machine's log in this location, although this one would if it had a replica.
+    async fn lacks_archive(&self) -> bool {
+        let Scheduler { backups, host, .. } = self.scheduler;
+        host.settings.backups.archives_logs()
+            && backups.archives.get_by_group(self.record.group).is_none()
+            && self.place.archive().list_after("0").await.is_ok_and(|files| files.is_empty())
     }
 }

@@ -21,7 +21,7 @@ const WHOLE_FOLDERS_MAX: u32 = 32;
 /// Whether this host's next backup or segment shares its data. Must be asked before each, at any feature level: the
 /// first backups of a new cluster would otherwise count as those of an earlier release.
 pub async fn shares_data(backups: &Backups, host: &HostState) -> anyhow::Result<bool> {
-    let Some(location) = &backups.location else { return Ok(false) };
+    let Some(location) = &backups.root else { return Ok(false) };
     if host.settings.backups.whole_files == Some(true) {
         return Ok(false);
     }

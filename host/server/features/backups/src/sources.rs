@@ -1,11 +1,12 @@
 //! [`Sources`]: chooses the replica from which a backup comes. It judges hosts as leaderships do, so a host that may not
 //! lead is asked last, and one that is down or stalled is not asked at all.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
+use anyhow::anyhow;
 use telegraft_directory::{has_replica, is_on_all_hosts};
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::NodeId;
+use telegraft_raft::{Index, NodeId};
 use telegraft_server_cluster::machines::{Machine, RunningMachines};
 use telegraft_server_member::{
     host::{condition::is_fit_to_lead, state::HostState},
@@ -55,8 +56,26 @@ impl Sources {
         sources
     }
 
+    /// The newest entry that changed a machine, or may have, according to the first replica that answers.
+    pub async fn newest_change(&self, record: &MachineRecord) -> anyhow::Result<Index> {
+        let mut first_refusal = None;
+        for source in self.ranked(record, None) {
+            let deadline = Instant::now() + self.host.settings.requests.timeout;
+            match source.newest_change(&self.host, &record.name, deadline).await {
+                Ok(index) => return Ok(index),
+                Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
+            }
+        }
+        Err(first_refusal.map_or_else(|| anyhow!(NO_SOURCE), Into::into))
+    }
+
+    /// Whether this host's replica of a machine has yet to start.
+    pub fn is_starting(&self, record: &MachineRecord) -> bool {
+        self.running.by_group(record.group).is_none() && self.running.will_run(record.group)
+    }
+
     /// This host's replica, unless it is still being filled or is on its way out.
-    fn own_replica(&self, record: &MachineRecord) -> Option<Arc<Machine>> {
+    pub fn own_replica(&self, record: &MachineRecord) -> Option<Arc<Machine>> {
         let own_id = self.host.id();
         let machine = self.running.by_group(record.group)?;
         let is_member = is_on_all_hosts(record) || (machine.replica.is_voter(own_id) && has_replica(record, own_id));

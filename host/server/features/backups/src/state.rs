@@ -1,18 +1,19 @@
 //! [`Backups`]: what this host has for the backups and archives that it writes by itself.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use parking_lot::Mutex;
 use telegraft_config::settings::Settings;
-use telegraft_object_store::Location;
+use telegraft_object_store::{Location, names::branch_location};
+use telegraft_proto::internal::MachineRecord;
 use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_controllers::Trigger;
+use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::KeyFile;
 use tokio::sync::OnceCell;
 
 use crate::{
-    idle::IdleBackupChecker, modules::VerifiedModules, needs::ArchiveNeeds, owners::Owners, packs::SparedPacks,
-    timetable::Timetable,
+    archive_state::ArchiveLedger, branch::Branch, modules::VerifiedModules, needs::ArchiveNeeds, owners::Owners,
+    timetable::Timetable, verdicts::Verdicts,
 };
 
 /// The longest pause before failed work in the location is tried again, unless `backups.interval` is shorter.
@@ -20,10 +21,11 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The backups and archives of a host.
 pub struct Backups {
-    /// The location that `backups.folder` names, if any.
-    pub(super) location: Option<Location>,
-    /// The same location; `None` unless this host archives logs.
-    pub(super) archive_location: Option<Location>,
+    /// The location that `backups.folder` names, if any. Backups go to [`Self::location`].
+    pub(super) root: Option<Location>,
+    pub(super) branch: Branch,
+    /// Whether this host archives logs.
+    archives_logs: bool,
     /// Encrypt the secrets of webhooks in the cluster's records.
     pub keys: Arc<KeyFile>,
     /// The setting `backups.interval`.
@@ -32,12 +34,10 @@ pub struct Backups {
     pub(super) timetable: Timetable,
     /// Wakes the controller that writes backups.
     pub(super) scheduler: Trigger,
-    /// The newest backup that was found damaged, while it exists, by the name of its machine.
-    pub(super) damaged: Mutex<BTreeMap<String, String>>,
+    pub(super) verdicts: Verdicts,
     pub(super) archives: PerMachine<ArchiveNeeds>,
+    pub(super) archive_ledger: ArchiveLedger,
     pub(super) verified_modules: VerifiedModules,
-    pub(super) idle: IdleBackupChecker,
-    pub(super) spared_packs: SparedPacks,
     /// What was [decided](crate::sharing) for the location.
     pub(super) shares: OnceCell<bool>,
 }
@@ -49,23 +49,57 @@ impl Backups {
     ///
     /// Fails if `backups.folder` cannot be used.
     pub fn new(settings: &Settings, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
-        let location = Location::from_backups_setting(&settings.backups.folder)?;
-        let archives_in = if settings.backups.archives_logs() { location.clone() } else { None };
         Ok(Arc::new(Self {
-            location,
-            archive_location: archives_in,
+            root: Location::from_backups_setting(&settings.backups.folder)?,
+            branch: Branch::default(),
+            archives_logs: settings.backups.archives_logs(),
             keys,
             interval: settings.backups.interval,
             owners: Owners::default(),
             timetable: Timetable::default(),
             scheduler: Trigger::default(),
-            damaged: Mutex::default(),
+            verdicts: Verdicts::default(),
             archives: PerMachine::default(),
+            archive_ledger: ArchiveLedger::default(),
             verified_modules: VerifiedModules::default(),
-            idle: IdleBackupChecker::default(),
-            spared_packs: SparedPacks::default(),
             shares: OnceCell::new(),
         }))
+    }
+
+    /// The number of the [branch](crate::branch) that this host writes to; 0 if there is none. What is known of the files
+    /// in one branch does not hold in another.
+    pub(super) fn branch(&self) -> u64 {
+        self.branch.number()
+    }
+
+    /// Where this host writes its backups now. `None` if it writes none.
+    pub(super) fn location(&self) -> Option<Location> {
+        self.location_of_branch(self.branch())
+    }
+
+    /// Like [`Self::location`], for the branch with this number.
+    pub(super) fn location_of_branch(&self, number: u64) -> Option<Location> {
+        Some(branch_location(self.root.as_ref()?, number))
+    }
+
+    /// Like [`Self::location`], but `None` unless this host archives logs.
+    pub(super) fn archive_location(&self) -> Option<Location> {
+        if self.archives_logs { self.location() } else { None }
+    }
+
+    /// Leaves the branch `seen`, which has a file of another history, for a new one.
+    pub(super) async fn branch_off(&self, host: &HostState, seen: u64, reason: String) -> anyhow::Result<()> {
+        let Some(root) = &self.root else { return Ok(()) };
+        self.branch.begin(host, root, seen, reason).await?;
+        self.scheduler.wake();
+        self.verdicts.trigger.wake();
+        Ok(())
+    }
+
+    /// Has the scheduler look at a machine's files now, and write a backup if they need one.
+    pub(super) fn request_backup(&self, record: &MachineRecord) {
+        self.timetable.request(record, self.branch());
+        self.scheduler.wake();
     }
 
     /// The longest pause before failed work in the location is tried again.

@@ -9,6 +9,8 @@ use parking_lot::Mutex;
 use telegraft_object_store::names::StoredBackup;
 use telegraft_proto::internal::MachineRecord;
 
+use crate::removal::RemovalPlan;
+
 /// The machines whose backups this host writes, by group.
 #[derive(Default)]
 pub(crate) struct Timetable(Mutex<BTreeMap<u64, Appointment>>);
@@ -17,10 +19,11 @@ pub(crate) struct Timetable(Mutex<BTreeMap<u64, Appointment>>);
 #[derive(Clone)]
 pub(crate) struct Appointment {
     group: u64,
-    /// The name for which all of this holds. With another name, the machine has another place.
-    name: String,
+    /// The machine's name and the location's branch, for which all of this holds.
+    pub name: String,
+    pub branch: u64,
     /// Whether this host owns the machine. Otherwise it writes only the one backup that was requested.
-    is_own: bool,
+    pub is_own: bool,
     /// The newest backup. `None` if there is none, or if the location must be asked.
     pub newest: Option<StoredBackup>,
     /// When the newest backup last had the machine's present state. Until that is known, when this host took the machine.
@@ -31,40 +34,55 @@ pub(crate) struct Appointment {
     requests: u64,
     /// Number of attempts in a row that have failed. Later attempts try other ways.
     pub failed_attempts: u32,
+    /// `None` until this host has seen the machine's files.
+    pub removal: Option<RemovalPlan>,
 }
 
 impl Appointment {
-    fn new(record: &MachineRecord, is_own: bool) -> Self {
+    fn new(record: &MachineRecord, branch: u64, is_own: bool) -> Self {
         Self {
             group: record.group,
             name: record.name.clone(),
+            branch,
             is_own,
             newest: None,
             current_at: SystemTime::now(),
             pause: None,
             requests: 0,
             failed_attempts: 0,
+            removal: None,
         }
+    }
+
+    /// Whether it is time to look whether the machine needs a backup.
+    pub(crate) fn is_look_due(&self) -> bool {
+        self.pause.is_none_or(|(began_at, pause)| began_at.elapsed() >= pause)
+    }
+
+    fn is_about(&self, name: &str, branch: u64) -> bool {
+        self.name == name && self.branch == branch
     }
 }
 
 impl Timetable {
     /// Sets the machines that this host owns. New and renamed ones are due at once.
-    pub(crate) fn set_machines<'a>(&self, own: impl Iterator<Item = &'a MachineRecord>) {
+    pub(crate) fn set_machines<'a>(&self, own: impl Iterator<Item = &'a MachineRecord>, branch: u64) {
         let mut all = self.0.lock();
         let mut earlier = std::mem::take(&mut *all);
         for record in own {
-            let known = earlier.remove(&record.group).filter(|known| known.name == record.name);
-            let appointment = known.unwrap_or_else(|| Appointment::new(record, true));
+            let known = earlier.remove(&record.group).filter(|known| known.is_about(&record.name, branch));
+            let appointment = known.unwrap_or_else(|| Appointment::new(record, branch, true));
             all.insert(record.group, Appointment { is_own: true, ..appointment });
         }
-        all.extend(earlier.into_iter().filter(|(_, other)| !other.is_own && other.pause.is_none()));
+        all.extend(
+            earlier.into_iter().filter(|(_, other)| !other.is_own && other.pause.is_none() && other.branch == branch),
+        );
     }
 
     /// Makes a machine due, whoever owns it.
-    pub(crate) fn request(&self, record: &MachineRecord) {
+    pub(crate) fn request(&self, record: &MachineRecord, branch: u64) {
         let mut all = self.0.lock();
-        let appointment = all.entry(record.group).or_insert_with(|| Appointment::new(record, false));
+        let appointment = all.entry(record.group).or_insert_with(|| Appointment::new(record, branch, false));
         appointment.requests += 1;
         appointment.pause = None;
         // The archive may ask because the backups are gone.
@@ -78,7 +96,9 @@ impl Timetable {
 
     /// The machines that need a step.
     pub(crate) fn due_groups(&self) -> Vec<u64> {
-        let is_due = |appointment: &&Appointment| appointment.pause.is_none_or(|(at, pause)| at.elapsed() >= pause);
+        let is_due = |appointment: &&Appointment| {
+            appointment.is_look_due() || appointment.removal.as_ref().is_some_and(RemovalPlan::is_due)
+        };
         self.0.lock().values().filter(is_due).map(|appointment| appointment.group).collect()
     }
 
@@ -90,13 +110,34 @@ impl Timetable {
     /// Ends the step that has `begun`: the `newest` backup had the machine's state at the time `current_at`.
     pub(crate) fn settle(&self, begun: &Appointment, current_at: SystemTime, newest: StoredBackup, pause: Duration) {
         let mut all = self.0.lock();
-        let Some(appointment) = all.get_mut(&begun.group).filter(|now| now.name == begun.name) else { return };
+        let Some(appointment) = all.get_mut(&begun.group).filter(|now| now.is_about(&begun.name, begun.branch)) else {
+            return;
+        };
         appointment.current_at = current_at;
         appointment.failed_attempts = 0;
         if appointment.requests == begun.requests {
             appointment.newest = Some(newest);
             appointment.pause = Some((Instant::now(), pause));
         }
+    }
+
+    /// Records what is left to remove of the machine whose step has `begun`.
+    pub(crate) fn plan_removal(&self, begun: &Appointment, plan: RemovalPlan) {
+        if let Some(appointment) = self.0.lock().get_mut(&begun.group)
+            && appointment.is_about(&begun.name, begun.branch)
+        {
+            appointment.removal = Some(plan);
+        }
+    }
+
+    /// The name of a machine's newest backup, if that is known.
+    pub(crate) fn newest_name(&self, group: u64) -> Option<String> {
+        self.0.lock().get(&group)?.newest.as_ref().map(StoredBackup::name)
+    }
+
+    /// Why the location has refused to remove files, for each machine for which it has.
+    pub(crate) fn refusals(&self) -> Vec<String> {
+        self.0.lock().values().filter_map(|appointment| appointment.removal.as_ref()?.refusal.clone()).collect()
     }
 
     /// Records when the newest backup was taken, so that its age is right even if the next one fails.
@@ -143,26 +184,26 @@ mod tests {
     fn a_request_during_a_step_or_a_new_name_makes_a_machine_due_again() {
         let timetable = Timetable::default();
         let shop = record(1, "shop");
-        timetable.set_machines([&shop].into_iter());
+        timetable.set_machines([&shop].into_iter(), 0);
         let begun = timetable.begin(1).unwrap();
-        timetable.request(&shop);
+        timetable.request(&shop, 0);
         settle(&timetable, &begun);
         assert_eq!(timetable.due_groups(), [1]);
         settle(&timetable, &timetable.begin(1).unwrap());
-        timetable.set_machines([&shop].into_iter());
+        timetable.set_machines([&shop].into_iter(), 0);
         assert!(timetable.due_groups().is_empty());
-        timetable.set_machines([&record(1, "store")].into_iter());
+        timetable.set_machines([&record(1, "store")].into_iter(), 0);
         assert_eq!(timetable.due_groups(), [1]);
     }
 
     #[test]
     fn the_machine_of_another_host_is_kept_only_until_its_requested_backup_exists() {
         let timetable = Timetable::default();
-        timetable.request(&record(2, "shop"));
-        timetable.set_machines(std::iter::empty());
+        timetable.request(&record(2, "shop"), 0);
+        timetable.set_machines(std::iter::empty(), 0);
         assert_eq!(timetable.due_groups(), [2]);
         settle(&timetable, &timetable.begin(2).unwrap());
-        timetable.set_machines(std::iter::empty());
+        timetable.set_machines(std::iter::empty(), 0);
         assert!(timetable.most_outdated().is_none());
     }
 }

@@ -11,9 +11,10 @@ use anyhow::{Context as _, anyhow, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_machine::read_backup;
 use telegraft_object_store::{
-    Draft, Location,
+    Draft, FailureKind, Location,
     names::StoredBackup,
     shared::{BackupContent, Packer, Recipe, SharedFile},
+    verdict::Verdict,
 };
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::MachineRecord;
@@ -25,6 +26,7 @@ use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
+    history::mark_at,
     modules::ModuleListing,
     packs::Packs,
     place::{MachineLocation, put_file},
@@ -36,6 +38,8 @@ use crate::{
 
 /// Interval at which a draft is renewed, if its backup has advanced.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of failed attempts in a row after which a backup does without the previous one, if that cannot be read.
+const FAILURES_MAX: u32 = 3;
 /// Bytes of a complete file that are written at a time.
 const WRITE_BYTES: usize = 256 << 10;
 /// Number of packs that are uploaded at a time. Each is in memory.
@@ -43,7 +47,7 @@ const UPLOADS_AT_ONCE: usize = 4;
 
 /// A backup that is being written.
 pub struct BackupAttempt<'a> {
-    pub backups: &'a Backups,
+    pub backups: &'a Arc<Backups>,
     pub host: &'a Arc<HostState>,
     pub sources: &'a Sources,
     pub workspace: &'a TrialWorkspace,
@@ -54,14 +58,14 @@ pub struct BackupAttempt<'a> {
     pub started_at: SystemTime,
     /// Number of the attempts in a row that have failed before this one.
     pub failed_attempts: u32,
-    /// Whether a file that cannot be read fails this attempt. Otherwise its data is uploaded again.
-    pub may_fail: bool,
+    /// What the last check has found, and when the newest backup was complete.
+    pub verdict: Option<&'a Verdict>,
+    pub last_written_at: Option<SystemTime>,
 }
 
 /// The backup with which a new one shares its chunks. It is empty if there is none.
 #[derive(Default)]
 struct PreviousBackup {
-    name: String,
     recipe: Recipe,
 }
 
@@ -76,8 +80,8 @@ impl Drop for PreviousBackup {
 }
 
 impl BackupAttempt<'_> {
-    /// Writes the backup that follows the one with the name `last`, and removes those that are no longer kept. Returns
-    /// `None` if another host has written a backup meanwhile.
+    /// Writes the backup that follows the one with the name `last`. Returns `None` if another host has written a backup
+    /// meanwhile.
     pub async fn write_after(&self, last: Option<String>) -> anyhow::Result<Option<StoredBackup>> {
         let Self { host, place, .. } = *self;
         let is_sharing = shares_data(self.backups, host).await?;
@@ -110,34 +114,31 @@ impl BackupAttempt<'_> {
     async fn read_previous(&self, name: Option<&str>) -> anyhow::Result<PreviousBackup> {
         let Some(name) = name else { return Ok(PreviousBackup::default()) };
         let error = match async { Recipe::read_if_present(self.place.location.read(name).await?).await }.await {
-            Ok(BackupContent::Recipe(recipe)) => return Ok(PreviousBackup { name: name.to_owned(), recipe }),
+            Ok(BackupContent::Recipe(recipe)) => return Ok(PreviousBackup { recipe }),
             Ok(BackupContent::Other(_)) => return Ok(PreviousBackup::default()),
             Ok(BackupContent::Damaged) => "it is damaged".to_owned(),
-            Err(error) if self.may_fail => return Err(error),
+            Err(error) if FailureKind::of(&error) == FailureKind::Cold => return Ok(PreviousBackup::default()),
+            Err(error) if !FailureKind::of(&error).is_about_file() && self.failed_attempts < FAILURES_MAX => {
+                return Err(error);
+            }
             Err(error) => chain(&*error),
         };
         tracing::warn!(error, file = name, "a backup cannot be used, so the next one shares no chunks with it");
-        self.backups.damaged.lock().insert(self.record.name.clone(), name.to_owned());
+        self.backups.verdicts.note_suspicion(self.record.group);
         Ok(PreviousBackup::default())
     }
 
-    /// Writes the backup that follows the `last` one into a draft. Gives it its name, and removes those that are no
-    /// longer kept. Returns its index. Without `last`, it is a complete file.
+    /// Writes the backup that follows the `last` one into a draft, and gives it its name. Returns its index. Without
+    /// `last`, it is a complete file.
     async fn write(&self, draft: &Arc<Draft>, last: Option<PreviousBackup>) -> anyhow::Result<Index> {
+        let Some(last) = last else { return self.write_whole(draft).await };
         let packs = Packs::list(self.place).await?;
-        let settings = &self.host.settings.backups;
         let own_draft = self.place.draft(self.host.id());
-        if let Err(error) =
-            packs.remove_unused(self.place, &own_draft, &self.backups.spared_packs, settings.interval / 2).await
-        {
+        let removed = packs.remove_leftovers(self.place, &own_draft, &last.recipe, self.last_written_at, self.progress);
+        if let Err(error) = removed.await {
             tracing::warn!(machine = self.record.name, error = chain(&*error), "unused chunks stay in backups.folder");
         }
-        let Some(last) = last else { return self.write_whole(draft).await };
-        let usable =
-            packs.usable(&last.recipe, &self.record.name, settings.kept as u64, self.may_fail, self.progress).await?;
-        if usable.len() < last.recipe.packs.len() {
-            self.backups.damaged.lock().insert(self.record.name.clone(), last.name.clone());
-        }
+        let usable = self.usable_packs(&last.recipe, &packs);
         let previous_source = (!last.recipe.packs.is_empty()).then_some(last.recipe.source);
         let last = Arc::new((last, usable));
         let mut first_error = None::<anyhow::Error>;
@@ -151,6 +152,23 @@ impl BackupAttempt<'_> {
             }
         }
         Err(first_error.unwrap_or_else(|| anyhow!(NO_SOURCE)))
+    }
+
+    /// The positions of the packs of the `last` backup that this one may rely on: those that are `listed`, and that no
+    /// check has found unusable.
+    fn usable_packs(&self, last: &Recipe, listed: &Packs) -> Vec<usize> {
+        let mut usable = Vec::new();
+        for (position, pack) in last.packs.iter().enumerate() {
+            if self.verdict.is_some_and(|verdict| verdict.unusable_packs.contains(&pack.name())) {
+                continue;
+            }
+            if listed.has(pack) {
+                usable.push(position);
+            } else {
+                self.backups.verdicts.note_suspicion(self.record.group);
+            }
+        }
+        usable
     }
 
     /// Writes the backup as one complete file, which shares nothing. A draft cannot be begun again, so it is the next
@@ -172,7 +190,7 @@ impl BackupAttempt<'_> {
         let index = spawn_blocking(write).await??;
         let name = self.place.file_name(self.started_at, index);
         draft.finish(&name, &|_| self.progress.advance()).await?;
-        self.place.remove_surplus(&name, self.host).await.map(|()| index)
+        Ok(index)
     }
 
     /// Uploads the modules that the location lacks, and the chunks that are in no usable pack of the `last` backup. The
@@ -191,10 +209,13 @@ impl BackupAttempt<'_> {
         };
         let (files, queue) = mpsc::channel(1);
         let host = self.host.clone();
+        let backups = self.backups.clone();
         let origin = self.place.origin.clone();
         let progress = self.progress.clone();
         let packing = spawn_blocking(move || {
-            let is_shared = |digest: &Digest| host.directory.current().has_module(digest);
+            let is_shared = |digest: &Digest| {
+                host.directory.current().has_module(digest) && !backups.verified_modules.is_blocked(digest)
+            };
             let upload = |file| files.blocking_send(file).map_err(|_| anyhow!("the upload has ended"));
             let mut packer = Packer::new(&last.0.recipe, &last.1, &is_shared, &upload);
             let info = opened.write(&mut packer, &progress, &|| files.is_closed())?;
@@ -219,7 +240,10 @@ impl BackupAttempt<'_> {
 
     /// Writes the recipe of uploaded chunks, and gives it the backup's name. Removes it again if a file that it needs
     /// is gone.
-    async fn write_recipe(&self, draft: &Arc<Draft>, recipe: Recipe, index: Index) -> anyhow::Result<Index> {
+    async fn write_recipe(&self, draft: &Arc<Draft>, mut recipe: Recipe, index: Index) -> anyhow::Result<Index> {
+        if let Some(replica) = self.sources.own_replica(self.record) {
+            recipe.last_entry = mark_at(replica, index).await;
+        }
         let to = draft.clone();
         let write = move || {
             let mut file = Vec::new();
@@ -239,7 +263,7 @@ impl BackupAttempt<'_> {
             self.place.location.remove(&name).await?;
             return Err(anyhow!("files that it needs were removed while it was written"));
         }
-        self.place.remove_surplus(&name, self.host).await.map(|()| index)
+        Ok(index)
     }
 }
 

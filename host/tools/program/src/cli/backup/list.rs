@@ -9,7 +9,10 @@ use telegraft_cli_base::{
     output::{Output, counted},
 };
 use telegraft_directory::records::counts;
-use telegraft_object_store::names::StoredBackup;
+use telegraft_object_store::{
+    names::{StoredBackup, machine_of_location},
+    verdict::Verdict,
+};
 use telegraft_proto::internal::Tenure;
 use telegraft_restore::{
     points::{LogPosition, MachineArchive, format_time},
@@ -18,6 +21,7 @@ use telegraft_restore::{
 
 use super::{
     failures::{escape_line, restore_failure, unusable_backup_failure},
+    reading::warn_if_forked,
     records::describe_counts,
 };
 
@@ -27,6 +31,7 @@ use super::{
 ///
 /// If the folder cannot be read, or has no backups.
 pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
+    warn_if_forked(place).await;
     let folder = if place.is_file() {
         None
     } else {
@@ -44,25 +49,76 @@ pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
 /// Prints the ranges of the log to which one machine can be restored from the archives in `folder`, with the backups in
 /// each range, and what could not be read.
 async fn list_machine(folder: &Path, output: Output) -> Result<(), Failure> {
-    let mut table = output.table(&["origin", "from", "to", "backups"]);
+    let mut table = output.table(&["origin", "from", "to", "backups", "checked to"]);
     let mut ranges = Vec::new();
     let mut unreadable = Vec::new();
-    for past in MachineArchive::all_in(folder).await.map_err(|why| unusable_backup_failure(&why))? {
+    let mut checks = Vec::new();
+    let name = machine_of_location(&folder.file_name().unwrap_or_default().to_string_lossy());
+    for mut past in MachineArchive::all_in(folder).await.map_err(|why| unusable_backup_failure(&why))? {
+        let verdict = apply_verdict(&mut past, &name, &mut unreadable).await;
         let (found, errors) = past.ranges().await;
         unreadable.extend(errors);
+        checks.extend(verdict.as_ref().map(|verdict| check_json(&past.origin, verdict)));
         for (from, to) in found {
             let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
             let backups: Vec<String> = within.map(StoredBackup::name).collect();
-            table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
+            table.add_row([
+                past.origin.clone(),
+                from.to_string(),
+                to.to_string(),
+                backups.len().to_string(),
+                checked_to(verdict.as_ref()),
+            ]);
             ranges.push(json!({ "origin": past.origin, "from": from.json(), "to": to.json(), "backups": backups }));
         }
     }
     if output.json {
-        return output.json(&json!({ "ranges": ranges, "unreadable": unreadable }));
+        return output.json(&json!({ "ranges": ranges, "unreadable": unreadable, "checks": checks }));
     }
     output.print_table(&table);
     unreadable.iter().for_each(|why| output.line(why));
     Ok(())
+}
+
+/// Reads the verdict of the hosts' last check of an archive, takes the files out of it that were found damaged, and adds
+/// them to `unreadable`. The files of a cold storage class stay, and are only named there.
+async fn apply_verdict(past: &mut MachineArchive, name: &str, unreadable: &mut Vec<String>) -> Option<Verdict> {
+    let verdict = match Verdict::read(&past.location.parent(), &past.origin, name).await {
+        Ok(verdict) => verdict?,
+        Err(why) => {
+            unreadable.push(format!("the last check of {} cannot be read: {why:#}", escape_line(name)));
+            return None;
+        }
+    };
+    // Files that were removed since the check are not worth a line.
+    for file in past.backups.iter().map(StoredBackup::name).chain(past.segments.iter().map(|segment| segment.name())) {
+        if let Some(why) = verdict.damaged.get(&file) {
+            unreadable.push(escape_line(format!("{file} of {name} cannot be restored: {why}")));
+        } else if verdict.cold.contains(&file) {
+            unreadable.push(escape_line(format!("{file} of {name} needs an object in a cold storage class")));
+        }
+    }
+    past.backups.retain(|backup| !verdict.damaged.contains_key(&backup.name()));
+    past.segments.retain(|segment| !verdict.damaged.contains_key(&segment.name()));
+    Some(verdict)
+}
+
+/// The moment up to which a check has shown that a machine can be restored, in microseconds since the Unix epoch.
+fn checked_us(verdict: Option<&Verdict>) -> Option<u64> {
+    Some(verdict?.restorable?.until_us)
+}
+
+/// The same moment for a table.
+fn checked_to(verdict: Option<&Verdict>) -> String {
+    checked_us(verdict).map_or_else(|| if verdict.is_some() { "nothing" } else { "not yet" }.to_owned(), format_time)
+}
+
+fn check_json(origin: &str, verdict: &Verdict) -> Value {
+    let restorable = verdict.restorable.map(|it| json!({ "index": it.index, "time": format_time(it.until_us) }));
+    json!({
+        "origin": origin, "time": format_time(verdict.checked_us), "restorable": restorable, "damaged": verdict.damaged,
+        "cold": verdict.cold,
+    })
 }
 
 /// What can be restored of one machine, for the time in which it had one name.
@@ -72,6 +128,8 @@ struct RestorableMachine {
     ranges: Vec<(LogPosition, LogPosition)>,
     /// Why some files cannot be read.
     unreadable: Vec<String>,
+    /// What the hosts have found at their last check.
+    verdict: Option<Verdict>,
 }
 
 /// Reads the ranges to which the machine of `tenure` can be restored. They are empty if its group has no archive.
@@ -79,11 +137,22 @@ async fn read_restorable(written: &ClusterBackups<'_>, tenure: Tenure) -> anyhow
     let mut pasts = written.archives_of(tenure.group).await?;
     // The folder of the present name comes first. That of a former name counts only until the present one has a backup.
     pasts.sort_by_key(|(name, _)| *name != tenure.name);
-    let (ranges, unreadable) = match pasts.first() {
-        Some((_, past)) => past.ranges().await,
-        None => Default::default(),
-    };
-    Ok(RestorableMachine { tenure, ranges, unreadable })
+    let mut machine = RestorableMachine { tenure, ranges: Vec::new(), unreadable: Vec::new(), verdict: None };
+    if let Some((name, past)) = pasts.first_mut() {
+        machine.verdict = apply_verdict(past, name, &mut machine.unreadable).await;
+        let (ranges, errors) = past.ranges().await;
+        machine.ranges = ranges;
+        machine.unreadable.extend(errors);
+    }
+    Ok(machine)
+}
+
+/// The moment up to which checks have shown that all existing machines can be restored. Otherwise the number of the
+/// machines of which no check has shown that.
+fn cluster_checked_us(machines: &[RestorableMachine]) -> Result<u64, usize> {
+    let existing = machines.iter().filter(|machine| machine.tenure.until_us == 0);
+    let moments: Vec<Option<u64>> = existing.map(|machine| checked_us(machine.verdict.as_ref())).collect();
+    moments.iter().min().copied().flatten().ok_or_else(|| moments.iter().filter(|moment| moment.is_none()).count())
 }
 
 /// Says how a machine has lost the name of `tenure`; empty if it still has the name. `all` is sorted by the end of each
@@ -108,28 +177,40 @@ async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::R
     let ended = records.iter().flat_map(|records| &records.tenures).filter(|tenure| tenure.until_us > 0).cloned();
     let lines = stream::iter(present.into_iter().chain(ended)).map(|tenure| read_restorable(written, tenure));
     let lines: Vec<RestorableMachine> = lines.buffered(LISTED_AT_ONCE).try_collect().await?;
-    let mut table = output.table(&["machine", "origin", "from", "to", "note"]);
+    let mut table = output.table(&["machine", "origin", "from", "to", "checked to", "note"]);
     let mut machines = Vec::new();
-    for RestorableMachine { tenure, ranges, unreadable } in &lines {
+    for RestorableMachine { tenure, ranges, unreadable, verdict } in &lines {
         let Tenure { name, group, from_us, until_us, .. } = tenure;
         let origin = format!("{}.{group}", written.cluster);
         let time_if_known = |at: u64| (at > 0).then(|| format_time(at));
         let end = records.map(|records| describe_end(tenure, &records.tenures)).unwrap_or_default();
         let spans = ranges.iter().map(|(from, to)| [from.to_string(), to.to_string()]);
         for [from, to] in spans.chain(ranges.is_empty().then(|| ["no backup".to_owned(), String::new()])) {
-            table.add_row([escape_line(name), escape_line(&origin), from, to, end.clone()]);
+            table.add_row([
+                escape_line(name),
+                escape_line(&origin),
+                from,
+                to,
+                checked_to(verdict.as_ref()),
+                end.clone(),
+            ]);
         }
         let ranges: Vec<_> = ranges.iter().map(|(from, to)| json!({ "from": from.json(), "to": to.json() })).collect();
         machines.push(json!({
             "name": name, "origin": origin, "since": time_if_known(*from_us), "until": time_if_known(*until_us), "ranges": ranges,
-            "unreadable": unreadable,
+            "unreadable": unreadable, "check": verdict.as_ref().map(|verdict| check_json(&origin, verdict)),
         }));
     }
     let name = records.map(|records| &records.name);
     let saved = written.files.last().map(|file| format_time(file.time_us));
+    let checked = cluster_checked_us(&lines);
     if !output.json {
         let named = name.map(|name| format!(" ({})", escape_line(name))).unwrap_or_default();
         output.line(&format!("the cluster {}{named} has {count}", escape_line(written.cluster)));
+        output.line(&match checked {
+            Ok(time_us) => format!("checks have shown that all of them can be restored up to {}", format_time(time_us)),
+            Err(count) => format!("no check has shown yet that {count} of them can be restored"),
+        });
         output.line(&match records.zip(saved.as_ref()) {
             Some((records, saved)) => format!("its records of {saved} have {}\n", describe_counts(&counts(records))),
             None => "it has saved no records, so some of these machines may have been dropped\n".to_owned(),
@@ -140,6 +221,7 @@ async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::R
     }
     Ok(json!({
         "origin": written.cluster, "name": name, "records": records.map(counts), "records_time": saved, "machines": machines,
+        "checked_to": checked.ok().map(format_time),
     }))
 }
 

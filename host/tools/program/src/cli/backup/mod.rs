@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `write`, `cluster` | writing a backup, and one of many machines |
 //! | `show`, `list` | what a backup contains, and what scheduled backups can restore |
+//! | `verify` | the check of a backup, or of all in a location |
+//! | `reading` | keeps hosts from removing the backups that a command reads |
 //! | `choice` | the flags that choose among scheduled backups |
 //! | `failures` | the texts of errors |
 //! | `records` | saving and restoring the cluster's records, such as its tokens |
@@ -21,12 +23,14 @@ pub mod init;
 mod list;
 mod moment;
 pub mod projects;
+pub mod reading;
 mod records;
 mod restore_all;
 mod restore_machine;
 pub mod salvage;
 mod show;
 mod template_drift;
+mod verify;
 mod write;
 
 use std::path::PathBuf;
@@ -37,7 +41,6 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     files, machines,
-    operation::Operation,
     output::Output,
     signals::{StopSignals, unless_stopped},
     streams::stderr_line,
@@ -48,7 +51,7 @@ use telegraft_ports::{chain, input};
 use telegraft_proto::{Selector, v1::MachineInfo};
 use telegraft_restore::{
     arrival::ArrivingMachine,
-    file::{Backup, verify_file},
+    file::Backup,
     plan::{Plan, REPLICAS, RestoreInput, origin_in, replicas_for},
     points::{Point, folder_of},
     replay::Replay,
@@ -58,12 +61,13 @@ use telegraft_restore::{
 use self::{
     choice::ChoiceArgs,
     failures::{restore_failure, warn},
+    reading::with_backups_held,
     restore_all::RestoreOptions,
     restore_machine::{
         LogContinuation, ReplayedMachine, ReplayedState, RestoreTarget, drop_leftover, fetch_applied_index,
         restore_backup, restore_replayed, run_replay,
     },
-    show::{choose_machine, inspect, show},
+    show::{choose_machine, inspect},
     write::{Format, Source},
 };
 use crate::cli::{
@@ -104,9 +108,10 @@ enum BackupCommand {
         /// The place that `backups.folder` names, or a machine's folder in it; also s3://BUCKET/PREFIX
         folder: PathBuf,
     },
-    /// Read a whole backup, and check that it is complete and undamaged
+    /// Read a whole backup, or all scheduled ones, and check that they are complete and undamaged
     Verify {
-        /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input
+        /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input. Also the place that
+        /// `backups.folder` names, or a machine's folder in it
         file: PathBuf,
     },
 }
@@ -164,17 +169,17 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
             inspect(&Backup::open(file, false).await.map_err(restore_failure)?, &target.machine, output).await
         }
         (Some(BackupCommand::List { folder }), _) => list::run(folder, output).await,
-        (Some(BackupCommand::Verify { file }), _) => {
-            let contents =
-                Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(restore_failure)?;
-            show(&contents, "complete and undamaged: ", output)
-        }
+        (Some(BackupCommand::Verify { file }), _) => verify::run(file, output).await,
         (None, Some(file)) => {
             let source = args.from.as_deref().map_or(Source::Hosts { target, survivor: args.survivor }, Source::File);
             if args.from.is_some() && !target.machine.is_empty() {
                 return Err(Failure::usage("--from copies the whole backup: leave out --machine"));
             }
-            write::run(source, file, args.compress.map(Into::into), output).await
+            let writing = Box::pin(write::run(source, file, args.compress.map(Into::into), output));
+            match &args.from {
+                Some(from) => with_backups_held(from, writing).await,
+                None => writing.await,
+            }
         }
         (None, None) => Err(Failure::usage("name the file to write".to_owned())),
     }
@@ -187,7 +192,8 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     let stopped = || Failure::refused("interrupted: `telegraft machine list` shows whether anything was restored");
-    unless_stopped(Box::pin(dispatch_restore(target, args, output)), stopped).await
+    let restoring = unless_stopped(Box::pin(dispatch_restore(target, args, output)), stopped);
+    with_backups_held(&args.file, restoring).await
 }
 
 /// Chooses the kind of restore by the flags.

@@ -32,7 +32,10 @@ use self::{
     recover::{RecoverArgs, recover},
 };
 use crate::cli::{
-    backup::init::{FromArgs, InitialRestore},
+    backup::{
+        init::{FromArgs, InitialRestore},
+        reading::with_backups_held,
+    },
     moves::{STEP_INTERVAL, is_transient_error, repeat_until_done},
 };
 
@@ -189,7 +192,7 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             };
             let stopped =
                 "interrupted: run the command again. If it has created the cluster, it then says how to continue";
-            unless_stopped(Box::pin(restore), || Failure::refused(stopped)).await
+            with_backups_held(place, unless_stopped(Box::pin(restore), || Failure::refused(stopped))).await
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
         ClusterCommand::Drain(HostArgs { id }) => change_host_and_print(&connection, *id, Change::Drain, output).await,

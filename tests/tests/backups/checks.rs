@@ -1,0 +1,148 @@
+//! Hosts read their backups again, repair what they can, and report the rest.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, ensure};
+use telegraft_tests::{
+    command::{at, telegraft},
+    http,
+    polling::{PATIENCE, until},
+};
+
+use super::{
+    backups_in,
+    scheduled::{
+        expect, files, next_backup, noise, put_large, put_to, start_with_backups, until_backed_up, until_condition,
+    },
+};
+
+const OFTEN: &str = "interval = \"1s\"\nkept = 50\ncheck_interval = \"2s\"\nlog_interval = \"0s\"";
+
+/// Changes one bit in the middle of a file. Returns the file's earlier content.
+fn flip_bit(file: &Path) -> Result<Vec<u8>> {
+    let content = fs::read(file)?;
+    let mut changed = content.clone();
+    changed[content.len() / 2] ^= 1;
+    fs::write(file, changed)?;
+    Ok(content)
+}
+
+fn largest_pack(folder: &Path) -> Result<PathBuf> {
+    Ok(files(folder, ".pack").into_iter().max_by_key(|(_, bytes)| *bytes).context("there is no pack")?.0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_wrong_bit_in_the_backups_of_an_idle_machine_is_repaired_in_all_of_them() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let place = &*folder.path().to_string_lossy();
+    let main = folder.path().join("main");
+    let cluster = start_with_backups(3, place, OFTEN).await?;
+    for _ in 0..3 {
+        next_backup(&cluster, &main).await?;
+    }
+    let before = backups_in(&main)?;
+    let pack = largest_pack(&main)?;
+    let content = flip_bit(&pack)?;
+    until("the repair", PATIENCE, async || (fs::read(&pack)? == content).then_some(()).context("it differs")).await?;
+    for backup in before {
+        expect(&["backup", "verify", &backup.to_string_lossy()], 0, "undamaged").await?;
+    }
+    expect(&["backup", "verify", place], 0, "all backups are complete and undamaged").await?;
+    until("a verdict without damage", PATIENCE, async || {
+        let listed = telegraft(&["--json", "backup", "list", place]).await?.json()?;
+        let cluster = &listed["clusters"][0];
+        let damaged = cluster["machines"][0]["check"]["damaged"].as_object();
+        ensure!(cluster["checked_to"].is_string() && damaged.is_some_and(|files| files.is_empty()), "{listed}");
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_that_cannot_be_repaired_is_reported_also_after_a_restart_until_its_backups_are_gone() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let place = &*folder.path().to_string_lossy();
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(1, place, OFTEN).await?;
+    let old = next_backup(&cluster, &main).await?;
+    let pack = largest_pack(&main)?;
+    // No later backup has the chunks of the first value.
+    let new = until_backed_up(&main, put_large(&cluster, "main", 1).await?).await?;
+    flip_bit(&pack)?;
+    until_condition(&cluster, "backup_damaged", true).await?;
+
+    // With these intervals, the host knows of the damage only from the stored verdict.
+    until("the stored verdict", PATIENCE, async || {
+        expect(&["backup", "list", place], 0, &format!("{old} of main cannot be restored")).await
+    })
+    .await?;
+    cluster.kill(1)?;
+    let config = cluster.host(1)?.config();
+    let often = fs::read_to_string(&config)?;
+    fs::write(&config, often.replace(OFTEN, "kept = 50\nlog_interval = \"0s\""))?;
+    let verdicts = files(&folder.path().join("_checks"), ".json");
+    cluster.start_host(1).await?;
+    let message = until_condition(&cluster, "backup_damaged", true).await?;
+    ensure!(message.contains("can be restored up to index"), "{message}");
+    ensure!(files(&folder.path().join("_checks"), ".json") == verdicts, "the host has checked again");
+    let metrics = http::get(cluster.host(1)?.addresses().http, "/metrics").await?.body;
+    ensure!(metrics.contains("telegraft_backups_damaged 1\n"), "{metrics}");
+
+    let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
+    let offered = listed["ranges"].to_string();
+    ensure!(offered.contains(&new) && !offered.contains(&old), "{listed}");
+    expect(&["backup", "verify", place], 2, &format!("{old} cannot be restored")).await?;
+
+    cluster.kill(1)?;
+    fs::write(&config, often)?;
+    backups_in(&main)?.iter().filter(|backup| **backup < main.join(&new)).try_for_each(fs::remove_file)?;
+    cluster.start_host(1).await?;
+    until("a verdict without damage", PATIENCE, async || {
+        let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
+        ensure!(listed["checks"][0]["damaged"].as_object().is_some_and(|files| files.is_empty()), "{listed}");
+        Ok(())
+    })
+    .await?;
+    until_condition(&cluster, "backup_damaged", false).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_segment_or_whole_file_is_followed_by_an_early_backup() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    // The next regular backup is due in a day.
+    let keys = "whole_files = true\ncheck_interval = \"1s\"\nlog_interval = \"200ms\"";
+    let cluster = start_with_backups(1, folder.path(), keys).await?;
+    until_backed_up(&main, 0).await?;
+    let index = put_to(&cluster, "main", "last", noise(1, 10_000)).await?;
+    let segment = until("the segment", PATIENCE, async || {
+        let (newest, _) = files(&main, ".segment").pop_last().context("there is none")?;
+        ensure!(newest.file_name().context("no name")?.to_string_lossy()[..20].parse::<u64>()? >= index);
+        Ok(newest)
+    })
+    .await?;
+    flip_bit(&segment)?;
+    let early = main.join(until_backed_up(&main, index).await?);
+    // A name has whole seconds, and the next backup should not get the same one.
+    until("a check of that backup", PATIENCE, async || {
+        let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
+        ensure!(listed["checks"][0]["restorable"]["index"].as_u64() >= Some(index), "{listed}");
+        Ok(())
+    })
+    .await?;
+    flip_bit(&early)?;
+    until("a sound backup", PATIENCE, async || {
+        let newest = backups_in(&main)?.pop().context("there is none")?;
+        expect(&["backup", "verify", &newest.to_string_lossy()], 0, "undamaged").await
+    })
+    .await?;
+    let restored =
+        at(cluster.client(1)?, &["restore", &main.to_string_lossy(), "--at", "latest", "--into", "copy"]).await?;
+    ensure!(restored.code == 0, "{restored:?}");
+    cluster.passed()
+}

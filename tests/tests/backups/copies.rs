@@ -1,0 +1,123 @@
+//! A cluster and a copy of its disks write to the same `backups.folder`.
+
+use std::{fs, path::Path, process::Command};
+
+use anyhow::{Context, Result, ensure};
+use telegraft_tests::{
+    cluster::Cluster,
+    command::at,
+    polling::{PATIENCE, until},
+};
+
+use super::scheduled::{expect, files, next_backup, put_to, start_with_backups, until_backed_up, until_condition};
+
+const KEYS: &str = "interval = \"1s\"\nkept = 2\nlog_interval = \"200ms\"";
+
+fn kill_all(cluster: &mut Cluster) -> Result<()> {
+    cluster.ids().into_iter().try_for_each(|id| cluster.kill(id))
+}
+
+async fn start_all(cluster: &mut Cluster) -> Result<()> {
+    for id in cluster.ids() {
+        cluster.host_mut(id)?.start()?;
+    }
+    cluster.wait_for_leader().await.map(drop)
+}
+
+/// Lets a copy of all disks make `count` writes and back them up, and then puts the original disks back. The hosts stay
+/// stopped.
+async fn run_copy(cluster: &mut Cluster, main: &Path, count: usize) -> Result<()> {
+    let originals = tempfile::tempdir()?;
+    kill_all(cluster)?;
+    let copy = |from: &Path, to: &Path| {
+        ensure!(Command::new("cp").arg("-a").args([from, to]).status()?.success());
+        Ok(())
+    };
+    for id in cluster.ids() {
+        copy(&cluster.host(id)?.data_dir(), &originals.path().join(id.to_string()))?;
+    }
+    start_all(cluster).await?;
+    let mut index = 0;
+    for _ in 0..count {
+        index = put_to(cluster, "main", "order", b"test".to_vec()).await?;
+    }
+    until_backed_up(main, index).await?;
+    kill_all(cluster)?;
+    for id in cluster.ids() {
+        let data_dir = cluster.host(id)?.data_dir();
+        fs::remove_dir_all(&data_dir)?;
+        copy(&originals.path().join(id.to_string()), &data_dir)?;
+    }
+    Ok(())
+}
+
+/// Restores the newest state of `main` from a location, and returns the value of its key `order`.
+async fn restored_order(cluster: &Cluster, location: &Path, into: &str) -> Result<String> {
+    let main = location.join("main");
+    let ran = at(cluster.client(1)?, &["restore", &main.to_string_lossy(), "--at", "latest", "--into", into]).await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    let sql = "SELECT CAST(value AS TEXT) FROM pairs WHERE CAST(key AS TEXT) = 'order'";
+    let ran = at(cluster.client(1)?, &["sql", "--machine", into, "--csv", sql]).await?;
+    Ok(ran.stdout.lines().nth(1).with_context(|| format!("{ran:?}"))?.trim_matches('"').to_owned())
+}
+
+/// Checks that the original continues in a branch, also after a restart, and that both histories can be restored.
+async fn check_branch(cluster: &mut Cluster, folder: &Path) -> Result<()> {
+    until_condition(cluster, "backup_forked", true).await?;
+    ensure!(at(cluster.client(1)?, &["status"]).await?.code == 1);
+    let index = put_to(cluster, "main", "order", b"production".to_vec()).await?;
+    let branch = until("a backup in the branch", PATIENCE, async || {
+        let message = until_condition(cluster, "backup_forked", true).await?;
+        let name = message.split([' ', ',', '/']).find(|word| word.starts_with("_branch-")).context("no branch")?;
+        ensure!(!files(&folder.join(name).join("main"), ".tar").is_empty());
+        Ok(folder.join(name))
+    })
+    .await?;
+    until_backed_up(&branch.join("main"), index).await?;
+    let of_copy = files(&folder.join("main"), "");
+
+    kill_all(cluster)?;
+    start_all(cluster).await?;
+    for _ in 0..3 {
+        next_backup(cluster, &branch.join("main")).await?;
+    }
+    ensure!(files(&folder.join("main"), "") == of_copy, "the files of the copy have changed");
+    ensure!(restored_order(cluster, &branch, "original").await? == "production");
+    ensure!(restored_order(cluster, folder, "copy").await? == "test");
+    expect(&["backup", "list", &folder.to_string_lossy()], 0, "may be the backups of the copy").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_finds_a_backup_beyond_its_log_continues_in_a_branch() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(3, folder.path(), KEYS).await?;
+    next_backup(&cluster, &main).await?;
+    run_copy(&mut cluster, &main, 100).await?;
+    start_all(&mut cluster).await?;
+    check_branch(&mut cluster, folder.path()).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_whose_log_has_overtaken_that_of_its_copy_notices_the_other_entries() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(1, folder.path(), KEYS).await?;
+    next_backup(&cluster, &main).await?;
+    run_copy(&mut cluster, &main, 5).await?;
+
+    // The original makes more writes than the copy before it looks into the folder again.
+    let config = cluster.host(1)?.config();
+    let with_folder = fs::read_to_string(&config)?;
+    fs::write(&config, with_folder.replace(&format!("{:?}", folder.path()), "\"\""))?;
+    start_all(&mut cluster).await?;
+    for _ in 0..30 {
+        put_to(&cluster, "main", "order", b"production".to_vec()).await?;
+    }
+    kill_all(&mut cluster)?;
+    fs::write(&config, with_folder)?;
+    start_all(&mut cluster).await?;
+    check_branch(&mut cluster, folder.path()).await?;
+    cluster.passed()
+}
