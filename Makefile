@@ -343,6 +343,10 @@ bench-files: setup-seaweed measured ## A file of 1 GB in and out of hosts with 5
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	python3 -B benches/files.py $(SHIPPED) $(WITH_FILES)
 
+.PHONY: bench-requests
+bench-requests: setup-seaweed measured ## The requests that 1,000 idle and busy machines send to a bucket [ARGS="--machines 50"]
+	python3 -B benches/bucket_requests.py $(SHIPPED) $(WEED) --data $(TARGET_DIR)/bench $(ARGS)
+
 .PHONY: bench-soak
 bench-soak: announce $(HOSTS) ## Five minutes of hungry and hostile machines on three hosts of 512 MiB [ARGS=SECONDS] [FAST=1]
 	@$(CARGO) build --workspace --bin telegraft --example soak

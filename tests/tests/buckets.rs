@@ -329,6 +329,8 @@ async fn backups_continue_while_a_bucket_refuses_to_remove_or_overwrite_objects(
     .await?;
 
     store.server.rules().locks_objects = false;
+    // `backup verify` could not remove its announcement, which would hold up the removals until it has expired.
+    files(&folder.join("_cluster"), "reading-").keys().try_for_each(std::fs::remove_file)?;
     put_to(&cluster, "main", "small", Vec::new()).await?;
     until_removed(&locked).await?;
     until_condition(&cluster, "backup_removal_refused", false).await?;

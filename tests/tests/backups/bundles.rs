@@ -25,6 +25,8 @@ const OF_ONE_HOST: usize = 5;
 const OF_THREE_HOSTS: usize = 12;
 /// Hosts on a busy computer keep their leaders.
 const CALM_RAFT: &str = "[raft]\nelection_min = \"1s\"\nelection_max = \"2s\"\n";
+/// The location in the bucket of [`start_bucket`].
+const PLACE: &str = "s3://backups/telegraft";
 
 /// A cluster with some machines of the key-value store.
 struct Shops {
@@ -103,6 +105,16 @@ impl Shops {
         ensure!(ran.code == 0, "{ran:?}");
         Ok(())
     }
+}
+
+/// Starts a server of object storage, and gives its address to all hosts and commands from now on.
+async fn start_bucket() -> Result<Server> {
+    let server = Server::start("backups", "secret").await?;
+    set_variable("AWS_ENDPOINT_URL", format!("http://{}", server.address()));
+    set_variable("AWS_ALLOW_HTTP", "true");
+    set_variable("AWS_ACCESS_KEY_ID", "telegraft");
+    set_variable("AWS_SECRET_ACCESS_KEY", "secret");
+    Ok(server)
 }
 
 /// The files at any depth whose names have a text, sorted.
@@ -278,13 +290,8 @@ async fn each_location_gets_a_whole_archive_while_hosts_fail() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_machines_share_their_requests_and_idle_ones_need_none() -> Result<()> {
-    const PLACE: &str = "s3://backups/telegraft";
     const LOG_INTERVAL: Duration = Duration::from_secs(4);
-    let server = Server::start("backups", "secret").await?;
-    set_variable("AWS_ENDPOINT_URL", format!("http://{}", server.address()));
-    set_variable("AWS_ALLOW_HTTP", "true");
-    set_variable("AWS_ACCESS_KEY_ID", "telegraft");
-    set_variable("AWS_SECRET_ACCESS_KEY", "secret");
+    let server = start_bucket().await?;
     let tables = format!("{CALM_RAFT}[backups]\nfolder = {PLACE:?}\nlog_interval = \"{}s\"\n", LOG_INTERVAL.as_secs());
     let shops = Shops::start(Cluster::prepare(Plan { tables, ..Plan::default() }).await?, OF_THREE_HOSTS).await?;
     for key in ["one", "two", "three"] {
@@ -385,5 +392,31 @@ async fn segments_of_another_history_are_neither_trusted_nor_continued() -> Resu
     .await?;
     shops.save("in the branch", &branch).await?;
     ensure!(files_below(&folder.join("shop-0"), ".segment") == archived);
+    shops.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bundles_outlast_a_retention_period_without_harm() -> Result<()> {
+    let server = start_bucket().await?;
+    server.rules().locks_objects = true;
+    let folder = server.folder().join("backups/telegraft");
+    let shops = Shops::on_one_host(Path::new(PLACE), "interval = \"24s\"\n").await?;
+    let mut count = 0;
+    let is_refused = || server.rules().seen.iter().any(|seen| seen.refused.is_some() && seen.line.ends_with(".bundle"));
+    while !is_refused() {
+        ensure!(count < 200, "no host has tried to remove a bundle");
+        shops.save(&count.to_string(), PLACE).await?;
+        count += 1;
+    }
+    shops.run(&["restore", &format!("{PLACE}/shop-0"), "--at", "latest", "--into", "copy"]).await?;
+    ensure!(count_keys(&shops.cluster, "copy").await? == count);
+
+    server.rules().locks_objects = false;
+    until("the removal of all bundles and keys", 2 * PATIENCE, async || {
+        let left = [files_below(&folder, ".bundle"), files_below(&folder, "key-")].concat();
+        ensure!(left.is_empty(), "{left:?}");
+        Ok(())
+    })
+    .await?;
     shops.cluster.passed()
 }

@@ -24,9 +24,9 @@ use super::{
 };
 use crate::{sharing::shares_data, state::Backups};
 
-/// Number of machines with new entries from which on a round writes a bundle. For fewer, it would save little, because
-/// each also needs a key, and later a segment.
-const BUNDLED_MACHINES_MIN: usize = 4;
+/// Number of machines with new entries from which on a round writes a bundle. A single machine's segment is one request
+/// too, and needs no key.
+const BUNDLED_MACHINES_MIN: usize = 2;
 /// Time for one key or bundle after which a round counts as hanging. The other hosts have long stepped in by then.
 const STALL_LIMIT: Duration = Duration::from_mins(2);
 /// Number of log intervals for which the failure of a bundle is reported if no later round tries one.

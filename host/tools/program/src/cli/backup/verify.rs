@@ -10,7 +10,7 @@ use telegraft_cli_base::{
     output::{Output, counted},
 };
 use telegraft_object_store::{
-    Location,
+    FailureKind, Location,
     bundles::BundleCache,
     names::{StoredBackup, is_machine_folder, machine_of_location},
 };
@@ -50,24 +50,30 @@ struct CheckedLocation {
 ///
 /// If anything cannot be read, or is damaged.
 pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
-    let mut file_failure = None;
-    if !place.is_dir() {
-        match Operation::repeatable("checking the backup").wait(verify_file(place)).await {
-            Ok(contents) => return show(&contents, "complete and undamaged: ", output),
-            // In a bucket, only a request tells an object from a prefix.
-            Err(error) if matches!(Location::open(place), Ok(Location::Bucket(_))) => {
-                file_failure = Some(restore_failure(error));
-            }
-            Err(error) => return Err(restore_failure(error)),
-        }
+    let is_in_bucket = matches!(Location::open(place), Ok(Location::Bucket(_)));
+    let may_be_prefix = is_in_bucket && place.extension().is_none_or(|extension| extension != "tar");
+    if !place.is_dir() && !may_be_prefix {
+        return verify_one(place, output).await;
     }
     let checking = Box::pin(with_backups_held(place, check_location(place)));
-    match (Operation::repeatable("checking the backups").wait(checking).await, file_failure) {
-        (Ok(checked), _) if !checked.machines.is_empty() => report(&checked, output),
-        (Err(why), None) => Err(unusable_backup_failure(&why)),
-        (_, Some(failure)) => Err(failure),
-        (Ok(_), None) => Err(Failure::usage(format!("{} has no backups that a host has written", place.display()))),
+    match Operation::repeatable("checking the backups").wait(checking).await {
+        Ok(checked) if !checked.machines.is_empty() => report(&checked, output),
+        // In a bucket, only requests tell an object from a prefix.
+        Ok(_) if is_in_bucket => verify_one(place, output).await,
+        Ok(_) => Err(Failure::usage(format!("{} has no backups that a host has written", place.display()))),
+        // Credentials that may not list may still read an object.
+        Err(why) if is_in_bucket && FailureKind::of(&why) == FailureKind::Refused => {
+            let note = format!("it cannot be checked as a folder either: {why:#}");
+            verify_one(place, output).await.map_err(|failure| failure.with_note(&note))
+        }
+        Err(why) => Err(unusable_backup_failure(&why)),
     }
+}
+
+async fn verify_one(file: &Path, output: Output) -> Result<(), Failure> {
+    let contents =
+        Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(restore_failure)?;
+    show(&contents, "complete and undamaged: ", output)
 }
 
 async fn check_location(place: &Path) -> anyhow::Result<CheckedLocation> {
