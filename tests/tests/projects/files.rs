@@ -43,13 +43,13 @@ size_max = "6MiB"
 keep_deleted = "1s"
 "#;
 
-struct Papers {
-    hosts: Closed,
-    server: Server,
+pub(super) struct Papers {
+    pub hosts: Closed,
+    pub server: Server,
     backups: tempfile::TempDir,
 }
 
-fn paths_in(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
+pub(super) fn paths_in(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
@@ -58,17 +58,21 @@ fn files_below(folder: PathBuf) -> Vec<PathBuf> {
     paths_in(folder).flat_map(|path| if path.is_dir() { files_below(path) } else { vec![path] }).collect()
 }
 
-fn expect(page: Page, status: u16, text: &str) -> Result<()> {
+pub(super) fn expect(page: Page, status: u16, text: &str) -> Result<()> {
     ensure!(page.status == status && (page.body.contains(text) || page.head.contains(text)), "no {text:?}: {page:?}");
     Ok(())
 }
 
-fn text<'v>(value: &'v Value, key: &str) -> &'v str {
+pub(super) fn text<'v>(value: &'v Value, key: &str) -> &'v str {
     value[key].as_str().unwrap_or_default()
 }
 
 impl Papers {
     async fn start() -> Result<Self> {
+        Self::start_on(3).await
+    }
+
+    pub async fn start_on(hosts: u64) -> Result<Self> {
         let server = Server::start("files", SECRET).await?;
         let backups = tempfile::tempdir()?;
         let url = format!("http://{}", server.address());
@@ -80,21 +84,21 @@ impl Papers {
             backups.path().display()
         );
         let files = [("telegraft.toml", project.as_str()), ("key", key.as_str()), ("secret", secret.as_str())];
-        let papers = Self { hosts: Closed::start(3, &settings, &files).await?, server, backups };
+        let papers = Self { hosts: Closed::start(hosts, &settings, &files).await?, server, backups };
         fs::write(papers.hosts.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
         papers.run(&format!("secret set bucket --machine docs --destination {url} --file FOLDER/secret")).await?;
         papers.run("deploy FOLDER").await?;
-        for host in 1..=3 {
+        for host in 1..=hosts {
             until("uploads", PATIENCE, async || expect(papers.offer(host, "check=1", "").await?, 200, "{}")).await?;
         }
         Ok(papers)
     }
 
-    async fn run(&self, line: &str) -> Result<Value> {
+    pub async fn run(&self, line: &str) -> Result<Value> {
         self.hosts.json(1, ADMIN, line).await
     }
 
-    fn edit(&self, old: &str, new: &str) -> Result<()> {
+    pub fn edit(&self, old: &str, new: &str) -> Result<()> {
         let file = self.hosts.file("telegraft.toml");
         Ok(fs::write(&file, fs::read_to_string(&file)?.replace(old, new))?)
     }
@@ -123,7 +127,7 @@ impl Papers {
     }
 
     /// Calls a method with the id of a file, or without one for `Null`.
-    async fn call(&self, machine: &str, method: &str, file: &Value) -> Result<Page> {
+    pub async fn call(&self, machine: &str, method: &str, file: &Value) -> Result<Page> {
         let token = format!("Bearer {ADMIN}");
         let headers = [
             ("authorization", token.as_str()),
@@ -136,7 +140,7 @@ impl Papers {
     }
 
     /// Uploads and attaches a file. Returns what the module lists of it.
-    async fn attach(&self, host: u64, body: &str) -> Result<Value> {
+    pub async fn attach(&self, host: u64, body: &str) -> Result<Value> {
         let file = self.upload(host, body).await?;
         expect(self.call("docs", "Attach", &file).await?, 200, text(&file, "sha256"))?;
         self.listed(&file).await
@@ -147,17 +151,17 @@ impl Papers {
         listed["papers"].as_array().into_iter().flatten().find(|one| one["id"] == file["id"]).cloned().context("listed")
     }
 
-    async fn get(&self, host: u64, file: &Value, headers: &[(&str, &str)]) -> Result<Page> {
+    pub async fn get(&self, host: u64, file: &Value, headers: &[(&str, &str)]) -> Result<Page> {
         self.send(host, &format!("GET {}", text(file, "link")), headers, "").await
     }
 
     /// Whether the bucket has an object whose key ends like this.
-    fn has(&self, end: &str) -> bool {
+    pub fn has(&self, end: &str) -> bool {
         let mut objects = paths_in(self.server.folder().join("files/papers")).flat_map(paths_in);
         objects.any(|path| path.to_string_lossy().ends_with(end))
     }
 
-    fn backups_of(&self, machine: &str) -> Vec<PathBuf> {
+    pub fn backups_of(&self, machine: &str) -> Vec<PathBuf> {
         paths_in(self.backups.path().join(machine))
             .filter(|path| path.extension().is_some_and(|end| end == "tar"))
             .collect()
@@ -169,7 +173,7 @@ impl Papers {
     }
 
     /// Checks that a file is still there after so many listings of a prefix.
-    async fn outlasts(&self, file: &Value, prefix: &str, count: usize, why: &str) -> Result<()> {
+    pub async fn outlasts(&self, file: &Value, prefix: &str, count: usize, why: &str) -> Result<()> {
         let rounds = || self.server.rules().seen.iter().filter(|seen| seen.line.contains(prefix)).count();
         let before = rounds();
         until("the rounds", PATIENCE, async || (rounds() >= before + count).then_some(()).context("too few")).await?;
@@ -178,7 +182,7 @@ impl Papers {
     }
 
     /// Removes the backups of a machine until a file is gone.
-    async fn goes(&self, file: &Value, machine: &str) -> Result<()> {
+    pub async fn goes(&self, file: &Value, machine: &str) -> Result<()> {
         until("the removal", PATIENCE, async || {
             self.backups_of(machine).into_iter().try_for_each(fs::remove_file)?;
             ensure!(!self.has(text(file, "id")));

@@ -3,6 +3,7 @@
 mod deferrals;
 mod deploys;
 mod dev;
+mod file_keeping;
 mod files;
 mod halts;
 mod pages;

@@ -21,7 +21,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_hours(24);
 /// The leases in a project's storage.
 pub struct Leases {
     location: Location,
-    /// When each cluster's leases end, in microseconds. It has several if a renewal was interrupted.
+    /// When each cluster's leases end, in microseconds. It has several if two renewals have overlapped.
     ends_us: BTreeMap<String, Vec<u64>>,
 }
 

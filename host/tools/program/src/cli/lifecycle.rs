@@ -30,7 +30,10 @@ use telegraft_proto::v1::{
 use telegraft_wasm::{check_complexity, check_preamble};
 use tonic::Code;
 
-use crate::cli::many::{self, MachineReport, Selection};
+use crate::cli::{
+    many::{self, MachineReport, Selection},
+    uploaded_files::may_have_files,
+};
 
 /// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a
 /// second.
@@ -172,10 +175,17 @@ pub fn read_checked_module(file: &Path) -> Result<Bytes, Failure> {
 ///
 /// Returns the cluster's refusal.
 pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    if args.replace && may_have_files(&connection, &args.to).await {
+        let RenameArgs { name, to, .. } = args;
+        stderr_line(format_args!(
+            "warning: if {to} has uploaded files that {name} has not got from a backup, replacing it ends their links, \
+             and hosts later remove their bytes: see docs/modules/files.md"
+        ));
+    }
     if args.replace && !args.yes {
         confirm_replacement(&args.to).await?;
     }
-    let connection = target.connect().await?;
     if args.replace {
         return print_machines(&[replace(&connection, &args.name, &args.to, args.force).await?], output);
     }

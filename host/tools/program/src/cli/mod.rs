@@ -25,6 +25,7 @@ mod rules;
 mod serve;
 mod sql;
 mod sql_write;
+mod uploaded_files;
 mod webhook;
 
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};

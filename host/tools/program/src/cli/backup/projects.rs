@@ -18,7 +18,10 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::failures::{escape_line, warn};
-use crate::cli::many::{Selection, abbreviate_names};
+use crate::cli::{
+    many::{Selection, abbreviate_names},
+    uploaded_files::may_have_files,
+};
 
 /// How long a backup waits for the list of projects. The wait is short, because the backup of one machine must also
 /// work while the directory has no majority.
@@ -40,17 +43,7 @@ pub async fn note_unsaved_files(connection: &Connection) {
 
 /// Warns that an import over a machine loses its uploaded files, unless the cluster says that it takes none.
 pub async fn warn_of_lost_files(connection: &Connection, machine: &str) {
-    let cluster = connection.to_machine("");
-    let takes_files = |project: &Project| {
-        project.current.as_ref().is_some_and(|current| current.files.is_some())
-            && project.machines.iter().any(|selector| Selector(selector).covers(machine))
-    };
-    let may_have_files = match cluster.projects().list(cluster.request(ListProjects {})).await {
-        Ok(listed) => listed.into_inner().projects.iter().any(takes_files),
-        // Older hosts have no projects.
-        Err(status) => status.code() != Code::Unimplemented,
-    };
-    if may_have_files {
+    if may_have_files(connection, machine).await {
         warn(&format!(
             "an import has no uploaded files, not even that of an export. If {machine} has any, replacing it ends their \
              links, and hosts later remove their bytes. `telegraft backup` and `restore` keep them: see docs/modules/files.md"
