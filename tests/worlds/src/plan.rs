@@ -46,7 +46,7 @@ pub struct Plan {
     /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
-    /// Draw no deferred machines, canceled revisions or rolling restarts, as for a program below feature level 13
+    /// Draw no deferred machines, canceled revisions or rolling restarts, and check no conditions, as for a program below feature level 13
     #[arg(long)]
     pub no_deferrals: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -219,6 +219,8 @@ pub enum Operation {
     CancelDeploy,
     /// Restarts hosts behind a load balancer, each as soon as `status --may-stop` allows it
     RollingRestart,
+    /// Makes one controller of one host hang or fail
+    BreakController,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -307,6 +309,8 @@ pub enum Feature {
     CanceledRevision,
     AllowedStop,
     RefusedStop,
+    ReportedFailingMachine,
+    MovedDuty,
 }
 
 impl Load {
@@ -347,7 +351,7 @@ impl Operation {
                 None
             }
             O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify => None,
-            O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks => None,
+            O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks | O::BreakController => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
         }
@@ -387,7 +391,7 @@ impl Operation {
     /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
-            || self == Self::SlowLinks
+            || matches!(self, Self::SlowLinks | Self::BreakController)
     }
 
     /// Whether it waits for the cluster to move replicas by itself.

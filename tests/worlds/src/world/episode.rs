@@ -4,8 +4,10 @@ use anyhow::Result;
 
 use super::{
     cast::Cast,
+    conditions,
     faults::Faults,
     hosts::{HEAL_AFTER, Hosts},
+    operator::Operator,
     stage::Stage,
 };
 use crate::plan::Fault;
@@ -13,6 +15,7 @@ use crate::plan::Fault;
 pub struct Episode<'a> {
     pub stage: &'a Stage,
     pub hosts: &'a Hosts,
+    pub operator: &'a Operator,
     pub faults: &'a Faults,
     pub fault: Fault,
     pub cast: Cast,
@@ -43,7 +46,21 @@ impl Episode<'_> {
         self.end_fault().await.map(|()| done)
     }
 
+    /// Checks that a machine which the fault keeps from serving has a condition.
+    pub async fn check_conditions(&self) -> Result<()> {
+        if !self.hosts.has_conditions() {
+            return Ok(());
+        }
+        let members = self.hosts.members();
+        let mut untouched = self.faults.harm().untouched;
+        untouched.retain(|host| members.contains(host));
+        let host = self.stage.pick(if untouched.is_empty() { &members } else { &untouched });
+        conditions::check_failing_machines(self.stage, self.operator, host).await
+    }
+
+    /// Does that, and ends the fault.
     pub async fn end_fault(&self) -> Result<()> {
+        self.check_conditions().await?;
         self.faults.end()?;
         if self.fault == Fault::Full {
             // The hosts learn of each other's free space.

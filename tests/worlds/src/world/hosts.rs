@@ -60,6 +60,8 @@ struct Host {
     engine: u32,
     /// The text of its test conditions.
     conditions: String,
+    /// A further line of them, which breaks one of its controllers.
+    controller_fault: String,
     /// Whether it is a cluster of its own, which joins nobody and writes no backups.
     is_apart: bool,
     is_filling: bool,
@@ -78,6 +80,8 @@ pub struct Hosts {
     simulates_disks: bool,
     /// The intervals of the check of stored states from which a host draws; none for a program without it.
     check_intervals_ms: &'static [u64],
+    /// Whether the program's `status` lists conditions.
+    has_conditions: bool,
     has_damage: Cell<bool>,
     /// Number of zones; 0 if the hosts have none.
     zones: u8,
@@ -241,6 +245,7 @@ impl Hosts {
                 true => &[3_000],
                 false => &[5_000, 15_000, 30_000],
             },
+            has_conditions: !plan.no_deferrals,
             has_damage: Cell::new(false),
             zones,
             replicas: script.replicas(),
@@ -342,7 +347,20 @@ impl Hosts {
         let free =
             if is_full { Some(0) } else { self.with(host, |host| host.is_filling).then_some(FILLING_FREE_BYTES) };
         let free = free.map(|bytes| format!("\nfree_bytes = {bytes}")).unwrap_or_default();
-        Ok(fs::write(conditions_file(host), self.with(host, |host| host.conditions.clone()) + &free)?)
+        let others = self.with(host, |host| format!("{}{}", host.conditions, host.controller_fault));
+        Ok(fs::write(conditions_file(host), others + &free)?)
+    }
+
+    /// Gives the named controller of a host a fault, such as `hang`, or ends that. Not for a host whose disk is full.
+    pub fn set_controller_fault(&self, host: u8, fault: Option<(&str, &str)>) -> Result<()> {
+        self.stage.note(format_args!("host {host} has the broken controller {fault:?}"));
+        let line = fault.map(|(name, fault)| format!("\ncontrollers.{name} = '{fault}'")).unwrap_or_default();
+        self.with(host, |host| host.controller_fault = line);
+        self.set_full(host, false)
+    }
+
+    pub fn has_conditions(&self) -> bool {
+        self.has_conditions
     }
 
     /// Says whether a host is short of space, also between faults.

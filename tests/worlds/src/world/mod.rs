@@ -29,6 +29,7 @@
 //! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
 //! | `faults.rs`, `episode.rs` | its fault, and when that begins and ends |
+//! | `conditions.rs` | the conditions that must hold during the fault, and end after it |
 //! | `operations.rs` | the operations on names, hosts and tenants |
 //! | `trade.rs`, `restores.rs`, `copies.rs`, `disasters.rs` | those on the shops |
 //! | `repairs.rs` | those on machines of their own |
@@ -41,6 +42,7 @@
 //! | `slow_links.rs` | round trips of seconds |
 //! | `zones.rs` | machines that are created while a zone restarts |
 //! | `growth.rs` | a machine that outgrows its disks |
+//! | `controllers.rs` | a controller that hangs or fails |
 //! | `restarts.rs` | rolling restarts behind a load balancer |
 
 mod advice;
@@ -51,6 +53,8 @@ mod cabinet;
 mod cast;
 mod certificates;
 mod clients;
+mod conditions;
+mod controllers;
 mod copies;
 mod crowd;
 mod desk;
@@ -293,15 +297,18 @@ impl World {
     }
 
     async fn play(&self, episodes: &[(Operation, Fault)]) -> Result<()> {
-        let Self { stage, hosts, faults, operations, .. } = self;
+        let Self { stage, hosts, faults, operations, operator, .. } = self;
         for (number, (operation, fault)) in episodes.iter().copied().enumerate() {
             if number > 0 && operation.relies_on_placement() {
                 self.operator.until_healed().await?;
             }
             let title = format!("{}{WITH}{}", name(&operation), name(&fault));
             stage.note(format_args!("{EPISODE}{title}"));
-            let episode = Episode { stage, hosts, faults, fault, cast: operations.cast() };
-            self.play_one(operation, &episode).await.context(title)?;
+            let episode = Episode { stage, hosts, operator, faults, fault, cast: operations.cast() };
+            self.play_one(operation, &episode).await.context(title.clone())?;
+            if hosts.has_conditions() {
+                conditions::until_cleared(operator).await.context(title)?;
+            }
         }
         Ok(())
     }
@@ -342,6 +349,7 @@ impl World {
             Operation::MigrateTightly => Growth::prepare(episode, operator).await?.migrate_tightly().await?,
             Operation::RunOutOfSpace => Growth::prepare(episode, operator).await?.run_out_of_space().await?,
             Operation::RollingRestart => restarts::play(episode, operator, &self.idlers).await?,
+            Operation::BreakController => controllers::play(episode, operator).await?,
             Operation::RollBack => vault(3).await?.roll_back().await?,
             Operation::DamageChunk => vault(3).await?.damage_chunk().await?,
             Operation::LackSpace => vault(3).await?.lack_space().await?,

@@ -102,7 +102,8 @@ pub async fn replicas_at(host: u8) -> Result<Vec<MachineStatus>> {
     Ok(status.machines.into_iter().filter(|one| one.wanted_voters.contains(&status.host_id)).collect())
 }
 
-async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
+/// The Raft group of each machine, as a host lists them.
+pub async fn groups_at(host: u8) -> Result<BTreeMap<String, u64>> {
     let mut machines = MachinesClient::new(channel(host).await?);
     let request = as_admin(ListMachines::default())?;
     Ok(machines.list(request).await?.into_inner().machines.into_iter().map(|one| (one.name, one.group)).collect())

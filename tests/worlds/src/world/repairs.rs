@@ -63,6 +63,7 @@ pub async fn lose_majority(episode: &Episode<'_>, operator: &Operator, recovers:
         operator.until_gone(FRAIL, &drop).await?;
     }
     stage.occurs(if recovers { Feature::RecoveredMachine } else { Feature::Forced });
+    episode.check_conditions().await?;
     hosts.members.borrow_mut().extend(lost);
     episode.faults.end()?;
     operator.until_healthy().await?;
