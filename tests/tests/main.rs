@@ -13,6 +13,7 @@ mod chat;
 mod cli;
 mod clocks;
 mod connections;
+mod controllers;
 mod copies;
 mod damage;
 mod demo;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use telegraft_config::settings::Settings;
-use telegraft_server_access::issuers::Issuers;
+use telegraft_server_access::credentials::Authenticator;
 use telegraft_server_api::Features;
 use telegraft_server_backups::Backups;
 use telegraft_server_calls::Calls;
@@ -21,7 +21,7 @@ use telegraft_server_signin::SignIn;
 /// needs.
 pub fn create(
     settings: &Settings,
-    issuers: Arc<Issuers>,
+    authenticator: Arc<Authenticator>,
     keys: Arc<KeyFile>,
 ) -> anyhow::Result<(Vec<Arc<dyn Feature>>, Features)> {
     let http = Arc::new(Sender::default());
@@ -35,7 +35,7 @@ pub fn create(
     let all: Vec<Arc<dyn Feature>> = vec![
         Arc::new(HealingFeature::default()),
         backups.clone(),
-        Arc::new(Access(issuers)),
+        Arc::new(Access(authenticator)),
         certificates,
         Arc::new(Rollouts),
         deployments.clone(),

@@ -1,4 +1,4 @@
-//! A running host. This crate starts and stops it (`lifecycle`, `shutdown`), and wires the crates in the folders below
+//! A running host. This crate starts and stops it (`lifecycle`, `port_server`, `shutdown`), and wires the crates in the folders below
 //! it, which are its layers and its `features`. ARCHITECTURE.md has a picture of them. `log_filter` knows their
 //! released names.
 //!
@@ -11,6 +11,7 @@ mod data_folder;
 mod features;
 mod lifecycle;
 mod log_filter;
+mod port_server;
 mod shutdown;
 
 pub use telegraft_server_access::jwt::{Keys as JwtKeys, UnverifiedJwt as ClaimedByJwt};

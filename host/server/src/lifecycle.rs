@@ -16,46 +16,50 @@ use telegraft_server_access::{credentials::Authenticator, guard::Guard};
 use telegraft_server_api::{RelayedCalls, Services, waiting::WaitingServers, web::Web};
 use telegraft_server_backups::archive::rest::Archiver;
 use telegraft_server_base::{
-    admission::pressure,
     disk::diagnosis,
     process::{
         faults::{Fault, Faults, spawn_task},
         panics, priority,
         signals::{StopSignal, exit_at_once},
+        simulated::SimulatedConditions,
         systemd,
     },
-    telemetry::{slow, stderr, traces},
+    telemetry::{slow, stderr},
 };
 use telegraft_server_cluster::{
     activations::module_collector,
     balance,
-    machines::{Machines, copies, directory_data, directory_log, engines, follow, restores, sealing},
+    machines::{Machines, background},
     membership::{
-        displaced_folder, duplicates,
+        displaced_folder::DisplacementWatch,
+        duplicates,
         hosts::Hosts,
         joining::{JoinContext, Restart, become_member, check_folder, own_address, own_record, until_folder_replaced},
         migration,
         newcomer::Newcomer,
-        successor,
+        own_record::OwnRecord,
+        recovery_end::RecoveryEnd,
+        successor::{self, ReplacementDue},
     },
     modules::instances,
-    snapshots::{scrubber, take},
+    snapshots,
     stop_check::startup,
 };
 use telegraft_server_controllers::Controllers;
 use telegraft_server_member::{
-    calling::{certificate_names, round_trips},
+    calling::certificate_names,
     folder::{
         folder_lock::FolderLock,
         identity::{Identity, Recovery},
     },
-    host::{condition, state::HostState},
+    host::state::HostState,
 };
-use telegraft_server_monitoring::{http, samples};
+use telegraft_server_monitoring::http;
 use telegraft_server_outside::keys::KeyFile;
 use telegraft_server_replica::{
     ReplicaServices,
     group::{damage::DamageTracker, groups::Groups, moves::MoveLimiter},
+    integrity::log_checks::LogChecks,
     members,
     messages::roster::Roster,
     process::{
@@ -65,7 +69,7 @@ use telegraft_server_replica::{
     },
     records::guests,
     routing::forward::Forwarder,
-    snapshots::fetch::SnapshotFetcher,
+    snapshots::{fetch::SnapshotFetcher, fetch_modules::MissingModules},
     start,
     tasks::{Pools, log::LogThread},
 };
@@ -80,7 +84,9 @@ use tokio::{
 
 use crate::{
     data_folder::{change_identity, open_log, open_subfolders},
-    features, shutdown,
+    features,
+    port_server::PortServer,
+    shutdown,
 };
 
 /// How long calls under way may take to end after a fault, and how long the last steps of any stop may take.
@@ -157,14 +163,15 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListe
 /// replicas, and serves from when the machine `main` runs until it stops.
 async fn run(mut settings: Settings) -> anyhow::Result<()> {
     raise_open_files();
-    let mut stop = StopSignal::listen().context("cannot listen for signals")?;
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
+    let mut stop = StopSignal::listen(faults.clone()).context("cannot listen for signals")?;
+    SimulatedConditions::follow(faults.clone());
     let controllers = Controllers::new(faults.clone());
-    let (authenticator, keys) = read_credentials(&settings).await?;
+    let (authenticator, keys) = read_credentials(&settings, &controllers).await?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (Listeners { client, peer, http }, listeners) = bind_ports(&settings).await?;
-    let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
+    let ports = Arc::new(Ports::new(&settings).with_tls(&settings, &controllers)?);
     let mut lock = FolderLock::acquire(&settings.data_dir)?;
     // From here on, no disk that is mounted at the configured path can take the locked folder's place.
     settings.data_dir = lock.path().to_owned();
@@ -227,10 +234,10 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         host.finish_recovery(recovery);
     }
     let peers = ConnectionAcceptor::new(peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE_LIMIT);
-    let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
+    let peer_server = PortServer::start("peer", &host.faults, listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
         () = host.until_main(&newcomer) => {}
-        () = successor::until_replacement_due(&host.services.machines) => return host.stop(true).await.and(Err(Restart.into())),
+        () = host.replacement_due.wait() => return host.stop(true).await.and(Err(Restart.into())),
         () = newcomer.report_waiting(systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
@@ -280,16 +287,20 @@ fn raise_open_files() {
 }
 
 /// Reads the files with tokens and keys. A host that cannot use them must end before it joins or founds a cluster.
-async fn read_credentials(settings: &Settings) -> anyhow::Result<(Arc<Authenticator>, Arc<KeyFile>)> {
+async fn read_credentials(
+    settings: &Settings,
+    controllers: &Controllers,
+) -> anyhow::Result<(Arc<Authenticator>, Arc<KeyFile>)> {
     let keys = KeyFile::from_settings(settings);
     keys.reload().await?;
-    Ok((Authenticator::start(settings, keys.clone())?, keys))
+    Ok((Authenticator::start(settings, keys.clone(), controllers)?, keys))
 }
 
 /// A host whose threads and tasks run.
 struct RunningHost {
     services: Services,
     log_thread: JoinHandle<()>,
+    replacement_due: ReplacementDue,
     faults: Faults,
 }
 
@@ -307,20 +318,18 @@ impl RunningHost {
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
         open_subfolders(&host)?;
         let crashes = watch_crashes(&settings.data_dir)?;
-        authenticator.issuers.store_keys();
-        let compiler = instances::start(settings, &faults)?;
-        start_telemetry(&host, &faults)?;
+        authenticator.start_as_member(&host, &controllers);
+        let compiler = instances::start(settings, &controllers)?;
+        start_telemetry(&host);
         let damage = Arc::<DamageTracker>::default();
         let (logs, writer) = open_log(&host, damage.clone(), identity.has_log)?;
         let timed = host.clone();
         let (log, log_thread) = LogThread::start(writer, faults.clone(), move |time| timed.delays.record_sync(time))?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
-        spawn_task("memory", faults.clone(), pressure::run_memory_monitor());
-        spawn_task("idle machines", faults.clone(), pools.open_machines.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
-        spawn_task("condition", faults.clone(), condition::run_condition_monitor(host.clone()));
-        spawn_task("data folder", faults.clone(), displaced_folder::stop_when_displaced(host.clone(), faults.clone()));
+        telegraft_server_member::start_controllers(&host, &controllers)?;
+        controllers.start(DisplacementWatch::new(host.clone(), faults.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
@@ -336,42 +345,28 @@ impl RunningHost {
             crashes,
             damage,
             moves,
+            log_checks: LogChecks::new(host.clone()),
         };
-        let (all_features, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
+        shared.start_controllers(&controllers);
+        let (all_features, features) = features::create(settings, authenticator.clone(), keys)?;
         let machines = Machines::start(shared, logs, compiler.clone(), controllers, all_features)?;
-        let directory = &machines.directory.replica;
-        spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
-        spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
-        let directory = directory.writes.clone();
+        let directory = machines.directory.replica.writes.clone();
         let hosts = Hosts::new(machines.clone());
-        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
-        spawn_task("confirmations", faults.clone(), machines.directory.clone().serve_confirmations());
-        spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
-        spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
-        spawn_task("leaders", faults.clone(), balance::run_leader_balancer(machines.clone()));
-        spawn_task("snapshots", faults.clone(), take::run_snapshot_task(machines.clone()));
-        spawn_task("stored states", faults.clone(), scrubber::run_scrubber(machines.clone()));
-        spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-        spawn_task("directory's log", faults.clone(), directory_log::run_directory_compaction(machines.clone()));
-        spawn_task("unneeded modules", faults.clone(), module_collector::run_module_cleanup(machines.clone()));
-        spawn_task("compiled modules", faults.clone(), module_collector::run_compiled_code_cleanup(machines.clone()));
+        telegraft_server_monitoring::start_controllers(&machines);
+        balance::start_controller(&machines);
+        snapshots::start_controllers(&machines);
+        module_collector::start_controllers(&machines);
+        let replacement_due = successor::start_controller(&machines);
         let accepting = machines.clone();
         let accept =
             move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.running.accept_snapshot(group, info, files);
-        let fetches = SnapshotFetcher::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
-        spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
-        spawn_task("engines", faults.clone(), engines::run_engine_changes(machines.clone(), fetches.clone()));
+        let fetches = SnapshotFetcher::new(host.clone(), machines.shared.groups.clone(), Arc::new(accept));
+        machines.controllers.start(MissingModules(fetches.clone()));
+        background::start(&machines, fetches.clone());
         let own = own_record(settings, &host.address, host.folder_id);
         let creation = (host.id() == host.member.founder && identity.recovery.is_none())
             .then(|| create_cluster(&host, own.clone()));
-        let started = machines.clone();
-        let own_record_task = hosts.clone().maintain_own_record(own, creation);
-        spawn_task("known", faults.clone(), async move {
-            // The founder would take a withheld directory for one that it has yet to create.
-            started.until_directory_is_published().await;
-            drop(started);
-            own_record_task.await;
-        });
+        machines.controllers.start(OwnRecord { directory: machines.directory.clone(), record: own, creation });
         let for_others = RelayedCalls::default();
         let guard = Guard::new(authenticator, &host);
         let services = Services {
@@ -386,20 +381,17 @@ impl RunningHost {
             relayed_calls: for_others,
             fetches,
         };
-        Ok(Self { services, log_thread, faults })
+        Ok(Self { services, log_thread, replacement_due, faults })
     }
 
     /// Removes the hosts from the directory that were given up by `telegraft cluster recover`.
     fn finish_recovery(&self, recovery: Recovery) {
-        let Services { host, hosts, .. } = &self.services;
+        let Services { host, machines, .. } = &self.services;
         let host = host.clone();
-        let hosts = hosts.clone();
-        spawn_task("recovery", self.faults.clone(), async move {
-            hosts.remove_lost(&recovery.lost_hosts).await;
-            if let Err(error) = change_identity(&host.settings, |known| known.recovery = None) {
-                // The next start does it again.
-                tracing::warn!(error = chain(&*error), "the end of the recovery cannot be recorded");
-            }
+        machines.controllers.start(RecoveryEnd {
+            directory: machines.directory.clone(),
+            lost_hosts: recovery.lost_hosts,
+            record_end: Arc::new(move || change_identity(&host.settings, |known| known.recovery = None)),
         });
     }
 
@@ -412,7 +404,7 @@ impl RunningHost {
                     return;
                 }
                 newcomer.set_wait_reason(format!("this host cannot start yet, and tries again: {failed}"));
-            } else if let Some(rebuilds) = self.services.machines.directory_rebuild_message() {
+            } else if let Some(rebuilds) = self.services.machines.directory.rebuild_message() {
                 newcomer.set_wait_reason(rebuilds);
             }
             tokio::time::sleep(INTERVAL).await;
@@ -427,7 +419,7 @@ impl RunningHost {
         http: TcpListener,
         mut faults: mpsc::UnboundedReceiver<Fault>,
         mut stop_signal: StopSignal,
-        peer_server: tokio::task::JoinHandle<anyhow::Result<()>>,
+        peer_server: PortServer,
     ) -> anyhow::Result<()> {
         let (stop_servers, stopped) = watch::channel(());
         let Services { host, machines, features, .. } = &self.services;
@@ -437,8 +429,8 @@ impl RunningHost {
         let clients = ConnectionAcceptor::new(client, host.ports.client.clone(), listen::FIRST_BYTE_LIMIT);
         let monitoring = ConnectionAcceptor::new(http, host.ports.http.clone(), listen::MONITORING_IDLE_LIMIT);
         let servers = [
-            tokio::spawn(listen::serve_clients(clients, routes, stopped.clone())),
-            tokio::spawn(listen::serve_http(monitoring, router, stopped)),
+            PortServer::start("client", &self.faults, listen::serve_clients(clients, routes, stopped.clone())),
+            PortServer::start("http", &self.faults, listen::serve_http(monitoring, router, stopped)),
         ];
         log_start(host);
         spawn_task("startup", self.faults.clone(), startup::advance(machines.clone()));
@@ -446,8 +438,8 @@ impl RunningHost {
         let (mut fault, must_restart) = tokio::select! {
             () = stop_signal.wait() => (None, false),
             fault = faults.recv() => (fault, false),
-            () = successor::until_replacement_due(machines) => (None, true),
-            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready_reason()) => (None, false),
+            () = self.replacement_due.wait() => (None, true),
+            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.checks.not_ready_reason()) => (None, false),
         };
         if fault.is_none() {
             let report = async {
@@ -488,7 +480,7 @@ impl RunningHost {
         drop(stop_servers);
         features.subscriptions.close();
         let ended = async {
-            futures::future::join_all(servers).await;
+            futures::future::join_all(servers.map(PortServer::until_end)).await;
             shutdown::answer_forwarded(&self.services, has_led).await;
         };
         let grace = if fault.is_none() { host.settings.shutdown.grace } else { STOP_GRACE };
@@ -513,7 +505,7 @@ impl RunningHost {
             let replicas = services.machines.running.replicas();
             replicas.iter().for_each(|replica| replica.end_turns());
             replicas.iter().for_each(|replica| replica.stop());
-            services.machines.shared().log.stop();
+            services.machines.shared.log.stop();
             // A panic has been reported as a fault already.
             let _ = log_thread.join();
         });
@@ -542,15 +534,9 @@ fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
 }
 
 /// Starts what the host records about its own work.
-fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()> {
+fn start_telemetry(host: &HostState) {
     slow::set_threshold(host.settings.telemetry.slow_time);
     guests::set_directory(host.directory.subscribe());
-    spawn_task("round trips", faults.clone(), round_trips::run_round_trip_probes(host.clone()));
-    spawn_task("samples", faults.clone(), samples::run_sampler(host.clone()));
-    if let Some(export) = traces::start(&host.settings.telemetry, &host.member.cluster, host.id())? {
-        spawn_task("traces", faults.clone(), export);
-    }
-    Ok(())
 }
 
 /// The first command of the directory, which creates the cluster.

@@ -12,9 +12,10 @@ const RENAMED_TARGETS: &[(&str, &str)] = &[
     ("telegraft_server_access::fetched", "telegraft_server_access::issuer_keys"),
     ("telegraft_server_access::watched", "telegraft_server_access::credential_files"),
     ("telegraft_server_api::front::observed", "telegraft_server_api::front::call_telemetry"),
+    ("telegraft_server_backups::status", "telegraft_server_controllers::runner"),
     ("telegraft_server_certificates::served", "telegraft_server_certificates::certificate_sync"),
     ("telegraft_server_cluster::activations::unneeded", "telegraft_server_cluster::activations::module_collector"),
-    ("telegraft_server_cluster::snapshots::check", "telegraft_server_cluster::snapshots::scrubber"),
+    ("telegraft_server_cluster::snapshots::check", "telegraft_server_cluster::snapshots::scrub"),
     ("telegraft_server_replica::blocked", "telegraft_server_replica::blocked_leaders"),
 ];
 

@@ -63,7 +63,7 @@ async fn until_no_writes_arrive(machines: &Machines) {
         || machines.running.replicas().iter().map(|replica| replica.group.positions.all_forwarded.get()).sum::<u64>();
     let mut arrivals = count_arrivals();
     let mut quiet_since = Instant::now();
-    while quiet_since.elapsed() < machines.shared().host.settings.raft.heartbeat {
+    while quiet_since.elapsed() < machines.host.settings.raft.heartbeat {
         // A host that does not lead answers at once, so such a write is hardly ever seen under way.
         let arrivals_before = std::mem::replace(&mut arrivals, count_arrivals());
         if has_unanswered_writes(machines) || arrivals != arrivals_before {

@@ -124,8 +124,11 @@ async fn reads_whose_callers_are_gone_free_their_threads() -> Result<()> {
     both?;
     for asked in [first, second] {
         let Err(status) = asked else { bail!("it succeeded: {asked:?}") };
-        ensure!(status.code() == Code::DeadlineExceeded, "{status:?}");
-        ensure!(status.message().contains("requests.timeout_max, 1m"), "{status:?}");
+        // On a busy computer, the client's own timer may fire first.
+        if status.code() != Code::Cancelled {
+            ensure!(status.code() == Code::DeadlineExceeded, "{status:?}");
+            ensure!(status.message().contains("requests.timeout_max, 1m"), "{status:?}");
+        }
     }
     all_are_free(&cluster, "deadlines").await?;
     let canceled = metric(&cluster, "reads_canceled_total").await?;

@@ -147,10 +147,11 @@ impl Alert {
         Ok(Some(Self { name, kind, severity, defers_to_metric_alert: true }))
     }
 
-    /// When the alert fires, for the manual.
+    /// When the alert fires, for the manual. Adds its severity if a released rule gives it another than its kind's.
     pub fn delay_text(&self) -> String {
         let delay = self.kind.alert_after;
-        if delay.is_zero() { "at once".to_owned() } else { format!("after {}", prometheus_duration(delay)) }
+        let time = if delay.is_zero() { "at once".to_owned() } else { format!("after {}", prometheus_duration(delay)) };
+        if self.severity == self.kind.severity.name() { time } else { format!("{time}, as {}", self.severity) }
     }
 
     fn write_rule(&self, rules: &mut String) -> Result<()> {

@@ -15,7 +15,7 @@ use telegraft_tests::{
 use tokio::process::Command;
 
 use super::{Desk, PROJECT};
-use crate::access::closed::{ADMIN, refused};
+use crate::access::closed::{ADMIN, Closed, refused};
 
 /// The number, kind and state of each revision that `--status` lists.
 pub(super) fn listed(status: &Value) -> Vec<String> {
@@ -305,4 +305,25 @@ async fn of_two_deployments_at_once_one_waits_or_is_refused() -> Result<()> {
     assert_eq!(versions(&desk, &["old"]).await?.as_bytes(), [last; 2]);
     desk.serves(last).await?;
     desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_lacks_the_key_of_a_revision_leaves_it_to_another_host() -> Result<()> {
+    let old_key = "ab".repeat(32);
+    let both_keys = format!("{}\n{old_key}", "cd".repeat(32));
+    let project = "name = \"shop\"\n[machines.orders]\nmodule = \"kv.wasm\"\nsecrets.pay.variable = \"PAY_KEY\"\n";
+    let files = [("telegraft.toml", project), ("old.key", old_key.as_str()), ("both.key", both_keys.as_str())];
+    let mut hosts = Closed::start(3, "[secrets]\nkey_file = \"FOLDER/old.key\"", &files).await?;
+    // Host 1 has founded the cluster and leads the directory. Only the others get the new key.
+    for id in [2, 3] {
+        let config = hosts.cluster.host(id)?.config();
+        fs::write(&config, fs::read_to_string(&config)?.replace("old.key", "both.key"))?;
+        hosts.cluster.kill(id)?;
+        hosts.cluster.host_mut(id)?.start()?;
+        until("the host's return", PATIENCE, async || hosts.json(id, ADMIN, "machine list").await).await?;
+    }
+    process::set_variable("PAY_KEY", "the-key-for-payments");
+    hosts.json(2, ADMIN, "deploy FOLDER").await?;
+    hosts.cluster.host(1)?.until_logged("the controller revisions fails").await?;
+    hosts.cluster.passed()
 }

@@ -37,7 +37,7 @@ impl Visit<'_> for IdiomFinder {
     fn visit_signature(&mut self, signature: &Signature) {
         for parameter in &signature.inputs {
             if let FnArg::Typed(typed) = parameter
-                && matches!(*typed.pat, Pat::Tuple(_))
+                && matches!(&*typed.pat, Pat::Tuple(tuple) if !tuple.elems.is_empty())
             {
                 self.report(parameter, "take separate parameters, or a struct with named fields");
             }

@@ -8,4 +8,4 @@ mod peers;
 mod public;
 mod renewal;
 mod roles;
-mod site;
+pub mod site;

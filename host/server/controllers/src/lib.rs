@@ -17,6 +17,7 @@
 //! | `schedule`, `steps` | when each key is due; the steps that are running |
 //! | `ownership`, `handover` | which work is this host's; when it passes a duty on |
 //! | `record` | successes and failures, as operators see them |
+//! | `simulated` | the faults that tests inject |
 
 #![forbid(unsafe_code)]
 
@@ -28,6 +29,7 @@ mod record;
 mod registry;
 mod runner;
 mod schedule;
+mod simulated;
 mod spec;
 mod steps;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! A controller's successes and failures. Its task writes them, and `telegraft status` and the metrics read them.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use parking_lot::Mutex;
 use telegraft_conditions::{Condition, Kind, Subject};
@@ -178,5 +178,24 @@ impl<K: Ord + Clone + Send> AnyRecord for Mutex<Record<K>> {
             Condition::new(record.kind, failure.subject.clone(), record.describe(failure)).since(failure.since)
         };
         failures.map(condition).collect()
+    }
+}
+
+/// The records of all controllers of a host, by their names. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Records(pub(crate) Arc<Mutex<BTreeMap<&'static str, Arc<dyn AnyRecord>>>>);
+
+impl Records {
+    /// What operators see of each controller, in the order of the names.
+    pub(crate) fn statuses(&self) -> Vec<ControllerStatus> {
+        self.0.lock().values().map(|record| record.status()).collect()
+    }
+
+    /// Whether a duty that does not fail is in the middle of a step.
+    pub(crate) fn has_working_duty(&self) -> bool {
+        let is_working = |status: &ControllerStatus| {
+            status.scope == Scope::Cluster && status.running_steps > 0 && status.failing_keys == 0
+        };
+        self.statuses().iter().any(is_working)
     }
 }

@@ -1,20 +1,21 @@
 //! All controllers of a host: starts and stops them, and collects their records.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock, Weak},
-};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use telegraft_conditions::Condition;
-use telegraft_server_base::process::faults::{Faults, spawn_task};
+use telegraft_server_base::process::{
+    faults::{Faults, spawn_task},
+    simulated::SimulatedConditions,
+};
 use tokio::sync::watch;
 
 use crate::{
     controller::Controller,
     ownership::Ownership,
-    record::{AnyRecord, ControllerStatus, Failure, Record},
+    record::{ControllerStatus, Failure, Record, Records},
     runner::Runner,
+    simulated::WithSimulatedFaults,
     spec::Scope,
 };
 
@@ -27,7 +28,7 @@ struct Registry {
     stop: watch::Sender<bool>,
     /// Weak, because the replicas that implement it have a handle of the controllers.
     ownership: OnceLock<Weak<dyn Ownership>>,
-    records: Mutex<BTreeMap<&'static str, Arc<dyn AnyRecord>>>,
+    records: Records,
 }
 
 impl Controllers {
@@ -35,7 +36,7 @@ impl Controllers {
     #[must_use]
     pub fn new(faults: Faults) -> Self {
         let stop = watch::Sender::new(false);
-        Self(Arc::new(Registry { faults, stop, ownership: OnceLock::new(), records: Mutex::default() }))
+        Self(Arc::new(Registry { faults, stop, ownership: OnceLock::new(), records: Records::default() }))
     }
 
     /// Tells the controllers that start from now on which work is this host's. The caller keeps `ownership` alive.
@@ -59,14 +60,20 @@ impl Controllers {
     ///
     /// Panics as [`Self::start`] does.
     pub fn start_shared(&self, controller: Arc<impl Controller>) {
-        let spec = controller.spec();
+        let spec = controller.spec().scan_on_change(SimulatedConditions::watch_controller_faults());
         let name = spec.name;
         let ownership = self.0.ownership.get().and_then(Weak::upgrade);
         assert!(spec.scope == Scope::Host || ownership.is_some(), "the controller {name} has started too early");
         let record = Arc::new(Mutex::new(Record::new(name, spec.scope, spec.failure_kind)));
-        let namesake = self.0.records.lock().insert(name, record.clone());
+        let namesake = self.0.records.0.lock().insert(name, record.clone());
         assert!(namesake.is_none(), "two controllers have the name {name}");
-        let runner = Runner::new(controller, spec, ownership, record);
+        let runner = Runner::new(
+            Arc::new(WithSimulatedFaults { name, controller }),
+            spec,
+            ownership,
+            record,
+            self.0.records.clone(),
+        );
         spawn_task(name, self.0.faults.clone(), runner.run(self.0.stop.subscribe()));
     }
 
@@ -78,18 +85,18 @@ impl Controllers {
     /// What operators see of each controller, in the order of the names.
     #[must_use]
     pub fn statuses(&self) -> Vec<ControllerStatus> {
-        self.0.records.lock().values().map(|record| record.status()).collect()
+        self.0.records.statuses()
     }
 
     /// One condition for each key of any controller whose steps keep failing.
     #[must_use]
     pub fn conditions(&self) -> Vec<Condition> {
-        self.0.records.lock().values().flat_map(|record| record.conditions()).collect()
+        self.0.records.0.lock().values().flat_map(|record| record.conditions()).collect()
     }
 
     /// The failures of the controller with this name that are conditions. Empty if it does not run.
     #[must_use]
     pub fn failures_of(&self, name: &str) -> Vec<Failure> {
-        self.0.records.lock().get(name).map(|record| record.failures()).unwrap_or_default()
+        self.0.records.0.lock().get(name).map(|record| record.failures()).unwrap_or_default()
     }
 }

@@ -22,14 +22,12 @@ use crate::{
     controller::{Controller, Key as _, Next},
     handover::Handover,
     ownership::Ownership,
-    record::{FailureCause, Record},
+    record::{FailureCause, Record, Records},
     schedule::Schedule,
     spec::{Cancellation, Scope, Spec},
     steps::{Outcome, Step, Steps},
 };
 
-/// The first pause before a failed step is tried again.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(500);
 /// How long a host still reports the failure of a duty that it no longer has. If the cause is the same on all hosts,
 /// the next host reports it within this time, so the condition has no gap.
 const FORMER_DUTY_REPORTED: Duration = Duration::from_mins(2);
@@ -51,6 +49,8 @@ pub(crate) struct Runner<C: Controller> {
     /// `None` for a controller that has started before the host was a member. Only [`Scope::Host`] allows that.
     ownership: Option<Arc<dyn Ownership>>,
     record: Arc<Mutex<Record<C::Key>>>,
+    /// The records of all controllers of the host.
+    records: Records,
     schedule: Schedule<C::Key>,
     steps: Steps<C::Key>,
     /// The pauses of the keys whose last step has failed.
@@ -67,12 +67,14 @@ impl<C: Controller> Runner<C> {
         spec: Spec,
         ownership: Option<Arc<dyn Ownership>>,
         record: Arc<Mutex<Record<C::Key>>>,
+        records: Records,
     ) -> Self {
         Self {
             controller,
             spec,
             ownership,
             record,
+            records,
             schedule: Schedule::default(),
             steps: Steps::default(),
             backoffs: BTreeMap::new(),
@@ -129,7 +131,7 @@ impl<C: Controller> Runner<C> {
         if self.spec.scope != Scope::MachineLeader {
             return self.is_active();
         }
-        self.ownership.as_ref().zip(key.group()).is_some_and(|(ownership, group)| ownership.leads_machine(group))
+        self.ownership.as_ref().zip(key.group()).is_none_or(|(ownership, group)| ownership.leads_machine(group))
     }
 
     /// Asks the controller for its keys, queues those that are this host's, and forgets the others.
@@ -165,7 +167,7 @@ impl<C: Controller> Runner<C> {
         let listed: BTreeSet<&C::Key> = keys.iter().collect();
         let is_running = |key: &C::Key| is_active && self.steps.running.iter().any(|step| step.key == *key);
         self.record.lock().retain_failures(|key| listed.contains(key) || is_running(key));
-        self.backoffs.retain(|key, _| listed.contains(key));
+        self.backoffs.retain(|key, _| listed.contains(key) || is_running(key));
         for index in 0..self.steps.running.len() {
             let is_owned = self.owns(&self.steps.running[index].key);
             let step = &mut self.steps.running[index];
@@ -189,7 +191,7 @@ impl<C: Controller> Runner<C> {
         {
             // The key may have waited for a long time since its scan.
             if self.owns(&key) {
-                self.steps.start(self.controller.clone(), self.spec.name, key);
+                self.steps.start(self.controller.clone(), key);
             } else {
                 self.schedule.forget(&key);
             }
@@ -236,7 +238,7 @@ impl<C: Controller> Runner<C> {
     }
 
     fn next_retry_pause(&mut self, key: &C::Key) -> Duration {
-        let new_backoff = || Backoff::new(RETRY_PAUSE_FIRST, self.spec.retry_pause_max);
+        let new_backoff = || Backoff::new(self.spec.retry_pause_first, self.spec.retry_pause_max);
         self.backoffs.entry(key.clone()).or_insert_with(new_backoff).next_pause()
     }
 
@@ -275,7 +277,7 @@ impl<C: Controller> Runner<C> {
             return;
         }
         let is_failing = self.is_active() && self.record.lock().status.failing_keys > 0;
-        if self.handover.update(is_failing, Instant::now())
+        if self.handover.update(is_failing, || self.records.has_working_duty(), Instant::now())
             && let Some(ownership) = &self.ownership
         {
             tracing::warn!(controller = self.spec.name, "this host keeps failing at a duty, and offers it to another");

@@ -8,7 +8,8 @@ use tokio::sync::{Notify, watch};
 
 /// Default time without progress after which a step counts as hanging.
 const STALL_LIMIT: Duration = Duration::from_secs(60);
-/// Default for the longest pause before a failed step is tried again.
+/// Defaults for the first and the longest pause before a failed step is tried again.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Where a controller runs.
@@ -67,6 +68,7 @@ pub struct Spec {
     pub(crate) events: Vec<BoxStream<'static, ()>>,
     pub(crate) concurrency: usize,
     pub(crate) stall_limit: Duration,
+    pub(crate) retry_pause_first: Duration,
     pub(crate) retry_pause_max: Duration,
     pub(crate) tolerated_failures: u32,
     pub(crate) cancellation: Cancellation,
@@ -84,6 +86,7 @@ impl Spec {
             events: Vec::new(),
             concurrency: 1,
             stall_limit: STALL_LIMIT,
+            retry_pause_first: RETRY_PAUSE_FIRST,
             retry_pause_max: RETRY_PAUSE_MAX,
             tolerated_failures: 1,
             cancellation: Cancellation::WhenStalled,
@@ -128,6 +131,12 @@ impl Spec {
     #[must_use]
     pub fn stall_limit(self, limit: Duration) -> Self {
         Self { stall_limit: limit, ..self }
+    }
+
+    /// Sets the first pause before a failed step is tried again. It should be long if an attempt is costly.
+    #[must_use]
+    pub fn retry_pause_first(self, pause: Duration) -> Self {
+        Self { retry_pause_first: pause, ..self }
     }
 
     /// Sets the longest pause before a failed step is tried again.

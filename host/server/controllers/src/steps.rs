@@ -1,17 +1,13 @@
 //! The running steps of one controller. Each is a task of its own, so that the controller's task notices even a step
 //! that blocks its thread.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use telegraft_ports::chain;
-use telegraft_server_base::process::{
-    panics,
-    simulated::{ControllerFault, SimulatedConditions},
-    tasks::spawn_in,
-};
+use telegraft_server_base::process::{panics, tasks::spawn_in};
 use tokio::{
     task::{AbortHandle, JoinSet},
-    time::{Instant, sleep},
+    time::Instant,
 };
 
 use crate::{
@@ -21,8 +17,6 @@ use crate::{
 
 /// Maximum number of hanging steps whose slots go to other keys. Each may hold a thread.
 const STALLED_STEPS_MAX: usize = 8;
-/// Interval at which a step that a test has made hang looks whether it may continue.
-const SIMULATED_HANG_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a step has ended.
 pub(crate) enum Outcome {
@@ -62,15 +56,12 @@ impl<K: Clone + Send + Sync + 'static> Steps<K> {
         self.running.len() - stalled_count.min(STALLED_STEPS_MAX) < concurrency
     }
 
-    /// Begins a step of the controller with this name.
-    pub(crate) fn start(&mut self, controller: Arc<impl Controller<Key = K>>, name: &'static str, key: K) {
+    /// Begins a step.
+    pub(crate) fn start(&mut self, controller: Arc<impl Controller<Key = K>>, key: K) {
         let progress = Progress::default();
         let own_key = key.clone();
         let own_progress = progress.clone();
-        let task = spawn_in(&mut self.tasks, async move {
-            play_simulated_fault(name).await?;
-            controller.reconcile(&own_key, &own_progress).await
-        });
+        let task = spawn_in(&mut self.tasks, async move { controller.reconcile(&own_key, &own_progress).await });
         self.running.push(Step { key, is_wanted: true, stalled_since: None, progress, task });
     }
 
@@ -89,17 +80,5 @@ impl<K: Clone + Send + Sync + 'static> Steps<K> {
     /// Lets the steps run on, although this is dropped.
     pub(crate) fn detach(&mut self) {
         self.tasks.detach_all();
-    }
-}
-
-/// Makes a step hang, fail or panic if a test asks for that.
-async fn play_simulated_fault(name: &str) -> anyhow::Result<()> {
-    loop {
-        match SimulatedConditions::controller_fault(name) {
-            None => return Ok(()),
-            Some(ControllerFault::Hang) => sleep(SIMULATED_HANG_INTERVAL).await,
-            Some(ControllerFault::Fail) => anyhow::bail!("a test makes this step fail"),
-            Some(ControllerFault::Panic) => panic!("a test makes this step panic"),
-        }
     }
 }

@@ -14,7 +14,7 @@ use telegraft_conditions::{
 use telegraft_proto::v1::{self, ConditionList, HostStatus, MachineStatus};
 use telegraft_server_controllers::ControllerStatus;
 
-use crate::conditions::Reported;
+use crate::conditions::{Reported, Source};
 
 /// Maximum number of listed conditions of one kind. One cause may give thousands of machines the same condition.
 const LISTED_PER_KIND_MAX: u64 = 100;
@@ -59,7 +59,9 @@ pub fn fill(
             machine.conditions_omitted |= !is_listed;
             add_text(machine, reported);
         } else if is_listed {
-            status.alarms.extend(has_alarms.then(|| condition.message.clone()));
+            // Earlier releases have the host's own troubles only in its machines, and would print them twice.
+            let is_in_machines = reported.source == Source::Check && reported.fails_status() && !machines.is_empty();
+            status.alarms.extend((has_alarms && !is_in_machines).then(|| condition.message.clone()));
             host_troubles.extend(reported.fails_status().then(|| condition.message.clone()));
         }
     }
@@ -112,7 +114,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::conditions::Source;
 
     /// A condition whose message is the name of its kind.
     fn reported(kind: &'static Kind, group: Option<u64>) -> Reported {
@@ -132,7 +133,7 @@ mod tests {
         let of_replica =
             [&MACHINE_HALTED, &MODULE_MISSING, &DATABASE_NEAR_LIMIT, &NO_LEADER].map(|kind| reported(kind, Some(1)));
         let status = filled(2, &[&of_host[..], &of_replica].concat());
-        assert_eq!(status.alarms, ["disk_full", "disk_low"]);
+        assert_eq!(status.alarms, ["disk_low"]);
         assert_eq!(status.machines[0].halted, "machine_halted");
         assert_eq!(status.machines[0].troubles, ["module_missing", "disk_full"]);
         assert_eq!(status.machines[0].alarms, ["database_near_limit"]);

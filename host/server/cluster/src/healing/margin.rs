@@ -18,8 +18,10 @@ const NAMES_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fitness {
     Reliable,
-    /// It votes, but a majority should not depend on it: it is about to stop, or its disk is full.
+    /// It votes, but a majority should not depend on it: it is about to stop.
     Weak,
+    /// It votes, but its disk has no room for clients' writes.
+    Full,
     /// It is connected, but stores nothing.
     Stalled,
     Down,
@@ -60,6 +62,8 @@ pub(super) enum Standing {
     Reduced,
     /// Failures have taken all of its margin.
     Exhausted,
+    /// Its majority needs a voter with a full disk, so clients' writes are refused.
+    OutOfSpace,
     /// Too many of its voters are down or stalled.
     WithoutMajority,
 }
@@ -116,6 +120,8 @@ pub(super) fn assess<'r>(
     let mut least_hosts = u32::MAX;
     let mut least_zones = u32::MAX;
     let mut weakest = GroupList::default();
+    // Of the groups that can lose the fewest hosts, those are the weakest that can lose the fewest zones.
+    let mut weakest_rank = (u32::MAX, u32::MAX);
     // Thousands of machines share a few sets of voters.
     let mut by_voters = BTreeMap::<&[NodeId], GroupMargin>::new();
     for record in records {
@@ -125,11 +131,13 @@ pub(super) fn assess<'r>(
             None => &*by_voters.entry(voters).or_insert_with(|| assess_voters(voters, &[], view)),
         };
         least_zones = least_zones.min(margin.zones);
-        if margin.hosts < least_hosts {
-            least_hosts = margin.hosts;
+        least_hosts = least_hosts.min(margin.hosts);
+        let rank = (margin.hosts, margin.zones);
+        if rank < weakest_rank {
+            weakest_rank = rank;
             weakest = GroupList::default();
         }
-        if margin.hosts == least_hosts {
+        if rank == weakest_rank {
             weakest.add(record, margin);
         }
         if margin.standing != Standing::Intact {
@@ -173,7 +181,8 @@ fn assess_voters(voters: &[NodeId], weak_replicas: &[NodeId], view: &ClusterView
     let fitness = |id: &NodeId| view.hosts.get(id).map_or(Fitness::Down, |host| host.fitness);
     let (reliable, unreliable_hosts): (Vec<NodeId>, Vec<NodeId>) =
         voters.iter().partition(|id| fitness(id) == Fitness::Reliable && !weak_replicas.contains(id));
-    let voting_count = voters.iter().filter(|id| matches!(fitness(id), Fitness::Reliable | Fitness::Weak)).count();
+    let storing_count = voters.iter().filter(|id| matches!(fitness(id), Fitness::Reliable | Fitness::Weak)).count();
+    let voting_count = storing_count + voters.iter().filter(|id| fitness(id) == Fitness::Full).count();
     let majority = voters.len() / 2 + 1;
     let spare = reliable.len().saturating_sub(majority);
     let spare_at_best = voters.len().saturating_sub(majority);
@@ -181,6 +190,8 @@ fn assess_voters(voters: &[NodeId], weak_replicas: &[NodeId], view: &ClusterView
         Standing::WithoutMajority
     } else if spare == spare_at_best {
         Standing::Intact
+    } else if storing_count < majority {
+        Standing::OutOfSpace
     } else if spare == 0 {
         Standing::Exhausted
     } else {
@@ -289,6 +300,18 @@ mod tests {
         view.groups.insert(0, GroupView { weak_replicas: vec![2], ..GroupView::default() });
         let assessment = assess_all(&[&[1, 2, 3]], &view);
         assert_eq!(assessment.by_standing[&Standing::Exhausted].unreliable_hosts, BTreeSet::from([1, 2]));
+    }
+
+    #[test]
+    fn a_majority_that_needs_a_full_disk_has_less_than_no_margin() {
+        let after = |full| outcome(&[1, 2, 3], &with(hosts_in("aaa"), full, Fitness::Full)).2;
+        assert_eq!([after(&[1]), after(&[1, 2])], [Standing::Exhausted, Standing::OutOfSpace]);
+    }
+
+    #[test]
+    fn the_machine_that_limits_the_zones_is_the_weakest() {
+        let margin = assess_all(&[&[1, 3, 4], &[1, 2, 3]], &hosts_in("aabc")).margin;
+        assert_eq!((margin.hosts, margin.zones, margin.weakest_machines), (1, Some(0), vec!["m1".to_owned()]));
     }
 
     #[test]

@@ -80,6 +80,7 @@ fn fitness_of(host: &HostState, id: NodeId) -> Fitness {
     match shortcoming_of(host, id) {
         None => Fitness::Reliable,
         Some(VoterShortcoming::DiskStalled) => Fitness::Stalled,
+        Some(VoterShortcoming::DiskFull) => Fitness::Full,
         Some(_) => Fitness::Weak,
     }
 }
@@ -134,6 +135,9 @@ fn conditions(assessment: &MarginAssessment) -> Vec<Condition> {
             ),
             Standing::Exhausted => {
                 (&NO_MARGIN, format!("one more failure stops the writes of {names}, which cannot rely on {hosts}"))
+            }
+            Standing::OutOfSpace => {
+                (&NO_MARGIN, format!("full disks stop the writes of {names}, which cannot rely on {hosts}"))
             }
             Standing::WithoutMajority => {
                 let disconnected = describe_disconnected(&assessment.disconnected).unwrap_or_default();

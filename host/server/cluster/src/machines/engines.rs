@@ -34,9 +34,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const JOBS_MAX: usize = 16;
 /// The longest pause before a state is fetched again. It is short, because the replica applies nothing meanwhile.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Time after which a step is reported as hanging. It may fetch a large database, and the fetch itself fails if its
-/// source falls silent.
-const STALL_LIMIT: Duration = Duration::from_hours(1);
+/// Time without progress after which a fetch is reported as hanging. Checking and restoring a large state show none.
+const STALL_LIMIT: Duration = Duration::from_mins(10);
 
 /// The controller that proposes the entry which names another engine.
 pub(super) struct EngineProposals {
@@ -101,11 +100,11 @@ impl Controller for StateFetches {
         waiting.iter().filter(|machine| seeks_state(machine)).map(|machine| MachineKey(machine.group.id)).collect()
     }
 
-    async fn reconcile(&self, key: &MachineKey, _: &Progress) -> anyhow::Result<Next> {
+    async fn reconcile(&self, key: &MachineKey, progress: &Progress) -> anyhow::Result<Next> {
         let Some(machine) = self.running.by_group(key.0).filter(|machine| seeks_state(machine)) else {
             return Ok(Next::AtNextScan);
         };
-        let fetched = seek_state(&machine, &self.fetcher).await;
+        let fetched = seek_state(&machine, &self.fetcher, progress).await;
         Box::pin(leave_first_engine(&self.resumer, &machine)).await;
         fetched.map(|()| Next::AtNextScan)
     }
@@ -185,7 +184,7 @@ async fn leave_first_engine(resumer: &Resumer, Machine { host, group, reader, wr
 
 /// Asks the other hosts for a state with which this host's machine can continue, and continues from the first one.
 /// Fails if states were offered, and none could be fetched.
-async fn seek_state(machine: &Machine, fetcher: &SnapshotFetcher) -> anyhow::Result<()> {
+async fn seek_state(machine: &Machine, fetcher: &SnapshotFetcher, progress: &Progress) -> anyhow::Result<()> {
     let group = &machine.group;
     let mut fetched = Ok(());
     for id in machine.host.peer_ids() {
@@ -196,7 +195,7 @@ async fn seek_state(machine: &Machine, fetcher: &SnapshotFetcher) -> anyhow::Res
         if !with_standing(machine, |replica| replica.can_use(info.index)) {
             continue;
         }
-        let continued = fetcher.continue_from(group.id, id, info).await;
+        let continued = fetcher.continue_from(group.id, id, info, progress).await;
         if continued.is_ok() || group.folder.is_closed() {
             return Ok(());
         }

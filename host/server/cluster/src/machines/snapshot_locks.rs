@@ -5,21 +5,39 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+
+/// Number of snapshots that clients may have taken at a time. More would compete with the log for the disk.
+const REQUESTED_MAX: usize = 2;
 
 /// One lock for each group. A lock outlasts the group's replica, so a rebuild can hold it from the stop to the next
 /// start. It exists only while it is held or awaited, so idle machines have none. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct SnapshotLocks(Arc<parking_lot::Mutex<BTreeMap<u64, Weak<Mutex<()>>>>>);
+#[derive(Clone)]
+pub struct SnapshotLocks {
+    by_group: Arc<parking_lot::Mutex<BTreeMap<u64, Weak<Mutex<()>>>>>,
+    requested: Arc<Semaphore>,
+}
+
+impl Default for SnapshotLocks {
+    fn default() -> Self {
+        Self { by_group: Arc::default(), requested: Arc::new(Semaphore::new(REQUESTED_MAX)) }
+    }
+}
 
 impl SnapshotLocks {
+    /// Waits for the turn of a snapshot that a client has asked for. The turn lasts until the result is dropped.
+    pub async fn requested_turn(&self) -> Option<OwnedSemaphorePermit> {
+        // The semaphore is never closed.
+        self.requested.clone().acquire_owned().await.ok()
+    }
+
     /// Waits for the lock of a group, which is held until the result is dropped.
     pub async fn lock(&self, group: u64) -> OwnedMutexGuard<()> {
         self.find_or_create(group).lock_owned().await
     }
 
     fn find_or_create(&self, group: u64) -> Arc<Mutex<()>> {
-        let mut locks = self.0.lock();
+        let mut locks = self.by_group.lock();
         if let Some(lock) = locks.get(&group).and_then(Weak::upgrade) {
             return lock;
         }
@@ -44,6 +62,15 @@ mod tests {
         assert!(locks.lock(2).now_or_never().is_none());
         drop(held);
         assert!(locks.lock(2).now_or_never().is_some());
-        assert_eq!(locks.0.lock().len(), 1);
+        assert_eq!(locks.by_group.lock().len(), 1);
+    }
+
+    #[test]
+    fn clients_get_only_a_few_snapshots_at_a_time() {
+        let locks = SnapshotLocks::default();
+        let turns = [(); REQUESTED_MAX].map(|()| locks.requested_turn().now_or_never().unwrap());
+        assert!(locks.requested_turn().now_or_never().is_none());
+        drop(turns);
+        assert!(locks.requested_turn().now_or_never().is_some());
     }
 }

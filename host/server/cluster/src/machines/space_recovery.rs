@@ -10,6 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_raft::Index;
+use telegraft_retry::Backoff;
 use telegraft_server_base::process::simulated::SimulatedConditions;
 use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -32,31 +33,33 @@ struct WaitingReplica {
 
 /// A start of a replica that seemed to have room. It may fail nevertheless, for example because of a quota, or because
 /// SQLite's temporary files are on another disk.
-#[derive(Clone, Copy)]
 struct Attempt {
     applied: Index,
     free_bytes: u64,
-    at: Instant,
-    /// The time before the next attempt, if nothing changes.
-    pause: Duration,
+    /// The time of the next attempt, if nothing changes.
+    next_at: Instant,
+    pauses: Backoff,
 }
 
 impl Attempt {
-    /// The attempt that follows `last`. If the replica is still at the same entry, and the free space has hardly grown,
-    /// the attempt would probably fail again: then it is `None` until the pause of `last` is over, and has a pause
-    /// twice as long.
-    fn next(last: Option<&Attempt>, applied: Index, free_bytes: u64, now: Instant) -> Option<Attempt> {
-        let mut attempt = Attempt { applied, free_bytes, at: now, pause: INTERVAL };
-        if let Some(last) = last
-            && last.applied == applied
-            && free_bytes.saturating_sub(last.free_bytes) <= last.free_bytes / GROWTH_DIVISOR
-        {
-            if now < last.at + last.pause {
-                return None;
-            }
-            attempt.pause = (last.pause * 2).min(PAUSE_MAX);
+    /// The state before the first attempt, which is due at once.
+    fn none(now: Instant) -> Self {
+        Self { applied: 0, free_bytes: 0, next_at: now, pauses: Backoff::new(INTERVAL, PAUSE_MAX) }
+    }
+
+    /// Begins the next attempt if it is due, and returns whether it is. If the replica is still at the same entry, and
+    /// the free space has hardly grown, the attempt would probably fail again, so it waits for a growing pause.
+    fn begin_next(&mut self, applied: Index, free_bytes: u64, now: Instant) -> bool {
+        let has_more_room = free_bytes.saturating_sub(self.free_bytes) > self.free_bytes / GROWTH_DIVISOR;
+        if has_more_room || applied != self.applied {
+            self.pauses.reset();
+        } else if now < self.next_at {
+            return false;
         }
-        Some(attempt)
+        self.applied = applied;
+        self.free_bytes = free_bytes;
+        self.next_at = now + self.pauses.next_pause();
+        true
     }
 }
 
@@ -122,15 +125,18 @@ impl SpaceRecovery {
         waiting.sort_unstable_by_key(|replica| (replica.needed_bytes, replica.group));
         let now = Instant::now();
         let mut attempts = self.attempts.lock();
-        attempts.retain(|_, attempt| now < attempt.at + 2 * PAUSE_MAX);
+        attempts.retain(|_, attempt| now < attempt.next_at + PAUSE_MAX);
         let mut promised_bytes = 0_u64;
         let mut groups = Vec::new();
         for replica in waiting {
             let free = free_bytes(&self.storage.machine_folder(replica.group)).unwrap_or(0);
             if free >= promised_bytes.saturating_add(replica.needed_bytes)
-                && let Some(attempt) = Attempt::next(attempts.get(&replica.group), replica.applied, free, now)
+                && attempts.entry(replica.group).or_insert_with(|| Attempt::none(now)).begin_next(
+                    replica.applied,
+                    free,
+                    now,
+                )
             {
-                attempts.insert(replica.group, attempt);
                 promised_bytes += replica.needed_bytes;
                 groups.push(replica.group);
             }
@@ -146,17 +152,14 @@ mod tests {
     #[test]
     fn attempts_that_change_nothing_become_rare_until_there_is_more_room_or_progress() {
         let begun = Instant::now();
-        let mut last = Attempt::next(None, 7, 800, begun).unwrap();
-        let mut seconds_of_attempts = Vec::new();
-        for second in 1..1_000 {
-            if let Some(attempt) = Attempt::next(Some(&last), 7, 800, begun + Duration::from_secs(second)) {
-                seconds_of_attempts.push(second);
-                last = attempt;
-            }
-        }
-        assert_eq!(seconds_of_attempts, [2, 6, 14, 30, 62, 126, 254, 510, 810]);
-        assert!(Attempt::next(Some(&last), 7, 900, last.at).is_none());
-        assert!(Attempt::next(Some(&last), 7, 901, last.at).is_some());
-        assert!(Attempt::next(Some(&last), 8, 800, last.at).is_some());
+        let mut attempt = Attempt::none(begun);
+        let mut attempts_at =
+            |applied, free_bytes, second| attempt.begin_next(applied, free_bytes, begun + Duration::from_secs(second));
+        let seconds: Vec<u64> = (0..1_000).filter(|second| attempts_at(7, 800, *second)).collect();
+        assert!((9..=14).contains(&seconds.len()), "{seconds:?}");
+        let last = seconds[seconds.len() - 1];
+        assert!(!attempts_at(7, 900, last));
+        assert!(attempts_at(7, 901, last));
+        assert!(attempts_at(8, 901, last));
     }
 }

@@ -35,7 +35,8 @@ const CONCURRENCY: usize = 2;
 /// Time without progress after which a snapshot counts as hanging. It may first wait for a large kept state to be
 /// written.
 const STALL_LIMIT: Duration = Duration::from_mins(5);
-/// The longest pause before another attempt. An attempt may fill the disk before it fails.
+/// The first and the longest pause before another attempt. An attempt may fill the disk before it fails.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MAX: Duration = Duration::from_mins(2);
 /// The most snapshots that wait for their turn and only release modules. A rollout makes those of all machines due
 /// together, and long logs must not wait for them.
@@ -47,6 +48,8 @@ struct ExaminedReplica {
     group: Weak<GroupState>,
     /// Whether the folder has data that a rebuild has replaced. A rebuild always starts its machine again.
     has_replaced_data: bool,
+    /// Whether its last step has failed. It then waits for its pause, and must not keep another machine from its turn.
+    has_failed: bool,
 }
 
 impl ExaminedReplica {
@@ -70,6 +73,7 @@ impl Controller for SnapshotSchedule {
             .scan_every(INTERVAL)
             .concurrency(CONCURRENCY)
             .stall_limit(STALL_LIMIT)
+            .retry_pause_first(RETRY_PAUSE_FIRST)
             .retry_pause_max(RETRY_PAUSE_MAX)
             .cancellation(Cancellation::Never)
             .fails_as(&SNAPSHOT_FAILING)
@@ -86,8 +90,9 @@ impl Controller for SnapshotSchedule {
         let mut releasing = Vec::new();
         for machine in self.taker.running.all() {
             let group = &machine.group;
-            let needs_examination =
-                examined.get(&group.id).is_none_or(|replica| !replica.is_of(&machine) || replica.has_replaced_data);
+            let needs_examination = examined
+                .get(&group.id)
+                .is_none_or(|replica| !replica.is_of(&machine) || replica.has_replaced_data || replica.has_failed);
             if needs_examination || group.snapshots.is_full_compaction_requested() || due::may_be_due(&machine) {
                 pressing.push(MachineKey(group.id));
             } else if releasing.len() < RELEASING_MAX && due::is_due_for_pruned_modules(&machine) {
@@ -102,6 +107,7 @@ impl Controller for SnapshotSchedule {
         let Some(_snapshot_lock) = self.taker.lock(key.0).now_or_never() else { return Ok(Next::Postponed(INTERVAL)) };
         let Some(machine) = self.taker.running.by_group(key.0) else { return Ok(Next::AtNextScan) };
         let taken = self.take_if_due(&machine, progress).await;
+        self.examined.lock().entry(key.0).and_modify(|replica| replica.has_failed = taken.is_err());
         unless_stopped(&machine, taken).context("no snapshot could be taken, so the log keeps growing")?;
         Ok(Next::AtNextScan)
     }
@@ -142,7 +148,8 @@ impl SnapshotSchedule {
             Some(true) => {}
         }
         let age = take::age_of_replaced_data(machine).await;
-        let replica = ExaminedReplica { group: Arc::downgrade(group), has_replaced_data: age.is_some() };
+        let replica =
+            ExaminedReplica { group: Arc::downgrade(group), has_replaced_data: age.is_some(), has_failed: false };
         self.examined.lock().insert(group.id, replica);
         Ok(age)
     }

@@ -46,10 +46,12 @@ const SNAPSHOTS_KEPT: usize = 2;
 pub async fn take_now(machines: &Machines, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
     let taker = SnapshotTaker::new(machines);
     let snapshot_lock = taker.lock(machine.group.id).await;
+    let turn = machines.snapshot_locks.requested_turn().await;
     machine.group.status.check_sound()?;
     // Spawned, so that a client that disconnects cannot release the lock while the snapshot is still being written.
     let taking = spawn_request_task(async move {
         let _snapshot_lock = snapshot_lock;
+        let _turn = turn;
         let newest = in_folder(&machine, SnapshotFolder::list).await?.pop();
         if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index())
             // Data from before a rebuild is removed only by a new snapshot.

@@ -1,16 +1,13 @@
 //! The controller that orders the certificates which are due, one at a time, and records the outcomes. The record
 //! decides when a domain may be tried, so neither a retry nor a new owner of the duty shortens a pause.
 
-use std::{
-    panic::AssertUnwindSafe,
-    time::{Duration, Instant},
-};
+use std::{panic::AssertUnwindSafe, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
 use futures::FutureExt as _;
 use instant_acme::{Key, Problem};
 use telegraft_conditions::kinds::projects::CERTIFICATE_ORDERS_FAILING;
-use telegraft_directory::{MAIN_GROUP, State};
+use telegraft_directory::State;
 use telegraft_ports::chain;
 use telegraft_retry::Backoff;
 use telegraft_server_controllers::{Cancellation, Controller, Next, Progress, Scope, Spec};
@@ -25,16 +22,12 @@ use crate::{
 
 /// Interval at which the records are looked at. An operator may end a pause at any time by removing the record.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an empty cluster waits before its first order. `cluster init --from` creates an empty cluster, and only
-/// then marks it as a copy, which must not order.
-const EMPTY_CLUSTER_DELAY: Duration = Duration::from_secs(30);
 /// Time limit of an attempt, unless the next one may begin earlier.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Orders the certificates of the whole cluster.
 pub struct CertificateOrders {
     store: Store,
-    started_at: Instant,
 }
 
 impl Controller for CertificateOrders {
@@ -54,8 +47,7 @@ impl Controller for CertificateOrders {
 
     fn keys(&self) -> Vec<DomainKey> {
         let state = self.store.host.directory.current();
-        let is_empty = state.last_group <= MAIN_GROUP && secrets(&state).next().is_none();
-        if ordering_obstacle(&state).is_some() || (is_empty && self.started_at.elapsed() < EMPTY_CLUSTER_DELAY) {
+        if ordering_obstacle(&state).is_some() || self.store.delays_first_order(&state) {
             return Vec::new();
         }
         // A record that this host cannot read is listed, so that the duty moves to a host that has the key.
@@ -86,7 +78,7 @@ impl Controller for CertificateOrders {
 
 impl CertificateOrders {
     pub fn new(store: Store) -> Self {
-        Self { store, started_at: Instant::now() }
+        Self { store }
     }
 
     /// The record of a domain, if an attempt may begin now.

@@ -24,6 +24,7 @@ mod store;
 use std::{
     collections::BTreeSet,
     sync::{Arc, OnceLock},
+    time::Instant,
 };
 
 use telegraft_server_base::telemetry::page::Page;
@@ -51,8 +52,12 @@ impl Certificates {
 
 impl Feature for Certificates {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let store =
-            Store { host: machines.host.clone(), directory: machines.directory.clone(), keys: self.keys.clone() };
+        let store = Store {
+            host: machines.host.clone(),
+            directory: machines.directory.clone(),
+            keys: self.keys.clone(),
+            started_at: Instant::now(),
+        };
         if !store.settings().domains.is_empty() {
             let loader = self.loader.get_or_init(|| Arc::new(CertificateLoader::new(store.clone())));
             machines.controllers.start_shared(loader.clone());

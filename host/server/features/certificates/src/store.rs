@@ -1,12 +1,15 @@
 //! Keeps each domain's record as a secret of the directory. It has no destination, and belongs to a name that no
 //! machine can have.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use telegraft_conditions::Subject;
 use telegraft_config::settings::AcmeSettings;
-use telegraft_directory::{ClusterFeature, State, command};
+use telegraft_directory::{ClusterFeature, MAIN_GROUP, State, command};
 use telegraft_proto::internal::{ChangeRules, Command, Rule, RuleKind, directory_command::Body};
 use telegraft_server_cluster::machines::DirectoryHandle;
 use telegraft_server_controllers::Key;
@@ -17,6 +20,9 @@ use crate::record::Record;
 
 /// What the secrets have in the place of a machine's name.
 const OWNER: &str = "_acme";
+/// How long an empty cluster waits before its first order. `cluster init --from` creates an empty cluster, and only
+/// then marks it as a copy, which must not order.
+const EMPTY_CLUSTER_DELAY: Duration = Duration::from_secs(30);
 
 /// Reads and writes records.
 #[derive(Clone)]
@@ -24,6 +30,8 @@ pub struct Store {
     pub host: Arc<HostState>,
     pub directory: DirectoryHandle,
     pub keys: Arc<KeyFile>,
+    /// When this host has begun to look after certificates.
+    pub started_at: Instant,
 }
 
 /// One of `tls.acme.domains`.
@@ -64,6 +72,12 @@ impl Store {
 
     pub fn domains(&self) -> Vec<DomainKey> {
         self.settings().domains.iter().cloned().map(DomainKey).collect()
+    }
+
+    /// Whether the cluster is still empty, and within its [delay](EMPTY_CLUSTER_DELAY).
+    pub fn delays_first_order(&self, state: &State) -> bool {
+        let is_empty = state.last_group <= MAIN_GROUP && secrets(state).next().is_none();
+        is_empty && self.started_at.elapsed() < EMPTY_CLUSTER_DELAY
     }
 
     pub fn now_s(&self) -> u64 {

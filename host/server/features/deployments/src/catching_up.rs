@@ -1,9 +1,10 @@
 //! The controller of deferred machines. A revision that has finished without some machines *owes* them its changes.
 //! Each machine is a key of its own, so one that stays away holds up no other.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
+use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_conditions::Subject;
 use telegraft_directory::OWED_REASON_BYTES_MAX;
@@ -14,25 +15,33 @@ use telegraft_proto::{
     v1::RevisionProgress,
 };
 use telegraft_reconciler::CatchUpError;
+use telegraft_retry::Backoff;
 use telegraft_server_access::who::Who;
 use telegraft_server_cluster::{machines::DirectoryHandle, requester::Requester};
 use telegraft_server_controllers::{Cancellation, Controller, Key, Next, Progress, Scope, Spec};
+use tokio::sync::Semaphore;
 
 use crate::own_api::{Deployments, stall_limit};
 
 /// Interval at which this host looks whether an owed machine has its hosts back. That needs no call.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause after an attempt that got no answer.
-const PAUSE_AFTER_SILENCE: Duration = Duration::from_secs(2);
+/// The pauses after attempts that got no answer.
+const PAUSES_AFTER_SILENCE: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 /// Pause after a refusal. It is long because each attempt copies the machine for a dry run.
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(300);
-/// Number of machines that are tried at once, like those of a rollout.
-const CONCURRENT_MACHINES_MAX: usize = 8;
+/// Number of a project's machines that are tried at once, like those of a rollout.
+const MACHINES_PER_PROJECT_MAX: usize = 8;
+/// The same for all projects. It is larger, so that the slow machines of one project hold up no other.
+const CONCURRENT_MACHINES_MAX: usize = 64;
 
 /// Applies revisions to the machines that they owe.
 pub struct DeferredMachines {
-    pub deployments: Arc<Deployments>,
-    pub directory: DirectoryHandle,
+    deployments: Arc<Deployments>,
+    directory: DirectoryHandle,
+    /// The pauses of the machines whose last attempt got no answer.
+    backoffs: Mutex<BTreeMap<OwedMachineKey, Backoff>>,
+    /// The attempts that each project may still begin.
+    permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 /// A machine that a revision owes.
@@ -78,6 +87,8 @@ impl Controller for DeferredMachines {
                 exists: state.machine(machine).is_some(),
             }));
         }
+        self.backoffs.lock().retain(|key, _| state.is_owing(&key.project, key.number));
+        self.permits.lock().retain(|project, _| state.is_owing(project, state.last_revision(project)));
         keys
     }
 
@@ -85,6 +96,9 @@ impl Controller for DeferredMachines {
         if self.lacks_majority(&key.machine) {
             return Ok(Next::Postponed(POLL_INTERVAL));
         }
+        let Ok(_permit) = self.permits_of(&key.project).try_acquire_owned() else {
+            return Ok(Next::Postponed(POLL_INTERVAL));
+        };
         let project = key.project.as_str();
         let number = key.number;
         let machine = key.machine.as_str();
@@ -101,7 +115,8 @@ impl Controller for DeferredMachines {
                 // The machine is the cause, and the project has a condition for as long as the machine is owed.
                 Err(CatchUpError::Transient(status)) => {
                     tracing::debug!(project, number, machine, why = status.message(), "a deferred machine is not back");
-                    return Ok(Next::Postponed(PAUSE_AFTER_SILENCE));
+                    let pause = self.backoffs.lock().entry(key.clone()).or_insert(PAUSES_AFTER_SILENCE).next_pause();
+                    return Ok(Next::Postponed(pause));
                 }
                 Err(CatchUpError::Refused(why)) => {
                     tracing::warn!(project, number, machine, why, "a deferred machine refuses its revision");
@@ -116,6 +131,15 @@ impl Controller for DeferredMachines {
 }
 
 impl DeferredMachines {
+    pub fn new(deployments: Arc<Deployments>, directory: DirectoryHandle) -> Self {
+        Self { deployments, directory, backoffs: Mutex::default(), permits: Mutex::default() }
+    }
+
+    fn permits_of(&self, project: &str) -> Arc<Semaphore> {
+        let new_permits = || Arc::new(Semaphore::new(MACHINES_PER_PROJECT_MAX));
+        self.permits.lock().entry(project.to_owned()).or_insert_with(new_permits).clone()
+    }
+
     /// Whether a machine exists, and too few of its hosts are connected to this one.
     fn lacks_majority(&self, machine: &str) -> bool {
         let host = &self.directory.host;

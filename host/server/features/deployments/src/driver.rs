@@ -2,7 +2,7 @@
 //! progress is reported to the directory.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
@@ -42,11 +42,25 @@ const REPORT_PAUSE: Duration = Duration::from_millis(100);
 const WHY_BYTES_MAX: usize = 8 << 10;
 /// Number of projects that are deployed at a time. Most of a deployment is waiting, so this is generous.
 const CONCURRENT_REVISIONS_MAX: usize = 64;
+/// How long a host that lacks a revision's key of secrets leaves the revision to others. After that, the revision
+/// fails, because all hosts may lack the key.
+const KEY_WAIT_MAX: Duration = Duration::from_secs(45);
 
 /// Deploys the running revisions. One step takes a revision from its stored progress to its end.
 pub struct RunningRevisions {
-    pub deployments: Arc<Deployments>,
-    pub directory: DirectoryHandle,
+    deployments: Arc<Deployments>,
+    directory: DirectoryHandle,
+    setbacks: parking_lot::Mutex<BTreeMap<RevisionKey, Setbacks>>,
+}
+
+/// What a revision's failed steps leave for its next one.
+#[derive(Default)]
+struct Setbacks {
+    /// When this host first could not decrypt the revision's secrets.
+    lacks_key_since: Option<Instant>,
+    /// The revision's end, which the directory may not have, and the directory's term in which it was reached. In a
+    /// later term, another host may have brought the revision further.
+    unrecorded_end: Option<(u64, RevisionProgress)>,
 }
 
 /// One revision of a project.
@@ -81,14 +95,42 @@ impl Controller for RunningRevisions {
             return Vec::new();
         }
         let state = self.directory.host.directory.current();
+        self.setbacks.lock().retain(|key, _| state.is_running(&key.project, key.number));
         state.running_revisions().map(|one| RevisionKey { project: one.project.clone(), number: one.number }).collect()
     }
 
     async fn reconcile(&self, key: &RevisionKey, progress: &Progress) -> anyhow::Result<Next> {
-        if let Some(driver) = RevisionDriver::begin(self, key, progress).await? {
-            Box::pin(driver.finish()).await.context("the end of the revision was not recorded")?;
-        }
+        let Some(driver) = RevisionDriver::begin(self, key, progress).await? else { return Ok(Next::AtNextScan) };
+        let term = self.directory.replica.group.watch_leadership().borrow().term;
+        let end = match self.with_setbacks(key, |setbacks| setbacks.unrecorded_end.clone()) {
+            // Another plan would repeat the change that has failed.
+            Some((reached_in, end)) if reached_in == term => end,
+            Some(_) | None => {
+                self.check_keys(key, &driver).await?;
+                Box::pin(driver.deploy()).await
+            }
+        };
+        self.with_setbacks(key, |setbacks| setbacks.unrecorded_end = Some((term, end.clone())));
+        driver.write_progress(end).await.context("the end of the revision was not recorded")?;
         Ok(Next::AtNextScan)
+    }
+}
+
+impl RunningRevisions {
+    pub fn new(deployments: Arc<Deployments>, directory: DirectoryHandle) -> Self {
+        Self { deployments, directory, setbacks: parking_lot::Mutex::default() }
+    }
+
+    fn with_setbacks<T>(&self, key: &RevisionKey, access: impl FnOnce(&mut Setbacks) -> T) -> T {
+        access(self.setbacks.lock().entry(key.clone()).or_default())
+    }
+
+    /// Fails for a while if this host cannot decrypt a revision's secrets, so that the duty moves to one that can.
+    async fn check_keys(&self, key: &RevisionKey, driver: &RevisionDriver<'_>) -> anyhow::Result<()> {
+        let Err(refusal) = driver.hidden_values().await else { return Ok(()) };
+        let since = self.with_setbacks(key, |setbacks| *setbacks.lacks_key_since.get_or_insert_with(Instant::now));
+        let has_other_hosts = self.directory.host.directory.current().present_hosts().count() > 1;
+        if has_other_hosts && since.elapsed() < KEY_WAIT_MAX { Err(refusal.into()) } else { Ok(()) }
     }
 }
 
@@ -141,8 +183,8 @@ impl<'a> RevisionDriver<'a> {
         }))
     }
 
-    /// Deploys the revision, and records its end.
-    async fn finish(&self) -> Result<(), Refusal> {
+    /// Deploys the revision, and returns its final progress.
+    async fn deploy(&self) -> RevisionProgress {
         let project = self.project;
         let number = self.revision.number;
         tracing::info!(project, number, "this host drives a revision");
@@ -161,7 +203,7 @@ impl<'a> RevisionDriver<'a> {
             end.owed = self.revision.deferred.iter().map(owed).collect();
         }
         tracing::info!(project, number, state = end.state().as_str_name(), "a revision has ended");
-        self.write_progress(end).await
+        end
     }
 
     /// Stores the revision's progress in the directory whenever it changes, until this future is dropped. It pauses

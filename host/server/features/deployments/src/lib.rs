@@ -56,10 +56,8 @@ impl Deployments {
 
 impl Feature for Deployments {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        machines
-            .controllers
-            .start(RunningRevisions { deployments: self.clone(), directory: machines.directory.clone() });
-        machines.controllers.start(DeferredMachines { deployments: self, directory: machines.directory.clone() });
+        machines.controllers.start(RunningRevisions::new(self.clone(), machines.directory.clone()));
+        machines.controllers.start(DeferredMachines::new(self, machines.directory.clone()));
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {

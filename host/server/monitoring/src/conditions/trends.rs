@@ -12,10 +12,12 @@ use telegraft_conditions::{
     kinds::hosts::{ELECTIONS_FREQUENT, WRITES_FAILING},
 };
 
-/// Percentage of the writes between two readings that may fail.
+/// Percentage of the writes in one period that may fail.
 const FAILED_PERCENT_MAX: u64 = 5;
-/// Time for which more must fail without a break. That is far longer than a failover.
-const FAILING_TIME: Duration = Duration::from_mins(2);
+/// Length of a period. It spans several readings, so that it also has writes on a quiet host.
+const PERIOD: Duration = Duration::from_secs(30);
+/// Number of periods in a row in which more must fail. That is far longer than a failover.
+const FAILING_PERIODS: usize = 4;
 /// Number of elections within [`ELECTION_WINDOW`] that restarts and upgrades explain.
 const ELECTIONS_MAX: u64 = 5;
 /// Time over which elections are counted.
@@ -41,23 +43,15 @@ pub struct Reading {
 pub struct Trends {
     /// The readings within [`ELECTION_WINDOW`], the oldest first.
     readings: VecDeque<Reading>,
-    /// The last reading before the writes began to fail.
-    before_failures: Option<Reading>,
 }
 
 impl Trends {
     const fn new() -> Self {
-        Self { readings: VecDeque::new(), before_failures: None }
+        Self { readings: VecDeque::new() }
     }
 
     /// Adds the newest reading.
     pub fn record(&mut self, reading: Reading) {
-        if let Some(previous) = self.readings.back() {
-            let writes = reading.writes.saturating_sub(previous.writes);
-            let failed = reading.failed_writes.saturating_sub(previous.failed_writes);
-            let is_failing = failed * 100 > writes * FAILED_PERCENT_MAX;
-            self.before_failures = if is_failing { self.before_failures.or(Some(*previous)) } else { None };
-        }
         self.readings.retain(|old| reading.at.duration_since(old.at) <= ELECTION_WINDOW);
         self.readings.push_back(reading);
     }
@@ -69,15 +63,20 @@ impl Trends {
 
     fn failing_writes(&self) -> Option<Condition> {
         let newest = self.readings.back()?;
-        let before = self.before_failures?;
-        let time = newest.at.duration_since(before.at);
-        (time >= FAILING_TIME).then(|| {
-            let failed = newest.failed_writes.saturating_sub(before.failed_writes);
-            let writes = newest.writes.saturating_sub(before.writes);
-            let minutes = time.as_secs() / 60;
-            let message = format!("{failed} of {writes} writes through this host have failed in {minutes} minutes");
-            Condition::new(&WRITES_FAILING, Subject::Host, message)
-        })
+        let mut end = newest;
+        for _ in 0..FAILING_PERIODS {
+            let start = self.readings.iter().rev().find(|old| old.at + PERIOD <= end.at)?;
+            let writes = end.writes.saturating_sub(start.writes);
+            if end.failed_writes.saturating_sub(start.failed_writes) * 100 <= writes * FAILED_PERCENT_MAX {
+                return None;
+            }
+            end = start;
+        }
+        let failed = newest.failed_writes.saturating_sub(end.failed_writes);
+        let writes = newest.writes.saturating_sub(end.writes);
+        let minutes = newest.at.duration_since(end.at).as_secs() / 60;
+        let message = format!("{failed} of {writes} writes through this host have failed in {minutes} minutes");
+        Some(Condition::new(&WRITES_FAILING, Subject::Host, message))
     }
 
     fn frequent_elections(&self) -> Option<Condition> {
@@ -94,16 +93,16 @@ impl Trends {
 mod tests {
     use super::*;
 
-    /// Records a reading each minute, with 100 writes in between. Returns the kinds that hold after the last.
+    /// Records a reading for each period, with 100 writes in between. Returns the kinds that hold after the last.
     fn kinds_after(failures: &[u64], elections: &[u64]) -> Vec<&'static str> {
         let mut trends = Trends::new();
         let mut reading = Reading { at: Instant::now(), writes: 0, failed_writes: 0, term_changes: 0 };
         trends.record(reading);
-        for minute in 0..failures.len().max(elections.len()) {
-            reading.at += Duration::from_mins(1);
+        for period in 0..failures.len().max(elections.len()) {
+            reading.at += PERIOD;
             reading.writes += 100;
-            reading.failed_writes += failures.get(minute).unwrap_or(&0);
-            reading.term_changes += elections.get(minute).unwrap_or(&0);
+            reading.failed_writes += failures.get(period).unwrap_or(&0);
+            reading.term_changes += elections.get(period).unwrap_or(&0);
             trends.record(reading);
         }
         trends.conditions().iter().map(|condition| condition.kind.name).collect()
@@ -111,16 +110,28 @@ mod tests {
 
     #[test]
     fn writes_fail_only_while_they_have_done_so_for_two_minutes() {
-        assert_eq!(kinds_after(&[6, 6], &[]), ["writes_failing"]);
-        for failures in [&[100][..], &[5, 5, 5], &[50, 0, 50], &[50, 50, 0]] {
+        assert_eq!(kinds_after(&[6; 4], &[]), ["writes_failing"]);
+        for failures in [&[100; 3][..], &[5; 5], &[50, 50, 0, 50, 50], &[50, 50, 50, 50, 0]] {
             assert_eq!(kinds_after(failures, &[]), [""; 0], "{failures:?}");
         }
     }
 
     #[test]
+    fn writes_that_are_rarer_than_the_readings_count_too() {
+        let mut trends = Trends::new();
+        let started_at = Instant::now();
+        for second in (0..=125).step_by(5) {
+            let writes = second / 10;
+            let at = started_at + Duration::from_secs(second);
+            trends.record(Reading { at, writes, failed_writes: writes, term_changes: 0 });
+        }
+        assert_eq!(trends.conditions()[0].message, "12 of 12 writes through this host have failed in 2 minutes");
+    }
+
+    #[test]
     fn elections_count_for_a_quarter_of_an_hour() {
-        assert_eq!(kinds_after(&[0; 15], &[3, 3]), ["elections_frequent"]);
-        assert_eq!(kinds_after(&[0; 16], &[3, 3]), [""; 0]);
+        assert_eq!(kinds_after(&[0; 30], &[3, 3]), ["elections_frequent"]);
+        assert_eq!(kinds_after(&[0; 31], &[3, 3]), [""; 0]);
         assert_eq!(kinds_after(&[], &[3, 2]), [""; 0]);
     }
 }

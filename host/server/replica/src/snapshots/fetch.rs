@@ -106,12 +106,18 @@ impl SnapshotFetcher {
     /// # Errors
     ///
     /// If the files do not arrive, or are refused.
-    pub async fn continue_from(&self, group: u64, from: NodeId, info: SnapshotInfo) -> anyhow::Result<()> {
+    pub async fn continue_from(
+        &self,
+        group: u64,
+        from: NodeId,
+        info: SnapshotInfo,
+        progress: &Progress,
+    ) -> anyhow::Result<()> {
         let Some(fetch_guard) = self.try_begin_fetch(group) else { return Ok(()) };
         let state = self.groups.get(group).context("the group has stopped")?.group().clone();
         let folder_guard = state.folder.enter()?;
         let folder = self.folder(group);
-        let files = self.fetch_files(&state, from, &folder, &info).await?;
+        let files = self.fetch_files(&state, from, &folder, &info, progress).await?;
         self.accept(&state, &info, files).await?;
         drop(folder_guard);
         tracing::info!(group, index = info.index, from, "a state of this host's engine has arrived");
@@ -177,7 +183,7 @@ impl SnapshotFetcher {
         if !has_entries() {
             let folder_guard = state.folder.enter()?;
             let folder = self.folder(group);
-            let files = self.fetch_files(state, message.from, &folder, &info).await?;
+            let files = self.fetch_files(state, message.from, &folder, &info, &Progress::default()).await?;
             if has_entries() {
                 // Another leader's log has brought the machine up to date meanwhile.
                 block_in_place(|| folder.clear_incoming(&[]))?;
@@ -211,6 +217,7 @@ impl SnapshotFetcher {
         from: NodeId,
         folder: &SnapshotFolder,
         info: &SnapshotInfo,
+        progress: &Progress,
     ) -> anyhow::Result<Vec<PathBuf>> {
         let place = |file: &SnapshotFile| folder.incoming(&file.name).context("no snapshot has a file of this name");
         let places = info.files.iter().map(place).collect::<anyhow::Result<Vec<PathBuf>>>()?;
@@ -236,7 +243,7 @@ impl SnapshotFetcher {
         for (file, partial) in info.files.iter().zip(&partials) {
             let request =
                 SnapshotRequest { group: group.id, index: info.index, name: file.name.clone(), ..Default::default() };
-            self.fetch_file(&group.folder, from, &request, file.bytes, partial).await?;
+            self.fetch_file(&group.folder, from, &request, file.bytes, partial, progress).await?;
             let described = file.clone();
             let arrived = partial.clone();
             if !group.folder.unless_closed(spawn_blocking(move || has_arrived_intact(&described, &arrived))).await??? {
@@ -255,10 +262,11 @@ impl SnapshotFetcher {
         request: &SnapshotRequest,
         bytes: u64,
         path: &Path,
+        progress: &Progress,
     ) -> anyhow::Result<()> {
         let mut attempts = 1;
         let mut pauses = ATTEMPT_PAUSES;
-        while let Err(error) = self.fetch_rest(folder, from, request.clone(), bytes, path, &Progress::default()).await {
+        while let Err(error) = self.fetch_rest(folder, from, request.clone(), bytes, path, progress).await {
             if attempts == ATTEMPTS_MAX {
                 return Err(error);
             }

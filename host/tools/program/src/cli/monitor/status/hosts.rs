@@ -8,6 +8,7 @@ use telegraft_conditions::{
     kinds::{
         command::{CLUSTERS_DIFFER, DRAINED_HOST_STOPPED, HOST_UNCHECKED, HOST_WAITING, TEST_SWITCH_SET},
         hosts::HOST_UNREACHABLE,
+        placement::NO_MAJORITY,
     },
 };
 use telegraft_proto::v1::HostStatus;
@@ -66,13 +67,23 @@ pub fn check(replies: &[HostReply], mut reported: Vec<Finding>) -> (HostView, Ve
         }
     }
     findings.extend(members::missing_hosts(&answers));
-    findings.extend(members::failed_link(&answers));
+    let failed_link = members::failed_link(&answers);
+    let has_failed_link = failed_link.is_some();
+    findings.extend(failed_link);
 
     // The other hosts only know that a host is not connected, while the command has found out why.
-    let explained: BTreeSet<u64> =
+    let mut explained: BTreeSet<u64> =
         findings.iter().filter(|one| one.fails_status()).filter_map(Finding::subject_host).collect();
+    if has_failed_link {
+        explained.extend(answers.iter().map(|status| status.host_id));
+    }
     for finding in reported.iter_mut().filter(|finding| finding.has_kind(&HOST_UNREACHABLE)) {
         finding.is_redundant = finding.subject_host().is_some_and(|id| explained.contains(&id));
+    }
+    // The runbook of a lost majority would be the wrong advice for a broken link.
+    let cut_off = members::cut_off_hosts(&answers);
+    for finding in reported.iter_mut().filter(|finding| finding.has_kind(&NO_MAJORITY)) {
+        finding.is_redundant = has_failed_link && finding.reporters.iter().all(|id| cut_off.contains(id));
     }
     (view, finding::merge(findings, reported))
 }

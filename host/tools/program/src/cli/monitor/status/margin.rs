@@ -6,9 +6,15 @@ use serde_json::{Value, json};
 use telegraft_cli_base::output::{counted, format_count};
 use telegraft_proto::v1::{HostStatus, Margin};
 
-/// The least margin that any host reports. A host may know of a failure that the others do not.
+use super::members;
+
+/// The least margin that any host reports. A host may know of a failure that the others do not. One that is cut
+/// off is left out, because it only knows that it is alone.
 pub fn least(answers: &[&HostStatus]) -> Option<Margin> {
-    let margins = || answers.iter().filter_map(|status| status.margin.as_ref());
+    let cut_off = members::cut_off_hosts(answers);
+    let margins = || {
+        answers.iter().filter(|status| !cut_off.contains(&status.host_id)).filter_map(|status| status.margin.as_ref())
+    };
     let least = margins().min_by_key(|margin| {
         (Reverse(margin.machines_without_majority), margin.hosts, Reverse(margin.weakest_count))
     })?;

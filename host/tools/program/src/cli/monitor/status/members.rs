@@ -26,6 +26,19 @@ pub fn is_connected(answers: &[&HostStatus], id: u64) -> bool {
     answers.iter().flat_map(|status| &status.hosts).any(|host| host.host_id == id && host.connected)
 }
 
+/// The answering hosts that reach at most half of the hosts, while another one reaches more. What they say of
+/// majorities is only true from where they stand.
+pub fn cut_off_hosts(answers: &[&HostStatus]) -> Vec<u64> {
+    let reaches_most = |status: &HostStatus| {
+        let serving = || status.hosts.iter().filter(|host| !is_drained(host));
+        serving().filter(|host| host.connected).count() > serving().count() / 2
+    };
+    if !answers.iter().any(|status| reaches_most(status)) {
+        return Vec::new();
+    }
+    answers.iter().filter(|status| !reaches_most(status)).map(|status| status.host_id).collect()
+}
+
 /// Finds the hosts that should be members with their votes, and are not.
 pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<Finding> {
     let finding = |subject, message| Finding::new(&MEMBERS_CHANGING, subject, message).transient();

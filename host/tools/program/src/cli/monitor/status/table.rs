@@ -103,7 +103,7 @@ pub fn host_row(reply: &HostReply, verdict: &Verdict, output: Output) -> Vec<Cel
         row.extend((0..7).map(|_| empty()));
         row.push(match status.host_id {
             0 => output.bad("not a member"),
-            id if verdict.shown.replicas.is_empty() || verdict.shown.replicas.contains(&id) => output.bad("starting"),
+            id if !status.waiting.is_empty() || verdict.shown.replicas.contains(&id) => output.bad("starting"),
             _ => Cell::new("no replica"),
         });
         return row;

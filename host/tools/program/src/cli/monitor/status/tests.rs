@@ -6,7 +6,7 @@ use telegraft_conditions::{
     kinds::{
         controllers::CONTROLLER_FAILING,
         hosts::{DISK_FULL, DISK_LOW, HOST_UNREACHABLE, WRITES_FAILING},
-        placement::NO_MARGIN,
+        placement::{NO_MAJORITY, NO_MARGIN},
         replicas::{MACHINE_HALTED, NO_LEADER},
     },
 };
@@ -512,4 +512,36 @@ fn the_least_margin_of_any_host_is_shown() {
     );
     let lost = Margin { weakest_count: 3, machines_without_majority: 3, ..of(0, None, "c") };
     assert_eq!(line(&[of(0, None, "a"), lost]), "margin: none (without a majority: c and 2 more)");
+}
+
+#[test]
+fn a_host_that_is_cut_off_does_not_decide_the_margin_or_call_for_a_recovery() {
+    let reply = |id: u64| {
+        let mut reply = host(id, if id == 1 { Role::Leader } else { Role::Follower }, 3, 10);
+        let status = reply.answer.as_mut().unwrap();
+        let info = |other| HostInfo {
+            host_id: other,
+            client_address: format!("127.0.0.1:74{other}0"),
+            state: HostState::Active.into(),
+            connected: (other == 3) == (id == 3),
+            ..HostInfo::default()
+        };
+        status.hosts = (1..=3).map(info).collect();
+        status.margin = Some(Margin { machines_without_majority: u32::from(id == 3), ..Margin::default() });
+        let kind = if id == 3 { &NO_MAJORITY } else { &NO_MARGIN };
+        let condition = Condition::new(kind, telegraft_conditions::Subject::Cluster, kind.name).to_wire(id);
+        status.conditions = Some(v1::ConditionList { conditions: vec![condition], ..Default::default() });
+        reply
+    };
+    let verdict = Verdict::from_replies(&[reply(1), reply(2), reply(3)], MAIN_NAME);
+    assert_eq!(verdict.margin.as_ref().unwrap().machines_without_majority, 0);
+    let troubles = verdict.troubles().join("\n");
+    assert!(troubles.contains("does not reach") && !troubles.contains("no_majority"), "{troubles}");
+}
+
+#[test]
+fn a_machine_that_no_member_shows_is_unknown_even_if_the_caller_sees_no_other() {
+    let mut reply = host(1, Role::Leader, 3, 10);
+    reply.answer.as_mut().unwrap().machines.clear();
+    assert_eq!(Verdict::from_replies(&[reply], "orders").exit(), Some(FailureKind::Refused));
 }

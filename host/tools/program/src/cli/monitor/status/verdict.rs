@@ -47,7 +47,8 @@ impl Verdict {
         let names: BTreeSet<&str> = machine_names(replies).collect();
         let (shown_view, of_shown) = machine::check(replies, shown, reported.remove(shown).unwrap_or_default());
         findings.extend(of_shown);
-        if !names.is_empty() && !names.contains(shown) {
+        let has_member = answers.iter().any(|status| status.host_id > 0 && status.waiting.is_empty());
+        if has_member && !names.contains(shown) {
             let message = format!(
                 "no host that answers runs a machine {shown}: see `telegraft machine list` for the names, and their hosts"
             );
