@@ -90,9 +90,24 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         15 if u.arbitrary()? => rollout(u)?,
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
+        _ if u.arbitrary()? => unfinished_restore(u)?,
         _ if u.arbitrary()? => Body::SetHold(SetHold { holds_new_machines: u.arbitrary()?, holds_all: u.arbitrary()? }),
         _ => Body::BalanceReplicas(BalanceReplicas {}),
     })
+}
+
+/// The beginning of a restore of many machines, or its end.
+fn unfinished_restore(u: &mut Unstructured<'_>) -> Result<Body> {
+    use telegraft_proto::internal::{BeginRestore, EndRestore};
+    if u.ratio(1, 3)? {
+        return Ok(Body::EndRestore(EndRestore { machines: text(u, &["", "*", "a"])?, records: u.arbitrary()? }));
+    }
+    Ok(Body::BeginRestore(BeginRestore {
+        command: text(u, &["one", "two"])?,
+        names: vec![name(u)?, name(u)?],
+        awaits_records: u.arbitrary()?,
+        replaces_through: id(u)?,
+    }))
 }
 
 /// An ending of logins, or the project that it needs.

@@ -24,7 +24,7 @@ const SCHEMA: &str = "
 const TABLES: [&str; 9] = ["head", "writer", "hosts", "machines", "modules", "retired", "access", "audit", "webhooks"];
 
 /// The tables that count in `rules_checksum`.
-const LATER_TABLES: &[&str] = &["rules", "templates", "rollouts", "endings", "revisions", "logins"];
+const LATER_TABLES: &[&str] = &["rules", "templates", "rollouts", "endings", "revisions", "logins", "awaited"];
 
 /// A table of the directory's file.
 #[derive(Clone, Copy)]

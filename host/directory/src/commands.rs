@@ -20,7 +20,7 @@ use crate::{
     roles::Permission,
     rollouts, sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
-    templates, webhooks,
+    templates, unfinished_restores, webhooks,
 };
 
 /// Maximum number of voters of the directory's own group.
@@ -94,6 +94,8 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::ChangeTemplate(change) => templates::change(state, change),
         Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),
+        Body::BeginRestore(begin) => unfinished_restores::begin(state, begin, command.actor),
+        Body::EndRestore(end) => unfinished_restores::end(state, &end),
         Body::SetHold(set) => Ok(holds::set(state, set)),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),
@@ -367,6 +369,9 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     if state.machine(&name).is_some() {
         return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
     }
+    if !is_restore {
+        state.unfinished_restores.check_not_awaited(&name)?;
+    }
     // `machines` also has the directory's own record, which does not count against the limit.
     if state.machines.len() > MACHINES_MAX && !state.is_unlimited {
         return refuse(
@@ -374,6 +379,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
             format!("a cluster has at most {MACHINES_MAX} machines: drop one first"),
         );
     }
+    state.unfinished_restores.note_arrival(&name);
     let group = state.last_group + 1;
     state.last_group = group;
     let replicas = if replicas == 0 { REPLICAS_DEFAULT } else { replicas };
@@ -435,6 +441,9 @@ fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), 
     if state.machine(to).is_some_and(|old| !replace || old.group == group) {
         return refuse(Code::AlreadyExists, format!("the machine {to} already exists"));
     }
+    if state.machines.get(&group).is_some_and(|machine| machine.restored.is_empty()) {
+        state.unfinished_restores.check_not_awaited(to)?;
+    }
     Ok((group, sealing::next_fences(state, &[to, name])))
 }
 
@@ -451,6 +460,7 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
         state.drop_machine(old);
     }
     state.follow_rename(&machine, &to);
+    state.unfinished_restores.note_arrival(&to);
     // A machine that replaces `main` gets as many replicas as `main` always has.
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
     // The machine does not take the limits that the templates of its new name have set before now.
@@ -551,6 +561,9 @@ impl State {
     pub fn unknown_machine_message(&self, name: &str) -> String {
         // The search takes time in proportion to the name's length, which a client chooses.
         let name = telegraft_ports::truncate_text(name, NAME_BYTES_MAX + 1);
+        if let Err(awaited) = self.unfinished_restores.check_not_awaited(name) {
+            return awaited.message();
+        }
         let similar_names = self.similar_names(name, SUGGESTIONS_MAX);
         let hint = if similar_names.is_empty() {
             String::new()
@@ -561,6 +574,8 @@ impl State {
     }
 }
 
+#[cfg(test)]
+mod restore_tests;
 #[cfg(test)]
 mod revision_tests;
 #[cfg(test)]

@@ -113,6 +113,8 @@ pub enum ClusterFeature {
     SingleChunks,
     /// The newest log entries of many machines are archived in one file. Earlier releases would not restore them.
     LogBundles,
+    /// The directory records a restore of many machines, and keeps their names free until it is complete.
+    RecordedRestores,
 }
 
 impl ClusterFeature {
@@ -166,7 +168,8 @@ impl ClusterFeature {
             | Self::RetryMatch
             | Self::FileList
             | Self::SingleChunks
-            | Self::LogBundles => 13,
+            | Self::LogBundles
+            | Self::RecordedRestores => 13,
         }
     }
 

@@ -35,6 +35,7 @@
 //! | `former_names` | what a record keeps of its renames |
 //! | `tombstones` | the records that were removed or rotated, which no restore may bring back |
 //! | `records`, `restoration` | what backups have of the directory; how records come back |
+//! | `unfinished_restores` | the names that restores of many machines still await |
 //! | `tenures` | which machine had which name at which time |
 //! | `restore_policy`, `saved_projects` | which version of each kind of record a restore gives; which revision |
 //! | `audit`, `audit_events` | the audit log, and what it records of each command |
@@ -92,6 +93,7 @@ mod state;
 mod templates;
 pub mod tenures;
 mod tombstones;
+mod unfinished_restores;
 mod webhooks;
 
 pub use access::{AccessRecords, GRANTS_MAX, kind_name};
@@ -120,4 +122,5 @@ pub use rotation::token_lifetime_us;
 pub use rules::Rules;
 pub use saved_projects::narrowed_project;
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_on_all_hosts, may_vote};
+pub use unfinished_restores::{RESTORE_NAMES_PER_ENTRY_MAX, UnfinishedRestores, check_restore_beginning};
 pub use webhooks::{lag_us, old_secret, progress_in, request_bytes};

@@ -37,7 +37,7 @@ const FILE: &str = "directory.db";
 /// The folder of a damaged file, in the directory's folder.
 const DAMAGED_FOLDER: &str = "damaged";
 /// Number of prepared statements that are kept: all that a commit may need.
-const STATEMENTS_MAX: usize = 58;
+const STATEMENTS_MAX: usize = 61;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS head (
@@ -59,6 +59,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS endings (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS revisions (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS logins (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS awaited (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS rules_checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB NOT NULL) STRICT;
 ";
 
@@ -219,6 +220,8 @@ impl Directory {
             save_records(&mut rows, "templates", &old.templates, &next.templates, String::clone)?;
             save_records(&mut rows, "endings", &old.tombstones, &next.tombstones, String::clone)?;
             save_records(&mut rows, "logins", &old.logins.records, &next.logins.records, String::clone)?;
+            let awaited = &next.unfinished_restores.awaited;
+            save_records(&mut rows, "awaited", &old.unfinished_restores.awaited, awaited, String::clone)?;
             let by_project = |(project, number): &(String, u64)| format!("{project} {number}");
             save_records(&mut rows, "revisions", &old.revisions, &next.revisions, by_project)?;
             save_modules(&mut rows, old, &next)?;
@@ -234,6 +237,7 @@ impl Directory {
                 is_healing_paused: next.is_healing_paused,
                 lost_hosts: next.lost_hosts.iter().copied().collect(),
                 owed_hosts: next.owed_hosts.iter().copied().collect(),
+                unfinished_restores: next.unfinished_restores.all().cloned().collect(),
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);
@@ -584,6 +588,7 @@ fn load(file: &Connection) -> rusqlite::Result<StoredDirectory> {
     state.webhooks = load_records(file, "webhooks")?;
     state.revisions = load_records(file, "revisions")?;
     state.ended_logins = load_records(file, "logins")?;
+    state.awaited_machines = load_records(file, "awaited")?;
     state.endings = load_records(file, "endings")?;
     let state = State { index: applied.cast_unsigned(), modules: load_modules(file)?, ..state.into() };
     let restored_from = restored_from.and_then(|bytes| decode_meta(&bytes));

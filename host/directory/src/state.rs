@@ -14,7 +14,10 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{Index, NodeId};
 
-use crate::{access::AccessRecords, audit::AuditLog, features::ClusterFeature, logins::EndedLoginSet, rules::Rules};
+use crate::{
+    access::AccessRecords, audit::AuditLog, features::ClusterFeature, logins::EndedLoginSet, rules::Rules,
+    unfinished_restores::UnfinishedRestores,
+};
 
 /// The number of the directory's own Raft group.
 pub const DIRECTORY_GROUP: u64 = 0;
@@ -63,6 +66,8 @@ pub struct State {
     pub default_limits: Option<internal::Limits>,
     /// Whether the cluster is a copy in which new machines need a release.
     pub holds_new_machines: bool,
+    /// The restores of many machines that are not complete.
+    pub unfinished_restores: UnfinishedRestores,
     /// Whether the cluster begins no moves by itself.
     pub is_healing_paused: bool,
     /// The active hosts that have been gone for so long that they get no replicas.
@@ -281,9 +286,12 @@ impl From<DirectoryState> for State {
             owed_hosts,
             revisions,
             ended_logins,
+            unfinished_restores,
+            awaited_machines,
         } = from;
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
+        state.unfinished_restores = UnfinishedRestores::new(unfinished_restores, awaited_machines);
         state.is_healing_paused = is_healing_paused;
         state.lost_hosts = BTreeSet::from_iter(lost_hosts);
         state.owed_hosts = BTreeSet::from_iter(owed_hosts);
@@ -328,6 +336,8 @@ impl From<&State> for DirectoryState {
             templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
             revisions: state.revisions.values().map(|revision| RevisionRecord::clone(revision)).collect(),
             ended_logins: state.logins.records.values().map(|ended| internal::EndedLogins::clone(ended)).collect(),
+            unfinished_restores: state.unfinished_restores.all().cloned().collect(),
+            awaited_machines: state.unfinished_restores.awaited_machines().cloned().collect(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }

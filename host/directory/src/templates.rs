@@ -65,11 +65,12 @@ impl State {
     ///
     /// # Errors
     ///
-    /// If no template lets a write create this machine, or its quota is used up.
+    /// If no template lets a write create this machine, a restore awaits its name, or the quota is used up.
     pub fn check_first_write(&self, name: &str) -> Result<&TemplateRecord, Rejection> {
         let Some(template @ TemplateRecord { machines, quota, .. }) = self.creating_template(name) else {
             return refuse(Code::NotFound, format!("there is no machine {name}"));
         };
+        self.unfinished_restores.check_not_awaited(name)?;
         if self.machine_count(template) < *quota {
             return Ok(template);
         }

@@ -14,6 +14,7 @@ mod safety;
 pub mod scheduled;
 pub mod shared;
 mod site;
+mod unfinished;
 mod whole;
 
 use std::path::{Path, PathBuf};

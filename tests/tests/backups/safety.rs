@@ -290,8 +290,6 @@ async fn the_advice_of_an_interrupted_init_completes_the_cluster() -> Result<()>
         "telegraft cluster init --from a.tar; telegraft restore all.tar --machine main --into main.restored",
     )
     .await?;
-    let status = site.try_sh(&cluster, "telegraft status").await?.stdout;
-    ensure!(status.contains("machines may be missing: repeat that command first"), "{status}");
     let again = site.try_sh(&cluster, "telegraft cluster init --from all.tar").await?;
     ensure!(again.stderr.contains("To continue, run `telegraft restore all.tar --all --records`"), "{again:?}");
     let told = site.sh(&cluster, "telegraft restore all.tar --all --records").await?;

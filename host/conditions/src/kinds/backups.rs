@@ -1,4 +1,4 @@
-//! The conditions of backups and the archives of logs.
+//! The conditions of backups, the archives of logs, and restores.
 
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ pub const KINDS: &[&Kind] = &[
     &BACKUP_FORKED,
     &ARCHIVE_FAILING,
     &ARCHIVE_GAP,
+    &RESTORE_INCOMPLETE,
 ];
 
 /// A scheduled backup, or the backup of the cluster's records, cannot be written.
@@ -121,5 +122,16 @@ pub const ARCHIVE_GAP: Kind = Kind {
     summary: "The archive of a log lacks entries, so no point from there to the next backup can be restored.",
     action: "Wait for the early backup that the host writes. If gaps recur, give the hosts a faster `backups.folder`.",
     runbook: "docs/operating/point-in-time.md",
+    alert_after: Duration::from_mins(15),
+};
+
+/// A restore of many machines still runs, or its command has ended early.
+pub const RESTORE_INCOMPLETE: Kind = Kind {
+    name: "restore_incomplete",
+    severity: Severity::Error,
+    summary: "A restore of many machines is not complete, so machines or records are missing.",
+    action: "Unless the restore still runs, continue it with the command that `telegraft status` names. If its backup is \
+             gone, run `telegraft cluster abandon-restore`.",
+    runbook: "docs/operating/backup.md#if-a-restore-does-not-finish",
     alert_after: Duration::from_mins(15),
 };

@@ -98,8 +98,7 @@ pub const CLUSTER_HELD: Kind = Kind {
     name: "cluster_held",
     severity: Severity::Warning,
     summary: "The cluster is a copy, so each new machine sends nothing until it is released.",
-    action: "If `telegraft cluster init --from` did not finish, repeat it. Then, if the original cluster no longer \
-             runs, run `telegraft machine calls release --machine main`.",
+    action: "If the original cluster no longer runs, run `telegraft machine calls release --machine main`.",
     runbook: "docs/operating/outgoing-calls.md",
     alert_after: Duration::from_hours(1),
 };

@@ -17,7 +17,7 @@ use telegraft_proto::{
     },
 };
 use telegraft_server_access::who::Scope;
-use telegraft_server_backups::{archive::rest::Archiver, send};
+use telegraft_server_backups::{archive::rest::Archiver, send, unfinished_restores};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     healing,
@@ -193,6 +193,22 @@ impl MachinesApi for Service {
         let first = stream.message().await?.unwrap_or_default();
         requester.permit(Permission::Restore, &first.name)?;
         Ok(Response::new(machine_info(&self.operation(requester).restore(first, stream).await?)))
+    }
+
+    async fn begin_restore(&self, request: Request<v1::RestoreIntent>) -> Result<Response<v1::BegunRestore>, Status> {
+        let (requester, intent) = self.split_request(request);
+        unfinished_restores::begin(&requester, intent).await?;
+        Ok(Response::new(v1::BegunRestore {}))
+    }
+
+    async fn end_restore(&self, request: Request<v1::RestoreEnding>) -> Result<Response<v1::AwaitedItems>, Status> {
+        let (requester, ending) = self.split_request(request);
+        Ok(Response::new(unfinished_restores::end(&requester, ending).await?))
+    }
+
+    async fn list_awaited(&self, request: Request<v1::ListAwaitedItems>) -> Result<Response<v1::AwaitedItems>, Status> {
+        let (requester, _) = self.split_request(request);
+        Ok(Response::new(unfinished_restores::awaited(&self.machines, &requester).await?))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {

@@ -119,6 +119,8 @@ pub enum Cause {
     DiskFull,
     /// A first write would create more machines than its template or the cluster allows.
     QuotaUsed,
+    /// A write would create a machine whose name an unfinished restore awaits.
+    Restoring,
     /// The leader's clock differs too much from the other hosts' clocks.
     ClockOff,
     /// The host, or the replica or service on it that the call needs, is not running: it is still starting, or it is
@@ -216,6 +218,7 @@ const WIRE_FORMS: &[(Cause, Code, &str)] = &[
     (Cause::WriteExpired, Code::Aborted, "WRITE_EXPIRED"),
     (Cause::DiskFull, Code::ResourceExhausted, "DISK_FULL"),
     (Cause::QuotaUsed, Code::ResourceExhausted, "QUOTA_USED"),
+    (Cause::Restoring, Code::Unavailable, "RESTORING"),
     (Cause::ClockOff, Code::Unavailable, "CLOCK_OFF"),
     (Cause::StartingOrStopping, Code::Unavailable, "STOPPING"),
     (Cause::Fault, Code::DataLoss, "STOPPING"),

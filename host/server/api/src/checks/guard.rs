@@ -68,7 +68,7 @@ fn requirement_of_own_method(method: &str) -> Option<Requirement> {
         ("Alarms" | "Calls", "List") => OfMachine(Inspect),
         ("Alarms", "Change") | ("Calls", "Retry" | "Cancel" | "Release") => OfMachine(Machines),
         ("Machines", "Backup" | "Survivor" | "Salvage") => OfMachine(Backup),
-        ("Machines", "Restore") => OfMachine(Restore),
+        ("Machines", "Restore" | "BeginRestore" | "EndRestore" | "ListAwaited") => OfMachine(Restore),
         ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
         ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
         ("Cluster", "Init" | "ChangeHost" | "Balance" | "SetHealing") => OfCluster(Hosts),

@@ -143,7 +143,7 @@ impl FirstWrites {
         awaited.ok_or_else(|| host.unknown_machine(name))?.check(call).await?;
         let directory = host.directory.current();
         if directory.machine(name).is_none() {
-            // Writes beyond the quota must not fill the directory's log.
+            // Writes beyond the quota, or to a name that a restore awaits, must not fill the directory's log.
             directory.check_first_write(name).map_err(|rejection| refusal_for_writer(Refusal::rejected(rejection)))?;
         }
         let asked_us = if directory.supports(ClusterFeature::MachineDrops) { asked_us } else { 0 };
@@ -179,6 +179,8 @@ fn refusal_for_writer(refusal: Refusal) -> Refusal {
     let cause = match refusal.cause {
         Cause::Rejected(Code::ResourceExhausted) => Cause::QuotaUsed,
         Cause::Rejected(Code::NotFound) => Cause::NoSuchTarget,
+        // The only precondition of a first write is that no restore awaits its name.
+        Cause::Rejected(Code::FailedPrecondition) => Cause::Restoring,
         Cause::Rejected(_) => Cause::BadCall,
         other => {
             let message = "the machine could not be created now, so the write was not applied";

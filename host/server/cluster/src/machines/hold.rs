@@ -10,7 +10,7 @@
 //! | 2^32, plus the first 32 bits of a cluster's id | was restored into that cluster |
 //! | 2^33 | was restored, and held before |
 
-use telegraft_directory::State;
+use telegraft_directory::{ClusterFeature, State};
 use telegraft_machine::{CallTotals, origin_id};
 use telegraft_proto::internal::{MachineRecord, WebhookRecord};
 use telegraft_server_member::host::state::{HostState, origin_to_number};
@@ -109,8 +109,16 @@ impl Hold {
 
 /// The warning of a cluster that holds its new machines.
 pub fn warning(state: &State) -> Option<String> {
-    let text = "this cluster is a copy, so each new machine is held. If `cluster init --from` did not finish, machines may be \
-                missing: repeat that command first. If the original no longer runs, end the hold with `telegraft machine calls \
-                release --machine main`";
-    state.holds_new_machines.then(|| text.to_owned())
+    // A cluster that records restores knows whether one is unfinished, and has a condition for that.
+    let doubt = if state.supports(ClusterFeature::RecordedRestores) {
+        ""
+    } else {
+        " If `cluster init --from` did not finish, machines may be missing: repeat that command first."
+    };
+    state.holds_new_machines.then(|| {
+        format!(
+            "this cluster is a copy, so each new machine is held.{doubt} If the original no longer runs, end the hold with \
+             `telegraft machine calls release --machine main`"
+        )
+    })
 }

@@ -17,6 +17,7 @@
 //! | `recorder` | the files of these in `backups.folder` |
 //! | `place` | the files of one machine in `backups.folder` |
 //! | `sources`, `source` | the choice of the replica from which a backup comes; reading it, here or on another host |
+//! | `unfinished_restores` | the record of a restore of many machines, and its condition |
 //! | `report` | conditions and metrics |
 //! | `send` | backups that clients ask for |
 
@@ -48,6 +49,7 @@ mod source;
 mod sources;
 mod state;
 mod timetable;
+pub mod unfinished_restores;
 mod verdicts;
 mod write;
 
@@ -130,9 +132,15 @@ impl Feature for Backups {
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
-        if let ReportScope::Host = subject {
-            report::add_conditions(self, &machines.host.settings.backups, problems);
-            archive::report(self, machines, problems);
+        match subject {
+            ReportScope::Host => {
+                report::add_conditions(self, &machines.host.settings.backups, problems);
+                archive::report(self, machines, problems);
+            }
+            ReportScope::Cluster => {
+                problems.conditions.extend(unfinished_restores::conditions(&machines.host.directory.current()));
+            }
+            ReportScope::Machine(_) => {}
         }
     }
 

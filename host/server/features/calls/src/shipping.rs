@@ -125,7 +125,12 @@ async fn next_step(from: &Machine, directory: &State, shipment: &Shipment) -> Re
     // A sender learns only of machines that it may call.
     let receiver = match (authorize_write(from, name).await, directory.machine(name)) {
         (Ok(caller), Some(record)) => Ok(Receiver { group: record.group, epoch: record.epoch, caller }),
-        (Ok(_), None) => Err((FailureCode::NotFound, format!("there is no machine {name}"))),
+        (Ok(_), None) => {
+            // The calls wait for a machine that is still to be restored, because their failure would be final.
+            let awaited = directory.unfinished_restores.check_not_awaited(name);
+            awaited.map_err(|rejection| Refusal::new(Cause::Restoring, rejection.message()))?;
+            Err((FailureCode::NotFound, format!("there is no machine {name}")))
+        }
         (Err(Refusal { cause: Cause::Denied, message, .. }), _) => Err((FailureCode::PermissionDenied, message)),
         (Err(refusal), _) => return Err(refusal),
     };

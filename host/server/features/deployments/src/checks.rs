@@ -63,6 +63,13 @@ pub fn normalize(request: &mut DeployProject) -> Result<(), String> {
 pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenValue]) {
     plan.obstacles.extend(state.conflict_of(&plan.record).filter(|why| !plan.obstacles.contains(why)));
     for step @ Step { target, text, change, .. } in &plan.steps {
+        // This also covers a machine that exists, such as the empty `main`, which a continued restore would then keep.
+        if let Err(awaited) = state.unfinished_restores.check_not_awaited(target) {
+            if !plan.obstacles.contains(&awaited.message()) {
+                plan.obstacles.push(awaited.message());
+            }
+            continue;
+        }
         let tried = directory_command_for(step, &state, keys, given)
             .and_then(|body| body.map_or(Ok(()), |body| state.try_command(body).map_err(Refusal::rejected)));
         let Err(why) = tried.map_err(|refusal| refusal.full_message()) else { continue };

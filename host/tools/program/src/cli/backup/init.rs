@@ -11,6 +11,7 @@ use telegraft_cli_base::{
     output::{Output, quoted},
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME};
+use telegraft_proto::v1::RestoreIntent;
 use telegraft_restore::{
     file::Backup,
     plan::{Plan, REPLICAS, RestoreInput},
@@ -26,6 +27,7 @@ use super::{
     records::{NO_RECORDS_NOTE, mark_as_copy},
     restore_all::{self, RestoreOptions, has_empty_main},
     restore_machine::{LogContinuation, RestoreTarget, restore_backup},
+    unfinished::{self, Recording},
 };
 use crate::cli::{
     held_machines::{AlarmHold, HeldMachines},
@@ -98,14 +100,31 @@ impl<'a> InitialRestore<'a> {
 
     /// Advice for the user after an interrupted restore: the command that continues it.
     fn how_to_continue(&self) -> String {
+        format!("To continue, run `{}`", self.command_to_continue())
+    }
+
+    fn command_to_continue(&self) -> String {
         match &self.found {
-            RestoreInput::Cluster(plan) => self.options().how_to_continue(plan),
+            RestoreInput::Cluster(plan) => self.options().command_to_continue(plan),
             RestoreInput::Machine(backup) => format!(
-                "To continue, run `telegraft restore {} --into main --replace --continue {MAIN_GROUP}{}`",
+                "telegraft restore {} --into main --replace --continue {MAIN_GROUP}{}",
                 quoted(&backup.file),
                 self.args.hold.flag()
             ),
         }
+    }
+
+    /// Records the restore in the new cluster. This is the first call there, so that an empty cluster does not look
+    /// healthy.
+    async fn record(&self, connection: &Connection) -> Result<Recording, Failure> {
+        let (names, records) = match &self.found {
+            RestoreInput::Cluster(plan) => {
+                (plan.all_names().map(str::to_owned).collect(), self.options().records && plan.records.is_some())
+            }
+            RestoreInput::Machine(_) => (vec![MAIN_NAME.to_owned()], false),
+        };
+        let intent = RestoreIntent { command: self.command_to_continue(), names, records, replaces_through: 0 };
+        unfinished::record(connection, intent).await
     }
 
     /// Restores the backup in the cluster that was just created, and prints the report. `result` has the other keys of
@@ -123,14 +142,16 @@ impl<'a> InitialRestore<'a> {
         let advised = |failure: Failure| failure.with_note(&format!("{LACKS_DATA}. {}", self.how_to_continue()));
         let connection = async {
             let connection = connection?.to_machine("");
-            mark_as_copy(&connection).await.map(|()| connection)
+            let recording = self.record(&connection).await?;
+            mark_as_copy(&connection).await.map(|()| (connection, recording))
         };
-        let connection = connection.await.map_err(advised)?;
+        let (connection, recording) = connection.await.map_err(advised)?;
         match &self.found {
             RestoreInput::Cluster(plan) => {
                 restore_all::run(&connection, plan, &self.compiler, self.options()).await?.report(result, false, output)
             }
             RestoreInput::Machine(backup) => {
+                recording.warn_if_impossible();
                 let wanted = RestoreTarget::new(MAIN_NAME, REPLICAS, self.args.hold);
                 restore_backup(
                     &connection,

@@ -11,6 +11,7 @@
 //! | `records` | saving and restoring the cluster's records, such as its tokens |
 //! | `restore_machine` | the restore of one machine |
 //! | `restore_all`, `init` | the restore of a whole cluster, and `cluster init --from` |
+//! | `unfinished` | the cluster's record of such a restore, and `cluster abandon-restore` |
 //! | `moment` | the calls about which restored machines would disagree |
 //! | `template_drift` | the note about restored machines that lack their templates' modules |
 //! | `projects` | the warning about restored machines that lack their projects' modules |
@@ -30,6 +31,7 @@ mod restore_machine;
 pub mod salvage;
 mod show;
 mod template_drift;
+pub mod unfinished;
 mod verify;
 mod write;
 

@@ -22,7 +22,7 @@ use telegraft_directory::{ClusterFeature, MAIN_GROUP, MAIN_NAME, records::counts
 use telegraft_proto::{
     Selector,
     internal::ClusterRecords,
-    v1::{ListCalls, ListModules, MachineInfo, calls_client::CallsClient},
+    v1::{ListCalls, ListModules, MachineInfo, RestoreIntent, calls_client::CallsClient},
 };
 use telegraft_restore::{
     alignment::origin_id_of,
@@ -42,6 +42,7 @@ use super::{
     restore_machine::{
         LogContinuation, ReplayedState, RestoreTarget, drop_leftover, restore_backup, restore_replayed, run_replay,
     },
+    unfinished,
 };
 use crate::cli::{
     held_machines::{AlarmHold, GroupRanges, HeldMachines, print_new_machines_notice},
@@ -81,6 +82,11 @@ pub struct RestoreOptions<'a> {
 impl RestoreOptions<'_> {
     /// The advice for a restore that has not ended.
     pub fn how_to_continue(&self, plan: &Plan) -> String {
+        format!("To continue, run `{}`", self.command_to_continue(plan))
+    }
+
+    /// The command that continues a restore.
+    pub fn command_to_continue(&self, plan: &Plan) -> String {
         let selector = format!(" --machine '{}'", self.selector);
         let continues = format!(" --continue {}", self.continues.unwrap_or(0));
         let flags = [
@@ -93,7 +99,7 @@ impl RestoreOptions<'_> {
             (true, self.hold.flag()),
         ];
         let flags: String = flags.iter().filter(|(is_given, _)| *is_given).map(|(_, flag)| *flag).collect();
-        format!("To continue, run `{}`", restore_command(plan, &flags))
+        restore_command(plan, &flags)
     }
 }
 
@@ -131,6 +137,8 @@ pub struct RestoreReport<'p> {
     records: Option<RecordsReport>,
     /// Why the records that need the machines, such as templates and webhooks, were not restored.
     late_records_failure: Option<Failure>,
+    /// Names the planned machines that the cluster still awaits, if any.
+    incomplete: Option<Failure>,
 }
 
 /// Whether a cluster's machines include the `main` with which it began, and that has never had a module.
@@ -206,19 +214,23 @@ pub async fn run<'p>(
     }
     let restore = async {
         let restore_steps = RestoreSteps { connection, plan, compiler, options };
+        restore_steps.record(&wanted, record_steps.is_some()).await?;
         let outcomes = restore_steps.restore_machines(wanted, &before, leftovers_after).await;
         let rest = match &record_steps {
             Some([_, last]) => restore_steps.restore_late_records(last.clone(), &outcomes, &mut report).await.err(),
             None => None,
         };
-        (outcomes, rest)
+        Ok::<_, Failure>((outcomes, rest))
     };
     let (mut outcomes, rest) = tokio::select! {
-        restored = restore => restored,
+        restored = restore => restored.map_err(|failure| with_advice(failure, &options))?,
         // The caller handles these signals too, but only this function knows the command that continues.
         () = signals.wait() => return Err(with_advice(Failure::refused("interrupted"), &options)),
     };
+    let mut incomplete = None;
     if options.machines {
+        let is_kept = |name: &str| before.keeps(name, options.replace, options.continues);
+        incomplete = unfinished::check_complete(connection, plan, is_kept).await;
         // With --partial, the machines whose backups do not lead to the point count as failed.
         let lost = plan.lost.iter().map(|(name, why)| (name.clone(), Failure::refused(restore_failure(why).message)));
         outcomes.failed.extend(lost);
@@ -238,6 +250,7 @@ pub async fn run<'p>(
         holds_new_machines,
         records,
         late_records_failure: rest,
+        incomplete,
     })
 }
 
@@ -262,6 +275,19 @@ async fn confirm(replaced: Vec<&str>, options: RestoreOptions<'_>) -> Result<(),
 }
 
 impl RestoreSteps<'_> {
+    /// Has the cluster await the `wanted` machines, those that cannot be restored, and with `records` the records.
+    async fn record(self, wanted: &[&PlannedMachine], records: bool) -> Result<(), Failure> {
+        let Self { connection, plan, options, .. } = self;
+        if options.machines {
+            let mut names: Vec<String> = wanted.iter().map(|machine| machine.name.clone()).collect();
+            names.extend(unfinished::lost_names(connection, plan).await?);
+            let command = options.command_to_continue(plan);
+            let intent = RestoreIntent { command, names, records, replaces_through: options.continues.unwrap_or(0) };
+            unfinished::record(connection, intent).await?.warn_if_impossible();
+        }
+        Ok(())
+    }
+
     /// Restores the `wanted` machines, `main` first. With `leftovers_after`, first drops the interim machines with
     /// newer groups, which an earlier attempt has left.
     async fn restore_machines(
@@ -337,6 +363,9 @@ impl RestoreSteps<'_> {
             projects::fit_records_to_machines(connection, &mut last).await?;
         }
         report.send(connection, &last, options.replace).await?;
+        if report.refused().is_empty() {
+            unfinished::report_restored_records(connection).await?;
+        }
         self.warn_of_machines_that_writes_would_create(&last).await
     }
 
@@ -349,6 +378,8 @@ impl RestoreSteps<'_> {
             for machine in machines::local_list(self.connection, "").await? {
                 missing.remove(machine.name.as_str());
             }
+            let awaited = unfinished::awaited_names(self.connection).await;
+            missing.retain(|name| !awaited.contains(*name));
         }
         if !missing.is_empty() {
             stderr_line(format_args!(
@@ -456,13 +487,13 @@ impl RestoreReport<'_> {
         } else {
             self.print(in_detail, output);
         }
-        let Self { plan, options, outcomes, records, late_records_failure: rest, .. } = self;
+        let Self { plan, options, outcomes, records, late_records_failure: rest, incomplete, .. } = self;
         let refused = records.map(|report| report.refused()).unwrap_or_default();
         // Another attempt cannot help the machines that the plan has given up, but it may help all other failures.
         let can_continue = rest.is_some() || !refused.is_empty() || outcomes.failed.len() > plan.lost.len();
         let refused = (!refused.is_empty())
             .then(|| Failure::refused(format!("these records were not restored:\n  {}", refused.join("\n  "))));
-        let mut failures = outcomes.into_result().err().into_iter().chain(refused).chain(rest);
+        let mut failures = outcomes.into_result().err().into_iter().chain(refused).chain(rest).chain(incomplete);
         let Some(mut failure) = failures.next() else { return Ok(()) };
         failures.for_each(|other| failure.message += &format!("\n\n{}", other.message));
         Err(if can_continue { failure.with_note(&options.how_to_continue(plan)) } else { failure })

@@ -35,6 +35,7 @@ use crate::cli::{
     backup::{
         init::{FromArgs, InitialRestore},
         reading::with_backups_held,
+        unfinished::{self, AbandonArgs},
     },
     moves::{STEP_INTERVAL, is_transient_error, repeat_until_done},
 };
@@ -109,6 +110,16 @@ Without --copy, all hosts must be stopped. Without --dry-run, run this on one ho
 other host, move the data folder away and keep it, and start the host with an empty one and --join. Never start it with its \
 old data again.")]
     Recover(RecoverArgs),
+    /// Do without what an unfinished restore has yet to bring back
+    #[command(after_help = "\
+Examples:
+  telegraft cluster abandon-restore              all machines and records that restores await
+  telegraft cluster abandon-restore 'trial/*'    only these machines
+
+Until a restore of many machines is complete, `telegraft status` fails, and only restored machines get its names. This \
+command ends that. It removes no data, and does not stop a restore that still runs. Afterward a write to a missing name may \
+create an empty machine, if a template allows that.")]
+    AbandonRestore(AbandonArgs),
     /// Transfer a machine's leadership to another host; returns when that host leads
     #[command(after_help = "\
 Examples:
@@ -205,6 +216,7 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         ClusterCommand::Replace(HostArgs { id }) => {
             change_host_and_print(&connection, *id, Change::Replace, output).await
         }
+        ClusterCommand::AbandonRestore(args) => unfinished::abandon(&connection, args, output).await,
         ClusterCommand::Balance => balance(&connection, output).await,
         ClusterCommand::Healing { switch } => set_healing(&connection, *switch == Switch::Pause, output).await,
         ClusterCommand::TransferLeader(args) => {
