@@ -103,15 +103,14 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
 fn in_a_cluster(backup: &[u8], entry: Option<u64>) -> std::io::Result<Vec<u8>> {
     let mut file = Vec::new();
     let mut machines = Vec::new();
-    let mut writer =
-        ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]), entry.is_some_and(|entry| entry % 2 == 1))?;
+    let mut writer = ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]))?;
     for (name, entry) in [("a", None), ("b", entry)] {
         backup.chunks(700).try_for_each(|part| writer.write_part(part))?;
         let (_, saved) = writer.end_machine(3)?;
         let entry = entry.map_or(saved.entry, |entry| entry as usize);
         machines.push(SavedMachine { name: name.to_owned(), entry, ..saved });
     }
-    writer.finish(&ClusterInfo { cluster: "c".to_owned(), machines, ..ClusterInfo::default() })?;
+    writer.finish(ClusterInfo { cluster: "c".to_owned(), machines, ..ClusterInfo::default() })?;
     Ok(file)
 }
 
@@ -120,8 +119,10 @@ fn read_as_cluster(bytes: &[u8]) {
     let inspected = inspect_cluster_backup(Cursor::new(bytes));
     let Ok(info) = verify_cluster_backup(bytes) else { return };
     assert!(inspected.is_ok());
-    for SavedMachine { start, bytes: size, .. } in info.machines {
-        assert!(read_backup(&bytes[start as usize..(start + size) as usize], None).is_ok());
+    for SavedMachine { backup_at, .. } in info.machines {
+        let ranges: Vec<&[u8]> =
+            backup_at.iter().map(|&(start, size)| &bytes[start as usize..(start + size) as usize]).collect();
+        assert!(read_backup(&*ranges.concat(), None).is_ok());
     }
 }
 

@@ -163,12 +163,12 @@ pub use self::{
         arrival::has_arrived_intact,
         backup::{
             BackupFile, BackupInfo, BackupLabel, BackupLine, BackupState, BadBackup, back_up, back_up_images,
-            bootstrap_from_backup, inspect as inspect_backup, mark_unreleased, module_entry, read_backup,
+            back_up_without_modules, bootstrap_from_backup, inspect as inspect_backup, mark_unreleased, module_entry,
+            read_backup,
         },
         check::ScrubReport,
-        cluster_backup::{
-            ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,
-        },
+        cluster_backup::{ClusterInfo, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup},
+        cluster_writer::ClusterWriter,
         files::{BUNDLE, SnapshotFolder, decode_snapshot_info, encode_snapshot_info},
         images::MachineImages,
         segment::{BadSegment, Segment},

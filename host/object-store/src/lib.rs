@@ -27,6 +27,7 @@ pub mod streams;
 pub mod verdict;
 
 use std::{
+    collections::VecDeque,
     fmt,
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom, Write},
@@ -395,11 +396,11 @@ impl Location {
                 let opened =
                     run_path_io(&path, |path| File::open(path).and_then(|file| Ok((file.metadata()?.len(), file))));
                 let (bytes, file) = opened.await?.with_context(|| format!("cannot read {}", path.display()))?;
-                Content { bytes, source: Source::File(Arc::new(file), 0..u64::MAX) }
+                Content::new(bytes, Source::File(Arc::new(file), 0..u64::MAX))
             }
             Self::Bucket(bucket) => {
                 let object = bucket.read(name).await?;
-                Content { bytes: object.bytes(), source: Source::Object(object) }
+                Content::new(object.bytes(), Source::Object(object))
             }
         })
     }
@@ -609,6 +610,8 @@ pub struct Content {
     /// Size of the file.
     pub bytes: u64,
     source: Source,
+    /// The sections of the same file that follow those bytes: their beginnings and sizes.
+    later_sections: VecDeque<(u64, u64)>,
 }
 
 #[derive(Clone, Debug)]
@@ -627,8 +630,12 @@ trait VirtualFile: fmt::Debug + Send + Sync {
 }
 
 impl Content {
+    fn new(bytes: u64, source: Source) -> Self {
+        Self { bytes, source, later_sections: VecDeque::new() }
+    }
+
     fn from_virtual_file(bytes: u64, from: Arc<dyn VirtualFile>) -> Self {
-        Self { bytes, source: Source::Virtual(from, 0..bytes, Bytes::new()) }
+        Self::new(bytes, Source::Virtual(from, 0..bytes, Bytes::new()))
     }
 
     /// The next bytes, at most `max`. They are empty at the end.
@@ -637,6 +644,17 @@ impl Content {
     ///
     /// If the file cannot be read.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
+        loop {
+            let part = self.next_of_source(max).await?;
+            if !part.is_empty() || max == 0 {
+                return Ok(part);
+            }
+            let Some((start, bytes)) = self.later_sections.pop_front() else { return Ok(part) };
+            self.source = self.section(start, bytes).source;
+        }
+    }
+
+    async fn next_of_source(&mut self, max: usize) -> anyhow::Result<Bytes> {
         match &mut self.source {
             Source::File(file, remaining) => {
                 let file = file.clone();
@@ -693,7 +711,14 @@ impl Content {
                 Source::Virtual(from.clone(), start..start.saturating_add(bytes), Bytes::new())
             }
         };
-        Self { bytes, source }
+        Self::new(bytes, source)
+    }
+
+    /// Several sections of the same file, read one after the other. Each is given by its beginning and its size.
+    #[must_use]
+    pub fn joined_sections(&self, sections: &[(u64, u64)]) -> Self {
+        let bytes = sections.iter().fold(0, |sum, (_, bytes)| bytes.saturating_add(sum));
+        Self { bytes, source: self.section(0, 0).source, later_sections: sections.iter().copied().collect() }
     }
 
     /// Skips this many bytes. Only for the content of a whole file, not for a section.

@@ -72,10 +72,12 @@ impl Backup {
         Ok(Self { file: file.to_owned(), contents, content })
     }
 
-    /// The backup of a machine in a cluster's backup; without `machine`, the whole file.
+    /// The complete backup of a machine in a cluster's backup, with its modules; without `machine`, the whole file.
     pub fn content_of(&self, machine: Option<&SavedMachine>) -> Content {
-        let (start, bytes) = machine.map_or((0, self.content.bytes), |machine| (machine.start, machine.bytes));
-        self.content.section(start, bytes)
+        match machine {
+            Some(machine) => self.content.joined_sections(&machine.backup_at),
+            None => self.content.section(0, self.content.bytes),
+        }
     }
 
     /// The segments that continue the backup of a machine.

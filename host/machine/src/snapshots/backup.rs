@@ -189,6 +189,11 @@ impl BackupInfo {
         lost.filter_map(|file| kept_files::index_of(&file.name))
     }
 
+    /// The digests of its modules, in the order of their entries.
+    pub fn modules(&self) -> impl Iterator<Item = Digest> {
+        self.files.iter().filter_map(|file| module_of(&file.name))
+    }
+
     /// Whether it has a state that is kept for a rollback, with the rows of that time.
     #[must_use]
     pub fn has_kept_state(&self) -> bool {
@@ -224,6 +229,24 @@ pub fn back_up(
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
+    back_up_without_modules(live, folder, reserve_bytes, label, &[], to, stop)
+}
+
+/// Like [`back_up`], for a receiver that already has the `known_modules`. The backup describes them, but lacks their
+/// entries.
+///
+/// # Errors
+///
+/// If the state cannot be copied, or the backup cannot be written.
+pub fn back_up_without_modules(
+    live: &MachineReader,
+    folder: &Path,
+    reserve_bytes: u64,
+    label: BackupLabel<'_>,
+    known_modules: &[Digest],
+    to: impl Write,
+    stop: &dyn Fn() -> bool,
+) -> Result<BackupInfo, MachineFault> {
     let Some((index, states)) = copy_for_backup(live, folder, reserve_bytes, stop)? else {
         return Err(MachineFault::new("the machine's state was replaced meanwhile: try again"));
     };
@@ -231,7 +254,8 @@ pub fn back_up(
         let sha256 = Digest::try_from(&*sha256).map(|digest| digest.to_string()).unwrap_or_default();
         BackupFile { name, bytes, sha256 }
     });
-    let contents = ArchiveContents { database: &folder.join(DATABASE_FILE), index, files: files.collect() };
+    let contents =
+        ArchiveContents { database: &folder.join(DATABASE_FILE), index, files: files.collect(), known_modules };
     write_archive(live, contents, label, to, &mut |name, to| {
         let path = folder.join(name);
         let mut content = File::open(&path).map_err(|e| file_fault("read", &path, e))?;
@@ -279,7 +303,8 @@ pub fn back_up_images(
         files.push(BackupFile { name: name.clone(), bytes, sha256 });
     }
     let opened = keeper.open(database)?;
-    write_archive(live, ArchiveContents { database: opened.path(), index, files }, label, to, &mut write)
+    let contents = ArchiveContents { database: opened.path(), index, files, known_modules: &[] };
+    write_archive(live, contents, label, to, &mut write)
 }
 
 /// The image with zeros in place of its free space, so that a backup does not have the bytes of deleted rows.
@@ -309,6 +334,8 @@ struct ArchiveContents<'a> {
     index: Index,
     /// The entries of that database and of its kept states.
     files: Vec<BackupFile>,
+    /// The modules that get no entries, because the receiver has them.
+    known_modules: &'a [Digest],
 }
 
 /// Writes a backup's archive: its description, the databases through `write_state`, and the modules.
@@ -319,7 +346,7 @@ fn write_archive(
     to: impl Write,
     write_state: &mut WriteState<'_>,
 ) -> Result<BackupInfo, MachineFault> {
-    let ArchiveContents { database, index, mut files } = contents;
+    let ArchiveContents { database, index, mut files, known_modules } = contents;
     let BackupLabel { cluster, machine, origin, possibly_old, held } = label;
     // The modules are listed from the copy, because the live machine may have others by now.
     let copy = Database::open_reader(database)?;
@@ -355,7 +382,7 @@ fn write_archive(
         let padding = vec![0; (file.bytes.next_multiple_of(BLOCK) - file.bytes) as usize];
         archive.get_mut().write_all(&padding).map_err(write_fault)?;
     }
-    for ModuleRecord { digest, size, .. } in &modules {
+    for ModuleRecord { digest, size, .. } in modules.iter().filter(|record| !known_modules.contains(&record.digest)) {
         let bytes = catalog::bytes(copy.host(), live.options().modules.as_deref(), digest)?;
         append(&mut archive, &module_entry(digest), *size, &*bytes).map_err(write_fault)?;
     }
@@ -389,7 +416,7 @@ pub enum BadBackup {
     #[error("its entry {0} is malformed")]
     Malformed(&'static str, #[source] serde_json::Error),
     /// It was made by a later version.
-    #[error("it has format {0}, and this version reads formats up to {SHARED_FORMAT}: use the version that made it")]
+    #[error("it has format {0}, which this version cannot read: use the version that made it")]
     Later(u32),
     /// It is a recipe, and was not read from its location.
     #[error(
@@ -448,11 +475,26 @@ fn parse_info<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<B
 ///
 /// The first problem that was found.
 pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<BackupInfo, BadBackup> {
+    read_described_entries(backup, to, |_| true)
+}
+
+/// Like [`read_backup`], for a machine's entry in a cluster's backup, whose modules are in other entries.
+pub(super) fn read_backup_without_modules(backup: impl Read) -> Result<BackupInfo, BadBackup> {
+    read_described_entries(backup, None, |file| module_of(&file.name).is_none())
+}
+
+/// Reads an archive that must have those entries of its description for which `is_expected` holds, and no others.
+fn read_described_entries(
+    backup: impl Read,
+    to: Option<(&Path, u64)>,
+    is_expected: fn(&BackupFile) -> bool,
+) -> Result<BackupInfo, BadBackup> {
     let mut archive = tar::Archive::new(backup);
     // Only plain entries: others could be expanded to any size.
     let mut entries = archive.entries()?.raw(true);
     let info = parse_info(entries.next())?;
-    let mut expected: BTreeMap<&str, &BackupFile> = info.files.iter().map(|file| (&*file.name, file)).collect();
+    let mut expected: BTreeMap<&str, &BackupFile> =
+        info.files.iter().filter(|file| is_expected(file)).map(|file| (&*file.name, file)).collect();
     if let Some((to, reserve_bytes)) = to {
         check_space(to, info.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)), reserve_bytes)?;
         fs::create_dir_all(to.join(MODULES))?;
@@ -498,7 +540,7 @@ pub fn module_entry(digest: &Digest) -> String {
 }
 
 /// The digest of the module in an entry of this name.
-fn module_of(name: &str) -> Option<Digest> {
+pub(super) fn module_of(name: &str) -> Option<Digest> {
     name.strip_prefix(MODULES)?.strip_suffix(".wasm")?.parse().ok()
 }
 

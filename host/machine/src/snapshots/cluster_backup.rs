@@ -1,21 +1,25 @@
-//! Backups of a cluster: the backups of all its machines in one file.
+//! Backups of a cluster: the backups of all its machines in one file. This module has the format and its reader, and
+//! [`super::cluster_writer`] writes it.
 //!
 //! It is a tar archive with plain entries in this order, which can be written without going back:
 //!
 //! | entry | what |
 //! |---|---|
 //! | `cluster.json` | `format`: the version of this format |
-//! | `records.bin` | always in format 2, and maybe in format 3: the cluster's records, which `telegraft-directory` reads |
-//! | `machines/N.tar` | the backup of a machine ([`super::backup`]), as a host has sent it; N counts from 1 |
-//! | `logs/N.seg` | only in format 3, among the machines: a [segment](super::segment) that continues a machine's backup |
-//! | `contents.json` | a [`ClusterInfo`]: which machine is in which entry |
+//! | `records.bin` | always in format 2, and maybe in later ones: the cluster's records, which `telegraft-directory` reads |
+//! | `machines/N.tar` | the backup of a machine ([`super::backup`]); from format 4 on without the entries of its modules. N counts from 1 |
+//! | `modules/DIGEST.wasm` | from format 4 on: a module, once, after the first machine that has it |
+//! | `logs/N.seg` | from format 3 on, among the machines: a [segment](super::segment) that continues a machine's backup |
+//! | `contents.json` | a [`ClusterInfo`]: which entries belong to which machine |
 //! | `SHA256SUMS` | for each entry above a line: its SHA-256 in hexadecimal, two spaces, its name |
+//!
+//! A machine's entry is itself a tar archive. With the entries of its modules appended, it is a complete backup.
 //!
 //! No name in the file is ever used as a path.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read, Seek, Write},
+    io::{self, Read, Seek},
 };
 
 use serde::{Deserialize, Serialize};
@@ -23,23 +27,31 @@ use sha2::{Digest as _, Sha256};
 use telegraft_ports::Digest;
 use telegraft_raft::Index;
 
-use super::backup::{BackupInfo, BadBackup, INFO_BYTES_MAX, inspect, read_backup};
+use super::backup::{BackupFile, BackupInfo, BadBackup, module_of, read_backup, read_backup_without_modules};
+use crate::state::limits::MODULE_BYTES_MAX;
 
-/// The versions of this format. Earlier releases can read a backup without records.
-const FORMAT: u32 = 1;
+/// The version of this format that is written. It has each module once.
+pub(super) const FORMAT: u32 = 4;
+/// The versions that earlier releases wrote.
+const FIRST_FORMAT: u32 = 1;
 const FORMAT_WITH_RECORDS: u32 = 2;
 const FORMAT_WITH_LOGS: u32 = 3;
-const FIRST_ENTRY: &str = "cluster.json";
-const RECORDS_ENTRY: &str = "records.bin";
-const CONTENTS_ENTRY: &str = "contents.json";
-const SUMS_ENTRY: &str = "SHA256SUMS";
+pub(super) const FIRST_ENTRY: &str = "cluster.json";
+pub(super) const RECORDS_ENTRY: &str = "records.bin";
+pub(super) const CONTENTS_ENTRY: &str = "contents.json";
+pub(super) const SUMS_ENTRY: &str = "SHA256SUMS";
 /// Maximum number of machines' entries: a few times the machines of a cluster, since some may be replaced meanwhile.
 const ENTRIES_MAX: usize = 50_000;
-
 /// Maximum number of segments. Their sums must fit into one small entry.
-const LOGS_MAX: usize = 100_000;
-/// The unit of a tar archive, in bytes. Two blocks of zeros end it.
-const BLOCK: usize = 512;
+pub(super) const LOGS_MAX: usize = 100_000;
+/// Maximum number of different modules. Their sums must fit into that entry too.
+pub(super) const MODULES_MAX: usize = 250_000;
+/// Maximum size of a small entry, which is read into memory: the contents, or the sums.
+pub(super) const SMALL_ENTRY_BYTES_MAX: u64 = 64 << 20;
+/// The unit of a tar archive, in bytes.
+pub(super) const BLOCK: usize = 512;
+/// Size of the two blocks of zeros that end a tar archive.
+pub(super) const END_BYTES: u64 = 2 * BLOCK as u64;
 
 /// What a cluster's backup says about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -65,6 +77,9 @@ pub struct ClusterInfo {
     /// Where these begin in the file, and their size. A reader finds this out.
     #[serde(skip)]
     pub records_at: Option<(u64, u64)>,
+    /// Total size of the modules' entries; 0 before format 4.
+    #[serde(default)]
+    pub module_bytes: u64,
 }
 
 /// A machine in a cluster's backup.
@@ -85,9 +100,12 @@ pub struct SavedMachine {
     pub entry: usize,
     /// Size of that entry.
     pub bytes: u64,
-    /// Where the content of that entry begins in the file. A reader finds this out.
+    /// Its modules, as positions among the file's entries `modules/DIGEST.wasm`, from 1. Empty before format 4.
+    #[serde(default)]
+    pub modules: Vec<usize>,
+    /// The ranges of the file that make up its complete backup: their beginnings and sizes. A reader finds this out.
     #[serde(skip)]
-    pub start: u64,
+    pub backup_at: Vec<(u64, u64)>,
     /// Its origin; empty in backups of earlier versions.
     #[serde(default)]
     pub origin: String,
@@ -99,151 +117,17 @@ pub struct SavedMachine {
     pub logs_at: Vec<(u64, u64)>,
 }
 
-fn log_entry(number: usize) -> String {
+pub(super) fn log_entry(number: usize) -> String {
     format!("logs/{number}.seg")
 }
 
-fn machine_entry(number: usize) -> String {
+pub(super) fn machine_entry(number: usize) -> String {
     format!("machines/{number}.tar")
 }
 
-/// Writes a cluster's backup while its machines' backups arrive. Without [`ClusterWriter::finish`], readers refuse it.
-#[derive(Debug)]
-pub struct ClusterWriter<W> {
-    to: W,
-    /// The lines of `SHA256SUMS` so far.
-    sums: String,
-    entries: usize,
-    logs: usize,
-    /// The beginning of a machine's backup, until its description is complete, which tells its size.
-    head: Vec<u8>,
-    current: Option<CurrentEntry>,
-}
-
-/// The entry of a machine that is being written.
-#[derive(Debug)]
-struct CurrentEntry {
-    info: BackupInfo,
-    bytes: u64,
-    written: u64,
-    hasher: Sha256,
-}
-
-impl<W: Write> ClusterWriter<W> {
-    /// Begins the file, with the cluster's records if there are any.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be written.
-    pub fn begin(to: W, records: Option<&[u8]>, may_have_logs: bool) -> io::Result<Self> {
-        let mut writer = Self { to, sums: String::new(), entries: 0, logs: 0, head: Vec::new(), current: None };
-        let format = match (may_have_logs, records) {
-            (true, _) => FORMAT_WITH_LOGS,
-            (false, Some(_)) => FORMAT_WITH_RECORDS,
-            (false, None) => FORMAT,
-        };
-        writer.append(FIRST_ENTRY, format!("{{\"format\": {format}}}\n").as_bytes())?;
-        records.map_or(Ok(()), |records| writer.append(RECORDS_ENTRY, records))?;
-        Ok(writer)
-    }
-
-    /// Writes the next part of a machine's backup.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be written, or is no backup.
-    pub fn write_part(&mut self, part: &[u8]) -> io::Result<()> {
-        if let Some(current) = &mut self.current {
-            current.hasher.update(part);
-            current.written += part.len() as u64;
-            return self.to.write_all(part);
-        }
-        // A tar header needs the entry's size, which follows from the backup's description. So the parts are collected
-        // until that description is complete.
-        self.head.extend_from_slice(part);
-        let Some(header) = self.head.get(..BLOCK) else { return Ok(()) };
-        let info_bytes = tar::Header::from_byte_slice(header).entry_size()?;
-        if ((self.head.len() - BLOCK) as u64) < info_bytes.min(INFO_BYTES_MAX) {
-            return Ok(());
-        }
-        let head = std::mem::take(&mut self.head);
-        let info = inspect(&*head).map_err(|bad| io::Error::new(io::ErrorKind::InvalidData, bad))?;
-        // Each file of the backup takes a header block and whole blocks of content, and two blocks of zeros end it.
-        let blocks = |bytes: u64| 1 + bytes.div_ceil(BLOCK as u64);
-        let total_blocks =
-            info.files.iter().fold(blocks(info_bytes) + 2, |sum, file| sum.saturating_add(blocks(file.bytes)));
-        let bytes = total_blocks.saturating_mul(BLOCK as u64);
-        self.entries += 1;
-        self.write_header(&machine_entry(self.entries), bytes)?;
-        self.current = Some(CurrentEntry { info, bytes, written: 0, hasher: Sha256::new() });
-        self.write_part(&head)
-    }
-
-    /// Ends a machine's backup. Returns its description, and its line for the contents.
-    ///
-    /// # Errors
-    ///
-    /// If it has another size than it describes.
-    pub fn end_machine(&mut self, replicas: u32) -> io::Result<(BackupInfo, SavedMachine)> {
-        let Some(CurrentEntry { info, bytes, hasher, .. }) = self.current.take().filter(|it| it.written == it.bytes)
-        else {
-            return Err(io::Error::other("the host's answer has another size than it describes"));
-        };
-        self.sums += &sum_line(Digest(hasher.finalize().into()), &machine_entry(self.entries));
-        let name = info.machine.clone();
-        let module = info.module.clone();
-        let origin = info.origin.clone();
-        let index = info.index;
-        let entry = self.entries;
-        Ok((info, SavedMachine { name, replicas, index, module, entry, bytes, origin, ..SavedMachine::default() }))
-    }
-
-    /// Writes the file of a segment, between two machines. Returns its number.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be written.
-    pub fn write_log(&mut self, segment: &[u8]) -> io::Result<usize> {
-        if self.logs == LOGS_MAX {
-            return Err(io::Error::other("the machines have applied too many entries during the backup"));
-        }
-        self.logs += 1;
-        self.append(&log_entry(self.logs), segment).map(|()| self.logs)
-    }
-
-    /// Completes the file.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be written.
-    pub fn finish(mut self, info: &ClusterInfo) -> io::Result<()> {
-        self.append(CONTENTS_ENTRY, &serde_json::to_vec_pretty(info)?)?;
-        let sums = std::mem::take(&mut self.sums);
-        self.append(SUMS_ENTRY, sums.as_bytes())?;
-        self.to.write_all(&[0; 2 * BLOCK])?;
-        self.to.flush()
-    }
-
-    /// Writes a whole entry, padded to full blocks, and adds its line to the sums.
-    fn append(&mut self, name: &str, content: &[u8]) -> io::Result<()> {
-        self.write_header(name, content.len() as u64)?;
-        self.sums += &sum_line(Digest::of(content), name);
-        self.to.write_all(content)?;
-        self.to.write_all(&vec![0; content.len().next_multiple_of(BLOCK) - content.len()])
-    }
-
-    fn write_header(&mut self, name: &str, bytes: u64) -> io::Result<()> {
-        let mut header = tar::Header::new_gnu();
-        header.set_path(name)?;
-        header.set_size(bytes);
-        header.set_mode(0o600);
-        header.set_cksum();
-        self.to.write_all(header.as_bytes())
-    }
-}
-
-fn sum_line(digest: Digest, name: &str) -> String {
-    format!("{digest}  {name}\n")
+/// The space that an entry of this size takes in a tar archive: a block for its header, and whole blocks of content.
+pub(super) fn bytes_in_archive(content_bytes: u64) -> u64 {
+    (1 + content_bytes.div_ceil(BLOCK as u64)).saturating_mul(BLOCK as u64)
 }
 
 /// Whether a file that begins with these bytes is a cluster's backup, and not a machine's.
@@ -285,6 +169,29 @@ fn damaged(why: impl Into<String>) -> BadBackup {
     BadBackup::Damaged(why.into())
 }
 
+/// The entries between `cluster.json` and `contents.json`, as a reader has found them.
+#[derive(Default)]
+struct FoundEntries {
+    records_at: Option<(u64, u64)>,
+    /// An entry is taken out when a machine names it, so that no two machines can name the same one.
+    machines: Vec<Option<FoundMachine>>,
+    logs: Vec<Option<(u64, u64)>>,
+    modules: Vec<FoundModule>,
+}
+
+struct FoundMachine {
+    start: u64,
+    bytes: u64,
+    /// The [fingerprint](fingerprint_of) of the modules that it describes, if it was read and lacks their entries.
+    modules_fingerprint: Option<Digest>,
+}
+
+struct FoundModule {
+    digest: Digest,
+    start: u64,
+    bytes: u64,
+}
+
 /// Reads the entries of a cluster's backup in their order, checks that they fit its contents and its sums, and returns
 /// the contents with the positions of the entries. Only with `verify` are the large entries read and hashed.
 fn read_entries<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterInfo, BadBackup> {
@@ -301,29 +208,44 @@ fn read_entries<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<C
     let first = read_small_entry(next()?, FIRST_ENTRY)?;
     let format =
         serde_json::from_slice::<Version>(&first).map_err(|error| BadBackup::Malformed(FIRST_ENTRY, error))?.format;
-    if !(FORMAT..=FORMAT_WITH_LOGS).contains(&format) {
+    if !(FIRST_FORMAT..=FORMAT).contains(&format) {
         return Err(BadBackup::Later(format));
     }
+    let may_have_logs = format >= FORMAT_WITH_LOGS;
+    let shares_modules = format == FORMAT;
     // The name of each entry, and its SHA-256 if it was read.
     let mut sums = vec![(FIRST_ENTRY.to_owned(), Some(Digest::of(&first)))];
-    let mut records_at = None;
-    let mut machine_places = Vec::new();
-    let mut log_places = Vec::new();
+    let mut found = FoundEntries::default();
     let contents = loop {
         let entry = next()?;
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let place = (entry.raw_file_position(), entry.size());
-        let digest = if name == RECORDS_ENTRY && format != FORMAT && sums.len() == 1 {
-            records_at = Some(place);
-            verify.then(|| digest_of(entry)).transpose()?
-        } else if format == FORMAT_WITH_RECORDS && records_at.is_none() {
+        let start = entry.raw_file_position();
+        let bytes = entry.size();
+        let digest = if name == RECORDS_ENTRY && format != FIRST_FORMAT && sums.len() == 1 {
+            found.records_at = Some((start, bytes));
+            verify.then(|| digest_of(entry, &name)).transpose()?
+        } else if format == FORMAT_WITH_RECORDS && found.records_at.is_none() {
             return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
-        } else if name == machine_entry(machine_places.len() + 1) && machine_places.len() < ENTRIES_MAX {
-            machine_places.push(Some(place));
-            verify.then(|| verify_machine(entry, &name)).transpose()?
-        } else if name == log_entry(log_places.len() + 1) && log_places.len() < LOGS_MAX && format == FORMAT_WITH_LOGS {
-            log_places.push(Some(place));
-            verify.then(|| digest_of(entry)).transpose()?
+        } else if name == machine_entry(found.machines.len() + 1) && found.machines.len() < ENTRIES_MAX {
+            let (digest, info) = verify.then(|| verify_machine(entry, &name, shares_modules)).transpose()?.unzip();
+            let modules_fingerprint = info.filter(|_| shares_modules).map(|info| described_fingerprint(&info));
+            found.machines.push(Some(FoundMachine { start, bytes, modules_fingerprint }));
+            digest
+        } else if name == log_entry(found.logs.len() + 1) && found.logs.len() < LOGS_MAX && may_have_logs {
+            found.logs.push(Some((start, bytes)));
+            verify.then(|| digest_of(entry, &name)).transpose()?
+        } else if let Some(digest) = module_of(&name)
+            && found.modules.len() < MODULES_MAX
+            && bytes <= MODULE_BYTES_MAX
+            && shares_modules
+        {
+            if verify && digest_of(entry, &name)? != digest {
+                return Err(damaged(format!(
+                    "{name} has another SHA-256 than in its name, so no machine with this module can be restored"
+                )));
+            }
+            found.modules.push(FoundModule { digest, start, bytes });
+            Some(digest)
         } else {
             break read_small_entry(entry, CONTENTS_ENTRY)?;
         };
@@ -337,25 +259,80 @@ fn read_entries<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<C
     let mut info: ClusterInfo =
         serde_json::from_slice(&contents).map_err(|error| BadBackup::Malformed(CONTENTS_ENTRY, error))?;
     let mut names = BTreeSet::new();
-    // Each entry's place is taken out when a machine names it, so that no two machines can name the same entry.
     for machine in &mut info.machines {
-        let logs_at = machine.logs.iter().map(|number| log_places.get_mut(number.wrapping_sub(1))?.take());
-        let lacking = || damaged(format!("the log of the machine {:?} is missing", machine.name));
-        machine.logs_at = logs_at.collect::<Option<_>>().ok_or_else(lacking)?;
-        match machine_places.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take) {
-            Some((start, bytes)) if bytes == machine.bytes && names.insert(machine.name.clone()) => {
-                machine.start = start
-            }
-            _ => return Err(damaged(format!("the machine {:?} is missing, or is listed twice", machine.name))),
+        if !names.insert(machine.name.clone()) {
+            return Err(damaged(format!("the machine {:?} is listed twice", machine.name)));
         }
+        found.locate(machine)?;
     }
-    if names.is_empty() { Err(damaged("it has no machine")) } else { Ok(ClusterInfo { records_at, ..info }) }
+    if names.is_empty() {
+        return Err(damaged("it has no machine"));
+    }
+    info.records_at = found.records_at;
+    info.module_bytes = found.modules.iter().map(|module| module.bytes).sum();
+    Ok(info)
+}
+
+impl FoundEntries {
+    /// Fills in where the backup and the log of a machine are.
+    fn locate(&mut self, machine: &mut SavedMachine) -> Result<(), BadBackup> {
+        let missing = |what: &str| damaged(format!("{what} of the machine {:?} is missing", machine.name));
+        let logs_at = machine.logs.iter().map(|number| self.logs.get_mut(number.wrapping_sub(1))?.take());
+        let logs_at = logs_at.collect::<Option<Vec<_>>>().ok_or_else(|| missing("the log"))?;
+
+        let entry = self.machines.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take);
+        let entry = entry.filter(|entry| entry.bytes == machine.bytes).ok_or_else(|| missing("the entry"))?;
+
+        let modules = machine.modules.iter().map(|number| self.modules.get(number.wrapping_sub(1)));
+        let modules = modules.collect::<Option<Vec<_>>>().ok_or_else(|| missing("a module"))?;
+        let listed_fingerprint = fingerprint_of(modules.iter().map(|module| (module.digest, module.bytes)));
+        if entry.modules_fingerprint.is_some_and(|described| described != listed_fingerprint) {
+            return Err(missing("a module"));
+        }
+
+        machine.logs_at = logs_at;
+        machine.backup_at = ranges_of_backup(&entry, &modules);
+        Ok(())
+    }
+}
+
+/// The ranges of the file that make up a machine's complete backup: its entry, with its `modules` before the end.
+fn ranges_of_backup(entry: &FoundMachine, modules: &[&FoundModule]) -> Vec<(u64, u64)> {
+    if modules.is_empty() {
+        return vec![(entry.start, entry.bytes)];
+    }
+    let bytes_before_end = entry.bytes.saturating_sub(END_BYTES);
+    let mut ranges = vec![(entry.start, bytes_before_end)];
+    // A module has the same name in both archives, so its header is taken along.
+    ranges.extend(modules.iter().map(|module| (module.start - BLOCK as u64, bytes_in_archive(module.bytes))));
+    ranges.push((entry.start + bytes_before_end, entry.bytes - bytes_before_end));
+    ranges
+}
+
+/// A hash of the digests and sizes of modules. A reader keeps this for each machine instead of the list, so that its
+/// memory does not grow with the descriptions in the file.
+fn fingerprint_of(modules: impl Iterator<Item = (Digest, u64)>) -> Digest {
+    let mut hasher = Sha256::new();
+    for (digest, bytes) in modules {
+        hasher.update(digest.0);
+        hasher.update(bytes.to_be_bytes());
+    }
+    Digest(hasher.finalize().into())
+}
+
+/// The fingerprint of the modules in a machine's description.
+fn described_fingerprint(info: &BackupInfo) -> Digest {
+    fingerprint_of(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, file.bytes))))
 }
 
 /// The SHA-256 of an entry.
-fn digest_of<R: Read>(entry: tar::Entry<'_, R>) -> Result<Digest, BadBackup> {
+fn digest_of<R: Read>(entry: tar::Entry<'_, R>, name: &str) -> Result<Digest, BadBackup> {
+    let size = entry.size();
     let mut hashed = HashingReader { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
     io::copy(&mut hashed, &mut io::sink())?;
+    if hashed.bytes < size {
+        return Err(damaged(format!("{name} ends early: is the file complete?")));
+    }
     Ok(Digest(hashed.hasher.finalize().into()))
 }
 
@@ -367,7 +344,7 @@ struct Version {
 
 /// The content of a small entry, which must have this name.
 fn read_small_entry<R: Read>(mut entry: tar::Entry<'_, R>, name: &str) -> Result<Vec<u8>, BadBackup> {
-    if &*entry.path_bytes() != name.as_bytes() || entry.size() > INFO_BYTES_MAX {
+    if &*entry.path_bytes() != name.as_bytes() || entry.size() > SMALL_ENTRY_BYTES_MAX {
         return Err(damaged(format!("{name} or a machine before it is missing")));
     }
     let mut text = Vec::new();
@@ -379,20 +356,38 @@ fn read_small_entry<R: Read>(mut entry: tar::Entry<'_, R>, name: &str) -> Result
     }
 }
 
-/// Checks a machine's backup, and returns the SHA-256 of all its bytes.
-fn verify_machine<R: Read>(entry: tar::Entry<'_, R>, name: &str) -> Result<Digest, BadBackup> {
+/// Checks a machine's entry. Returns the SHA-256 of all its bytes, and its description.
+fn verify_machine<R: Read>(
+    entry: tar::Entry<'_, R>,
+    name: &str,
+    shares_modules: bool,
+) -> Result<(Digest, BackupInfo), BadBackup> {
     let size = entry.size();
     let mut hashed = HashingReader { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
-    match read_backup(&mut hashed, None) {
-        Ok(_) => drop(io::copy(&mut hashed, &mut io::sink())?),
+    let read = if shares_modules { read_shared_machine(&mut hashed) } else { read_backup(&mut hashed, None) };
+    let info = match read {
+        Ok(info) => info,
         Err(_) if hashed.has_ended && hashed.bytes < size => {
             return Err(damaged(format!("{name} ends early: is the file complete?")));
         }
         Err(BadBackup::Damaged(why)) => return Err(damaged(format!("in {name}, {why}"))),
         Err(BadBackup::NoInfo) => return Err(damaged(format!("{name} is no backup of a machine"))),
         Err(other) => return Err(other),
+    };
+    io::copy(&mut hashed, &mut io::sink())?;
+    Ok((Digest(hashed.hasher.finalize().into()), info))
+}
+
+/// Checks a machine's entry that lacks its modules, and that it becomes a complete backup with them.
+fn read_shared_machine(mut entry: impl Read) -> Result<BackupInfo, BadBackup> {
+    let info = read_backup_without_modules(&mut entry)?;
+    // The modules are put in before the last two blocks, so the end must be exactly there.
+    check_end(entry)?;
+    let is_misnamed = |file: &&BackupFile| module_of(&file.name).is_some_and(|it| it.to_string() != file.sha256);
+    match info.files.iter().find(is_misnamed) {
+        Some(file) => Err(damaged(format!("{} has another SHA-256 than in the description", file.name))),
+        None => Ok(info),
     }
-    Ok(Digest(hashed.hasher.finalize().into()))
 }
 
 /// Checks that the `text` of `SHA256SUMS` lists the entries in `sums` in their order, each with its digest if that was
@@ -401,14 +396,15 @@ fn check_sums(text: &[u8], sums: &[(String, Option<Digest>)]) -> Result<(), BadB
     let text = String::from_utf8_lossy(text);
     let mut lines = text.lines();
     for (name, found) in sums {
-        match lines.next().and_then(|line| line.split_once("  ")).filter(|(_, listed)| listed == name) {
-            None => {
-                return Err(damaged(format!("it has other entries than {SUMS_ENTRY} lists: a machine may be missing")));
-            }
-            Some((sum, _)) if found.is_some_and(|found| found.to_string() != sum) => {
-                return Err(damaged(format!("{name} has another SHA-256 than in {SUMS_ENTRY}")));
-            }
-            Some(_) => {}
+        let (sum, listed) = lines.next().and_then(|line| line.split_once("  ")).unwrap_or_default();
+        if listed != name {
+            return Err(damaged(match module_of(listed) {
+                Some(_) => format!("{listed} is missing, so no machine with this module can be restored"),
+                None => format!("it has other entries than {SUMS_ENTRY} lists: a machine may be missing"),
+            }));
+        }
+        if found.is_some_and(|found| found.to_string() != sum) {
+            return Err(damaged(format!("{name} has another SHA-256 than in {SUMS_ENTRY}")));
         }
     }
     Ok(())

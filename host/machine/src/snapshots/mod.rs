@@ -4,6 +4,7 @@ pub(crate) mod arrival;
 pub mod backup;
 pub(crate) mod check;
 pub mod cluster_backup;
+pub mod cluster_writer;
 pub(crate) mod compact;
 mod damaged_folder;
 pub mod files;

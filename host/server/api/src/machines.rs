@@ -166,7 +166,7 @@ impl MachinesApi for Service {
         let (requester, request) = self.split_request(request);
         requester.permit(Permission::Backup, &request.machine)?;
         let parts = if request.survivor {
-            send::of_survivor(&self.machines, &request.machine).await?
+            send::of_survivor(&self.machines, &request).await?
         } else {
             send::of_machine(&self.machines, &self.features.backups, &request, requester.timeout).await?
         };

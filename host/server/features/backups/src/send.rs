@@ -10,8 +10,9 @@ use std::{
 use bytes::Bytes;
 use telegraft_directory::ModuleFiles;
 use telegraft_machine::{
-    BackupInfo, BackupLabel, IoThrottle, MachineImages, back_up, back_up_images, trial::TrialFolder,
+    BackupInfo, BackupLabel, IoThrottle, MachineImages, back_up_images, back_up_without_modules, trial::TrialFolder,
 };
+use telegraft_ports::Digest;
 use telegraft_proto::v1::{BackupMachine, BackupPart};
 use telegraft_raft::Index;
 use telegraft_server_base::{
@@ -80,7 +81,12 @@ pub async fn of_machine(
     {
         archive.hold_log_after(Some(machine.group.applied_index()));
     }
-    Ok(send_backup(machine.machine, room, kind))
+    Ok(send_backup(machine.machine, room, kind, known_modules(request)))
+}
+
+/// The modules that the client has. A malformed digest is that of no module, so it is ignored.
+fn known_modules(request: &BackupMachine) -> Vec<Digest> {
+    request.known_modules.iter().filter_map(|digest| Digest::try_from(&**digest).ok()).collect()
 }
 
 /// Sends the entries after one index and up to another one, as [`BackupMachine::log_after`] describes.
@@ -115,11 +121,12 @@ fn send_log(
 }
 
 /// Like [`of_machine`], with what this host's replica has applied. It needs no majority, and is marked as possibly old.
-pub async fn of_survivor(machines: &Machines, name: &str) -> Result<Parts, Refusal> {
-    let machine = usable_replica(machines, name)?;
+pub async fn of_survivor(machines: &Machines, request: &BackupMachine) -> Result<Parts, Refusal> {
+    let machine = usable_replica(machines, &request.machine)?;
     // Clients may have seen the entries of the open transaction.
     machine.group.refresh().await;
-    Ok(send_backup(machine, machines.trial_workspace.try_acquire().await?, BackupKind::PossiblyOld))
+    let room = machines.trial_workspace.try_acquire().await?;
+    Ok(send_backup(machine, room, BackupKind::PossiblyOld, known_modules(request)))
 }
 
 fn usable_replica(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
@@ -140,8 +147,14 @@ enum BackupKind {
     PossiblyOld,
 }
 
-/// Makes a backup on a thread of its own, and streams it. `room` is the slot for trials, with its folder.
-fn send_backup(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit), kind: BackupKind) -> Parts {
+/// Makes a backup on a thread of its own, and streams it. `room` is the slot for trials, with its folder. A compact
+/// backup lacks the entries of the `known_modules`.
+fn send_backup(
+    machine: Arc<Machine>,
+    room: (TrialFolder, OwnedSemaphorePermit),
+    kind: BackupKind,
+    known_modules: Vec<Digest>,
+) -> Parts {
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
@@ -169,7 +182,9 @@ fn send_backup(machine: Arc<Machine>, room: (TrialFolder, OwnedSemaphorePermit),
             drop(room);
             images.and_then(|images| back_up_images(live, images, label, to(UPLOAD_TIME_MAX), throttle))
         } else {
-            let made = back_up(live, room.0.path(), reserve_bytes, label, to(READ_TIME_MAX), stop);
+            let folder = room.0.path();
+            let made =
+                back_up_without_modules(live, folder, reserve_bytes, label, &known_modules, to(READ_TIME_MAX), stop);
             drop(room);
             made
         };

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use telegraft_cli_base::{
     connect::Connection,
@@ -40,6 +40,8 @@ const ROUNDS_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Pause between two such attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// Maximum number of modules that a request names as known, so that requests stay small. A host may send others again.
+const KNOWN_MODULES_MAX: usize = 1_000;
 
 /// The note of a backup that could not begin.
 const PRECONDITIONS_NOTE: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
@@ -103,7 +105,7 @@ pub async fn receive(
         if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
     let adds_logs =
         !survivor && ClusterFeature::BackupLogs.is_enabled_at(machines::cluster_facts(connection).await?.feature_level);
-    let writer = ClusterWriter::begin(to, records_file.as_deref(), adds_logs).map_err(backup_write_failure)?;
+    let writer = ClusterWriter::begin(to, records_file.as_deref()).map_err(backup_write_failure)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
         bar.set_style(style);
@@ -166,9 +168,9 @@ pub async fn receive(
         possibly_old: survivor,
         has_one_moment,
         records: records.as_ref().map(counts),
-        records_at: None,
+        ..ClusterInfo::default()
     };
-    writer.finish(&info).map(|()| lacking).map_err(backup_write_failure)
+    writer.finish(info).map(|()| lacking).map_err(backup_write_failure)
 }
 
 /// The machines whose logs could not be saved, by their groups.
@@ -196,7 +198,7 @@ struct ClusterBackup<'a, W> {
     adds_logs: bool,
     writer: ClusterWriter<W>,
     bar: ProgressBar,
-    /// The number of bytes of machines' backups that have been written.
+    /// The number of bytes of machines' backups that have been received.
     bytes: u64,
     /// The cluster, as the backups of its machines name it.
     cluster: String,
@@ -346,15 +348,18 @@ impl<W: Write> ClusterBackup<'_, W> {
     ) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
         let machine_connection = self.connection.to_machine(&machine.name);
+        let message = BackupMachine {
+            machine: machine.name.clone(),
+            survivor: self.survivor,
+            keeps_log: self.adds_logs,
+            log_after,
+            keeps_pages: false,
+            known_modules: if log_after.is_none() { self.known_modules() } else { Vec::new() },
+        };
         let started_at = Instant::now();
         let mut is_reported = false;
         loop {
-            let survivor = self.survivor;
-            let keeps_log = self.adds_logs;
-            let request = machine_connection.request_within(
-                BackupMachine { machine: machine.name.clone(), survivor, keeps_log, log_after, keeps_pages: false },
-                BACKUP_TIMEOUT,
-            );
+            let request = machine_connection.request_within(message.clone(), BACKUP_TIMEOUT);
             let status = match machine_connection.machines().backup(request).await {
                 Ok(parts) => return Ok(Some(parts.into_inner())),
                 Err(status) => status,
@@ -375,6 +380,12 @@ impl<W: Write> ClusterBackup<'_, W> {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// The digests of the newest modules in the file, which hosts need not send again.
+    fn known_modules(&self) -> Vec<Bytes> {
+        let newest = self.writer.modules().iter().rev().take(KNOWN_MODULES_MAX);
+        newest.map(|digest| Bytes::copy_from_slice(&digest.0)).collect()
     }
 
     async fn still_has_its_name(&self, machine: &MachineInfo) -> Result<bool, Failure> {

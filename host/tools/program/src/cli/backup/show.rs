@@ -113,8 +113,10 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
         Contents::Machine(info) if output.json => return output.json(&json!(info)),
         Contents::Cluster(info) if output.json => return output.json(&json!(info)),
         Contents::Machine(info) => output.line(&format!("{verdict}{}", summary(info))),
-        Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, has_one_moment, .. }) => {
-            let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
+        Contents::Cluster(info) => {
+            let ClusterInfo { cluster, time_us, machines, selector, records, has_one_moment, module_bytes, .. } = info;
+            let bytes =
+                HumanBytes(machines.iter().fold(*module_bytes, |sum, machine| machine.bytes.saturating_add(sum)));
             let count = counted(machines.len() as u64, "machine");
             let cluster = escape_line(cluster);
             let began = format_time(*time_us);
@@ -138,6 +140,10 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
                 if *has_one_moment { ", and `restore --all` takes them to one moment" } else { "" },
                 records.as_deref().unwrap_or(NO_RECORDS_NOTE)
             ));
+            if *module_bytes > 0 {
+                let bytes = HumanBytes(*module_bytes);
+                output.line(&format!("each module is stored once ({bytes} in all), and is not in the machines' sizes"));
+            }
         }
     }
     if contents.is_possibly_old() {
