@@ -3,6 +3,7 @@
 
 mod builds;
 mod deployed;
+mod locations;
 mod papers;
 mod stored;
 mod tenants;

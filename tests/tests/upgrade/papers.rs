@@ -18,7 +18,7 @@ use super::stored::{Release, ask, compare, compare_kept_state, items, wait_for_e
 
 const DOMAIN: &str = "papers.test";
 
-fn releases() -> Result<Vec<Release>> {
+pub fn releases() -> Result<Vec<Release>> {
     let all: Vec<_> = Release::all()?.into_iter().filter(|release| release.reported["papers"].is_object()).collect();
     ensure!(!all.is_empty(), "no release has logins and files");
     Ok(all)
