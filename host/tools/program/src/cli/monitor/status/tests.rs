@@ -437,8 +437,8 @@ fn a_condition_that_several_hosts_report_is_shown_once_since_its_earliest_onset(
             reporting(host(1, Role::Leader, 3, 10), condition, machine, 120),
         ])
     };
-    let tight = Condition::new(&NO_MARGIN, Subject::Cluster, "tight; see docs/a.md");
-    assert_eq!(both(&tight, ""), ["! hosts 1, 2: tight; see docs/a.md", "  Since 1970-01-01T00:01:00Z."]);
+    let tight = Condition::new(&NO_MARGIN, Subject::Cluster, "tight; see docs/operating/hosts.md");
+    assert_eq!(both(&tight, ""), ["! hosts 1, 2: tight; see docs/operating/hosts.md", "  Since 1970-01-01T00:01:00Z."]);
     // Two disks, or two replicas, are two conditions.
     assert_eq!(both(&Condition::new(&DISK_FULL, Subject::Host, "full"), "").len(), 4);
     assert_eq!(both(&Condition::new(&MACHINE_HALTED, Subject::Machine(MAIN_NAME.into()), "trap"), MAIN_NAME).len(), 4);
