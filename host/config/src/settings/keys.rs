@@ -162,7 +162,7 @@ keys! {
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
     "backups.whole_files", backups.whole_files, boolean_or_auto, "MODE", "Write each backup and segment as a complete file, which shares no data with others: true, false, or auto (only where an earlier release has written backups)";
-    "backups.check_interval", backups.check_interval, duration_or_auto, "TIME", "Time after which all data of a machine's backups is read again, to find damage; auto: seven times backups.interval";
+    "backups.check_interval", backups.check_interval, duration_or_auto, "TIME", "Time after which all data of a machine's backups is read again, to find damage; auto: backups.interval times backups.kept, at most seven intervals";
     "backups.check_rate_max", backups.check_rate_max, size, "SIZE", "Bytes per second that a host reads to check backups";
     "backups.expire_after", backups.expire_after, duration, "TIME", "Age at which backups are removed, also those of idle and dropped machines; a machine that exists keeps its newest one; 0s: never";
     "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning, and its replicas move to hosts with more; by default twice disk.free_min if that is above 1GiB";

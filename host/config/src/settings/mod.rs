@@ -401,9 +401,9 @@ impl BackupSettings {
     }
 
     /// The time after which a machine's backups are checked again. By default that is seven intervals: a week, with
-    /// daily backups.
+    /// daily backups. If fewer backups are kept, it is shorter, so that one of them has always been checked.
     pub fn time_between_checks(&self) -> Duration {
-        self.check_interval.unwrap_or(self.interval.saturating_mul(7))
+        self.check_interval.unwrap_or(self.interval.saturating_mul(self.kept.clamp(1, 7) as u32))
     }
 }
 
