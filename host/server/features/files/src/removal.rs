@@ -433,7 +433,7 @@ mod tests {
             deleted_us: 500,
             ..FileRow::default()
         };
-        let span = |first, last| [BackupSpan { origin: String::new(), first, last }];
+        let span = |first, last| [BackupSpan { first, last, ..BackupSpan::default() }];
         let storage = FileStorage { keep_deleted_ms: 7, attach_within_ms: 1, ..FileStorage::default() };
         let done = |row: &FileRow, after_ms: u64, spans: &[BackupSpan]| {
             reason_to_keep(row, &storage, 500 + after_ms * 1_000, spans).is_none()

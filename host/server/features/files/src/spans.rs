@@ -47,7 +47,7 @@ async fn of_name(host: &HostState, location: Location, name: String) -> Result<V
             let segments = segments_after(&archive_location(&location, &origin), newest).await?;
             segments.iter().map(|segment| segment.last).fold(newest, u64::max)
         };
-        spans.push(BackupSpan { origin, first, last });
+        spans.push(BackupSpan { origin, first, last, name: name.clone() });
     }
     Ok(spans)
 }
