@@ -1,8 +1,9 @@
 //! A server of S3-compatible object storage on loopback, for tests: that of the crate `s3s`, which checks signatures.
-//! It keeps the objects of a bucket in a folder, in which a test can look.
+//! It keeps the objects of a bucket in a folder, in which a test can look, or in memory.
 
 #![forbid(unsafe_code)]
 
+mod memory;
 mod rules;
 
 use std::{
@@ -10,9 +11,10 @@ use std::{
     path::Path,
     pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use hyper::{
     Request, Response,
     body::{Body as _, Incoming},
@@ -28,9 +30,15 @@ use s3s::{
     service::{S3Service, S3ServiceBuilder},
 };
 use tempfile::TempDir;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, sync::watch, time::sleep};
 
-pub use self::rules::{Rules, Seen};
+pub use self::{
+    memory::Objects,
+    rules::{Outage, Rules, Seen},
+};
+
+/// Interval at which a request looks whether the server is still [frozen](Outage::Frozen).
+const FROZEN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running server. It ends with the runtime that it was started in.
 #[derive(Debug)]
@@ -84,7 +92,7 @@ impl Server {
 
     /// The requests that the server refuses, and those that it has got.
     pub fn rules(&self) -> MutexGuard<'_, Rules> {
-        self.rules.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.rules)
     }
 
     /// Changes the secret key.
@@ -98,6 +106,44 @@ impl Server {
     }
 }
 
+/// A running server that keeps one bucket in memory. It ends with the runtime that it was started in.
+#[derive(Debug)]
+pub struct MemoryServer {
+    objects: Objects,
+    rules: Arc<Mutex<Rules>>,
+}
+
+impl MemoryServer {
+    /// Starts a server at an address, with the secret key of all its users. It takes any name for its bucket.
+    ///
+    /// # Errors
+    ///
+    /// If the address is in use.
+    pub async fn start(address: &str, secret: &str) -> Result<Self> {
+        let objects = Objects::default();
+        let mut service = S3ServiceBuilder::new(objects.clone());
+        service.set_auth(Keys(watch::channel(secret.to_owned()).1));
+        let listener = TcpListener::bind(address).await?;
+        let rules = Arc::<Mutex<Rules>>::default();
+        tokio::spawn(serve(listener, service.build(), watch::channel(true).1, rules.clone()));
+        Ok(Self { objects, rules })
+    }
+
+    /// The content of the bucket.
+    pub fn objects(&self) -> &Objects {
+        &self.objects
+    }
+
+    /// The requests that the server refuses, and those that it has got.
+    pub fn rules(&self) -> MutexGuard<'_, Rules> {
+        lock(&self.rules)
+    }
+}
+
+fn lock(rules: &Mutex<Rules>) -> MutexGuard<'_, Rules> {
+    rules.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 async fn serve(
     listener: TcpListener,
     service: S3Service,
@@ -108,31 +154,46 @@ async fn serve(
         let service = service.clone();
         let accepts_parts = accepts_parts.clone();
         let rules = rules.clone();
-        let answer = service_fn(move |request: Request<Incoming>| {
-            let service = service.clone();
-            let mut accepts_parts = accepts_parts.clone();
-            let refusal = rules.lock().unwrap_or_else(PoisonError::into_inner).judge(&request);
-            let is_ignored = rules.lock().unwrap_or_else(PoisonError::into_inner).ignores(&request);
-            async move {
-                if is_ignored {
-                    std::future::pending::<()>().await;
-                }
-                if let Some((status, code)) = refusal {
-                    // Otherwise the client may see a closed connection instead of the answer.
-                    let mut body = pin!(request.into_body());
-                    while let Some(Ok(_)) = std::future::poll_fn(|context| body.as_mut().poll_frame(context)).await {}
-                    let mut answer = Response::new(s3s::Body::from(format!("<Error><Code>{code}</Code></Error>")));
-                    *answer.status_mut() = status;
-                    return Ok(answer);
-                }
-                if request.uri().query().is_some_and(|query| query.contains("partNumber")) {
-                    let _ = accepts_parts.wait_for(|accepts| *accepts).await;
-                }
-                hyper::service::Service::call(&service, request).await
-            }
-        });
+        let answers = service_fn(move |request| answer(request, service.clone(), accepts_parts.clone(), rules.clone()));
         tokio::spawn(async move {
-            let _ = Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), answer).await;
+            let _ = Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), answers).await;
         });
     }
+}
+
+/// Answers one request as the rules say. An error closes the connection.
+async fn answer(
+    request: Request<Incoming>,
+    service: S3Service,
+    mut accepts_parts: watch::Receiver<bool>,
+    rules: Arc<Mutex<Rules>>,
+) -> Result<Response<s3s::Body>> {
+    let delay = lock(&rules).delay;
+    if !delay.is_zero() {
+        sleep(delay).await;
+    }
+    while lock(&rules).outage == Some(Outage::Frozen) {
+        sleep(FROZEN_INTERVAL).await;
+    }
+    let outage = lock(&rules).outage;
+    ensure!(outage != Some(Outage::Down), "the server is down");
+    let refusal = lock(&rules).judge(&request);
+    if lock(&rules).ignores(&request) {
+        std::future::pending::<()>().await;
+    }
+    if let Some((status, code)) = refusal {
+        // Otherwise the client may see a closed connection instead of the answer.
+        let mut body = pin!(request.into_body());
+        while let Some(Ok(_)) = std::future::poll_fn(|context| body.as_mut().poll_frame(context)).await {}
+        let mut response = Response::new(s3s::Body::from(format!("<Error><Code>{code}</Code></Error>")));
+        *response.status_mut() = status;
+        return Ok(response);
+    }
+    if request.uri().query().is_some_and(|query| query.contains("partNumber")) {
+        let _ = accepts_parts.wait_for(|accepts| *accepts).await;
+    }
+    let loses_answer = outage == Some(Outage::LosingAnswers) && !request.method().is_safe();
+    let response = hyper::service::Service::call(&service, request).await.map_err(|error| anyhow!("{error:?}"))?;
+    ensure!(!loses_answer, "the answer is lost");
+    Ok(response)
 }

@@ -1,5 +1,5 @@
 //! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, a limit of
-//! one write a second to a key, retention periods, and cold storage classes.
+//! one write a second to a key, retention periods, cold storage classes, and outages.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +10,21 @@ use hyper::{Method, Request, StatusCode};
 
 /// The status of a refusal, and its code.
 type Refusal = (StatusCode, &'static str);
+
+/// How a server fails for all requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// It closes each connection.
+    Down,
+    /// Requests wait until the outage ends, and take effect then.
+    Frozen,
+    /// It asks each client to try again later.
+    Throttling,
+    /// It refuses the credentials.
+    Denying,
+    /// Writes and removals take effect, but it closes their connections instead of answering.
+    LosingAnswers,
+}
 
 /// What a server refuses. By default nothing.
 #[derive(Debug, Default)]
@@ -25,6 +40,10 @@ pub struct Rules {
     pub cold_names: BTreeSet<String>,
     /// Requests whose lines have this text get no answer.
     pub ignored: Option<String>,
+    /// How the server fails now.
+    pub outage: Option<Outage>,
+    /// The time that each request waits before the server looks at it.
+    pub delay: Duration,
     /// All requests so far.
     pub seen: Vec<Seen>,
     /// Refusals of the next requests whose lines have a text.
@@ -66,6 +85,11 @@ impl Rules {
     }
 
     fn judge_by_rules<B>(&mut self, request: &Request<B>) -> Option<Refusal> {
+        match self.outage {
+            Some(Outage::Throttling) => return Some((StatusCode::SERVICE_UNAVAILABLE, "SlowDown")),
+            Some(Outage::Denying) => return Some((StatusCode::FORBIDDEN, "AccessDenied")),
+            _ => {}
+        }
         let key = request.uri().to_string();
         let name = request.uri().path().rsplit('/').next().unwrap_or_default();
         let changes_object = [Method::PUT, Method::DELETE].contains(request.method());
@@ -74,6 +98,9 @@ impl Rules {
         }
         if request.method() == Method::GET && self.cold_names.contains(name) {
             return Some((StatusCode::FORBIDDEN, "InvalidObjectState"));
+        }
+        if request.method() == Method::DELETE {
+            self.written.remove(&key);
         }
         if request.method() != Method::PUT {
             return None;

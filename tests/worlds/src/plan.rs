@@ -46,7 +46,7 @@ pub struct Plan {
     /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
-    /// Draw no deferred machines, canceled revisions or rolling restarts, and check no conditions, as for a program below feature level 13
+    /// Draw no deferred machines, canceled revisions, rolling restarts or buckets, and check no conditions, as for a program below feature level 13
     #[arg(long)]
     pub no_deferrals: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -221,6 +221,10 @@ pub enum Operation {
     RollingRestart,
     /// Makes one controller of one host hang or fail
     BreakController,
+    /// Writes while the bucket of the scheduled backups is down, slow or locked, and restores from it afterward
+    BreakBucket,
+    /// Damages or removes an object of an idle machine's backups in the bucket
+    DamageBackup,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -311,6 +315,11 @@ pub enum Feature {
     RefusedStop,
     ReportedFailingMachine,
     MovedDuty,
+    RestoredFromBucket,
+    ReportedFailingBucket,
+    KeptLockedBackups,
+    ReportedDamagedBackup,
+    MendedBackup,
 }
 
 impl Load {
@@ -354,6 +363,7 @@ impl Operation {
             O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks | O::BreakController => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
+            O::BreakBucket | O::DamageBackup => None,
         }
     }
 
@@ -388,10 +398,16 @@ impl Operation {
         matches!(self, Self::BreakReplica | Self::DeployBesideBroken | Self::DeferMachine | Self::RunOutOfSpace)
     }
 
+    /// Whether the scheduled backups must be in a bucket.
+    pub fn needs_bucket(self) -> bool {
+        matches!(self, Self::BreakBucket | Self::DamageBackup)
+    }
+
     /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
             || matches!(self, Self::SlowLinks | Self::BreakController)
+            || self.needs_bucket()
     }
 
     /// Whether it waits for the cluster to move replicas by itself.

@@ -19,6 +19,7 @@ use telegraft_lockstep::{ADDRESS_VARIABLE, CLOCK_VARIABLE};
 use telegraft_process::{Process, log_to};
 
 use super::{
+    backups::{BUCKET_VARIABLES, Backups},
     script::Script,
     stage::Stage,
     wires::{Wires, announced, listening},
@@ -89,8 +90,7 @@ pub struct Hosts {
     replicas: &'static [u8],
     /// See [`Script::used_memory_gib`].
     used_memory_gib: &'static [u64],
-    /// The number in the name of the folder of scheduled backups, if there are any. Each new cluster gets another.
-    backups: Cell<Option<u32>>,
+    pub backups: Option<Backups>,
     all: RefCell<BTreeMap<u8, Host>>,
     /// The hosts that belong to the cluster, as far as the operator knows.
     pub members: RefCell<Vec<u8>>,
@@ -218,20 +218,15 @@ impl Hosts {
             settings.push(("TELEGRAFT_HEAL_AFTER", format!("{}s", HEAL_AFTER.as_secs())));
         }
         let simulates_disks = script.simulates_disks();
-        let has_backups = stage.one_in(if script.restores_archives() { 2 } else { 10 });
-        if has_backups {
-            // That operation waits until backups are removed.
-            let intervals: &[&str] = if script.plays(Operation::RollBack) { &["5s"] } else { &["5s", "20s"] };
-            settings.push(("TELEGRAFT_BACKUPS_INTERVAL", stage.pick(intervals).to_owned()));
-            settings.push(("TELEGRAFT_BACKUPS_KEPT", "2".to_owned()));
-            settings.push(("TELEGRAFT_BACKUPS_LOG_INTERVAL", stage.pick(&["500ms", "1s"]).to_owned()));
+        let backups = Backups::draw(stage, plan, script).await?;
+        if backups.is_some() {
+            settings.extend(Backups::settings(stage, script));
         }
         let program = plan.program()?;
         let expiry_entries = if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 };
         let zones = stage.pick(script.zones());
         stage.note(format_args!("{size} hosts in {zones} zones with {settings:?}"));
         let stage = stage.clone();
-        let backups = Cell::new(has_backups.then_some(0));
         let (all, members, engine, founder) = Default::default();
         let hosts = Rc::new(Self {
             stage,
@@ -298,15 +293,14 @@ impl Hosts {
         self.members.borrow().clone()
     }
 
-    /// The folder of the scheduled backups, if the world has them.
+    /// The location of the scheduled backups, if the world has them.
     pub fn backups(&self) -> Option<String> {
-        self.backups.get().map(|number| format!("backups-{number}"))
+        self.backups.as_ref().map(Backups::location)
     }
 
-    /// Gives the hosts that start from now on an empty folder for them.
+    /// Gives the hosts that start from now on an empty location for them.
     pub fn begin_new_backups(&self) -> Result<()> {
-        self.backups.set(self.backups.get().map(|number| number + 1));
-        Ok(self.backups().map_or(Ok(()), fs::create_dir)?)
+        self.backups.as_ref().map_or(Ok(()), Backups::begin_new)
     }
 
     /// Adds a computer with an empty disk.
@@ -443,6 +437,7 @@ impl Hosts {
     pub fn command(&self, host: u8, arguments: &[String]) -> Result<Command> {
         let mut command = Command::new(&self.program);
         command.args(arguments).arg("--data-dir").arg(data(host)).envs(self.settings.iter().cloned());
+        command.envs(BUCKET_VARIABLES);
         if self.simulates_disks {
             let disk = telegraft_tests::built::find("examples/libdisk_preload.so")?;
             command
@@ -581,8 +576,10 @@ impl Hosts {
         if !self.has_damage.get() {
             texts.extend(DAMAGE_LOGGED);
         }
+        let is_expected = |line: &str| self.backups.as_ref().is_some_and(|backups| backups.explains_damage(line));
+        let is_wrong = |line: &&str| texts.iter().any(|text| line.contains(text)) && !is_expected(line);
         for host in self.all.borrow().keys() {
-            if let Some(line) = output(*host)?.lines().find(|line| texts.iter().any(|text| line.contains(text))) {
+            if let Some(line) = output(*host)?.lines().find(is_wrong) {
                 bail!("host {host} has logged: {line}");
             }
         }

@@ -43,12 +43,16 @@
 //! | `zones.rs` | machines that are created while a zone restarts |
 //! | `growth.rs` | a machine that outgrows its disks |
 //! | `controllers.rs` | a controller that hangs or fails |
+//! | `backups.rs` | the folder or the bucket of the scheduled backups |
+//! | `diary.rs`, `bucket_faults.rs` | a machine whose restores are checked; outages of the bucket, and damage in it |
 //! | `restarts.rs` | rolling restarts behind a load balancer |
 
 mod advice;
 mod attachments;
 mod authority;
+mod backups;
 mod breakage;
+mod bucket_faults;
 mod cabinet;
 mod cast;
 mod certificates;
@@ -58,6 +62,7 @@ mod controllers;
 mod copies;
 mod crowd;
 mod desk;
+mod diary;
 mod differing;
 mod disasters;
 mod elections;
@@ -185,6 +190,11 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         && !losing.is_empty()
     {
         certificates::until_renewed(authority).await?;
+    }
+    if let Some(location) = world.hosts.backups()
+        && world.hosts.has_conditions()
+    {
+        world.operator.insist(&format!("backup verify {location}")).await?;
     }
     world.hosts.check_output()
 }
@@ -350,6 +360,8 @@ impl World {
             Operation::RunOutOfSpace => Growth::prepare(episode, operator).await?.run_out_of_space().await?,
             Operation::RollingRestart => restarts::play(episode, operator, &self.idlers).await?,
             Operation::BreakController => controllers::play(episode, operator).await?,
+            Operation::BreakBucket => bucket_faults::break_bucket(episode).await?,
+            Operation::DamageBackup => bucket_faults::damage_backup(episode).await?,
             Operation::RollBack => vault(3).await?.roll_back().await?,
             Operation::DamageChunk => vault(3).await?.damage_chunk().await?,
             Operation::LackSpace => vault(3).await?.lack_space().await?,

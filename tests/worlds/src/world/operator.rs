@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
 use super::{
+    backups::BUCKET_VARIABLES,
     hosts::{ADMIN_TOKEN, HEAL_AFTER, Hosts, address},
     outside::{SECRET, SECRET_PREFIX, URL},
     stage::Stage,
@@ -152,7 +153,7 @@ impl Operator {
         self.hosts.supply_modules()?;
         let output = tempfile::tempfile_in(".")?;
         let errors = tempfile::tempfile_in(".")?;
-        command.arg("--json").env("TMPDIR", ".");
+        command.arg("--json").env("TMPDIR", ".").envs(BUCKET_VARIABLES);
         let mut process =
             command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn()?;
         let began = Instant::now();

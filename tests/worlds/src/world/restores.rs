@@ -1,7 +1,5 @@
 //! Restores and drops of the [shops](super::shops), and restores of records, in a cluster that keeps running.
 
-use std::{fs, path::PathBuf};
-
 use anyhow::{Result, ensure};
 use serde_json::Value;
 use telegraft_proto::teller::Done;
@@ -70,13 +68,13 @@ impl Trade<'_> {
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
         // A shop that is still to be replaced keeps writing backups, and those that lead to the others' moment may be
         // gone. The newest one from before `save` is sure to lead there, or else the shop's first.
+        let left = self.backups_of_shops();
         let is_outlived = |one: &Value| {
             let is_result = one["kind"].as_str().is_some_and(|kind| kind.ends_with("not-given"));
             let ahead = one[if is_result { "sender" } else { "receiver" }].as_str().and_then(|shop| before.get(shop));
-            let is_its =
-                |file: &&PathBuf| ahead.is_some_and(|group| file.to_string_lossy().contains(&format!(".{group}-")));
+            let is_its = |file: &&String| ahead.is_some_and(|group| file.contains(&format!(".{group}-")));
             let sure = earlier.iter().filter(is_its).max().or_else(|| later.iter().filter(is_its).min());
-            !is_done && !replaced.is_empty() && sure.is_some_and(|file| !file.exists())
+            !is_done && !replaced.is_empty() && sure.is_some_and(|file| !left.contains(file))
         };
         let disagreements: Vec<_> = objects(&restored["disagreements"]).collect();
         if !disagreements.is_empty() && disagreements.into_iter().all(is_outlived) {
@@ -95,11 +93,9 @@ impl Trade<'_> {
     }
 
     /// The files of the shops' scheduled backups. Each name has the time, and then the group.
-    fn backups_of_shops(&self) -> Vec<PathBuf> {
-        let Some(folder) = self.episode.hosts.backups() else { return Vec::new() };
-        let folders = SHOPS.into_iter().flat_map(|shop| fs::read_dir(format!("{folder}/{}", shop.replace('/', "+"))));
-        let files = folders.flatten().flatten().map(|file| file.path());
-        files.filter(|file| file.extension().is_some_and(|it| it == "tar")).collect()
+    fn backups_of_shops(&self) -> Vec<String> {
+        let Some(backups) = &self.episode.hosts.backups else { return Vec::new() };
+        SHOPS.into_iter().flat_map(|shop| backups.files_of(shop)).collect()
     }
 
     /// Releases what a restore of all shops has printed. It must have found a moment for them.

@@ -132,6 +132,11 @@ impl Script {
             || self.episodes.iter().any(|(operation, fault)| operation.limits_space() || needs_it(*fault))
     }
 
+    /// Whether the scheduled backups must be in a bucket.
+    pub fn needs_bucket(&self) -> bool {
+        self.episodes.iter().any(|(operation, _)| operation.needs_bucket())
+    }
+
     /// Whether an operation can use scheduled backups.
     pub fn restores_archives(&self) -> bool {
         [Operation::RestoreShops, Operation::LoseCluster, Operation::RollBack, Operation::Attach]
