@@ -239,7 +239,7 @@ pub enum Operation {
     CopyCluster,
     /// Does that with a copy of a disk
     CopyDisk,
-    /// Loses all hosts, and restores the cluster from a file or from scheduled backups
+    /// Loses all hosts, and restores the cluster from a file or from scheduled backups; may kill that command
     LoseCluster,
     /// Loses all hosts but one, and continues with that
     RecoverCluster,
@@ -320,6 +320,7 @@ pub enum Feature {
     KeptLockedBackups,
     ReportedDamagedBackup,
     MendedBackup,
+    ReportedUnfinishedRestore,
 }
 
 impl Load {

@@ -23,7 +23,7 @@ const REPORT_TIME: Duration = Duration::from_secs(20);
 const CLEARING_TIME: Duration = Duration::from_secs(150);
 
 /// The kinds that may outlast an episode.
-const LASTING_KINDS: [&str; 9] = [
+const LASTING_KINDS: [&str; 10] = [
     // These report what has happened, for a fixed time or until a restart.
     "data_damaged",
     "elections_frequent",
@@ -32,6 +32,7 @@ const LASTING_KINDS: [&str; 9] = [
     // These follow from a world's configuration.
     "host_exposed",
     "memory_short",
+    "plaintext_accepted",
     // These wait for an operator's decision, which not every operation makes.
     "calls_held",
     "alarms_held",

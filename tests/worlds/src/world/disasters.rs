@@ -26,7 +26,12 @@ impl Trade<'_> {
         episode.hosts.founder.set(Some(first_host));
         episode.hosts.run(first_host)?;
         let line = format!("cluster init --from {place}");
-        let first = episode.during_fault(operator.attempt(first_host, &line)).await??;
+        let first = if episode.hosts.has_conditions() && stage.one_in(2) {
+            let interrupted = episode.during_fault(self.interrupt_restore(first_host, &line)).await??;
+            self.check_unfinished_restore(first_host, interrupted).await?
+        } else {
+            episode.during_fault(operator.attempt(first_host, &line)).await??
+        };
         let restored = operator.follow(first_host, first).await?;
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
         operator.until_healthy().await?;

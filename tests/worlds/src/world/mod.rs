@@ -32,6 +32,7 @@
 //! | `conditions.rs` | the conditions that must hold during the fault, and end after it |
 //! | `operations.rs` | the operations on names, hosts and tenants |
 //! | `trade.rs`, `restores.rs`, `copies.rs`, `disasters.rs` | those on the shops |
+//! | `unfinished.rs` | a restore of the cluster whose command is killed |
 //! | `repairs.rs` | those on machines of their own |
 //! | `evictions.rs` | those in which a module drops a machine |
 //! | `vault.rs` | those on kept states and old modules |
@@ -97,6 +98,7 @@ mod tabs;
 mod tenants;
 mod till;
 mod trade;
+mod unfinished;
 mod vault;
 mod watchers;
 mod wires;
