@@ -46,6 +46,10 @@ impl FailureKind {
                 return Some(failed.kind);
             }
             let failed = cause.downcast_ref::<io::Error>()?;
+            // `chain` skips the error that an `io::Error` wraps.
+            if let Some(wrapped) = failed.get_ref().and_then(|wrapped| wrapped.downcast_ref::<RequestError>()) {
+                return Some(wrapped.kind);
+            }
             Some(match failed.kind() {
                 io::ErrorKind::NotFound => Self::Missing,
                 io::ErrorKind::PermissionDenied => Self::Refused,
@@ -63,7 +67,7 @@ impl FailureKind {
     }
 }
 
-/// A request to a bucket that has failed.
+/// A request to a location that has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct RequestError {
@@ -175,5 +179,15 @@ mod tests {
         };
         assert_eq!([(400, "RequestTimeout"), (503, "SlowDown"), (429, ""), (502, "")].map(may_pass), [true; 4]);
         assert_eq!([(400, "InvalidRequest"), (403, "AccessDenied"), (501, ""), (507, "")].map(may_pass), [false; 4]);
+    }
+
+    /// The first page of a process is not mapped, so reading it fails as a bad sector does.
+    #[cfg(target_os = "linux")]
+    #[tokio::test]
+    async fn a_bad_sector_is_about_its_file_also_for_a_blocking_reader() {
+        let file = std::fs::File::open("/proc/self/mem").unwrap();
+        let content = crate::Content::new(1, crate::Source::File(file.into(), 0..1));
+        let error = content.read_blocking(|mut reader| reader.peek().map(drop)).await.unwrap().unwrap_err();
+        assert_eq!(FailureKind::of(&error.into()), FailureKind::Unreadable);
     }
 }

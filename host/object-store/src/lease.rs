@@ -1,7 +1,7 @@
 //! [`RestoreLease`]: how a running restore keeps the hosts from removing files that it still needs.
 //!
 //! The restore writes an empty file `_cluster/reading-RANDOM` every few seconds, and removes the one before. Hosts remove
-//! nothing while such a file is fresh, so a restore that is killed holds nothing up for long. Each file has a new name,
+//! nothing while such a file is fresh, so a restore that is killed holds removals up only for minutes. Each file has a new name,
 //! because a bucket may refuse to overwrite one.
 
 use std::{convert::Infallible, path::Path, time::Duration};
@@ -10,17 +10,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     ListedFile, Location,
-    names::{StoredBackup, records_location},
+    names::{StoredBackup, is_branch, records_location},
 };
 
 /// The beginning of the names of the files.
 const PREFIX: &str = "reading-";
 /// Interval at which a restore writes a new file.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
-/// Age up to which a file counts. It allows for a few slow requests, and for clocks that differ.
-const AGE_MAX: Duration = Duration::from_secs(45);
+/// Age up to which a file counts. The store's clock sets the file's time, and that of a NAS may be minutes off.
+const AGE_MAX: Duration = Duration::from_mins(10);
 /// Age at which a host removes a file that a restore has left.
-const LEFTOVER_AGE: Duration = Duration::from_mins(10);
+const LEFTOVER_AGE: Duration = Duration::from_mins(20);
 
 /// The announcement of one restore.
 pub struct RestoreLease {
@@ -88,9 +88,7 @@ impl RestoreLease {
     #[must_use]
     pub fn is_among(listed: &[ListedFile]) -> bool {
         // A time far in the future must not hold up removals for as long.
-        let is_fresh = |file: &ListedFile| {
-            file.modified.elapsed().map_or_else(|ahead| ahead.duration() < LEFTOVER_AGE, |age| age < AGE_MAX)
-        };
+        let is_fresh = |file: &ListedFile| file.modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) < AGE_MAX;
         listed.iter().any(|file| file.name.starts_with(PREFIX) && is_fresh(file))
     }
 
@@ -120,7 +118,8 @@ impl RestoreLease {
 /// The location of all machines to which `folder` belongs.
 async fn find_root(folder: &Path) -> Option<Location> {
     let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    let named = if StoredBackup::from_name(&name).is_some() {
+    let is_backup = StoredBackup::from_name(&name).is_some();
+    let named = if is_backup {
         Location::open_for_file(folder).ok()?.0
     } else if name == "-" || name.ends_with(".tar") || folder.is_file() {
         // No host removes a backup that a command has written, so it needs no request.
@@ -128,9 +127,13 @@ async fn find_root(folder: &Path) -> Option<Location> {
     } else {
         Location::open(folder).ok()?
     };
+    let mut paths = folder.ancestors().skip(usize::from(is_backup));
     for root in [named.clone(), named.parent()] {
+        // Only hosts that heed a lease begin a branch, or write the files `writer-…`.
+        if paths.next().and_then(Path::file_name).is_some_and(|name| is_branch(&name.to_string_lossy())) {
+            return Some(root);
+        }
         let place = records_location(&root);
-        // Only hosts that write these files heed a lease.
         if place.list_after("writer-").await.is_ok_and(|files| files.iter().any(|it| it.name.starts_with("writer-"))) {
             return Some(root);
         }
@@ -159,5 +162,22 @@ mod tests {
         let left = folder.path().join("_cluster/reading-1");
         fs::File::create(&left).unwrap().set_modified(SystemTime::now() - 2 * LEFTOVER_AGE).unwrap();
         assert!(!RestoreLease::is_held(&root).await.unwrap() && !left.exists());
+        // The store's clock is seven minutes behind.
+        fs::File::create(&left).unwrap().set_modified(SystemTime::now() - Duration::from_mins(7)).unwrap();
+        assert!(RestoreLease::is_held(&root).await.unwrap());
+    }
+
+    #[tokio::test]
+    async fn a_restore_from_a_branch_holds_that_branch() {
+        let folder = tempfile::tempdir().unwrap();
+        let branch = folder.path().join("_branch-5");
+        fs::create_dir_all(branch.join("_cluster")).unwrap();
+        fs::create_dir(folder.path().join("_cluster")).unwrap();
+        fs::write(folder.path().join("_cluster/writer-a-1-1"), "").unwrap();
+        for named in ["", "main", "main/2023-11-14T22-13-20Z-a.7-12.tar"] {
+            let lease = RestoreLease::of_place(&branch.join(named)).await.unwrap();
+            let is_held = lease.hold_during(RestoreLease::is_held(&Location::Folder(branch.clone()))).await;
+            assert!(is_held.unwrap(), "{named}");
+        }
     }
 }

@@ -765,8 +765,11 @@ impl Reader {
     pub fn peek(&mut self) -> io::Result<&[u8]> {
         if self.part.is_empty() {
             let next = self.runtime.block_on(self.content.next(READ_BYTES));
-            // Callers tell a failure of the location from a damaged file by this kind of error.
-            self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+            // By this kind of error, callers tell a failed read from bytes that make no sense.
+            self.part = next.map_err(|error| {
+                let failed = errors::RequestError { kind: FailureKind::of(&error), message: format!("{error:#}") };
+                io::Error::new(io::ErrorKind::ConnectionAborted, failed)
+            })?;
         }
         Ok(&self.part)
     }

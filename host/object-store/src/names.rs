@@ -37,6 +37,11 @@ pub fn branch_name(number: u64) -> String {
     format!("{BRANCH_PREFIX}{number}")
 }
 
+/// Whether a location with this name is a branch.
+pub fn is_branch(name: &str) -> bool {
+    name.starts_with(BRANCH_PREFIX)
+}
+
 /// The location of a branch. The branch 0 is `root` itself.
 pub fn branch_location(root: &Location, number: u64) -> Location {
     if number == 0 { root.clone() } else { root.within(&branch_name(number)) }

@@ -35,6 +35,8 @@ pub struct Verdict {
     /// The lowest index of a backup that would make the newest state in these files restorable again. `None` if that
     /// state is restorable.
     pub needs_backup_from: Option<Index>,
+    /// Whether damage, and not only a cold storage class, keeps that state from being restored.
+    pub is_newest_damaged: bool,
 }
 
 /// A state that can be restored.

@@ -49,6 +49,23 @@ enum Flaw {
 /// A file's content or meaning, or its flaw. The error is that of the location, and says nothing about the file.
 type Examined<T> = anyhow::Result<Result<T, Flaw>>;
 
+/// How a segment relates to other files.
+struct SegmentLinks {
+    /// The digest of the command before its first one, if its writer has known that.
+    previous: Option<Digest>,
+    /// The digest of its last command.
+    last: Option<Digest>,
+    modules: Vec<Digest>,
+}
+
+/// Entries that no segment has.
+struct Gap {
+    /// The last entry before them.
+    after: Index,
+    /// The first segment after them.
+    before: SegmentFile,
+}
+
 /// The modules that a check has read.
 #[derive(Default)]
 pub struct ModuleFindings {
@@ -88,13 +105,23 @@ pub struct Checker<'a> {
     modules: &'a mut ModuleFindings,
     /// The packs that have the content that their names say.
     sound_packs: BTreeSet<String>,
+    /// The digest of the last command of each sound segment, by that command's index.
+    segment_ends: BTreeMap<Index, Digest>,
     verdict: Verdict,
 }
 
 impl<'a> Checker<'a> {
     /// Prepares the check of the files of `origin` in the `location` of a machine.
     pub fn new(location: &'a Location, origin: &'a str, modules: &'a mut ModuleFindings, pace: Pace) -> Self {
-        Self { location, origin, pace, modules, sound_packs: BTreeSet::new(), verdict: Verdict::default() }
+        Self {
+            location,
+            origin,
+            pace,
+            modules,
+            sound_packs: BTreeSet::new(),
+            segment_ends: BTreeMap::new(),
+            verdict: Verdict::default(),
+        }
     }
 
     /// Reads everything.
@@ -131,16 +158,39 @@ impl<'a> Checker<'a> {
 
         self.verdict.restorable = newest_sound.map(|from| advance(from, &sound_segments));
         if let Some(newest) = backups.last() {
-            // A gap without damage is the archiver's to report, so only what these files would reach counts.
-            let wanted = last_reachable_index(&segments, newest.index);
-            let is_lost = self.verdict.restorable.is_none_or(|state| state.index < wanted);
-            let is_flawed =
-                |segment: &SegmentFile| segment.last > newest.index && self.verdict.excludes(&segment.name());
-            if self.verdict.excludes(&newest.name()) || (is_lost && segments.iter().any(is_flawed)) {
-                self.verdict.needs_backup_from = Some(wanted);
+            if first_gap(&segments, newest.index).is_some() {
+                self.note_lasting_gap(&archive).await?;
             }
+            self.judge_newest_state(newest, &segments);
         }
         Ok(Findings { verdict: self.verdict, backups, segment_count: segments.len() })
+    }
+
+    /// Notes the segment that follows a gap after the newest backup. It lists the files again, because a new backup may
+    /// have made the missing segments unnecessary.
+    ///
+    /// A gap before the newest backup is no damage: a host that has compacted its log early also leaves one.
+    async fn note_lasting_gap(&mut self, archive: &Location) -> anyhow::Result<()> {
+        let segments = segments_after(archive, 0).await?;
+        let Some(newest) = self.list_backups().await?.pop() else { return Ok(()) };
+        if let Some(Gap { after, before }) = first_gap(&segments, newest.index) {
+            let why = format!("the entries {} to {} before it are missing", after + 1, before.first - 1);
+            self.note(before.name(), Flaw::Damaged(why));
+        }
+        Ok(())
+    }
+
+    /// Asks for a backup if the `newest` one is flawed, or a segment that the newest state needs.
+    fn judge_newest_state(&mut self, newest: &StoredBackup, segments: &[SegmentFile]) {
+        let verdict = &mut self.verdict;
+        let end = segments.iter().map(|segment| segment.last).fold(newest.index, Index::max);
+        let mut needed = vec![newest.name()];
+        // Segments overlap, so others may lead past a flawed one.
+        if verdict.restorable.is_none_or(|state| state.index < end) {
+            needed.extend(segments.iter().filter(|segment| segment.last > newest.index).map(SegmentFile::name));
+        }
+        verdict.needs_backup_from = needed.iter().any(|name| verdict.excludes(name)).then_some(end);
+        verdict.is_newest_damaged = needed.iter().any(|name| verdict.damaged.contains_key(name));
     }
 
     /// The backups of the origin, sorted by index.
@@ -263,16 +313,25 @@ impl<'a> Checker<'a> {
     async fn examine_segment(&mut self, archive: &Location, file: SegmentFile) -> Examined<()> {
         let origin = self.origin.to_owned();
         let judge = move |content: Bytes| match Segment::read(&content[..], &origin) {
-            Ok(mut segment) if segment.indexes() == (file.first..=file.last) => Some(Ok(segment.take_shared())),
+            Ok(mut segment) if segment.indexes() == (file.first..=file.last) => Some(Ok(SegmentLinks {
+                previous: segment.digest_at(file.first.saturating_sub(1)),
+                last: segment.digest_at(file.last),
+                modules: segment.take_shared(),
+            })),
             Err(later @ BadSegment::Later(_)) => Some(Err(later)),
             _ => None,
         };
-        let modules = match self.read_and_judge(archive, &file.name(), judge).await? {
-            Ok(modules) => modules?,
+        let links = match self.read_and_judge(archive, &file.name(), judge).await? {
+            Ok(links) => links?,
             Err(flaw) => return Ok(Err(flaw)),
         };
+        let predecessor = self.segment_ends.get(&file.first.saturating_sub(1));
+        if predecessor.zip(links.previous).is_some_and(|(stored, expected)| *stored != expected) {
+            return Ok(Err(Flaw::Damaged("it continues another log than the segment before it".to_owned())));
+        }
+        self.segment_ends.extend(links.last.map(|digest| (file.last, digest)));
         let mut flaws = Vec::new();
-        for digest in modules {
+        for digest in links.modules {
             flaws.extend(self.examine_module(digest).await?.err());
         }
         Ok(worst(flaws).map_or(Ok(()), Err))
@@ -356,6 +415,12 @@ fn advance(from: RestorableState, segments: &[SegmentFile]) -> RestorableState {
     RestorableState { index, until_us: times.fold(from.until_us, u64::max) }
 }
 
+/// The first gap in the sorted `segments` after the entry `from`.
+fn first_gap(segments: &[SegmentFile], from: Index) -> Option<Gap> {
+    let after = last_reachable_index(segments, from);
+    segments.iter().find(|segment| segment.last > after).map(|before| Gap { after, before: *before })
+}
+
 /// The first damage among the `flaws`, or else any of them.
 fn worst(flaws: Vec<Flaw>) -> Option<Flaw> {
     flaws.into_iter().min_by_key(|flaw| matches!(flaw, Flaw::Cold))
@@ -374,7 +439,9 @@ fn flaw_of_read(error: anyhow::Error, name: &str) -> anyhow::Result<Flaw> {
 /// The flaw of a backup that was refused. Returns an error if the backup may be sound.
 fn flaw_of_backup(bad: BadBackup) -> anyhow::Result<Flaw> {
     match bad {
-        BadBackup::Unreadable(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error.into()),
+        BadBackup::Unreadable(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
+            flaw_of_read(error.into(), "it")
+        }
         BadBackup::Later(_) => Err(bad.into()),
         _ => Ok(Flaw::Damaged(chain(&bad))),
     }
@@ -391,5 +458,39 @@ impl<R: Read> Read for PacedReader<R> {
         let read = self.from.read(to)?;
         std::thread::sleep((self.pace)(read as u64));
         Ok(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use telegraft_raft::{Entry, EntryKind, MemStorage};
+
+    use super::*;
+
+    /// Writes the segment of one entry, of a log whose two entries have this command.
+    fn write_segment(folder: &std::path::Path, command: &'static str, index: Index) -> SegmentFile {
+        let mut log = MemStorage::new();
+        let entries = [1, 2].map(|index| Entry { term: 1, index, kind: EntryKind::Normal, data: command.into() });
+        log.append(&entries).unwrap();
+        let segment = Segment::of_log(&log, index..=index, |_| Ok(None)).unwrap();
+        let file = SegmentFile::new(segment.indexes(), segment.time_us());
+        fs::write(folder.join(file.name()), segment.encode("a.2")).unwrap();
+        file
+    }
+
+    #[tokio::test]
+    async fn a_segment_of_another_log_is_damage_although_each_file_is_sound() {
+        for (second_log, is_sound) in [("original", true), ("copy", false)] {
+            let folder = tempfile::tempdir().unwrap();
+            let archive = Location::Folder(folder.path().to_owned());
+            let first = write_segment(folder.path(), "original", 1);
+            let second = write_segment(folder.path(), second_log, 2);
+            let mut modules = ModuleFindings::default();
+            let mut checker = Checker::new(&archive, "a.2", &mut modules, Arc::new(|_| Duration::ZERO));
+            assert!(checker.examine_segment(&archive, first).await.unwrap().is_ok());
+            assert_eq!(checker.examine_segment(&archive, second).await.unwrap().is_ok(), is_sound);
+        }
     }
 }

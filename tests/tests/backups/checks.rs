@@ -30,6 +30,16 @@ fn flip_bit(file: &Path) -> Result<Vec<u8>> {
     Ok(content)
 }
 
+/// Waits until the newest segment of a machine's folder reaches `index`. Returns that segment.
+async fn until_archived(folder: &Path, index: u64) -> Result<PathBuf> {
+    until("the segment", PATIENCE, async || {
+        let (newest, _) = files(folder, ".segment").pop_last().context("there is none")?;
+        ensure!(newest.file_name().context("no name")?.to_string_lossy()[..20].parse::<u64>()? >= index);
+        Ok(newest)
+    })
+    .await
+}
+
 fn largest_pack(folder: &Path) -> Result<PathBuf> {
     Ok(files(folder, ".pack").into_iter().max_by_key(|(_, bytes)| *bytes).context("there is no pack")?.0)
 }
@@ -120,13 +130,7 @@ async fn a_damaged_segment_or_whole_file_is_followed_by_an_early_backup() -> Res
     let cluster = start_with_backups(1, folder.path(), keys).await?;
     until_backed_up(&main, 0).await?;
     let index = put_to(&cluster, "main", "last", noise(1, 10_000)).await?;
-    let segment = until("the segment", PATIENCE, async || {
-        let (newest, _) = files(&main, ".segment").pop_last().context("there is none")?;
-        ensure!(newest.file_name().context("no name")?.to_string_lossy()[..20].parse::<u64>()? >= index);
-        Ok(newest)
-    })
-    .await?;
-    flip_bit(&segment)?;
+    flip_bit(&until_archived(&main, index).await?)?;
     let early = main.join(until_backed_up(&main, index).await?);
     // A name has whole seconds, and the next backup should not get the same one.
     until("a check of that backup", PATIENCE, async || {
@@ -144,5 +148,47 @@ async fn a_damaged_segment_or_whole_file_is_followed_by_an_early_backup() -> Res
     let restored =
         at(cluster.client(1)?, &["restore", &main.to_string_lossy(), "--at", "latest", "--into", "copy"]).await?;
     ensure!(restored.code == 0, "{restored:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_segment_is_damage_and_is_followed_by_an_early_backup() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let place = &*folder.path().to_string_lossy();
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(1, place, "check_interval = \"1s\"\nlog_interval = \"200ms\"").await?;
+    until_backed_up(&main, 0).await?;
+    let mut segments = Vec::new();
+    let mut index = 0;
+    for key in ["first", "second", "third"] {
+        index = put_to(&cluster, "main", key, Vec::new()).await?;
+        segments.push(until_archived(&main, index).await?);
+    }
+    fs::remove_file(&segments[1])?;
+    until_backed_up(&main, index).await?;
+
+    cluster.kill(1)?;
+    expect(&["backup", "verify", place], 0, "all backups are complete and undamaged").await?;
+    fs::remove_file(backups_in(&main)?.pop().context("there is no backup")?)?;
+    expect(&["backup", "verify", place], 2, "before it are missing").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_emptied_folder_is_reported_and_gets_the_backups_of_idle_machines_again() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let place = folder.path().join("backups");
+    fs::create_dir(&place)?;
+    let main = place.join("main");
+    let keys = "interval = \"1s\"\ncheck_interval = \"1h\"\nlog_interval = \"0s\"";
+    let cluster = start_with_backups(1, &place, keys).await?;
+    let index = put_to(&cluster, "main", "last", Vec::new()).await?;
+    until_backed_up(&main, index).await?;
+    fs::rename(&place, folder.path().join("unmounted"))?;
+    fs::create_dir(&place)?;
+    let message = until_condition(&cluster, "backup_damaged", true).await?;
+    ensure!(message.contains("has lost its files"), "{message}");
+    until_backed_up(&main, index).await?;
+    expect(&["backup", "verify", &place.to_string_lossy()], 0, "all backups are complete and undamaged").await?;
     cluster.passed()
 }

@@ -22,7 +22,7 @@ use telegraft_ports::Digest;
 use telegraft_states::{CHUNK_BYTES, chunk};
 use tokio::task::spawn_blocking;
 
-use crate::{Content, names::PACK_SUFFIX};
+use crate::{Content, FailureKind, errors::RequestError, names::PACK_SUFFIX};
 
 /// The unit of a tar archive, in bytes.
 pub(super) const TAR_BLOCK_BYTES: usize = 512;
@@ -221,17 +221,19 @@ pub struct Dependencies {
 }
 
 impl Dependencies {
-    /// What the file of a backup needs: nothing if it is complete, or damaged.
+    /// What the file of a backup needs: nothing if it is complete.
     ///
     /// # Errors
     ///
-    /// If it cannot be read.
+    /// If it cannot be read. A damaged recipe is [`FailureKind::Unreadable`], because it may need any file.
     pub async fn read(content: Content) -> anyhow::Result<Self> {
         if !has_recipe(&content).await? {
             return Ok(Self::default());
         }
         let file = content.read_to_end(FILE_BYTES_MAX).await?;
-        Ok(spawn_blocking(move || Self::decode(verified_message(&file)?).ok()).await?.unwrap_or_default())
+        let decoded = spawn_blocking(move || Self::decode(verified_message(&file)?).ok()).await?;
+        let damage = || RequestError { kind: FailureKind::Unreadable, message: "the backup is damaged".to_owned() };
+        Ok(decoded.ok_or_else(damage)?)
     }
 
     /// See [`Recipe::modules`].

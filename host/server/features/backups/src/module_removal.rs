@@ -120,8 +120,10 @@ async fn unused_of(
         for file in listed {
             match modules_needed_by(&place, &file.name, cluster).await {
                 Ok(needed) => modules.retain(|digest| !needed.contains(digest)),
-                // A file in a cold storage class may need any module.
-                Err(error) if FailureKind::of(&error) == FailureKind::Cold => modules.clear(),
+                // A backup that may become readable again may need any module.
+                Err(error) if matches!(FailureKind::of(&error), FailureKind::Cold | FailureKind::Unreadable) => {
+                    modules.clear()
+                }
                 Err(error) => return Err(error),
             }
             progress.advance();
@@ -133,7 +135,7 @@ async fn unused_of(
     Ok(modules)
 }
 
-/// The cluster's modules that a file needs. A damaged one needs none.
+/// The cluster's modules that a file needs. Damaged records need none.
 async fn modules_needed_by(place: &Location, name: &str, cluster: &str) -> anyhow::Result<BTreeSet<Digest>> {
     if RecordsFile::from_name(name).is_some_and(|file| file.cluster == cluster) {
         let file = place.read(name).await?.read_to_end(RECORDS_BYTES_MAX).await?;

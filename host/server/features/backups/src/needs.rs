@@ -62,7 +62,7 @@ impl ArchiveNeeds {
         }
     }
 
-    /// Forgets which backups were asked for, because the machine has another place now.
+    /// Forgets which backups were asked for, because the machine has another place now, or its place has lost them.
     pub fn forget_requests(&self) {
         self.backup_from.store(0, Relaxed);
     }

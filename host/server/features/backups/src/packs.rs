@@ -136,6 +136,13 @@ mod tests {
         assert_eq!(left().await, [true, true]);
         fs::remove_file(&drafts[1]).unwrap();
         assert_eq!(left().await, [true, false]);
+
+        // An operator may still put a sound copy in the place of a damaged recipe.
+        let backup = path(place.file_name(SystemTime::UNIX_EPOCH, 1));
+        let mut content = fs::read(&backup).unwrap();
+        content[3 * 512] ^= 1;
+        fs::write(backup, content).unwrap();
+        assert_eq!(left().await, [true, false]);
     }
 
     #[tokio::test]

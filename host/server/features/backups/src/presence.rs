@@ -3,13 +3,16 @@
 //!
 //! So each host writes an empty file whose name has a random *token*, and announces the token in its heartbeats. A host
 //! that finds another one's file shares the location with it. A host that cannot write its file announces no token.
+//!
+//! A host also looks for its own file now and then. That one request tells it whether the location was emptied or
+//! replaced, which it would not notice while its machines are idle.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use parking_lot::Mutex;
 use telegraft_conditions::kinds::backups::BACKUP_FAILING;
 use telegraft_object_store::{
@@ -27,6 +30,9 @@ use crate::{owners::peer_tokens, place::SILENCE_MAX, state::Backups};
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two tokens, unless `backups.interval` is shorter. Each costs every host a listing.
 const RENEWAL_PAUSE_MIN: Duration = Duration::from_mins(5);
+/// Interval at which this host looks for its own file. In a folder that costs nothing, and a shorter `backups.interval`
+/// counts.
+const LOOK_INTERVAL: Duration = Duration::from_mins(10);
 /// Time limit for writing a token's file. Other hosts should not wait for this one as long as a request may be retried.
 const WRITE_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -37,6 +43,15 @@ pub(crate) struct Presence {
     directory: DirectoryHandle,
     /// When the file of this host's token was written.
     written_at: Mutex<Option<Instant>>,
+    /// The last time that this host has found its own file. `None` before the first.
+    last_look: Mutex<Option<Look>>,
+}
+
+/// A listing in which this host has found its file.
+#[derive(Clone, Copy)]
+struct Look {
+    at: Instant,
+    token: u64,
 }
 
 impl Controller for Presence {
@@ -53,7 +68,7 @@ impl Controller for Presence {
     fn keys(&self) -> Vec<()> {
         let is_announced = self.host.backups.token.load(Relaxed) != 0;
         let has_work = if self.can_take_part() {
-            self.needs_token() || self.has_new_tokens() || self.later_branch().is_some()
+            self.needs_token() || self.is_look_due() || self.has_new_tokens() || self.later_branch().is_some()
         } else {
             is_announced
         };
@@ -86,7 +101,7 @@ impl Controller for Presence {
 
 impl Presence {
     pub(crate) fn new(backups: Arc<Backups>, host: Arc<HostState>, directory: DirectoryHandle) -> Self {
-        Self { backups, host, directory, written_at: Mutex::new(None) }
+        Self { backups, host, directory, written_at: Mutex::new(None), last_look: Mutex::new(None) }
     }
 
     /// Whether this host's copy of the directory follows the cluster's. Otherwise it would miss machines.
@@ -102,6 +117,34 @@ impl Presence {
         let is_in_doubt = self.backups.owners.is_in_doubt.load(Relaxed);
         let pause = if is_in_doubt { RENEWAL_PAUSE_MIN.min(interval) } else { RENEWAL_PAUSE_MIN.max(interval) };
         self.host.backups.token.load(Relaxed) == 0 || self.written_at.lock().is_none_or(|at| at.elapsed() >= pause)
+    }
+
+    fn is_look_due(&self) -> bool {
+        let is_folder = matches!(self.backups.root, Some(Location::Folder(_)));
+        let interval = if is_folder { LOOK_INTERVAL.min(self.backups.interval) } else { LOOK_INTERVAL };
+        self.last_look.lock().is_some_and(|look| look.at.elapsed() >= interval)
+    }
+
+    /// Compares the tokens of this host's files with the last look.
+    fn check_own_tokens(&self, found: &[u64]) -> anyhow::Result<()> {
+        let token = self.host.backups.token.load(Relaxed);
+        if !found.contains(&token) {
+            let was_found = self.last_look.lock().is_some_and(|look| look.token == token);
+            // The next step writes a new file. If that fails, the location is out of reach, and may still have all.
+            self.host.backups.token.store(0, Relaxed);
+            ensure!(was_found, "backups.folder does not list the file that this host has written");
+            return Ok(());
+        }
+        let last_look = self.last_look.lock().replace(Look { at: Instant::now(), token });
+        if last_look.is_some_and(|look| !found.contains(&look.token)) {
+            // A copy of this host, or a disk that was here before, leaves other files.
+            if found == [token] {
+                tracing::warn!("backups.folder was emptied or replaced, so all machines get new backups");
+                *self.backups.emptied_at.lock() = Some(SystemTime::now());
+            }
+            self.backups.forget_files();
+        }
+        Ok(())
     }
 
     fn has_new_tokens(&self) -> bool {
@@ -139,8 +182,9 @@ impl Presence {
         *self.backups.owners.examined_tokens.lock() = tokens.values().map(|token| (*token, has_file(*token))).collect();
 
         let own_token = self.host.backups.token.load(Relaxed);
-        let mut earlier: Vec<_> =
-            files.iter().filter(|(file, _)| file.host == self.host.id() && file.token != own_token).collect();
+        let mut earlier: Vec<_> = files.iter().filter(|(file, _)| file.host == self.host.id()).collect();
+        self.check_own_tokens(&earlier.iter().map(|(file, _)| file.token).collect::<Vec<u64>>())?;
+        earlier.retain(|(file, _)| file.token != own_token);
         // The newest of them stays, because another host may be looking for it right now.
         earlier.sort_by_key(|(_, written_at)| *written_at);
         earlier.pop();

@@ -4,7 +4,7 @@
 
 use std::{
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -60,6 +60,8 @@ struct Version {
     key_id: Option<String>,
     /// The branch of the location.
     branch: u64,
+    /// When the location has last lost its files.
+    emptied_at: Option<SystemTime>,
 }
 
 /// Writes the records whenever they have changed.
@@ -132,6 +134,7 @@ impl Recorder {
         Version {
             index: state.index,
             branch: self.backups.branch(),
+            emptied_at: *self.backups.emptied_at.lock(),
             key_id: self.backups.keys.current().first_id().map(str::to_owned),
         }
     }
@@ -146,7 +149,9 @@ impl Recorder {
     /// even with an unchanged directory, because the files may have been removed.
     fn is_look_due(&self, check: &LastCheck, index: u64) -> bool {
         let interval = if check.index == index { self.backups.interval } else { self.positions_interval() };
-        check.checked_at.elapsed() >= interval || check.compared.branch != self.backups.branch()
+        check.checked_at.elapsed() >= interval
+            || check.compared.branch != self.backups.branch()
+            || check.compared.emptied_at != *self.backups.emptied_at.lock()
     }
 }
 
@@ -235,7 +240,8 @@ impl RecordsWriter {
         }
         // Also if the records are there, because a module may have been lost since they were written.
         self.write_missing_modules(&place, &listed, &current, progress).await?;
-        if previous.as_ref().is_some_and(|(_, stored)| is_stored(stored)) {
+        // Commands read the newest file, so an unusable one needs a successor even if an older file has these records.
+        if previous.as_ref().is_some_and(|(file, stored)| is_stored(stored) && files.last() == Some(file)) {
             return Ok(Some(essentials));
         }
         let time_us = host.clock.now_us();

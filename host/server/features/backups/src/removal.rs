@@ -94,8 +94,10 @@ impl Removal<'_> {
         if plan.spared_until.is_some_and(|until| until > now && until <= later(now, grace)) {
             return Ok(RemovalOutcome::Planned(RemovalPlan { due_at: plan.spared_until, ..plan }));
         }
-        if RestoreLease::is_held(&self.place.location.parent()).await? {
-            return Ok(RemovalOutcome::Planned(RemovalPlan { due_at: Some(now + WAIT_MAX.min(grace)), ..plan }));
+        let root = self.place.location.parent();
+        let after_restore = RemovalPlan { due_at: Some(now + WAIT_MAX.min(grace)), ..plan.clone() };
+        if RestoreLease::is_held(&root).await? {
+            return Ok(RemovalOutcome::Planned(after_restore));
         }
         let mut refusal = None;
         let mut has_remains = false;
@@ -105,6 +107,10 @@ impl Removal<'_> {
 
         let backups = self.place.backups().await?;
         let unwanted = self.unwanted(&backups);
+        // Removing the remains can take minutes, in which a restore may have begun.
+        if plan.spared_until.is_some() && !unwanted.is_empty() && RestoreLease::is_held(&root).await? {
+            return Ok(RemovalOutcome::Planned(after_restore));
+        }
         for backup in &unwanted {
             if let Some(reason) = find_mismatch(self.replica.as_ref(), self.place, backup).await? {
                 return Ok(RemovalOutcome::Foreign(reason));

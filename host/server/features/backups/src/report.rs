@@ -31,9 +31,10 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
     }
     let mut overdue = Vec::new();
     backups.verdicts.for_each(|state| {
-        let Some(verdict) = &state.verdict else { return };
-        problems.conditions.extend(damage(verdict));
-        problems.conditions.extend(coldness(verdict));
+        if let Some(verdict) = &state.verdict {
+            problems.conditions.extend(damage(verdict));
+            problems.conditions.extend(coldness(verdict));
+        }
         if is_check_overdue(state, settings) {
             overdue.push(state.name.clone());
         }
@@ -46,6 +47,13 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
             format_roughly(settings.time_between_checks()),
         );
         problems.add(Condition::new(&BACKUP_UNCHECKED, Subject::Host, message));
+    }
+    if let Some(emptied_at) = *backups.emptied_at.lock()
+        && emptied_at.elapsed().is_ok_and(|age| age < backups.interval.max(LATE_AFTER))
+    {
+        let message = "backups.folder has lost its files: it was emptied, or another disk is mounted there. The hosts \
+                       write new backups, but earlier points cannot be restored from there";
+        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Host, message).since(emptied_at));
     }
     let refusals = backups.timetable.refusals();
     if let Some(why) = refusals.first() {
@@ -78,9 +86,7 @@ fn damage(verdict: &Verdict) -> Option<Condition> {
         Some(state) => format!("It can be restored up to index {} ({})", state.index, format_time(state.until_us)),
     };
     let message = format!("the backup file {file} of the machine {machine} is damaged ({why}){others}. {reach}");
-    // Without cold files, only damage makes a backup necessary.
-    let is_newest_lost = verdict.needs_backup_from.is_some() && verdict.cold.is_empty();
-    let kind = if is_newest_lost { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
+    let kind = if verdict.is_newest_damaged { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
     Some(Condition::new(kind, Subject::Machine(machine.clone()), message))
 }
 
@@ -99,7 +105,7 @@ fn coldness(verdict: &Verdict) -> Option<Condition> {
 /// Whether a machine has missed a whole check, although this host has had the time for one.
 fn is_check_overdue(state: &CheckState, settings: &BackupSettings) -> bool {
     let limit = settings.time_between_checks().max(LATE_AFTER);
-    state.owned_since.elapsed() > limit && state.verdict.as_ref().is_some_and(|it| age_of(it.checked_us) / 2 > limit)
+    state.owned_since.elapsed() > limit && state.verdict.as_ref().is_none_or(|it| age_of(it.checked_us) / 2 > limit)
 }
 
 /// The time since a moment in microseconds since the Unix epoch.
@@ -128,8 +134,9 @@ pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &m
     let mut restorable_age = Duration::ZERO;
     backups.verdicts.for_each(|state| {
         damaged_count += u64::from(state.verdict.as_ref().is_some_and(|verdict| !verdict.damaged.is_empty()));
-        let restorable = state.verdict.as_ref().and_then(|verdict| verdict.restorable);
-        let age = restorable.map_or_else(|| state.owned_since.elapsed(), |restorable| age_of(restorable.until_us));
+        // A machine of which nothing can be restored is as old as the Unix epoch, so that every threshold is passed.
+        let until_us = state.verdict.as_ref().map(|verdict| verdict.restorable.map_or(0, |state| state.until_us));
+        let age = until_us.map_or_else(|| state.owned_since.elapsed(), age_of);
         restorable_age = restorable_age.max(age);
     });
     page.add_rows([
@@ -159,5 +166,17 @@ mod tests {
         };
         assert_eq!(late_at(80), None);
         assert!(late_at(100).is_some_and(|late| late.message.contains("40 minutes late")));
+    }
+
+    #[test]
+    fn a_cold_file_does_not_hide_that_the_newest_backup_is_damaged() {
+        let verdict = Verdict {
+            damaged: [("new.tar".to_owned(), "it is damaged".to_owned())].into(),
+            cold: ["old.tar".to_owned()].into(),
+            needs_backup_from: Some(5),
+            is_newest_damaged: true,
+            ..Verdict::default()
+        };
+        assert_eq!(damage(&verdict).unwrap().kind.name, BACKUP_UNRESTORABLE.name);
     }
 }

@@ -1,7 +1,11 @@
 //! [`Backups`]: what this host has for the backups and archives that it writes by itself.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
+use parking_lot::Mutex;
 use telegraft_config::settings::Settings;
 use telegraft_object_store::{Location, names::branch_location};
 use telegraft_proto::internal::MachineRecord;
@@ -38,6 +42,8 @@ pub struct Backups {
     pub(super) archives: PerMachine<ArchiveNeeds>,
     pub(super) archive_ledger: ArchiveLedger,
     pub(super) verified_modules: VerifiedModules,
+    /// When this host has last found the location without any of its files.
+    pub(super) emptied_at: Mutex<Option<SystemTime>>,
     /// What was [decided](crate::sharing) for the location.
     pub(super) shares: OnceCell<bool>,
 }
@@ -62,6 +68,7 @@ impl Backups {
             archives: PerMachine::default(),
             archive_ledger: ArchiveLedger::default(),
             verified_modules: VerifiedModules::default(),
+            emptied_at: Mutex::new(None),
             shares: OnceCell::new(),
         }))
     }
@@ -99,6 +106,13 @@ impl Backups {
     /// Has the scheduler look at a machine's files now, and write a backup if they need one.
     pub(super) fn request_backup(&self, record: &MachineRecord) {
         self.timetable.request(record, self.branch());
+        self.scheduler.wake();
+    }
+
+    /// Has all machines' files looked at again, because the location is no longer the one that this host knows.
+    pub(super) fn forget_files(&self) {
+        self.timetable.request_all();
+        self.verdicts.suspect_all();
         self.scheduler.wake();
     }
 

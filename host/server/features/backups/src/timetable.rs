@@ -59,6 +59,13 @@ impl Appointment {
         self.pause.is_none_or(|(began_at, pause)| began_at.elapsed() >= pause)
     }
 
+    fn request(&mut self) {
+        self.requests += 1;
+        self.pause = None;
+        // The reason may be that the backups are gone.
+        self.newest = None;
+    }
+
     fn is_about(&self, name: &str, branch: u64) -> bool {
         self.name == name && self.branch == branch
     }
@@ -82,11 +89,12 @@ impl Timetable {
     /// Makes a machine due, whoever owns it.
     pub(crate) fn request(&self, record: &MachineRecord, branch: u64) {
         let mut all = self.0.lock();
-        let appointment = all.entry(record.group).or_insert_with(|| Appointment::new(record, branch, false));
-        appointment.requests += 1;
-        appointment.pause = None;
-        // The archive may ask because the backups are gone.
-        appointment.newest = None;
+        all.entry(record.group).or_insert_with(|| Appointment::new(record, branch, false)).request();
+    }
+
+    /// Makes all machines due that this host looks after.
+    pub(crate) fn request_all(&self) {
+        self.0.lock().values_mut().for_each(Appointment::request);
     }
 
     /// Forgets the requests of machines that no longer exist.

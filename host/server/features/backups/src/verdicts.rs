@@ -135,6 +135,12 @@ impl Verdicts {
         }
     }
 
+    /// Like [`Self::note_suspicion`], for all machines.
+    pub(crate) fn suspect_all(&self) {
+        let groups: Vec<u64> = self.by_group.lock().keys().copied().collect();
+        groups.into_iter().for_each(|group| self.note_suspicion(group));
+    }
+
     fn update(&self, begun: &CheckState, change: impl FnOnce(&mut CheckState)) {
         let mut all = self.by_group.lock();
         if let Some(state) = all.get_mut(&begun.group).filter(|state| state.owned_since == begun.owned_since) {

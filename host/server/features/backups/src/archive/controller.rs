@@ -65,6 +65,9 @@ impl LogArchiver {
             // Not at the first look: a machine that is about to replace another one has its name only for a moment.
             if outcome == CatchUp::NoBackup && known.lacks_backup {
                 replica.needs.ask_for_backup(1);
+            } else if outcome == CatchUp::NoBackup {
+                // Otherwise a request from before the backups were lost would count as this one.
+                replica.needs.forget_requests();
             }
             known.lacks_backup = outcome == CatchUp::NoBackup;
             handle_gap(&replica.machine, &replica.needs, known);

@@ -76,7 +76,10 @@ pub(super) async fn read_if_sound(
     let origin = origin.to_owned();
     match content.read_blocking(move |content| Segment::read(content, &origin)).await? {
         Ok(segment) => Ok((SegmentFile::new(segment.indexes(), segment.time_us()) == file).then_some(segment)),
-        Err(BadSegment::Unreadable(error)) => Err(error.into()),
+        Err(BadSegment::Unreadable(error)) => {
+            let error = anyhow::Error::from(error);
+            if FailureKind::of(&error).is_about_file() { Ok(None) } else { Err(error) }
+        }
         Err(_) => Ok(None),
     }
 }

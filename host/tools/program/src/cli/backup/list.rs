@@ -83,7 +83,7 @@ async fn list_machine(folder: &Path, output: Output) -> Result<(), Failure> {
 /// Reads the verdict of the hosts' last check of an archive, takes the files out of it that were found damaged, and adds
 /// them to `unreadable`. The files of a cold storage class stay, and are only named there.
 async fn apply_verdict(past: &mut MachineArchive, name: &str, unreadable: &mut Vec<String>) -> Option<Verdict> {
-    let verdict = match Verdict::read(&past.location.parent(), &past.origin, name).await {
+    let mut verdict = match Verdict::read(&past.location.parent(), &past.origin, name).await {
         Ok(verdict) => verdict?,
         Err(why) => {
             unreadable.push(format!("the last check of {} cannot be read: {why:#}", escape_line(name)));
@@ -100,6 +100,8 @@ async fn apply_verdict(past: &mut MachineArchive, name: &str, unreadable: &mut V
     }
     past.backups.retain(|backup| !verdict.damaged.contains_key(&backup.name()));
     past.segments.retain(|segment| !verdict.damaged.contains_key(&segment.name()));
+    // The backup from which the check has reached its state may have been removed since.
+    verdict.restorable.take_if(|state| past.backups.iter().all(|backup| backup.index > state.index));
     Some(verdict)
 }
 
