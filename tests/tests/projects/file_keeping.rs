@@ -1,4 +1,4 @@
-//! What keeps the bytes of files, and for how long: other clusters' claims, and the host that has a folder.
+//! What keeps the bytes of files, and for how long: backups, other clusters' claims, and the host that has a folder.
 
 use std::{fs, os::unix::fs::symlink, path::PathBuf};
 
@@ -42,11 +42,14 @@ impl Papers {
     }
 
     async fn until_waiting(&self, reason: &str, bytes: usize) -> Result<()> {
-        let line = format!("telegraft_file_deleted_bytes{{reason=\"{reason}\"}} {bytes}\n");
+        self.until_metric(&format!("telegraft_file_deleted_bytes{{reason=\"{reason}\"}} {bytes}\n")).await
+    }
+
+    async fn until_metric(&self, line: &str) -> Result<()> {
         let token = format!("Bearer {ADMIN}");
-        until(&line, PATIENCE, async || {
+        until(line, PATIENCE, async || {
             let address = self.hosts.cluster.host(1)?.addresses().http;
-            expect(http::send(address, "GET /metrics", &[("authorization", &token)], "").await?, 200, &line)
+            expect(http::send(address, "GET /metrics", &[("authorization", &token)], "").await?, 200, line)
         })
         .await
     }
@@ -54,6 +57,94 @@ impl Papers {
     async fn delete(&self, file: &Value) -> Result<()> {
         expect(self.call("docs", "Delete", file).await?, 200, "{}")
     }
+
+    /// Waits for a backup in a subfolder of `backups.folder`.
+    async fn first_backup(&self, folder: &str) -> Result<PathBuf> {
+        until("a backup", PATIENCE, async || self.backups_of(folder).into_iter().min().context("none")).await
+    }
+
+    /// Adds a machine to `backups.folder` that cannot be listed, so a round that lists all machines fails.
+    fn add_unlistable_machine(&self) -> Result<PathBuf> {
+        let link = self.backups.path().join("bystander");
+        symlink(self.hosts.file("not-mounted"), &link)?;
+        Ok(link)
+    }
+
+    async fn check_no_round_has_failed(&self) -> Result<()> {
+        self.until_metric("telegraft_file_failures_total 0\n").await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_backups_in_a_branch_protect_files() -> Result<()> {
+    let papers = Papers::start_on(1).await?;
+    // A copy of the cluster has written a backup that is far ahead.
+    let own = papers.first_backup("docs").await?;
+    let (time_and_origin, _) = own.to_str().and_then(|path| path.rsplit_once('-')).context("no index")?;
+    fs::copy(&own, format!("{time_and_origin}-1000000.tar"))?;
+    let file = papers.attach(1, "forked").await?;
+    let branch = until("a branch", PATIENCE, async || {
+        let mut names =
+            paths_in(papers.backups.path().to_owned()).filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()));
+        names.find(|name| name.starts_with("_branch-")).context("none")
+    })
+    .await?;
+    let in_branch = format!("{branch}/docs");
+    papers.first_backup(&in_branch).await?;
+    // The copy removes the backups from before the fork.
+    papers.backups_of("docs").into_iter().try_for_each(fs::remove_file)?;
+
+    papers.delete(&file).await?;
+    papers.until_waiting("backup", "forked".len()).await?;
+    papers.stays(&file, "a backup in the branch leads to it").await?;
+    papers.goes(&file, &in_branch).await?;
+    papers.hosts.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_file_causes_listings_only_of_the_names_that_its_machine_has_had() -> Result<()> {
+    let papers = Papers::start_on(1).await?;
+    papers.add_unlistable_machine()?;
+    let file = papers.attach(1, "renamed").await?;
+    papers.stays(&file, "it is attached").await?;
+    papers.first_backup("docs").await?;
+    papers.delete(&file).await?;
+    papers.until_waiting("backup", "renamed".len()).await?;
+    // The archive under a former name counts only as far as it is written, so a backup must follow the upload. The
+    // first new one may have begun before it.
+    for _ in 0..2 {
+        let newest = papers.backups_of("docs").into_iter().max();
+        papers.attach(1, "a change").await?;
+        until("a later backup", PATIENCE, async || {
+            ensure!(papers.backups_of("docs").into_iter().max() > newest);
+            Ok(())
+        })
+        .await?;
+    }
+    papers.run("machine rename docs moved --yes").await?;
+    papers.stays(&file, "a backup under the former name leads to it").await?;
+    papers.goes(&file, "docs").await?;
+    papers.check_no_round_has_failed().await?;
+    papers.hosts.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_machines_are_listed_to_find_and_to_rule_out_backups_of_a_dropped_one_but_not_in_between() -> Result<()> {
+    let papers = Papers::start_on(1).await?;
+    let file = papers.attach(1, "dropped").await?;
+    papers.first_backup("docs").await?;
+    papers.run("machine drop docs --yes").await?;
+    papers.until_waiting("dropped_machine", "dropped".len()).await?;
+    let unlistable = papers.add_unlistable_machine()?;
+    papers.stays(&file, "its machine has a backup").await?;
+    papers.check_no_round_has_failed().await?;
+
+    fs::rename(papers.backups.path().join("docs"), papers.backups.path().join("elsewhere"))?;
+    papers.until_status_says("the backups of host 1 are not known").await?;
+    fs::remove_file(unlistable)?;
+    papers.outlasts(&file, "%2F_dropped", 8, "its machine has a backup under another name").await?;
+    papers.goes(&file, "elsewhere").await?;
+    papers.hosts.cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +212,7 @@ async fn an_operator_deletes_a_file_whose_row_is_gone_and_sees_what_keeps_its_by
     let papers = Papers::start_on(1).await?;
     let orphan = papers.attach(1, "orphan").await?;
     let kept = papers.attach(1, "kept").await?;
-    until("a backup", PATIENCE, async || papers.backups_of("docs").pop().context("none")).await?;
+    papers.first_backup("docs").await?;
     let sql = async |flags: &[&str], statement: &str| {
         let token = papers.hosts.file("admin.token");
         let common =

@@ -46,7 +46,7 @@ keep_deleted = "1s"
 pub(super) struct Papers {
     pub hosts: Closed,
     pub server: Server,
-    backups: tempfile::TempDir,
+    pub backups: tempfile::TempDir,
 }
 
 pub(super) fn paths_in(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
@@ -168,7 +168,7 @@ impl Papers {
     }
 
     /// Checks that a file outlasts the rounds that would remove it. Each lists the dropped machines once.
-    async fn stays(&self, file: &Value, why: &str) -> Result<()> {
+    pub async fn stays(&self, file: &Value, why: &str) -> Result<()> {
         self.outlasts(file, "%2F_dropped", 4, why).await
     }
 

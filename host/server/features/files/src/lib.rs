@@ -8,7 +8,7 @@
 //! | `tasks` | what hosts ask each other of a machine's rows |
 //! | `upload`, `download`, `error` | the two transfers, and why they fail |
 //! | `links` | the proofs of links, and how long they last |
-//! | `spans` | which states of machines the scheduled backups can restore |
+//! | `spans`, `backup_lookup` | which states of machines the scheduled backups can restore; which of them are listed |
 //! | `claims`, `leases` | which objects restored machines need of their originals; how long that counts |
 //! | `removal`, `waiting` | when an object may go; why the others stay |
 //! | `folders` | which changes of hosts would strand a folder of files |
@@ -18,6 +18,7 @@
 
 #![deny(unsafe_code)]
 
+mod backup_lookup;
 mod claims;
 pub mod download;
 mod error;

@@ -8,7 +8,8 @@
 //!    another cluster loses its claims when its [lease](crate::leases) ends.
 //! 3. The previous round has also found it free. A backup or a restore that was under way then is visible now.
 //!
-//! None of these becomes false again, unless a cluster returns after its lease has ended. So a deposed leader that is still removing objects does no harm.
+//! None of these becomes false again, unless a cluster returns after its lease has ended. So a deposed leader that is
+//! still removing objects does no harm.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,15 +22,14 @@ use telegraft_object_store::{Location, streams::is_missing};
 use telegraft_ports::chain;
 use telegraft_proto::{
     Selector,
-    internal::{
-        BackupSpan, FileRow, FileTask, ForgetFiles, HostState, MachineRecord, change_files::Change, file_task::Task,
-    },
+    internal::{BackupSpan, FileRow, ForgetFiles, MachineRecord, change_files::Change, file_task::Task},
     v1::{FileStorage, Project},
 };
 use telegraft_server_controllers::Progress;
 use telegraft_site::files::{FileId, is_name};
 
 use crate::{
+    backup_lookup::BackupLookup,
     claims::{Claims, IdsByOrigin},
     leases::{HELD_TERM, RELEASED_TERM},
     storage::{self, DRAFT_SUFFIX, list_names, put, split_location, split_origin, with_step_timeout},
@@ -42,8 +42,6 @@ const REMOVALS_MAX: usize = 100_000;
 /// Number of objects that are removed at a time.
 const CONCURRENT_REMOVALS_MAX: usize = 8;
 
-/// The backups of all hosts, by origin.
-type Spans = BTreeMap<String, Vec<BackupSpan>>;
 /// What machines need of one project's objects, by the origins of those machines.
 type Needs = BTreeMap<String, IdsByOrigin>;
 
@@ -83,6 +81,30 @@ pub struct Findings {
     /// The files that are free for the first time.
     pub free: IdsByOrigin,
     pub waiting: WaitingBytes,
+}
+
+/// What the steps of one round of removal share.
+struct Sweep<'s> {
+    backups: BackupLookup<'s>,
+    /// What the previous round has found free.
+    previously_free: &'s IdsByOrigin,
+    /// Counts the removed objects.
+    removed: &'s AtomicU64,
+    findings: Findings,
+}
+
+impl Sweep<'_> {
+    fn was_free(&self, origin: &str, id: FileId) -> bool {
+        self.previously_free.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok())
+    }
+}
+
+/// An object in the storage which says since when a dropped machine has had no backup.
+struct DropMark {
+    name: String,
+    origin: String,
+    /// Whether `keep_deleted` has passed since then.
+    is_expired: bool,
 }
 
 /// One look at a project's storage.
@@ -162,60 +184,151 @@ impl RemovalRound<'_> {
     pub async fn remove(
         &self,
         claims: &mut ProjectClaims,
+        backups: BackupLookup<'_>,
         previously_free: &IdsByOrigin,
         removed: &AtomicU64,
     ) -> Result<Findings> {
-        let mut findings = Findings::default();
         if self.directory.holds_new_machines || with_step_timeout(is_missing(&self.location())).await? {
-            return Ok(findings);
+            return Ok(Findings::default());
         }
         claims.own.end_expired(self.now_us).await?;
-        let spans = self.backup_spans().await?;
-        let was_free =
-            |origin: &str, id: FileId| previously_free.get(origin).is_some_and(|ids| ids.binary_search(&id).is_ok());
-        // First the objects of machines that no longer exist, which only a listing of the storage finds.
-        let with_objects = with_step_timeout(self.location().list_children()).await?;
-        let expired = self.expired_origins(&with_objects, claims, &spans).await?;
-        let claims = &claims.own;
-        for origin in with_objects.into_iter().filter(|origin| self.is_gone(origin)) {
-            if !expired.contains(&origin) {
-                let reason = if spans.contains_key(&origin) { Reason::DroppedMachine } else { Reason::KeepDeleted };
-                self.count_dropped(&origin, Some(reason), claims, &mut findings.waiting).await;
-                continue;
+        let mut sweep = Sweep { backups, previously_free, removed, findings: Findings::default() };
+        self.sweep_dropped_machines(claims, &mut sweep).await?;
+        self.sweep_existing_machines(&claims.own, &mut sweep).await?;
+        sweep.findings.free.retain(|_, ids| !ids.is_empty());
+        Ok(sweep.findings)
+    }
+
+    /// Removes the objects and the claims of the machines that have been gone for `keep_deleted`, with all their
+    /// backups. Only a listing of the storage finds those.
+    ///
+    /// A machine that is found without backups gets a [`DropMark`]. Its backups are then not looked for again until
+    /// something of it is about to be removed.
+    async fn sweep_dropped_machines(&self, claims: &mut ProjectClaims, sweep: &mut Sweep<'_>) -> Result<()> {
+        let mut uploaders = with_step_timeout(self.location().list_children()).await?;
+        uploaders.retain(|origin| self.is_gone(origin));
+        let pairs = claims.borrowed.iter().chain([&claims.own]).flat_map(Claims::pairs);
+        let mut claimants: BTreeSet<String> = pairs.map(|(_, claimant)| claimant).collect();
+        claimants.retain(|origin| self.is_gone(origin));
+        let gone: BTreeSet<String> = uploaders.iter().chain(&claimants).cloned().collect();
+
+        let marks = self.drop_marks().await?;
+        let marked: BTreeSet<&String> = marks.iter().map(|mark| &mark.origin).collect();
+        let expired: BTreeSet<&String> = marks.iter().filter(|mark| mark.is_expired).map(|mark| &mark.origin).collect();
+        let unmarked: Vec<String> = gone.iter().filter(|origin| !marked.contains(origin)).cloned().collect();
+        sweep.backups.find_dropped(&unmarked).await?;
+        for origin in &unmarked {
+            if !sweep.backups.has_found(origin) {
+                put(&self.marks_location(), &format!("{origin}-{}", self.now_us), Vec::new()).await?;
             }
-            let unclaimed = |name: String| {
-                FileId::parse(name.trim_end_matches(DRAFT_SUFFIX)).filter(|id| !claims.is_claimed(&origin, *id))
+        }
+
+        claimants.retain(|origin| expired.contains(origin));
+        if !claimants.is_empty() {
+            sweep.backups.list_all().await?;
+            claimants.retain(|origin| !sweep.backups.has_found(origin));
+            for project_claims in &mut claims.borrowed {
+                project_claims.end(&claimants).await?;
+            }
+            claims.own.end(&claimants).await?;
+        }
+        for origin in &uploaders {
+            let is_expired = expired.contains(origin);
+            if is_expired {
+                self.remove_unclaimed(origin, &claims.own, sweep).await?;
+            }
+            let reason = if sweep.backups.has_found(origin) {
+                Some(Reason::DroppedMachine)
+            } else if is_expired {
+                None
+            } else {
+                Some(Reason::KeepDeleted)
             };
-            let mut ids = list_names(&self.location().within(&origin), REMOVALS_MAX, unclaimed).await?;
-            self.progress.advance();
-            ids.sort_unstable();
-            ids.dedup();
-            let (due, new): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| was_free(&origin, *id));
-            self.remove_objects(&origin, &due, removed).await?;
-            if claims.is_claimed_by_other_cluster(&origin) {
-                self.count_dropped(&origin, None, claims, &mut findings.waiting).await;
+            if reason.is_some() || claims.own.is_claimed_by_other_cluster(origin) {
+                self.count_dropped(origin, reason, &claims.own, &mut sweep.findings.waiting).await;
             }
-            findings.free.insert(origin, new);
         }
-        // Then those of existing machines. A row is forgotten only after its object is gone, or belongs to another
-        // machine.
+        // These machines have left nothing behind, or have a backup again.
+        for mark in &marks {
+            if !gone.contains(&mark.origin) || sweep.backups.has_found(&mark.origin) {
+                with_step_timeout(self.marks_location().remove(&mark.name)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the unclaimed objects of a machine whose [`DropMark`] has expired, unless it has a backup again.
+    async fn remove_unclaimed(&self, origin: &str, claims: &Claims, sweep: &mut Sweep<'_>) -> Result<()> {
+        let unclaimed = |name: String| {
+            FileId::parse(name.trim_end_matches(DRAFT_SUFFIX)).filter(|id| !claims.is_claimed(origin, *id))
+        };
+        let mut ids = list_names(&self.location().within(origin), REMOVALS_MAX, unclaimed).await?;
+        self.progress.advance();
+        ids.sort_unstable();
+        ids.dedup();
+        let (due, new): (Vec<_>, Vec<_>) = ids.into_iter().partition(|id| sweep.was_free(origin, *id));
+        if !due.is_empty() {
+            sweep.backups.list_all().await?;
+        }
+        if !sweep.backups.has_found(origin) {
+            self.remove_objects(origin, &due, sweep.removed).await?;
+            sweep.findings.free.insert(origin.to_owned(), new);
+        }
+        Ok(())
+    }
+
+    /// Removes the deleted files of the machines that exist. A machine without a majority is skipped: it keeps only its
+    /// own objects, and `status` shows it already.
+    async fn sweep_existing_machines(&self, claims: &Claims, sweep: &mut Sweep<'_>) -> Result<()> {
+        // A survey with this span shows whether backups matter, before any is listed.
+        let every_state = [BackupSpan { first: 0, last: u64::MAX, ..BackupSpan::default() }];
+        let mut undecided = Vec::new();
         for record in self.records(|_| true) {
-            let origin = self.origin(record);
-            let own_spans = spans.get(&origin).map_or(&[][..], Vec::as_slice);
-            // A machine without a majority keeps only its own objects, and `status` shows it already.
-            let Ok(survey) = self.survey(record, own_spans).await else { continue };
-            let free = self.free_files(record, survey, claims, &mut findings.waiting);
-            let (due, new): (Vec<_>, Vec<_>) = free.into_iter().partition(|file| was_free(&origin, file.id));
-            for chunk in due.chunks(ROWS_MAX) {
-                let own_ids: Vec<_> = chunk.iter().filter(|file| file.is_own).map(|file| file.id).collect();
-                self.remove_objects(&origin, &own_ids, removed).await?;
-                let ids = chunk.iter().map(|file| file.id.to_string()).collect();
-                self.tasks.change(record, Change::Forget(ForgetFiles { ids })).await?;
+            let Ok(survey) = self.survey(record, &every_state).await else { continue };
+            if survey.deleted.iter().any(|file| file.reason_to_keep == Some(Reason::Backup)) {
+                undecided.push(record);
+            } else {
+                self.remove_deleted(record, survey, claims, sweep).await?;
             }
-            findings.free.insert(origin, new.into_iter().map(|file| file.id).collect());
         }
-        findings.free.retain(|_, ids| !ids.is_empty());
-        Ok(findings)
+        sweep.backups.list_machines(&undecided).await?;
+        // These are surveyed again, so that only one machine's rows are in memory at a time.
+        for record in undecided {
+            let origin = self.origin(record);
+            let is_free = |file: &DeletedFile| file.reason_to_keep.is_none() && !claims.is_claimed(&origin, file.id);
+            let mut survey = self.survey(record, sweep.backups.spans_of(&origin)).await.ok();
+            let has_free_files = survey.as_ref().is_some_and(|survey| survey.deleted.iter().any(is_free));
+            if has_free_files && sweep.backups.may_have_missed(record) {
+                sweep.backups.list_all().await?;
+                survey = self.survey(record, sweep.backups.spans_of(&origin)).await.ok();
+            }
+            if let Some(survey) = survey {
+                self.remove_deleted(record, survey, claims, sweep).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes those of a machine's deleted files that are due. A row is forgotten only after its object is gone, or
+    /// belongs to another machine.
+    async fn remove_deleted(
+        &self,
+        record: &MachineRecord,
+        survey: MachineSurvey,
+        claims: &Claims,
+        sweep: &mut Sweep<'_>,
+    ) -> Result<()> {
+        let origin = self.origin(record);
+        let free = self.free_files(record, survey, claims, &mut sweep.findings.waiting);
+        let (due, new): (Vec<_>, Vec<_>) = free.into_iter().partition(|file| sweep.was_free(&origin, file.id));
+        for chunk in due.chunks(ROWS_MAX) {
+            let own_ids: Vec<_> = chunk.iter().filter(|file| file.is_own).map(|file| file.id).collect();
+            self.remove_objects(&origin, &own_ids, sweep.removed).await?;
+            let ids = chunk.iter().map(|file| file.id.to_string()).collect();
+            self.tasks.change(record, Change::Forget(ForgetFiles { ids })).await?;
+        }
+        sweep.findings.free.insert(origin, new.into_iter().map(|file| file.id).collect());
+        Ok(())
     }
 
     /// Those of a machine's deleted files that are free. The others count as `waiting`, unless they are another
@@ -319,62 +432,22 @@ impl RemovalRound<'_> {
         }
     }
 
-    /// Asks every host, because each may have a place of its own for backups.
-    async fn backup_spans(&self) -> Result<Spans> {
-        let hosts: Vec<_> = self
-            .directory
-            .present_hosts()
-            .filter(|host| host.state() != HostState::Invited)
-            .map(|host| host.id)
-            .collect();
-        let mut spans = Spans::new();
-        for id in hosts {
-            let task = FileTask { task: Some(Task::Backups(true)), ..FileTask::default() };
-            let reply = self.tasks.run_on_host(id, task).await;
-            self.progress.advance();
-            for span in reply.with_context(|| format!("the backups of host {id} are not known"))?.backups {
-                spans.entry(span.origin.clone()).or_default().push(span);
-            }
-        }
-        Ok(spans)
+    fn marks_location(&self) -> Location {
+        self.location().within("_dropped")
     }
 
-    /// The origins of the machines that have been gone for `keep_deleted`, with all their backups. Also ends their
-    /// claims.
-    ///
-    /// The storage has a mark with the time since which each was found gone. This creates the missing marks, and
-    /// removes those of machines that have a backup again, or have left nothing behind.
-    async fn expired_origins(
-        &self,
-        with_objects: &[String],
-        claims: &mut ProjectClaims,
-        spans: &Spans,
-    ) -> Result<BTreeSet<String>> {
-        let marks = self.location().within("_dropped");
-        let mut all_claims: Vec<&mut Claims> = claims.borrowed.iter_mut().chain([&mut claims.own]).collect();
-        let is_gone = |origin: &str| self.is_gone(origin);
-        let mut gone: BTreeSet<String> = with_objects.iter().cloned().collect();
-        gone.extend(all_claims.iter().flat_map(|claims| claims.pairs()).map(|(_, claimant)| claimant));
-        gone.retain(|origin| is_gone(origin) && !spans.contains_key(origin));
-        let mut unmarked = gone.clone();
-        let mut ended = BTreeSet::new();
-        for name in list_names(&marks, usize::MAX, Some).await? {
-            let Some((origin, since)) = name.split_once('-').filter(|(origin, _)| is_gone(origin)) else { continue };
-            unmarked.remove(origin);
-            if !gone.contains(origin) {
-                with_step_timeout(marks.remove(&name)).await?;
-            } else if since.parse().is_ok_and(|since: u64| has_passed(self.storage.keep_deleted_ms, since, self.now_us))
-            {
-                ended.insert(origin.to_owned());
-            }
+    /// The marks of the machines that this cluster knows to be gone.
+    async fn drop_marks(&self) -> Result<Vec<DropMark>> {
+        let mut marks = Vec::new();
+        for name in list_names(&self.marks_location(), usize::MAX, Some).await? {
+            let Some((origin, since)) = name.split_once('-').filter(|(origin, _)| self.is_gone(origin)) else {
+                continue;
+            };
+            let is_expired =
+                since.parse().is_ok_and(|since_us| has_passed(self.storage.keep_deleted_ms, since_us, self.now_us));
+            marks.push(DropMark { origin: origin.to_owned(), is_expired, name });
         }
-        for origin in unmarked {
-            put(&marks, &format!("{origin}-{}", self.now_us), Vec::new()).await?;
-        }
-        for claims in &mut all_claims {
-            claims.end(&ended).await?;
-        }
-        Ok(ended)
+        Ok(marks)
     }
 
     async fn remove_objects(&self, origin: &str, ids: &[FileId], removed: &AtomicU64) -> Result<()> {

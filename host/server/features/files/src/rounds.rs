@@ -18,6 +18,7 @@ use telegraft_server_cluster::machines::DirectoryHandle;
 use telegraft_server_controllers::{Cancellation, Controller, Key, Next, Progress, Scope, Spec};
 
 use crate::{
+    backup_lookup::{BackupLookup, LookupHints},
     claims::IdsByOrigin,
     projects::{StorageKey, StorageList},
     removal::RemovalRound,
@@ -51,6 +52,7 @@ pub struct History {
     claimed: BTreeSet<Claimant>,
     /// What the last round of removal has found free.
     free: Arc<IdsByOrigin>,
+    lookup_hints: Arc<Mutex<LookupHints>>,
     /// When the next round of removal may begin. It outlasts the duty, so two rounds are always a pause apart.
     due_at: Option<Instant>,
     /// The pauses while a host or a machine does not answer.
@@ -178,7 +180,9 @@ impl Rounds {
         let round = self.begin_round(&directory, &project, progress).await?;
         let mut claims = round.update_claims(0).await?;
         let previously_free = self.with_history(key, |history| history.free.clone());
-        let findings = round.remove(&mut claims, &previously_free, &self.files.counts.removals).await?;
+        let hints = self.with_history(key, |history| history.lookup_hints.clone());
+        let backups = BackupLookup::new(&self.tasks, &directory, progress, &hints);
+        let findings = round.remove(&mut claims, backups, &previously_free, &self.files.counts.removals).await?;
         self.files.waiting.lock().insert(key.project.clone(), findings.waiting);
         self.with_history(key, |history| {
             history.free = Arc::new(findings.free);

@@ -73,7 +73,7 @@ impl TaskRunner {
     /// Has one of a machine's voters carry out a task.
     pub(crate) async fn run_on_voter(&self, record: &MachineRecord, task: Task) -> Result<FileTaskReply, Refusal> {
         let host = &self.host;
-        let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task) };
+        let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task), ..FileTask::default() };
         // The machine may have moved during a long upload.
         let mut voters =
             host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
@@ -106,7 +106,10 @@ impl TaskRunner {
         })
     }
 
-    async fn carry_out(&self, FileTask { group, epoch, task }: FileTask) -> Result<FileTaskReply, Refusal> {
+    async fn carry_out(
+        &self,
+        FileTask { group, epoch, task, backup_names }: FileTask,
+    ) -> Result<FileTaskReply, Refusal> {
         let host = &self.host;
         let mut reply = FileTaskReply::default();
         let directory = host.directory.current();
@@ -115,8 +118,8 @@ impl TaskRunner {
         let not_ready = || Refusal::new(Cause::NotCaughtUp, "the machine is not ready for files: try again soon");
         match (task.ok_or_else(|| Refusal::bad_call("this host does not know the task"))?, found) {
             (Task::Backups(_), _) => {
-                reply.backups =
-                    spans::of_host(host).await.map_err(|error| Refusal::new(Cause::ReadFailed, chain(&*error)))?;
+                let listed = spans::of_host(host, &backup_names.into_iter().collect()).await;
+                reply.backups = listed.map_err(|error| Refusal::new(Cause::ReadFailed, chain(&*error)))?;
             }
             (Task::ProbeFolder(folder), _) => reply.has_folder = FilesRoot::of(host).has_files(&folder),
             (_, None) => return Err(not_ready()),
