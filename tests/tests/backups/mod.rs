@@ -5,6 +5,7 @@ mod checks;
 mod copies;
 mod disaster;
 mod ends;
+mod histories;
 mod module_copies;
 mod owners;
 mod pipes;
