@@ -15,7 +15,8 @@ use telegraft_tests::{
 use super::{
     backups_in,
     scheduled::{
-        expect, files, next_backup, noise, put_large, put_to, start_with_backups, until_backed_up, until_condition,
+        expect, files, next_backup, noise, put_large, put_to, start_with_backups, until_archived, until_backed_up,
+        until_condition,
     },
 };
 
@@ -28,16 +29,6 @@ fn flip_bit(file: &Path) -> Result<Vec<u8>> {
     changed[content.len() / 2] ^= 1;
     fs::write(file, changed)?;
     Ok(content)
-}
-
-/// Waits until the newest segment of a machine's folder reaches `index`. Returns that segment.
-async fn until_archived(folder: &Path, index: u64) -> Result<PathBuf> {
-    until("the segment", PATIENCE, async || {
-        let (newest, _) = files(folder, ".segment").pop_last().context("there is none")?;
-        ensure!(newest.file_name().context("no name")?.to_string_lossy()[..20].parse::<u64>()? >= index);
-        Ok(newest)
-    })
-    .await
 }
 
 fn largest_pack(folder: &Path) -> Result<PathBuf> {
@@ -190,5 +181,18 @@ async fn an_emptied_folder_is_reported_and_gets_the_backups_of_idle_machines_aga
     ensure!(message.contains("has lost its files"), "{message}");
     until_backed_up(&main, index).await?;
     expect(&["backup", "verify", &place.to_string_lossy()], 0, "all backups are complete and undamaged").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_loss_of_the_newest_segment_is_followed_by_an_early_backup() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    // The next regular backup is due in a day.
+    let cluster = start_with_backups(1, folder.path(), "check_interval = \"1s\"\nlog_interval = \"200ms\"").await?;
+    until_backed_up(&main, 0).await?;
+    let index = put_to(&cluster, "main", "last", Vec::new()).await?;
+    fs::remove_file(until_archived(&main, index).await?)?;
+    until_backed_up(&main, index).await?;
     cluster.passed()
 }

@@ -1,10 +1,6 @@
 //! When hosts remove backups, with their chunks and segments.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    time::SystemTime,
-};
+use std::{fs, path::PathBuf, time::SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use telegraft_tests::{
@@ -15,21 +11,10 @@ use telegraft_tests::{
 use super::{
     backups_in,
     scheduled::{
-        create_machine, expect, files, next_backup, put_large, start_with_backups, until_backed_up, until_removed,
+        create_machine, expect, files, next_backup, put_large, start_with_backups, until_archived, until_backed_up,
+        until_removed,
     },
 };
-
-/// Waits until a segment in a machine's folder has the entry at `index`. Returns that segment.
-async fn until_archived(folder: &Path, index: u64) -> Result<PathBuf> {
-    until("the segment", PATIENCE, async || {
-        let has_entry = |file: &PathBuf| {
-            let name = file.file_name().unwrap_or_default().to_string_lossy();
-            name[..20].parse::<u64>().is_ok_and(|last| last >= index)
-        };
-        files(folder, ".segment").into_keys().find(has_entry).context("there is none")
-    })
-    .await
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_restore_keeps_its_backup_with_its_chunks_and_segments() -> Result<()> {

@@ -113,6 +113,18 @@ pub async fn until_backed_up(folder: &Path, index: u64) -> Result<String> {
     .await
 }
 
+/// Waits until a segment in a machine's folder has the entry at `index`. Returns that segment.
+pub async fn until_archived(folder: &Path, index: u64) -> Result<PathBuf> {
+    until("the segment", PATIENCE, async || {
+        let has_entry = |file: &PathBuf| {
+            let name = file.file_name().unwrap_or_default().to_string_lossy();
+            name[..20].parse::<u64>().is_ok_and(|last| last >= index)
+        };
+        files(folder, ".segment").into_keys().find(has_entry).context("there is none")
+    })
+    .await
+}
+
 /// Runs a command that needs no host, and checks its exit code and its output.
 pub async fn expect(arguments: &[&str], code: i32, text: &str) -> Result<()> {
     let ran = telegraft(arguments).await?;

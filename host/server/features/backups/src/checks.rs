@@ -191,11 +191,21 @@ impl Checks {
         let checked_us = unix_micros(SystemTime::now());
         // The files are checked also if the machine does not answer.
         let newest_change = self.sources.newest_change(record).await.ok();
+        let archived_through = crate::archive::restorable_through(&self.backups, record);
         place.location.create().await?;
         let mut findings = Checker::new(&place.location, &place.origin, modules, self.pace(progress)).run().await?;
         let verdict = &mut findings.verdict;
         verdict.machine.clone_from(&record.name);
         verdict.checked_us = checked_us;
+        // The newest segment leaves no gap when it is lost, and the archiver does not look at older files again.
+        if verdict.needs_backup_from.is_none() && verdict.restorable.is_some_and(|it| it.index < archived_through) {
+            tracing::warn!(
+                machine = record.name,
+                index = archived_through,
+                "files are gone from backups.folder that led to an archived entry, so a backup is written early"
+            );
+            verdict.needs_backup_from = Some(archived_through);
+        }
         if let Some(state) = &mut verdict.restorable
             && newest_change.is_some_and(|index| index <= state.index)
         {

@@ -35,6 +35,8 @@ mod segments;
 use std::{sync::Arc, time::Instant};
 
 use telegraft_conditions::{Condition, Subject, kinds::backups::ARCHIVE_GAP};
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::Index;
 use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::{Machines, problems::Problems};
 use telegraft_server_controllers::Failure;
@@ -42,6 +44,7 @@ use telegraft_server_controllers::Failure;
 use self::{
     bundle_removal::BundleRemoval,
     controller::{LogArchiver, lasting_gap},
+    replica::ArchivedReplica,
     rounds::Rounds,
 };
 use crate::state::Backups;
@@ -62,6 +65,13 @@ pub(crate) fn note_backup_begins(backups: &Backups, group: u64) {
     if let Some((machine, needs)) = backups.archives.get_by_group(group) {
         needs.progress.lock().backup_boundary = machine.group.applied_index();
     }
+}
+
+/// The newest entry of a machine to which files in the location have led, as far as this host knows. 0 if it does not
+/// archive the machine.
+pub(crate) fn restorable_through(backups: &Backups, record: &MachineRecord) -> Index {
+    let replica = ArchivedReplica::find(backups, record);
+    replica.and_then(|replica| replica.update(|known| known.restorable_through)).unwrap_or(0)
 }
 
 /// Reports the gaps in the archives. The runtime of controllers reports the steps that fail.
