@@ -9,9 +9,19 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::scheduled::{expect, files, next_backup, put_to, start_with_backups, until_backed_up, until_condition};
+use super::scheduled::{
+    expect, files, next_backup, put_to, start_with_backups, until_archived, until_backed_up, until_condition,
+};
 
 const KEYS: &str = "interval = \"1s\"\nkept = 2\nlog_interval = \"200ms\"";
+const ONLY_BACKUPS: &str = "interval = \"1s\"\nkept = 2\nlog_interval = \"0s\"";
+const ONLY_SEGMENTS: &str = "interval = \"1 day\"\nkept = 2\nlog_interval = \"200ms\"";
+
+/// The file for which a copy waits.
+enum SavedIn {
+    Backup,
+    Segment,
+}
 
 fn kill_all(cluster: &mut Cluster) -> Result<()> {
     cluster.ids().into_iter().try_for_each(|id| cluster.kill(id))
@@ -24,9 +34,9 @@ async fn start_all(cluster: &mut Cluster) -> Result<()> {
     cluster.wait_for_leader().await.map(drop)
 }
 
-/// Lets a copy of all disks make `count` writes and back them up, and then puts the original disks back. The hosts stay
-/// stopped.
-async fn run_copy(cluster: &mut Cluster, main: &Path, count: usize) -> Result<()> {
+/// Lets a copy of all disks make `count` writes and save them, and then puts the original disks back. The
+/// hosts stay stopped. Returns the index of the copy's last write.
+async fn run_copy(cluster: &mut Cluster, main: &Path, count: usize, saved_in: SavedIn) -> Result<u64> {
     let originals = tempfile::tempdir()?;
     kill_all(cluster)?;
     let copy = |from: &Path, to: &Path| {
@@ -41,14 +51,29 @@ async fn run_copy(cluster: &mut Cluster, main: &Path, count: usize) -> Result<()
     for _ in 0..count {
         index = put_to(cluster, "main", "order", b"test".to_vec()).await?;
     }
-    until_backed_up(main, index).await?;
+    match saved_in {
+        SavedIn::Backup => drop(until_backed_up(main, index).await?),
+        SavedIn::Segment => drop(until_archived(main, index).await?),
+    }
     kill_all(cluster)?;
     for id in cluster.ids() {
         let data_dir = cluster.host(id)?.data_dir();
         fs::remove_dir_all(&data_dir)?;
         copy(&originals.path().join(id.to_string()), &data_dir)?;
     }
-    Ok(())
+    Ok(index)
+}
+
+/// Lets the only host write up to an index before it looks into the folder again, and then starts it with other keys.
+async fn overtake(cluster: &mut Cluster, folder: &Path, index: u64, keys: &str, new_keys: &str) -> Result<()> {
+    let config = cluster.host(1)?.config();
+    let with_folder = fs::read_to_string(&config)?;
+    fs::write(&config, with_folder.replace(&format!("{folder:?}"), "\"\""))?;
+    start_all(cluster).await?;
+    while put_to(cluster, "main", "order", b"production".to_vec()).await? < index {}
+    kill_all(cluster)?;
+    fs::write(&config, with_folder.replace(keys, new_keys))?;
+    start_all(cluster).await
 }
 
 /// Restores the newest state of `main` from a location, and returns the value of its key `order`.
@@ -93,7 +118,7 @@ async fn a_cluster_that_finds_a_backup_beyond_its_log_continues_in_a_branch() ->
     let main = folder.path().join("main");
     let mut cluster = start_with_backups(3, folder.path(), KEYS).await?;
     next_backup(&cluster, &main).await?;
-    run_copy(&mut cluster, &main, 100).await?;
+    run_copy(&mut cluster, &main, 100, SavedIn::Backup).await?;
     start_all(&mut cluster).await?;
     check_branch(&mut cluster, folder.path()).await?;
     cluster.passed()
@@ -105,19 +130,44 @@ async fn a_host_whose_log_has_overtaken_that_of_its_copy_notices_the_other_entri
     let main = folder.path().join("main");
     let mut cluster = start_with_backups(1, folder.path(), KEYS).await?;
     next_backup(&cluster, &main).await?;
-    run_copy(&mut cluster, &main, 5).await?;
-
-    // The original makes more writes than the copy before it looks into the folder again.
-    let config = cluster.host(1)?.config();
-    let with_folder = fs::read_to_string(&config)?;
-    fs::write(&config, with_folder.replace(&format!("{:?}", folder.path()), "\"\""))?;
-    start_all(&mut cluster).await?;
-    for _ in 0..30 {
-        put_to(&cluster, "main", "order", b"production".to_vec()).await?;
-    }
-    kill_all(&mut cluster)?;
-    fs::write(&config, with_folder)?;
-    start_all(&mut cluster).await?;
+    let index = run_copy(&mut cluster, &main, 5, SavedIn::Backup).await?;
+    overtake(&mut cluster, folder.path(), index + 25, KEYS, KEYS).await?;
     check_branch(&mut cluster, folder.path()).await?;
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_a_copy_is_noticed_where_the_log_has_the_empty_entry_of_an_election() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(1, folder.path(), ONLY_BACKUPS).await?;
+    next_backup(&cluster, &main).await?;
+    let index = run_copy(&mut cluster, &main, 5, SavedIn::Backup).await?;
+    // The host's next start adds the entry at `index`.
+    overtake(&mut cluster, folder.path(), index - 1, ONLY_BACKUPS, ONLY_BACKUPS).await?;
+    until_condition(&cluster, "backup_forked", true).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_backup_joins_the_segments_of_a_copy_and_no_segment_its_backup() -> Result<()> {
+    for (keys, saved_in) in [(ONLY_SEGMENTS, SavedIn::Segment), (ONLY_BACKUPS, SavedIn::Backup)] {
+        let folder = tempfile::tempdir()?;
+        let main = folder.path().join("main");
+        let mut cluster = start_with_backups(1, folder.path(), keys).await?;
+        until_backed_up(&main, 0).await?;
+        let index = run_copy(&mut cluster, &main, 5, saved_in).await?;
+        let of_copy = [".tar", ".segment"].map(|suffix| files(&main, suffix));
+        overtake(&mut cluster, folder.path(), index + 5, keys, KEYS).await?;
+        until_condition(&cluster, "backup_forked", true).await?;
+        until("a backup in the branch", PATIENCE, async || {
+            ensure!(files(folder.path(), ".tar").keys().any(|backup| !backup.starts_with(&main)));
+            Ok(())
+        })
+        .await?;
+        let now = [".tar", ".segment"].map(|suffix| files(&main, suffix));
+        ensure!(now == of_copy, "{of_copy:?} have become {now:?}");
+        cluster.passed()?;
+    }
+    Ok(())
 }

@@ -75,6 +75,8 @@ pub struct ArchiveProgress {
     /// An entry at which a segment must end, because a backup was taken there, or right after. Segments are removed with
     /// the backup before them, so one that reached further would keep hours of deleted data for another interval.
     pub backup_boundary: Index,
+    /// The index of the backup that was last found to belong to this log.
+    pub compared_backup: Index,
     /// The newest entry to which segments lead from the newest backup.
     pub restorable_through: Index,
     /// Since when the entry after that one is neither in the archive nor in this host's log.

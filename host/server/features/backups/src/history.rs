@@ -31,11 +31,16 @@ pub(crate) async fn mark_at(machine: Arc<Machine>, index: Index) -> Option<Entry
 
 /// The mark of one applied entry. `None` if it is empty, or not in the log. Blocks.
 fn mark_of_entry(machine: &Machine, index: Index) -> Option<EntryMark> {
+    let digest = digest_of_entry(machine, index)?;
+    (digest != Digest::of(b"")).then(|| EntryMark { index, digest: digest.0.into() })
+}
+
+/// The digest of the content of one applied entry. `None` if the entry is not in the log. Blocks.
+fn digest_of_entry(machine: &Machine, index: Index) -> Option<Digest> {
     if index < machine.log.first_index() || index > machine.group.newest_applied_index() {
         return None;
     }
-    let entry = machine.log.entries(index, index + 1, u64::MAX).ok()?.pop()?;
-    (!entry.data.is_empty()).then(|| EntryMark { index, digest: Digest::of(&entry.data).0.into() })
+    Some(Digest::of(&machine.log.entries(index, index + 1, u64::MAX).ok()?.pop()?.data))
 }
 
 /// Says why a backup is foreign to the history of a `replica`. `None` if it is not, as far as that can be told.
@@ -70,8 +75,14 @@ pub(crate) async fn find_mismatch(
         Err(error) => return Err(error),
     };
     let Some(stored) = stored else { return Ok(None) };
-    let machine = machine.clone();
     let index = stored.index;
-    let own = spawn_blocking(move || mark_of_entry(&machine, index)).await?;
-    Ok(own.is_some_and(|own| own != stored).then(|| format!("{about} has another entry {index} than its log")))
+    // After a rebuild, the machine may be ahead of the node, whose own entry at that index may still be replaced.
+    if index > machine.group.positions.commit.get() {
+        return Ok(None);
+    }
+    let machine = machine.clone();
+    // A marked entry has content, so an empty one in this log differs too.
+    let own = spawn_blocking(move || digest_of_entry(&machine, index)).await?;
+    let differs = own.is_some_and(|own| own.0[..] != stored.digest[..]);
+    Ok(differs.then(|| format!("{about} has another entry {index} than its log")))
 }

@@ -57,7 +57,7 @@ enum Finding {
     Unchanged(StoredBackup),
     /// Nothing can be done now: another host is writing a backup, or this one cannot tell yet whose the newest one is.
     Unsettled,
-    /// A backup belongs to another history, for this reason.
+    /// A backup or a segment belongs to another history, for this reason.
     Foreign(String),
 }
 
@@ -220,6 +220,9 @@ impl Step<'_> {
         if newest.is_none() {
             // A machine without a majority should fail here, before its draft costs requests.
             sources.newest_change(self.record).await?;
+        }
+        if let Some(reason) = crate::archive::find_foreign_segment(backups, self.record).await? {
+            return Ok(Finding::Foreign(reason));
         }
         crate::archive::note_backup_begins(backups, self.record.group);
         let attempt = BackupAttempt {

@@ -1,15 +1,23 @@
 //! Checks that the segments in the location come from this cluster's log, before this host relies on them. A copy of a
 //! host writes under the same origin, and its segments have other entries at the same indexes.
+//!
+//! A restore joins a backup with the segments after it. So the writer of each kind of file also looks at the other kind:
+//! a copy may have left only segments, or only a backup.
 
 use std::time::Instant;
 
 use telegraft_machine::{BadSegment, Segment};
-use telegraft_object_store::{FailureKind, Location, names::SegmentFile};
+use telegraft_object_store::{
+    FailureKind, Location,
+    names::{SegmentFile, StoredBackup, segments_after},
+};
 use telegraft_ports::Digest;
+use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
 use super::replica::{ArchivedReplica, read_log};
+use crate::{history::find_mismatch, state::Backups};
 
 /// Number of entries at the end of a segment among which one with a command is sought. Entries without one, such as
 /// those of new leaders, are the same in all histories.
@@ -61,6 +69,43 @@ pub(super) async fn check_provenance(
         break;
     }
     Ok(Provenance::Own)
+}
+
+/// Says why the segments that this host has not compared yet are of another history. The scheduler asks before it writes
+/// a backup. A bucket charges for a listing, so it is listed only if the archiver has not done so.
+pub(crate) async fn find_foreign_segment(backups: &Backups, record: &MachineRecord) -> anyhow::Result<Option<String>> {
+    let Some(replica) = ArchivedReplica::find(backups, record) else { return Ok(None) };
+    let machine = &replica.machine;
+    let checked_through = replica.update(|known| known.segments_through()).unwrap_or(0);
+    let is_known_bucket = checked_through > 0 && matches!(replica.place.location, Location::Bucket(_));
+    if is_known_bucket || machine.group.status.current().unsound().is_some() {
+        return Ok(None);
+    }
+    let mut segments = segments_after(&replica.place.archive(), checked_through.max(replica.log_after())).await?;
+    if segments.iter().any(|segment| segment.last > machine.group.applied_index()) {
+        // Only applied entries are compared. A replica that stays behind must not prevent the backup of another one.
+        let _ = machine.until_current(Instant::now() + machine.host.settings.requests.timeout).await;
+    }
+    let applied = replica.applied_index().await;
+    Ok(match check_provenance(&replica, &mut segments, checked_through, applied).await? {
+        Provenance::Own => None,
+        Provenance::Foreign(reason) => Some(reason),
+    })
+}
+
+/// Compares the backup with the highest index with the replica's log, unless this host has done so.
+pub(super) async fn check_backup_provenance(replica: &ArchivedReplica<'_>, backup: &StoredBackup) -> Provenance {
+    let is_compared = replica.update(|known| known.compared_backup) == Some(backup.index);
+    if is_compared || replica.machine.group.status.current().unsound().is_some() {
+        return Provenance::Own;
+    }
+    match find_mismatch(Some(&replica.machine), &replica.place, backup).await {
+        Ok(Some(reason)) => return Provenance::Foreign(reason),
+        Ok(None) => drop(replica.update(|known| known.compared_backup = backup.index)),
+        // Entries are archived also without a majority. The next listing compares again.
+        Err(_) => {}
+    }
+    Provenance::Own
 }
 
 /// Reads a segment. `None` if it is gone, damaged, or in cold storage.

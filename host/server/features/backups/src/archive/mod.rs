@@ -17,7 +17,7 @@
 //! | [`marks`] | asking other hosts, and answering them |
 //! | `bundler` | writing bundles and their keys |
 //! | `controller`, `segments` | the controller that writes segments; writing them |
-//! | `history` | whether the segments that were found are this cluster's |
+//! | `history` | whether the files that were found are this cluster's |
 //! | `bundle_removal` | the controller that removes bundles and their keys |
 //! | [`rest`] | archiving once more before a replica ends |
 
@@ -41,6 +41,7 @@ use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::{Machines, problems::Problems};
 use telegraft_server_controllers::Failure;
 
+pub(crate) use self::history::find_foreign_segment;
 use self::{
     bundle_removal::BundleRemoval,
     controller::{LogArchiver, lasting_gap},

@@ -10,7 +10,7 @@ use telegraft_server_controllers::Progress;
 use tokio::task::spawn_blocking;
 
 use super::{
-    history::{Provenance, check_provenance},
+    history::{Provenance, check_backup_provenance, check_provenance},
     replica::{ArchivedReplica, read_log},
 };
 use crate::{archive_state::Span, modules::ModuleListing, place::put_file, sharing::shares_data};
@@ -95,7 +95,11 @@ impl SegmentWriter<'_> {
     ) -> anyhow::Result<Option<Findings>> {
         let ArchivedReplica { backups, machine, place, .. } = self.replica;
         let listed_at = Instant::now();
-        let Some((oldest, newest)) = place.backup_index_range().await? else { return Ok(None) };
+        place.location.create().await?;
+        let stored = place.backups().await?;
+        let Some(furthest) = stored.iter().max_by_key(|backup| backup.index) else { return Ok(None) };
+        let newest = furthest.index;
+        let oldest = stored.iter().map(|backup| backup.index).fold(newest, Index::min);
         let restorable_through = restorable_through.max(newest);
         // Nobody needs the entries before the oldest backup.
         let mut span = known.filter(|span| span.through >= oldest).unwrap_or(Span { after: 0, through: oldest });
@@ -104,9 +108,11 @@ impl SegmentWriter<'_> {
         let mut segments =
             segments_after(&place.archive(), span.through.max(log_after).min(restorable_through)).await?;
         let checked_through = known.map_or(0, |span| span.through);
-        if let Provenance::Foreign(reason) =
-            check_provenance(self.replica, &mut segments, checked_through, applied).await?
-        {
+        let provenance = match check_provenance(self.replica, &mut segments, checked_through, applied).await? {
+            Provenance::Own => check_backup_provenance(self.replica, furthest).await,
+            foreign @ Provenance::Foreign(_) => foreign,
+        };
+        if let Provenance::Foreign(reason) = provenance {
             backups.branch_off(&machine.host, self.replica.place_id.branch, reason).await?;
             return Ok(None);
         }
