@@ -8,8 +8,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use prost::Message as _;
 use serde_json::Value;
-use telegraft_proto::kv::{PutReply, PutRequest};
+use telegraft_proto::kv::PutRequest;
 use telegraft_tests::kv::scan;
 
 use super::{
@@ -69,7 +70,7 @@ impl<'a> Diary<'a> {
         let page = self.attempts.replace(self.attempts.get() + 1);
         let client = connect_for_attempts(stage, stage.pick(&hosts.members()), WRITE_TIME_MAX)?.machine(&self.name);
         let request = PutRequest { key: page.to_string(), value: content(page).into() };
-        let index = client.write::<PutReply>(PUT, &request).await?.index;
+        let index = client.write_bytes(PUT, request.encode_to_vec().into(), None).await?.index;
         self.indexes.borrow_mut().insert(page, index);
         Ok(())
     }
