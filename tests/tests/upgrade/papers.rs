@@ -1,7 +1,7 @@
 //! Uses what a release has left in its cluster `papers`: snapshots and backups that share chunks, two revisions of a
 //! project, logins, and an uploaded file.
 
-use std::{fs, path::Path, time::SystemTime};
+use std::{fs, path::Path, process::Command, time::SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use telegraft_tests::{
     sign_in::Browser,
 };
 
-use super::stored::{Release, ask, compare, compare_kept_state, items, wait_for_engine};
+use super::stored::{Release, ask, compare, compare_kept_state, items, run, wait_for_engine};
 
 const DOMAIN: &str = "papers.test";
 
@@ -165,9 +165,13 @@ async fn a_cluster_is_restored_from_backups_that_share_chunks() -> Result<()> {
         at(host, &["--json", "cluster", "init", "--from", &backups]).await?.json()?;
         compare(host, "main", &reported["main"]).await?;
         expect_page(host, "/", "page 2").await?;
-        // No backup has the bytes of files, and no login is valid in another cluster.
-        fs::rename(release.path("papers/host-1/data/files"), cluster.host(1)?.data_dir().join("files"))?;
+        // No backup has the bytes of files. They are merged into the folder, which may already have the host's claims.
+        let old_files = release.path("papers/host-1/data/files/.");
+        let new_files = cluster.host(1)?.data_dir().join("files");
+        fs::create_dir_all(new_files.join("uploads/papers"))?;
+        run(Command::new("cp").arg("-R").arg(old_files).arg(new_files))?;
         check_file(host, &reported["file"]).await?;
+        // No login is valid in another cluster.
         assert_eq!(user_of(host, &reported["logins"]["cookie"]).await?, Value::Null);
 
         for (number, backup) in items(&reported["backups"])?.iter().enumerate() {

@@ -130,7 +130,7 @@ pub async fn wait_for_engine(cluster: &Cluster) -> Result<()> {
     .await
 }
 
-fn run(command: &mut Command) -> Result<()> {
+pub fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("{command:?}"))?;
     ensure!(status.success(), "{command:?}: {status}");
     Ok(())
