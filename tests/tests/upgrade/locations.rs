@@ -20,7 +20,7 @@ use super::{
 };
 use crate::backups::scheduled::{expect, files, until_backed_up, until_removed};
 
-/// Settings with which the host archives its log and checks all files, but no backup is due.
+/// Settings with which the host archives its log in bundles and checks all files, but removes nothing.
 const CHECKING: &str = "interval = \"50 years\"";
 /// Settings with which the host replaces all older backups.
 const REMOVING: &str = "interval = \"1s\"\nkept = 1";
@@ -66,10 +66,21 @@ async fn change_row(host: &HostClient, row: u32, earlier: &Point) -> Result<Poin
 
 /// Waits until the host's own check has found no damage in the files of `main`, up to this index.
 async fn until_checked(main: &Path, index: u64) -> Result<()> {
-    until("a check that reaches the write", PATIENCE, async || {
+    until("a check that reaches the index", PATIENCE, async || {
         let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
         let check = &listed["checks"][0];
         ensure!(check["restorable"]["index"].as_u64() >= Some(index) && check["damaged"] == json!({}), "{listed}");
+        Ok(())
+    })
+    .await
+}
+
+/// Waits until every point from the release's first backup up to this index is offered.
+async fn until_archived(main: &Path, index: u64) -> Result<()> {
+    until("the write in the archive", PATIENCE, async || {
+        let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
+        let ranges = items(&listed["ranges"])?;
+        ensure!(ranges.len() == 1 && ranges[0]["to"]["index"].as_u64() >= Some(index), "{listed}");
         Ok(())
     })
     .await
@@ -113,8 +124,11 @@ async fn a_location_of_a_release_is_continued_checked_pruned_and_restored() -> R
 
         // The new entries continue the release's archive, and the host takes the release's files for its own.
         let mut cluster = start_upgraded_host(&release, &place).await?;
-        let archived = change_row(cluster.client(1)?, 3, points.last().context("no point")?).await?;
-        until_checked(&main, archived.index).await?;
+        let last_of_release = points.last().context("no point")?;
+        let archived = change_row(cluster.client(1)?, 3, last_of_release).await?;
+        until_archived(&main, archived.index).await?;
+        // The host's own check does not read bundles, but `backup verify` does.
+        until_checked(&main, last_of_release.index).await?;
         expect(&["backup", "verify", &place], 0, "all backups are complete and undamaged").await?;
         points.push(archived);
         let other = start_empty_host(&release).await?;
