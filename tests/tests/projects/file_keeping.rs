@@ -121,7 +121,7 @@ async fn a_deleted_file_causes_listings_only_of_the_names_that_its_machine_has_h
         })
         .await?;
     }
-    papers.run("machine rename docs moved --yes").await?;
+    papers.run("machine rename docs moved").await?;
     papers.stays(&file, "a backup under the former name leads to it").await?;
     papers.goes(&file, "docs").await?;
     papers.check_no_round_has_failed().await?;
@@ -222,6 +222,9 @@ async fn an_operator_deletes_a_file_whose_row_is_gone_and_sees_what_keeps_its_by
     sql(&["--write"], &format!("DELETE FROM papers WHERE id = '{}'", text(&orphan, "id"))).await?;
     let listed = sql(&[], &format!("SELECT id {ORPHANS}")).await?.to_string();
     ensure!(listed.contains(text(&orphan, "id")) && !listed.contains(text(&kept, "id")), "{listed}");
+    papers.run("export FOLDER/files.csv --machine docs --table _telegraft_files").await?;
+    let exported = fs::read_to_string(papers.hosts.file("files.csv"))?;
+    ensure!(exported.contains("content_type") && exported.contains(text(&orphan, "id")), "{exported}");
 
     sql(&["--write"], &format!("DELETE {ORPHANS}")).await?;
     expect(papers.get(1, &orphan, &[]).await?, 404, "no longer")?;
