@@ -8,6 +8,8 @@ use fastrand::Rng;
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of different keys. There are few, so that writes replace each other, and chunks fall out of use.
 const KEYS: u8 = 6;
+/// The largest value that the key-value module accepts.
+const VALUE_BYTES_MAX: usize = 64 << 10;
 
 /// The hosts, and their table `backups`.
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +72,8 @@ impl Write {
         match random.u8(..6) {
             0 => Self::Delete { key },
             1 | 2 => Self::Put { key, bytes: random.usize(16..200) },
-            // Such values are too large for a backup's own file, and so go into packs.
-            _ => Self::Put { key, bytes: random.usize(70_000..120_000) },
+            // A few such values are too large for a backup's own file, and so go into packs.
+            _ => Self::Put { key, bytes: random.usize(50_000..=VALUE_BYTES_MAX) },
         }
     }
 
@@ -164,7 +166,8 @@ pub fn draw_steps(random: &mut Rng, setup: Setup) -> Vec<Step> {
     }));
     random.shuffle(&mut events);
 
-    let mut steps = vec![Step::Write(Write::draw_some(random, 6)), Step::Save];
+    let enough_for_pack = (0..3).map(|key| Write::Put { key, bytes: VALUE_BYTES_MAX }).collect();
+    let mut steps = vec![Step::Write(enough_for_pack), Step::Save];
     for event in events {
         // Some events meet an idle machine, and some meet writes that are not saved yet.
         if random.u8(..3) > 0 {
