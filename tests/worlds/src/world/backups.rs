@@ -29,8 +29,8 @@ pub struct Backups {
     bucket: Option<MemoryServer>,
     /// The number in the location's name. Each new cluster gets another.
     number: Cell<u32>,
-    /// The machines whose backups the world has damaged.
-    damaged_machines: RefCell<Vec<String>>,
+    /// The names and the origins of the machines whose backups the world has damaged.
+    damaged: RefCell<Vec<String>>,
 }
 
 impl Backups {
@@ -48,7 +48,7 @@ impl Backups {
             server.rules().delay = delay;
             bucket = Some(server);
         }
-        Ok(Some(Self { bucket, number: Cell::new(0), damaged_machines: RefCell::default() }))
+        Ok(Some(Self { bucket, number: Cell::new(0), damaged: RefCell::default() }))
     }
 
     /// Draws the hosts' settings for the backups.
@@ -119,11 +119,14 @@ impl Backups {
 
     /// Announces damage to the backups of a machine.
     pub fn expect_damage(&self, machine: &str) {
-        self.damaged_machines.borrow_mut().push(machine.to_owned());
+        let files = self.files_of(machine);
+        // A backup's name ends with `-ORIGIN-INDEX.tar`.
+        let origins = files.iter().filter_map(|file| Some(format!("-{}-", file.rsplit('-').nth(1)?)));
+        self.damaged.borrow_mut().extend(origins.chain([machine.to_owned()]));
     }
 
     /// Whether a line of a host's log is about backups that the world has damaged.
     pub fn explains_damage(&self, line: &str) -> bool {
-        line.contains("backup") && self.damaged_machines.borrow().iter().any(|machine| line.contains(machine))
+        line.contains("backup") && self.damaged.borrow().iter().any(|name| line.contains(name))
     }
 }

@@ -127,7 +127,8 @@ impl<'a> Diary<'a> {
         let Episode { stage, operator, .. } = self.episode;
         operator.until_healthy().await?;
         for is_newest in [true, false] {
-            let copy = format!("{}-copy", self.name);
+            // A host may still list the first copy just after its drop.
+            let copy = format!("{}-{}", self.name, if is_newest { "newest" } else { "older" });
             // A host may remove the oldest backup between the two commands.
             let restore = async || {
                 let ranges = self.ranges().await?;
