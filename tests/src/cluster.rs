@@ -462,7 +462,10 @@ impl Cluster {
             if host.log_file().exists() {
                 let output = host.output()?;
                 // A panic of a guest is not one of the host. It is a line of the guest in the host's log.
-                let panics = |line: &&str| line.contains("panicked at") && !line.contains(" telegraft::guest: ");
+                // A controller's simulated panic is one that the test has asked for.
+                let is_expected =
+                    |line: &str| line.contains(" telegraft::guest: ") || line.contains("controllers/src/simulated.rs");
+                let panics = |line: &&str| line.contains("panicked at") && !is_expected(line);
                 let panic = output.lines().find(panics);
                 ensure!(panic.is_none(), "host {} has panicked: {}", host.id(), panic.unwrap_or_default());
             }

@@ -83,6 +83,8 @@ async fn create_without_certificate(site: &mut Site) -> Result<()> {
         if !host.is_running() {
             host.start()?;
         }
+    }
+    for id in site.cluster.ids() {
         site.wait_for_status(id, "belongs to no cluster yet").await?;
     }
     site.ask(1, &["cluster", "init"]).await?.json()?;
