@@ -224,6 +224,10 @@ impl Step<'_> {
         if let Some(reason) = crate::archive::find_foreign_segment(backups, self.record).await? {
             return Ok(Finding::Foreign(reason));
         }
+        if backups.branch() != self.appointment.branch {
+            // The segments were then sought in the new branch, and not in the place of this step.
+            return Ok(Finding::Foreign(backups.branch.reason()));
+        }
         crate::archive::note_backup_begins(backups, self.record.group);
         let attempt = BackupAttempt {
             backups,
