@@ -88,12 +88,14 @@ impl Controller for Presence {
             self.host.backups.token.store(*written.as_ref().unwrap_or(&0), Relaxed);
             self.backups.owners.has_tried.store(true, Relaxed);
             self.backups.scheduler.wake();
+            self.backups.verdicts.trigger.wake();
             written.context("this host cannot write to backups.folder")?;
         }
         self.examine_tokens(&place).await?;
         if let Some((id, number)) = self.later_branch() {
             self.backups.branch.follow(&self.host, location, number, format!("host {id} has noticed that")).await?;
             self.backups.scheduler.wake();
+            self.backups.verdicts.trigger.wake();
         }
         Ok(Next::AtNextScan)
     }
