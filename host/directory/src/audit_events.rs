@@ -13,9 +13,9 @@ use crate::{
     audit::{AUDIT_OUTCOME_DONE, AuditEvent, actor_name},
     deployments,
     features::ClusterFeature,
-    healing, restoration, resumption, rollouts, rotation, rules,
+    healing, restoration, restore_commands, resumption, rollouts, rotation, rules,
     state::State,
-    templates, unfinished_restores,
+    templates,
 };
 
 /// Records a command that has changed the state from `before` to `state`, and was answered with `reply`. The reply to
@@ -138,8 +138,8 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
         }
         Body::RestoreRecords(records) => ("records.restore", records.source, restoration::detail(reply)?),
-        Body::BeginRestore(_) => return unfinished_restores::describe_beginning(after),
-        Body::EndRestore(end) => return unfinished_restores::describe_end(end, reply),
+        Body::BeginRestore(_) => return restore_commands::describe_beginning(after),
+        Body::EndRestore(end) => return restore_commands::describe_end(end, reply),
         Body::SetHold(set) => (hold_action(before, set)?, after.name.clone(), String::new()),
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),

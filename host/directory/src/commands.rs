@@ -15,24 +15,21 @@ use crate::{
     cluster_modules, deployments,
     features::ClusterFeature,
     former_names, healing, holds,
+    machine_names::{NAME_BYTES_MAX, machine_name_mistake},
     placement::{balance, place_all, place_new, place_one, voter_count},
-    restoration, restored_voters, resumption,
+    restoration, restore_commands, restored_voters, resumption,
     roles::Permission,
     rollouts, sealing,
-    state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
-    templates, unfinished_restores, webhooks,
+    state::{DIRECTORY_GROUP, MACHINES_MAX, MAIN_GROUP, MAIN_NAME, State, StoredModule},
+    templates, webhooks,
 };
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
 /// Default number of voters of a machine.
 pub const REPLICAS_DEFAULT: u32 = 3;
-/// Maximum number of machines in a cluster. Each host knows all of them.
-pub const MACHINES_MAX: usize = 10_000;
 /// Maximum id that a host may request.
 const HOST_ID_MAX: NodeId = 65_535;
-/// Maximum length of a machine's name, in bytes.
-const NAME_BYTES_MAX: usize = 128;
 /// Maximum number of similar names that the message about an unknown machine suggests.
 const SUGGESTIONS_MAX: usize = 3;
 
@@ -94,8 +91,8 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::ChangeTemplate(change) => templates::change(state, change),
         Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),
-        Body::BeginRestore(begin) => unfinished_restores::begin(state, begin, command.actor),
-        Body::EndRestore(end) => unfinished_restores::end(state, &end),
+        Body::BeginRestore(begin) => restore_commands::begin(state, begin, command.actor),
+        Body::EndRestore(end) => restore_commands::end(state, &end),
         Body::SetHold(set) => Ok(holds::set(state, set)),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),
@@ -540,19 +537,6 @@ fn find_group(state: &State, name: &str) -> Result<u64, Rejection> {
 
 fn check_name(name: &str) -> Result<(), Rejection> {
     machine_name_mistake(name).map_or(Ok(()), |rule| refuse(Code::InvalidArgument, rule))
-}
-
-/// The rule for the names of machines, if `name` breaks it.
-#[must_use]
-pub fn machine_name_mistake(name: &str) -> Option<String> {
-    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_./".contains(&byte);
-    let begins = name.bytes().next().is_some_and(|first| first.is_ascii_lowercase() || first.is_ascii_digit());
-    (!begins || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed)).then(|| {
-        format!(
-            "a machine's name has 1 to {NAME_BYTES_MAX} lowercase letters (a-z), digits, '-', '_', '.' or '/', and begins with \
-             a letter or a digit"
-        )
-    })
 }
 
 impl State {

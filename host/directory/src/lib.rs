@@ -13,6 +13,7 @@
 //! | `planner`, `healing` | which replicas should move, given what hosts report; how a plan changes the records |
 //! | `certificates` | which peer certificate belongs to which member |
 //! | `commands` | what each command changes, and why it may be refused |
+//! | `machine_names` | which names a machine may have |
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
@@ -35,7 +36,7 @@
 //! | `former_names` | what a record keeps of its renames |
 //! | `tombstones` | the records that were removed or rotated, which no restore may bring back |
 //! | `records`, `restoration` | what backups have of the directory; how records come back |
-//! | `unfinished_restores` | the names that restores of many machines still await |
+//! | `unfinished_restores`, `restore_commands` | what restores of many machines still await; how one begins and ends |
 //! | `tenures` | which machine had which name at which time |
 //! | `restore_policy`, `saved_projects` | which version of each kind of record a restore gives; which revision |
 //! | `audit`, `audit_events` | the audit log, and what it records of each command |
@@ -68,6 +69,7 @@ mod holds;
 mod hosts;
 mod logins;
 mod machine;
+mod machine_names;
 mod members;
 mod modules;
 mod placement;
@@ -77,6 +79,7 @@ mod projects;
 mod recorded_revisions;
 pub mod records;
 mod restoration;
+mod restore_commands;
 mod restore_policy;
 mod restored_voters;
 mod resumption;
@@ -100,7 +103,7 @@ pub use access::{AccessRecords, GRANTS_MAX, kind_name};
 pub use audit::{AUDIT_OUTCOME_DONE, AUDIT_RECORDS_MAX, AuditLog};
 pub use audit_events::limits_detail;
 pub use cluster_modules::{check_prefix, prefix_covers};
-pub use commands::{MACHINES_MAX, REPLICAS_DEFAULT, machine_name_mistake};
+pub use commands::REPLICAS_DEFAULT;
 pub use confirmation::{Confirmation, RecordsVersion, SubscriptionPermissions};
 pub use deployments::OWED_REASON_BYTES_MAX;
 pub use features::{ClusterFeature, FEATURE_LEVEL};
@@ -108,11 +111,13 @@ pub use former_names::FORMER_NAMES_MAX;
 pub use hosts::{GroupMembers, HostChangeRefusal, MembershipError, ReplicaAction, StoredReplica};
 pub use logins::USER_BYTES_MAX;
 pub use machine::{Directory, command, command_by, command_for_tenant};
+pub use machine_names::machine_name_mistake;
 pub use members::{LeaderView, Members, MembershipStep, first_leader};
 pub use modules::ModuleFiles;
 pub use prefix_quotas::{first_prefix, machines_charged_by};
 pub use projects::{project_conflict, project_of, rule_of};
 pub use recorded_revisions::recorded_revisions;
+pub use restore_commands::{RESTORE_NAMES_PER_ENTRY_MAX, check_restore_beginning};
 pub use restored_voters::record_after_voters_report;
 pub use revisions::{REVISION_BYTES_MAX, has_full_manifest};
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, check_machines};
@@ -121,6 +126,8 @@ pub use rollouts::{is_same_rollout, prefixes_overlap, rollout_state_name, unknow
 pub use rotation::token_lifetime_us;
 pub use rules::Rules;
 pub use saved_projects::narrowed_project;
-pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_on_all_hosts, may_vote};
-pub use unfinished_restores::{RESTORE_NAMES_PER_ENTRY_MAX, UnfinishedRestores, check_restore_beginning};
+pub use state::{
+    DIRECTORY_GROUP, MACHINES_MAX, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_on_all_hosts, may_vote,
+};
+pub use unfinished_restores::UnfinishedRestores;
 pub use webhooks::{lag_us, old_secret, progress_in, request_bytes};

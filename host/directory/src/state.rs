@@ -25,6 +25,8 @@ pub const DIRECTORY_GROUP: u64 = 0;
 pub const MAIN_GROUP: u64 = 1;
 /// The name of the machine that every cluster has. In calls, an empty name stands for it.
 pub const MAIN_NAME: &str = "main";
+/// Maximum number of machines in a cluster. Each host knows all of them.
+pub const MACHINES_MAX: usize = 10_000;
 
 /// The records of the directory. Clones share their memory, and what differs between two of them is found in the time
 /// that the differences take, however many machines there are.
