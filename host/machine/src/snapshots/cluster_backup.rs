@@ -228,7 +228,7 @@ fn read_entries<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<C
             return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
         } else if name == machine_entry(found.machines.len() + 1) && found.machines.len() < ENTRIES_MAX {
             let (digest, info) = verify.then(|| verify_machine(entry, &name, shares_modules)).transpose()?.unzip();
-            let modules_fingerprint = info.filter(|_| shares_modules).map(|info| described_fingerprint(&info));
+            let modules_fingerprint = if shares_modules { info.as_ref().map(described_fingerprint) } else { None };
             found.machines.push(Some(FoundMachine { start, bytes, modules_fingerprint }));
             digest
         } else if name == log_entry(found.logs.len() + 1) && found.logs.len() < LOGS_MAX && may_have_logs {
