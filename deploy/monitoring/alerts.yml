@@ -739,13 +739,46 @@ groups:
 
       - alert: TelegraftBackupDamaged
         expr: max by (job) (telegraft_condition{kind="backup_damaged"}) > 0
+        for: 15m
         labels:
           severity: warning
           kind: backup_damaged
         annotations:
-          summary: "Some of a machine's backups are damaged."
-          description: "Find out what has changed or removed files in `backups.folder`. `telegraft backup verify` shows which backups you can still restore."
-          runbook: "docs/operating/point-in-time.md"
+          summary: "Some of a machine's older backups or segments are damaged, and the cluster could not repair them."
+          description: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can still restore. The condition ends when the damaged files are replaced or removed."
+          runbook: "docs/operating/backup-storage.md"
+
+      - alert: TelegraftBackupUnrestorable
+        expr: max by (job) (telegraft_condition{kind="backup_unrestorable"}) > 0
+        for: 15m
+        labels:
+          severity: error
+          kind: backup_unrestorable
+        annotations:
+          summary: "A machine's newest backup, or a segment after it, is damaged."
+          description: "The host writes a new backup by itself. If the condition stays, run `telegraft backup` to another place, and then find out what damages the files in `backups.folder`."
+          runbook: "docs/operating/backup-storage.md"
+
+      - alert: TelegraftBackupUnchecked
+        expr: max by (job) (telegraft_condition{kind="backup_unchecked"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+          kind: backup_unchecked
+        annotations:
+          summary: "Backups are not checked in time, so damage may go unnoticed."
+          description: "Remove the cause that `telegraft status` names. If the checks are only too slow, raise `backups.check_rate_max` or `backups.check_interval`."
+          runbook: "docs/operating/backup-storage.md"
+
+      - alert: TelegraftBackupForked
+        expr: max by (job) (telegraft_condition{kind="backup_forked"}) > 0
+        labels:
+          severity: error
+          kind: backup_forked
+        annotations:
+          summary: "A copy of the cluster has written to `backups.folder`, so a restore from there may give the copy's data."
+          description: "Stop the copy, or give it another `backups.folder`. Then set `backups.folder` on this cluster's hosts to the branch that `telegraft status` names, or to a new place."
+          runbook: "docs/operating/backup-storage.md"
 
       - alert: TelegraftBackupFailing
         expr: max by (job) (telegraft_condition{kind="archive_failing"}) > 0 unless on (job) ALERTS{alertname="TelegraftBackupFailing",kind=""}
@@ -768,6 +801,17 @@ groups:
           summary: "The archive of a log lacks entries, so no point from there to the next backup can be restored."
           description: "Wait for the early backup that the host writes. If gaps recur, give the hosts a faster `backups.folder`."
           runbook: "docs/operating/point-in-time.md"
+
+      - alert: TelegraftRestoreIncomplete
+        expr: max by (job) (telegraft_condition{kind="restore_incomplete"}) > 0
+        for: 15m
+        labels:
+          severity: error
+          kind: restore_incomplete
+        annotations:
+          summary: "A restore of many machines is not complete, so machines or records are missing."
+          description: "Unless the restore still runs, continue it with the command that `telegraft status` names. If its backup is gone, run `telegraft cluster abandon-restore`."
+          runbook: "docs/operating/backup.md#if-a-restore-does-not-finish"
 
       - alert: TelegraftTokenExpiring
         expr: max by (job) (telegraft_condition{kind="token_expiring"}) > 0 unless on (job) ALERTS{alertname="TelegraftTokenExpiring",kind=""}
@@ -1168,7 +1212,7 @@ groups:
           kind: cluster_held
         annotations:
           summary: "The cluster is a copy, so each new machine sends nothing until it is released."
-          description: "If `telegraft cluster init --from` did not finish, repeat it. Then, if the original cluster no longer runs, run `telegraft machine calls release --machine main`."
+          description: "If the original cluster no longer runs, run `telegraft machine calls release --machine main`."
           runbook: "docs/operating/outgoing-calls.md"
 
       - alert: TelegraftWebhookStopped
