@@ -16,7 +16,7 @@ use super::{
     backups_in,
     scheduled::{
         expect, files, next_backup, noise, put_large, put_to, start_with_backups, until_archived, until_backed_up,
-        until_condition,
+        until_condition, until_removed,
     },
 };
 
@@ -194,5 +194,25 @@ async fn the_loss_of_the_newest_segment_is_followed_by_an_early_backup() -> Resu
     let index = put_to(&cluster, "main", "last", Vec::new()).await?;
     fs::remove_file(until_archived(&main, index).await?)?;
     until_backed_up(&main, index).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_backup_is_replaced_as_soon_as_the_draft_of_another_host_is_gone() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(1, folder.path(), "log_interval = \"200ms\"").await?;
+    let lost = until_backed_up(&main, 0).await?;
+    cluster.kill(1)?;
+    fs::remove_file(main.join(&lost))?;
+    let origin = lost.rsplit('-').nth(1).context("no origin")?;
+    let [own_draft, other_draft] = [1, 2].map(|host| main.join(format!("unfinished-{origin}-{host}")));
+    fs::write(&own_draft, "")?;
+    fs::write(&other_draft, "")?;
+    cluster.start_host(1).await?;
+    // The host removes its own draft after the listing in which it sees the other one.
+    until_removed([&own_draft]).await?;
+    fs::remove_file(other_draft)?;
+    until_backed_up(&main, 0).await?;
     cluster.passed()
 }

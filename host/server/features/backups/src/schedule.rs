@@ -39,6 +39,8 @@ const IDLE_INTERVAL: Duration = Duration::from_mins(10);
 const MACHINES_AT_ONCE: usize = 3;
 /// Pause before a machine is looked at again whose replica is about to start.
 const START_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after [`Finding::Unsettled`], unless `backups.interval` is shorter. A repair that needs a backup waits for it.
+const UNSETTLED_PAUSE: Duration = Duration::from_secs(5);
 
 /// Writes the backups that are due.
 pub(crate) struct Scheduler {
@@ -146,7 +148,7 @@ impl Step<'_> {
                     self.settle(newest.taken_at, newest, pause);
                 }
                 Finding::Unchanged(newest) => self.settle(started_at, newest, IDLE_INTERVAL.min(backups.interval / 2)),
-                Finding::Unsettled => return Ok(Next::Postponed(SCAN_INTERVAL.min(backups.interval / 2))),
+                Finding::Unsettled => return Ok(Next::Postponed(UNSETTLED_PAUSE.min(backups.interval / 2))),
                 Finding::Foreign(reason) => return self.branch_off(reason).await,
             }
         }
