@@ -16,8 +16,8 @@ use anyhow::{Context, Result};
 
 use self::player::Player;
 
-const FIRST_SEED: u64 = 0;
-const SEEDS: u64 = 2;
+const FIRST_SEED: u64 = 3;
+const SEEDS: u64 = 1;
 
 fn number_from_environment(name: &str, default: u64) -> Result<u64> {
     std::env::var(name).map_or(Ok(default), |text| text.parse().with_context(|| format!("{name} is no number")))

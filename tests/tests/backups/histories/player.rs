@@ -106,7 +106,7 @@ impl Player {
             Step::Fork(fork) => self.fork(fork).await,
             Step::Drill => {
                 self.until_restorable().await?;
-                self.until_without_gap().await?;
+                self.until_offered().await?;
                 self.restore_after_check().await
             }
         }
@@ -158,14 +158,13 @@ impl Player {
         .await
     }
 
-    /// Unless files were harmed, every point since the oldest backup must be offered, whatever was pruned.
-    async fn until_without_gap(&self) -> Result<()> {
-        if !self.setup.archives_log() || !self.harmed.is_empty() {
-            return Ok(());
-        }
-        until("one range", PATIENCE, async || {
+    /// Waits until the newest write is offered. Unless files were harmed, so is every point since the oldest backup.
+    async fn until_offered(&self) -> Result<()> {
+        let may_have_gaps = !self.setup.archives_log() || !self.harmed.is_empty();
+        until("the offer", PATIENCE, async || {
             let ranges = offered_ranges(&self.store()?).await?;
-            ensure!(ranges.len() == 1, "{ranges:?}");
+            let has_newest_write = ranges.last().is_some_and(|range| *range.end() >= self.model.last_index());
+            ensure!(has_newest_write && (may_have_gaps || ranges.len() == 1), "{ranges:?}");
             Ok(())
         })
         .await
