@@ -190,4 +190,10 @@ mod tests {
         let error = content.read_blocking(|mut reader| reader.peek().map(drop)).await.unwrap().unwrap_err();
         assert_eq!(FailureKind::of(&error.into()), FailureKind::Unreadable);
     }
+
+    #[test]
+    fn a_url_with_one_slash_is_not_taken_for_a_folder() {
+        let error = crate::Location::check("s3:/papers/backups".as_ref()).unwrap_err();
+        assert!(error.to_string().contains("two slashes"), "{error}");
+    }
 }

@@ -101,6 +101,8 @@ pub enum Location {
 /// What follows `s3://`, if this is the URL of a bucket.
 fn bucket_url(place: &Path) -> anyhow::Result<Option<&str>> {
     match place.to_str().and_then(|text| text.split_once("://")) {
+        // A relative folder of this name is a URL that has lost a slash.
+        None if place.starts_with("s3:") => bail!("must have two slashes after s3:, as in s3://BUCKET/PREFIX"),
         None => Ok(None),
         Some(("s3", rest)) => Ok(Some(rest)),
         // The text may contain a password, so no message repeats it.

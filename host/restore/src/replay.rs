@@ -308,10 +308,12 @@ impl Replay {
                 Ok(state) => return Ok(state),
                 Err(error) => error,
             };
+            // The refusal names what can still be restored, so it must not count this backup either.
+            let unusable = self.backup.name();
+            self.past.backups.retain(|kept| kept.name() != unusable);
             let Some(other) = self.other_backup().cloned() else { return Err(error) };
             report(Progress::Warning(format!("{error:#}. The replay begins with {} instead", other.name())));
-            let unusable = std::mem::replace(&mut self.backup, other).name();
-            self.past.backups.retain(|kept| kept.name() != unusable);
+            self.backup = other;
             let unpacked = folder.to_owned();
             spawn_blocking(move || empty_folder(&unpacked)).await?.context("cannot remove what was unpacked")?;
         }

@@ -402,8 +402,14 @@ async fn bundles_outlast_a_retention_period_without_harm() -> Result<()> {
     let folder = server.folder().join("backups/telegraft");
     let shops = Shops::on_one_host(Path::new(PLACE), "interval = \"24s\"\n").await?;
     let mut count = 0;
-    let is_refused = || server.rules().seen.iter().any(|seen| seen.refused.is_some() && seen.line.ends_with(".bundle"));
-    while !is_refused() {
+    // The first attempt follows the key's segment, and the second precedes the removal of its bundles.
+    let is_refused_again = || {
+        let rules = server.rules();
+        let mut refused = rules.seen.iter().filter(|seen| seen.refused.is_some() && seen.line.contains("/key-"));
+        let mut lines = std::collections::BTreeSet::new();
+        refused.any(|seen| !lines.insert(&seen.line))
+    };
+    while !is_refused_again() {
         ensure!(count < 200, "no host has tried to remove a bundle");
         shops.save(&count.to_string(), PLACE).await?;
         count += 1;

@@ -216,3 +216,26 @@ async fn a_lost_backup_is_replaced_as_soon_as_the_draft_of_another_host_is_gone(
     until_backed_up(&main, 0).await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_names_of_dropped_machines_outlast_damaged_records() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let place = &*folder.path().to_string_lossy();
+    let cluster = start_with_backups(1, place, OFTEN).await?;
+    let until_listed =
+        async |text| until(text, PATIENCE, async || expect(&["backup", "list", place], 0, text).await).await;
+    at(cluster.client(1)?, &["--json", "machine", "create", "gone"]).await?.json()?;
+    until_listed("has 2 machines").await?;
+    at(cluster.client(1)?, &["--json", "machine", "drop", "gone", "--yes"]).await?.json()?;
+    until_listed("dropped or replaced").await?;
+
+    let damaged = files(folder.path(), ".records");
+    damaged.keys().try_for_each(|file| flip_bit(file).map(drop))?;
+    until("new records", PATIENCE, async || {
+        ensure!(files(folder.path(), ".records").keys().any(|file| !damaged.contains_key(file)), "there are none");
+        Ok(())
+    })
+    .await?;
+    until_listed("dropped or replaced").await?;
+    cluster.passed()
+}

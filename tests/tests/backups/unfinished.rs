@@ -132,6 +132,13 @@ async fn an_operator_abandons_a_restore_whose_backup_is_gone() -> Result<()> {
     let malformed = site.try_sh(&cluster, "telegraft cluster abandon-restore 'B*'").await?;
     ensure!(is_refused(&malformed, "names no machines"), "{malformed:?}");
 
+    fs::write(site.file("nightly.tar"), "complete")?;
+    for selector in ["", "--machine 'bank-*'"] {
+        let backup = site.try_sh(&cluster, &format!("telegraft backup nightly.tar {selector}")).await?;
+        ensure!(is_refused(&backup, "would lack 1 machine: bank-b"), "{backup:?}");
+    }
+    ensure!(fs::read(site.file("nightly.tar"))? == b"complete");
+
     let abandoned = site.json(&cluster, "telegraft cluster abandon-restore bank-b").await?;
     ensure!(abandoned == json!({ "machines": ["bank-b"], "records": false }), "{abandoned}");
     until_incomplete(&site, &cluster, "it has yet to restore the cluster's records").await?;
@@ -204,5 +211,14 @@ async fn two_restores_with_ten_thousand_long_names_outlast_the_loss_of_any_host(
         Ok(())
     })
     .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn abandoning_names_the_machine_that_a_killed_restore_has_left() -> Result<()> {
+    let site = Site::new().await?;
+    let cluster = half_restored_cluster(&site).await?;
+    let said = site.sh(&cluster, "telegraft machine create bank-b.restored; telegraft cluster abandon-restore").await?;
+    ensure!(said.contains("the restore has left bank-b.restored"), "{said}");
     cluster.passed()
 }

@@ -179,12 +179,20 @@ pub(crate) struct RecordsWriter {
     host: Arc<HostState>,
     directory: DirectoryHandle,
     modules: ModuleFiles,
+    /// The records that this host has last read or written. Only they have the machines' earlier names, so they stand in
+    /// for files that are damaged later.
+    remembered: Arc<Mutex<Option<ClusterRecords>>>,
 }
 
 impl RecordsWriter {
     pub(crate) fn new(machines: &Machines) -> Self {
         let host = machines.host.clone();
-        Self { host, directory: machines.directory.clone(), modules: machines.modules.files.clone() }
+        Self {
+            host,
+            directory: machines.directory.clone(),
+            modules: machines.modules.files.clone(),
+            remembered: Arc::default(),
+        }
     }
 
     /// Writes the records if the location lacks them, before the host stops.
@@ -240,13 +248,14 @@ impl RecordsWriter {
         }
         // Also if the records are there, because a module may have been lost since they were written.
         self.write_missing_modules(&place, &listed, &current, progress).await?;
+        let remembered = self.remember(previous.as_ref().map(|(_, stored)| stored));
         // Commands read the newest file, so an unusable one needs a successor even if an older file has these records.
         if previous.as_ref().is_some_and(|(file, stored)| is_stored(stored) && files.last() == Some(file)) {
             return Ok(Some(essentials));
         }
         let time_us = host.clock.now_us();
-        (current.tenures, current.known_since_us) =
-            tenures::continue_tenures(previous.as_ref().map(|(_, stored)| stored), &state, time_us);
+        (current.tenures, current.known_since_us) = tenures::continue_tenures(remembered.as_ref(), &state, time_us);
+        self.remember(Some(&current));
         // Since when this version of the dated records holds: a restore to a point in time chooses its file by that.
         let since_us = match &previous {
             None => 0,
@@ -266,6 +275,17 @@ impl RecordsWriter {
         // Files that a bucket still locks go with a later change.
         tolerate_refusal(prune(&place, &host, &listed, &files).await, &mut None)?;
         Ok(Some(essentials))
+    }
+
+    /// Remembers `records`, unless newer ones are remembered. Returns the newest.
+    fn remember(&self, records: Option<&ClusterRecords>) -> Option<ClusterRecords> {
+        let mut remembered = self.remembered.lock();
+        if let Some(records) = records
+            && remembered.as_ref().is_none_or(|known| known.index <= records.index)
+        {
+            *remembered = Some(records.clone());
+        }
+        remembered.clone()
     }
 
     /// Reads the files of the modules that the records name, and writes those again that are damaged. No machine may have

@@ -15,6 +15,7 @@ use std::{
 use telegraft_config::settings::BackupSettings;
 use telegraft_object_store::{FailureKind, RestoreLease, names::StoredBackup};
 use telegraft_ports::chain;
+use telegraft_raft::Index;
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_controllers::Progress;
 
@@ -37,6 +38,8 @@ pub(crate) struct RemovalPlan {
     spared_until: Option<SystemTime>,
     /// Why the location has refused the last removal.
     pub refusal: Option<String>,
+    /// The lowest index of the backups that the last removal has left.
+    pub oldest_index: Option<Index>,
 }
 
 impl RemovalPlan {
@@ -49,7 +52,7 @@ impl RemovalPlan {
         Self {
             due_at: Some(spared_until.max(now + WAIT_MAX.min(grace))),
             spared_until: Some(spared_until),
-            refusal: None,
+            ..Self::default()
         }
     }
 
@@ -111,6 +114,7 @@ impl Removal<'_> {
         if plan.spared_until.is_some() && !unwanted.is_empty() && RestoreLease::is_held(&root).await? {
             return Ok(RemovalOutcome::Planned(after_restore));
         }
+        let mut left: Vec<&StoredBackup> = backups.iter().collect();
         for backup in &unwanted {
             if let Some(reason) = find_mismatch(self.replica.as_ref(), self.place, backup).await? {
                 return Ok(RemovalOutcome::Foreign(reason));
@@ -120,14 +124,16 @@ impl Removal<'_> {
                 break;
             }
             has_remains = true;
+            left.retain(|other| !std::ptr::eq(*other, *backup));
             self.progress.advance();
         }
 
         let now = SystemTime::now();
         let spared_until = has_remains.then(|| later(now, grace));
+        let oldest_index = left.iter().map(|backup| backup.index).min();
         let retry_at = refusal.is_some().then(|| later(now, self.settings.interval));
         let due_at = spared_until.or(retry_at).or_else(|| self.next_expiry(&backups));
-        Ok(RemovalOutcome::Planned(RemovalPlan { due_at, spared_until, refusal }))
+        Ok(RemovalOutcome::Planned(RemovalPlan { due_at, spared_until, refusal, oldest_index }))
     }
 
     /// Removes the segments and the packs that no backup needs. Returns `false` if the packs have to wait for a writer.

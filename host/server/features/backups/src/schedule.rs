@@ -39,8 +39,9 @@ const IDLE_INTERVAL: Duration = Duration::from_mins(10);
 const MACHINES_AT_ONCE: usize = 3;
 /// Pause before a machine is looked at again whose replica is about to start.
 const START_PAUSE: Duration = Duration::from_secs(1);
-/// Pause after [`Finding::Unsettled`], unless `backups.interval` is shorter. A repair that needs a backup waits for it.
-const UNSETTLED_PAUSE: Duration = Duration::from_secs(5);
+/// Pause after [`Finding::Unsettled`] unless a check has found a sound backup. Then it is longer, because each look
+/// costs a listing.
+const URGENT_PAUSE: Duration = Duration::from_secs(5);
 
 /// Writes the backups that are due.
 pub(crate) struct Scheduler {
@@ -148,7 +149,11 @@ impl Step<'_> {
                     self.settle(newest.taken_at, newest, pause);
                 }
                 Finding::Unchanged(newest) => self.settle(started_at, newest, IDLE_INTERVAL.min(backups.interval / 2)),
-                Finding::Unsettled => return Ok(Next::Postponed(UNSETTLED_PAUSE.min(backups.interval / 2))),
+                Finding::Unsettled => {
+                    let is_urgent = self.verdict.as_ref().is_none_or(|verdict| verdict.needs_backup_from.is_some());
+                    let pause = if is_urgent { URGENT_PAUSE } else { SCAN_INTERVAL };
+                    return Ok(Next::Postponed(pause.min(backups.interval / 2)));
+                }
                 Finding::Foreign(reason) => return self.branch_off(reason).await,
             }
         }
@@ -165,7 +170,10 @@ impl Step<'_> {
         };
         let outcome = removal.run(plan).await;
         match outcome.with_context(|| format!("older backups of the machine {name} could not be removed"))? {
-            RemovalOutcome::Planned(plan) => self.plan_removal(plan),
+            RemovalOutcome::Planned(plan) => {
+                self.check_if_none_is_checked(&plan);
+                self.plan_removal(plan);
+            }
             RemovalOutcome::Foreign(reason) => return self.branch_off(reason).await,
         }
         Ok(Next::AtNextScan)
@@ -178,6 +186,17 @@ impl Step<'_> {
         backups.timetable.settle(&self.appointment, current_at, newest, pause);
         if is_new {
             backups.verdicts.note_backup(self.record.group);
+        }
+    }
+
+    /// Has the machine checked now if the removal has left no backup that a check has read, unless the operator has chosen
+    /// the interval of checks.
+    fn check_if_none_is_checked(&self, plan: &RemovalPlan) {
+        let Scheduler { backups, host, .. } = self.scheduler;
+        let checked = self.verdict.as_ref().and_then(|verdict| verdict.restorable);
+        let is_outdated = checked.zip(plan.oldest_index).is_some_and(|(checked, oldest)| checked.index < oldest);
+        if is_outdated && host.settings.backups.check_interval.is_none() {
+            backups.verdicts.note_suspicion(self.record.group);
         }
     }
 

@@ -126,7 +126,8 @@ impl Verdicts {
         }
     }
 
-    /// Has a machine checked at once, because other work has met a file that is missing or damaged.
+    /// Has a machine checked at once, because other work has met a file that is missing or damaged, or has removed the
+    /// checked ones.
     pub(crate) fn note_suspicion(&self, group: u64) {
         if let Some(state) = self.by_group.lock().get_mut(&group) {
             state.suspicion_count += 1;

@@ -5,7 +5,7 @@
 //! of its entries that no segment has are copied into one.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, btree_map::Entry},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant, SystemTime},
 };
@@ -127,18 +127,23 @@ impl BundleRemoval {
         };
         let (mut old, recent): (Vec<_>, Vec<_>) = folder.bundles().partition(is_old);
         old.sort_by_key(BundleFile::keys_end);
-        let mut settled_keys = BTreeSet::new();
+        // Whether each key that was settled is gone.
+        let mut settled_keys = BTreeMap::new();
         let mut refusals = 0;
         for bundle in old {
+            let mut are_keys_gone = true;
             // No entry of a bundle with a damaged table can be found.
             for row in &*folder.table(bundle).await?.unwrap_or_default() {
                 let key = row.key(bundle.writer);
-                if settled_keys.insert((row.group, key)) {
-                    self.settle_key(location, &folder, row, key).await?;
-                    progress.advance();
-                }
+                are_keys_gone &= match settled_keys.entry((row.group, key)) {
+                    Entry::Occupied(settled) => *settled.get(),
+                    Entry::Vacant(new) => *new.insert(self.settle_key(location, &folder, row, key).await?),
+                };
+                progress.advance();
             }
-            refusals += usize::from(!remove_unless_refused(&folder.location, &bundle.name()).await?);
+            // Only its bundles lead to a key that the location still locks.
+            let is_removed = are_keys_gone && remove_unless_refused(&folder.location, &bundle.name()).await?;
+            refusals += usize::from(!is_removed);
             progress.advance();
             if refusals == REFUSALS_MAX {
                 return Ok(Remainder::LockedBundles);
@@ -147,21 +152,21 @@ impl BundleRemoval {
         Ok(if recent.is_empty() && refusals == 0 { Remainder::Nothing } else { Remainder::Bundles })
     }
 
-    /// Removes a key if it is still there, after its entries are in segments.
+    /// Removes a key if it is still there, after its entries are in segments. Returns whether it is gone.
     async fn settle_key(
         &self,
         location: &Location,
         folder: &BundleFolder,
         row: &TableRow,
         key: KeyFile,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<bool> {
         if machine_name_mistake(&row.machine).is_some() {
-            return Ok(());
+            return Ok(true);
         }
         let place =
             MachineLocation { location: machine_location(location, &row.machine), origin: self.host.origin(row.group) };
         let Some(mut parts) = folder.parts(&place.archive(), row.group, key, &mut Vec::new()).await? else {
-            return Ok(());
+            return Ok(true);
         };
         // Nobody needs entries without a backup before them.
         if let Some((oldest, newest)) = place.backup_index_range().await? {
@@ -173,7 +178,7 @@ impl BundleRemoval {
                 self.copy_to_segments(&place, folder, after).await?;
             }
         }
-        remove_unless_refused(&place.archive(), &key.name()).await.map(drop)
+        remove_unless_refused(&place.archive(), &key.name()).await
     }
 
     /// Writes parts as segments, as few as possible. Leaves out those that are damaged.

@@ -28,6 +28,7 @@ use super::{
     failures::{backup_write_failure, escape_line},
     records,
     show::{describe_gaps, note_kept_states},
+    unfinished,
 };
 use crate::cli::lifecycle;
 
@@ -101,6 +102,9 @@ pub async fn receive(
     let started_since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let prefix = Selector(selector).stem();
     let initial_list = first_list(connection, prefix, survivor).await?;
+    if !survivor {
+        unfinished::refuse_backup_if_incomplete(connection, prefix).await?;
+    }
     let (records_file, records) =
         if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
     let adds_logs =

@@ -112,7 +112,8 @@ fn checked_us(verdict: Option<&Verdict>) -> Option<u64> {
 
 /// The same moment for a table.
 fn checked_to(verdict: Option<&Verdict>) -> String {
-    checked_us(verdict).map_or_else(|| if verdict.is_some() { "nothing" } else { "not yet" }.to_owned(), format_time)
+    let has_flaws = verdict.is_some_and(|verdict| verdict.needs_backup_from.is_some());
+    checked_us(verdict).map_or_else(|| if has_flaws { "nothing" } else { "not yet" }.to_owned(), format_time)
 }
 
 fn check_json(origin: &str, verdict: &Verdict) -> Value {

@@ -119,6 +119,26 @@ pub async fn awaited_names(connection: &Connection) -> BTreeSet<String> {
     listed.map(|items| items.into_inner().names.into_iter().collect()).unwrap_or_default()
 }
 
+/// Refuses a backup of the machines whose names begin with `prefix` while a restore awaits some of them. Such a backup
+/// would look complete, and could replace the very file that the restore needs.
+///
+/// # Errors
+///
+/// Names the awaited machines.
+pub async fn refuse_backup_if_incomplete(connection: &Connection, prefix: &str) -> Result<(), Failure> {
+    let mut awaited = awaited_names(&connection.to_machine("")).await;
+    awaited.retain(|name| name.starts_with(prefix));
+    if awaited.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::refused(format!(
+        "a restore is not complete, so the backup would lack {}: {}\n  `telegraft status` says how to continue the restore. \
+         `--machine NAME` backs up a single machine meanwhile",
+        counted(awaited.len() as u64, "machine"),
+        abbreviate_names(awaited.iter().map(String::as_str))
+    )))
+}
+
 /// The failure of a command that has ended while the cluster still awaits machines of its plan. `is_kept` says whether
 /// the command has left the cluster's own machine of a name alone.
 pub async fn check_complete(connection: &Connection, plan: &Plan, is_kept: impl Fn(&str) -> bool) -> Option<Failure> {
@@ -171,6 +191,15 @@ pub async fn abandon(connection: &Connection, args: &AbandonArgs, output: Output
     }
     if records {
         output.line("the cluster no longer awaits the records of a backup");
+    }
+    // The list only adds advice, so a failure to get it is none of this command.
+    for machine in machines::freshest_list(&connection, "").await.unwrap_or_default() {
+        if let Some(name) = machine.name.strip_suffix(".restored").filter(|name| names.iter().any(|own| own == name)) {
+            output.line(&format!(
+                "the restore has left {name}.restored. If it has the data that you want, run `telegraft machine rename \
+                 {name}.restored {name} --replace`; otherwise drop it"
+            ));
+        }
     }
     if names.is_empty() && !records {
         output.line("nothing was abandoned: no unfinished restore awaits that");
