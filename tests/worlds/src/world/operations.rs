@@ -138,7 +138,8 @@ impl Operations {
         }
         let backup = clients.write(0, "a new machine takes no write").await?;
         stage.pause(500..501).await;
-        operator.run(&format!("backup --machine {} backup.tar", NAMES[0])).await?;
+        // A host refuses this while it writes a scheduled backup.
+        operator.insist(&format!("backup --machine {} backup.tar", NAMES[0])).await?;
         hosts.members().into_iter().map(Some).chain([None]).try_for_each(|host| clients.start(host))?;
         Ok(backup)
     }
