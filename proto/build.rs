@@ -23,6 +23,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/calls.proto",
             "telegraft/v1/socket.proto",
             "telegraft/v1/projects.proto",
+            "telegraft/v1/streams.proto",
         ],
     ),
     (

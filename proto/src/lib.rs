@@ -25,6 +25,10 @@ pub const ON_ALARM: &str = "on-alarm";
 /// [`v1::CallResult`]. Clients cannot call it.
 pub const ON_RESULT: &str = "on-result";
 
+/// The method with which a module's `apply` or `query` is called for one step of a stream. The request is a
+/// [`v1::StreamStep`], and the reply a [`v1::StreamStepResult`]. Clients cannot call it.
+pub const ON_STREAM: &str = "on-stream";
+
 /// The client API, which every host serves.
 pub mod v1 {
     #![allow(clippy::all)]
