@@ -40,6 +40,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("chat", &["chat/v1/chat.proto"]),
     ("beacon", &["beacon/v1/beacon.proto"]),
     ("teller", &["teller/v1/teller.proto"]),
+    ("queue", &["queue/v1/queue.proto"]),
     ("kv", &["kv/v1/kv.proto"]),
 ];
 

@@ -252,3 +252,9 @@ pub mod teller {
     /// The package's serialized `google.protobuf.FileDescriptorSet`.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/teller.bin"));
 }
+
+/// The service of the module with locks and jobs.
+pub mod queue {
+    #![allow(clippy::all)]
+    include!(concat!(env!("OUT_DIR"), "/queue.v1.rs"));
+}
