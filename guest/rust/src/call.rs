@@ -82,8 +82,8 @@ macro_rules! by_rows {
     };
 }
 
-/// The argument of a read: access to the tables, and to the time of the newest entry. It refuses statements that write,
-/// even if it comes from a [`Command`].
+/// The argument of a read: access to the tables, and to the time. It refuses statements that write, even if it comes
+/// from a [`Command`].
 ///
 /// Create `params` with [`params!`](macro@crate::params). A row of a result is a tuple or a struct ([`FromRow`]).
 pub struct Query<'a> {
@@ -103,8 +103,9 @@ impl<'a> Query<'a> {
         self.store.select(sql, params)
     }
 
-    /// The time of the entry, in microseconds since the Unix epoch; in a read, that of the newest entry. The leader
-    /// sets it when it proposes the entry. Never smaller than in an earlier entry.
+    /// The time of the entry, in microseconds since the Unix epoch. The leader sets it when it proposes the entry.
+    /// Never smaller than in an earlier entry. A read has the time of its host's clock, unless the newest entry's is
+    /// later.
     pub fn now_us(&self) -> u64 {
         self.context.time_us
     }

@@ -13,6 +13,7 @@ mod caller;
 mod calls;
 mod collections;
 mod context;
+mod continuity;
 mod dispatch;
 mod events;
 mod failure;
@@ -30,11 +31,13 @@ mod output;
 mod page;
 mod params;
 mod random;
+mod replies;
 mod rows;
 mod service;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod store;
+mod streams;
 #[cfg(telegraft_build)]
 mod system;
 #[cfg(feature = "sqlite")]
@@ -75,6 +78,7 @@ pub use params::{OutOfRange, Params, ToParam};
 pub use prost;
 pub use prost_types;
 pub use random::Random;
+pub use replies::{Read, Status};
 pub use rows::{FromRow, FromValue, column};
 pub use service::Service;
 #[doc(hidden)]
@@ -82,6 +86,9 @@ pub use service::{check_label, check_services};
 #[cfg(feature = "sqlite")]
 pub use sqlite::{MemoryStore, outputs::Callee};
 pub use store::{Rows, Store};
+#[doc(hidden)]
+pub use streams::StreamStep;
+pub use streams::{ON_STREAM, Responder, StreamingMethod};
 #[cfg(feature = "sqlite")]
 pub use testing::{Event, FailedHandler, PendingAlarm, PendingCall, Subscriber, TestMachine};
 pub use uuid::Uuid;

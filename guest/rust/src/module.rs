@@ -34,7 +34,8 @@ pub trait Module {
     /// Any failure is returned to the client, and all changes are rolled back.
     fn apply(store: &dyn Store, context: &Context, method: &str, command: &[u8]) -> Result<Vec<u8>, Failure>;
 
-    /// Answers one read. The store refuses statements that write. The context is that of the newest applied entry.
+    /// Answers one read. The store refuses statements that write. The context is that of the newest applied entry,
+    /// with the read's own caller and the present time.
     ///
     /// # Errors
     ///

@@ -31,6 +31,18 @@ pub trait Store {
     #[doc(hidden)]
     fn record(&self, _: crate::output::Output<'_>) {}
 
+    /// Takes a call of the import `replies`, in a native test.
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    fn record_wish(&self, _: crate::replies::Wish) {}
+
+    /// The values of the import `continuity`, in a native test.
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    fn continuity(&self) -> crate::continuity::Continuity {
+        crate::continuity::Continuity::default()
+    }
+
     /// Makes a request about a file, in a native test.
     #[cfg(not(target_family = "wasm"))]
     #[doc(hidden)]

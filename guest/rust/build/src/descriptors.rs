@@ -2,6 +2,7 @@
 //! define themselves, but only the services of the named files.
 
 use std::{
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
 };
@@ -11,7 +12,7 @@ use prost_types::{FileDescriptorProto, FileDescriptorSet};
 use protox::{
     Compiler,
     file::{ChainFileResolver, File, FileResolver, GoogleFileResolver, IncludeFileResolver},
-    prost_reflect::{DynamicMessage, ReflectMessage},
+    prost_reflect::{DescriptorPool, DynamicMessage, ReflectMessage},
 };
 
 use crate::error::Error;
@@ -28,6 +29,8 @@ pub(crate) struct Descriptors {
     pub own: Vec<String>,
     /// Paths of all files that were read.
     pub sources: Vec<PathBuf>,
+    /// The full gRPC names of the methods that have the option `telegraft_linearizable`.
+    pub linearizable: BTreeSet<String>,
 }
 
 /// A `google.protobuf.FileDescriptorSet` whose files are still encoded.
@@ -94,8 +97,27 @@ impl Descriptors {
         }
         let encoded = with_own_services.encode_to_vec();
         let files = FileDescriptorSet::decode(encoded.as_slice()).map_err(decode_error)?;
-        Ok(Self { encoded, with_imported_services: with_all_services.encode_to_vec(), files, own, sources })
+        let with_imported_services = with_all_services.encode_to_vec();
+        let linearizable = linearizable_methods(&compiler.descriptor_pool());
+        Ok(Self { encoded, with_imported_services, files, own, sources, linearizable })
     }
+}
+
+/// Finds the option `telegraft_linearizable` by its name, because each module declares it with a number of its own.
+fn linearizable_methods(pool: &DescriptorPool) -> BTreeSet<String> {
+    let mut methods = BTreeSet::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let is_linearizable = method
+                .options()
+                .extensions()
+                .any(|(option, value)| option.name() == "telegraft_linearizable" && value.as_bool() == Some(true));
+            if is_linearizable {
+                methods.insert(format!("{}/{}", service.full_name(), method.name()));
+            }
+        }
+    }
+    methods
 }
 
 /// Returns an encoded file descriptor without the descriptor's fields that have these names, such as `service`.

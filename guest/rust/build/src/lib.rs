@@ -18,11 +18,18 @@
 //!   dispatches by the method's full name. An rpc marked `option idempotency_level = NO_SIDE_EFFECTS;` is a read, and
 //!   its function gets a `telegraft_guest::Query`. Every other rpc is a write, and its function gets a
 //!   `telegraft_guest::Command`;
-//! - for an rpc that streams its replies, say `Watch`, a function that gets a `telegraft_guest::Query` and returns a
-//!   `telegraft_guest::Selection`, and a `telegraft_guest::Stream` named `PollsService::WATCH` that emits its messages;
-//! - for each write, say `Vote`, a `telegraft_guest::Method` named `PollsService::VOTE`, for calls of other machines.
+//! - for each unary write, say `Vote`, a `telegraft_guest::Method` named `PollsService::VOTE`, for calls of other
+//!   machines;
+//! - for each unary read, say `GetPoll`, a `telegraft_guest::Read` named `PollsService::GET_POLL`, for writes that the
+//!   read answers;
+//! - for a subscription, say `Watch`, a function that gets a `telegraft_guest::Query` and returns a
+//!   `telegraft_guest::Selection`, and a `telegraft_guest::Stream` named `PollsService::WATCH` that emits its messages.
+//!   A subscription streams only its replies, has `string after` in its request, and `string position` in its reply;
+//! - for any other rpc that streams, say `Import`, the functions `import` for each request, `end_import` if requests
+//!   stream, and `poll_import`. Each gets a `telegraft_guest::Responder`, and the last two are optional. Native tests
+//!   open the stream with the `telegraft_guest::StreamingMethod` named `PollsService::IMPORT`.
 //!
-//! Services of imported files do not belong to the module, and get only these constants.
+//! Services of imported files do not belong to the module, and get only the constants of their unary writes.
 //! If a module's own services are in several files, it must
 //! compile these in one call of [`Builder::compile`]. If they have several packages, it includes one of them, and finds
 //! the others inside. So a message that they share is one type.
@@ -178,8 +185,8 @@ impl Builder {
         let mut config = prost_build::Config::new();
         config.prost_path("::telegraft_guest::prost").prost_types_path("::telegraft_guest::prost_types");
         let own = service::names(&descriptors.files);
-        let streams = service::streams(&descriptors.files);
-        config.service_generator(Box::new(Generator { own, streams }));
+        let subscriptions = service::subscriptions(&descriptors.files);
+        config.service_generator(Box::new(Generator { own, subscriptions }));
         let mut files = service::with_callable_services(&descriptors).map_err(|error| Error::Generate(error.into()))?;
         make_fields_distinct(&mut files.file);
         packages::use_btree_maps(&mut config, &files);

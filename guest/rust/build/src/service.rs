@@ -27,7 +27,7 @@ pub(crate) fn check(descriptors: &Descriptors) -> Result<(), Error> {
     let mut has_service = false;
     for (file, service) in services(&descriptors.files) {
         has_service = true;
-        check_methods(&descriptors.files, service, &full_name(file, service))
+        check_methods(&descriptors.files, service, &full_name(file, service), &descriptors.linearizable)
             .map_err(|what| service_error(file, what))?;
     }
     if has_service {
@@ -127,57 +127,76 @@ fn full_name(file: &FileDescriptorProto, service: &ServiceDescriptorProto) -> St
     }
 }
 
-fn check_methods(files: &FileDescriptorSet, service: &ServiceDescriptorProto, name: &str) -> Result<(), String> {
+/// `linearizable` has the full names of the methods with the option `telegraft_linearizable`.
+fn check_methods(
+    files: &FileDescriptorSet,
+    service: &ServiceDescriptorProto,
+    name: &str,
+    linearizable: &BTreeSet<String>,
+) -> Result<(), String> {
     if service.method.is_empty() {
         return Err(format!("the service {name} has no rpc: add at least one"));
     }
     for method in &service.method {
-        stream_fields(files, method).map_err(|what| format!("the method {name}/{} {what}", method.name()))?;
+        let path = format!("{name}/{}", method.name());
+        let is_read = is_query(method.options.as_ref()) || subscription_fields(files, method).is_some();
+        if linearizable.contains(&path) && !is_read {
+            return Err(format!(
+                "the method {path} has the option telegraft_linearizable, which is only for reads: add `option \
+                 idempotency_level = NO_SIDE_EFFECTS;`, or leave out the option, because every write is linearizable"
+            ));
+        }
     }
     Ok(())
 }
 
 /// The numbers of the fields that the host uses in a subscription: one of the request, and one of the stream's message.
-pub(crate) struct StreamFields {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SubscriptionFields {
     pub after: i32,
     pub position: i32,
 }
 
-/// The streaming methods of services that have passed [`check`], by their full names.
-pub(crate) fn streams(files: &FileDescriptorSet) -> BTreeMap<String, StreamFields> {
-    let mut streams = BTreeMap::new();
+/// The subscriptions of all services, by their full names.
+pub(crate) fn subscriptions(files: &FileDescriptorSet) -> BTreeMap<String, SubscriptionFields> {
+    let mut subscriptions = BTreeMap::new();
     for (file, service) in services(files) {
         for method in &service.method {
-            if let Ok(Some(fields)) = stream_fields(files, method) {
-                streams.insert(format!("{}/{}", full_name(file, service), method.name()), fields);
+            if let Some(fields) = subscription_fields(files, method) {
+                subscriptions.insert(format!("{}/{}", full_name(file, service), method.name()), fields);
             }
         }
     }
-    streams
+    subscriptions
 }
 
-/// `None` for a unary method. The error says what is wrong with a method that streams.
-fn stream_fields(files: &FileDescriptorSet, method: &MethodDescriptorProto) -> Result<Option<StreamFields>, String> {
-    if method.client_streaming() {
-        return Err("streams its requests: only replies can be streamed; leave out `stream` before the request".into());
+/// A method is a subscription if it streams only its replies, and has `string after` and `string position`.
+fn subscription_fields(files: &FileDescriptorSet, method: &MethodDescriptorProto) -> Option<SubscriptionFields> {
+    if method.client_streaming() || !method.server_streaming() {
+        return None;
     }
-    if !method.server_streaming() {
-        return Ok(None);
-    }
-    let number = |message: &str, name: &str, purpose: &str| {
-        let message = message.trim_start_matches('.');
+    let number = |message: &str, name: &str| {
         let is_wanted = |field: &&FieldDescriptorProto| {
             field.name() == name && field.r#type() == Type::String && field.label() != Label::Repeated
         };
-        let field = find_message(files, message).and_then(|message| message.field.iter().find(is_wanted));
-        field.map(FieldDescriptorProto::number).ok_or_else(|| {
-            format!("streams its replies, so it is a subscription: add a field `string {name}` to {message}, {purpose}")
-        })
+        let message = find_message(files, message.trim_start_matches('.'))?;
+        message.field.iter().find(is_wanted).map(FieldDescriptorProto::number)
     };
-    Ok(Some(StreamFields {
-        after: number(method.input_type(), "after", "for the position after which a client resumes")?,
-        position: number(method.output_type(), "position", "which the host fills in")?,
-    }))
+    let after = number(method.input_type(), "after")?;
+    let position = number(method.output_type(), "position")?;
+    Some(SubscriptionFields { after, position })
+}
+
+/// What the names of a method's further functions begin with: a method that runs in steps has one for its polls, and
+/// one for the end of its requests if it streams them.
+fn step_prefixes(files: &FileDescriptorSet, method: &MethodDescriptorProto) -> &'static [&'static str] {
+    if method.client_streaming() {
+        &["end", "poll"]
+    } else if method.server_streaming() && subscription_fields(files, method).is_none() {
+        &["poll"]
+    } else {
+        &[]
+    }
 }
 
 /// The message with this full name.
@@ -210,6 +229,17 @@ fn check_names(
             return Err(format!(
                 "the methods {first} and {second} of {name} would have the same function name in Rust: rename one"
             ));
+        }
+        for prefix in step_prefixes(files, method) {
+            let taken = format!("{prefix}{}", comparison_key(method.name()));
+            if let Some(other) = service.method.iter().find(|other| comparison_key(other.name()) == taken) {
+                let stream = method.name();
+                let other = other.name();
+                return Err(format!(
+                    "the stream {stream} of {name} gets a function `{prefix}_…` in Rust, which would have the same name \
+                     as the method {other}: rename one"
+                ));
+            }
         }
     }
     // The trait and the dispatching type are in the same namespace as the messages.

@@ -49,13 +49,16 @@ fn a_service_becomes_a_trait_and_a_dispatch_by_full_method_name() {
         "::telegraft_guest::answer(request, |request| M_::do_it(command, request))",
         "pub const DO_IT: ::telegraft_guest::Method<'static, Ask, Reply> =",
         "::telegraft_guest::answer(request, |request| M_::read_it(query, request))",
+        "pub const READ_IT: ::telegraft_guest::Read<Ask, Reply> =",
         "pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!(\"OUT_DIR\"), \"/telegraft-descriptors.bin\"));",
         "pub b: ::telegraft_guest::prost::alloc::vec::Vec<u8>,",
     ] {
         assert!(rust.contains(line), "{line} is not in:\n{rust}");
     }
     let apply = rust.split("fn apply(").nth(1).unwrap().split("fn query(").next().unwrap();
-    assert!(!apply.contains("ReadIt") && !rust.contains("READ_IT"), "{rust}");
+    assert!(!apply.contains("ReadIt"), "{rust}");
+    // A module without streams must not contain their code.
+    assert!(!rust.contains("ON_STREAM"), "{rust}");
 }
 
 #[test]
@@ -188,24 +191,59 @@ fn editions_are_refused_with_what_to_write() {
 }
 
 #[test]
-fn a_streaming_method_is_told_what_it_lacks() {
-    let messages =
-        "message From { string after = 1; } message Many { repeated string after = 1; uint64 position = 2; }";
-    let subscription = "streams its replies, so it is a subscription: add a field";
-    for (signature, what) in [
-        ("(stream Ask) returns (Reply)", "streams its requests: ".to_owned()),
-        ("(stream From) returns (stream Reply)", "streams its requests: ".to_owned()),
-        ("(Ask) returns (stream Reply)", format!("{subscription} `string after` to test.v1.Ask, ")),
-        ("(Many) returns (stream Reply)", format!("{subscription} `string after` to test.v1.Many, ")),
-        ("(From) returns (stream Many)", format!("{subscription} `string position` to test.v1.Many, ")),
+fn a_stream_that_is_no_subscription_runs_in_steps() {
+    let messages = "message From { string after = 1; string position = 2; }
+        message Many { repeated string after = 1; uint64 position = 2; }";
+    for signature in [
+        "(stream Ask) returns (Reply)",
+        "(stream From) returns (stream From)",
+        "(Ask) returns (stream From)",
+        "(Many) returns (stream From)",
+        "(From) returns (stream Many)",
     ] {
-        let text = error(&format!("{HEAD} {messages} service Tests {{ rpc Watch{signature}; }}"));
-        assert!(text.contains(&format!("test.proto: the method test.v1.Tests/Watch {what}")), "{text}");
+        let rust = generate(&format!("{HEAD} {messages} service Tests {{ rpc Match{signature}; }}")).unwrap();
+        let rust: String = rust.split_whitespace().collect();
+        for part in [
+            "fnr#match(command:&::telegraft_guest::Command<'_>,stream:&mut::telegraft_guest::Responder<",
+            "fnpoll_match(query:&::telegraft_guest::Query<'_>,stream:",
+            "pubconstMATCH:::telegraft_guest::StreamingMethod<",
+        ] {
+            assert!(rust.contains(part), "{part} is not in:\n{rust}");
+        }
+        assert_eq!(rust.contains("fnend_match(command:"), signature.starts_with("(stream"), "{rust}");
     }
 }
 
 #[test]
-fn a_streaming_method_becomes_a_read_that_selects_and_a_constant_that_emits() {
+fn a_method_cannot_have_the_name_of_a_function_of_a_stream() {
+    let proto = |signature: &str, other: &str| {
+        format!("{HEAD} service Tests {{ rpc {other}(Ask) returns (Reply); rpc Watch{signature}; }}")
+    };
+    for other in ["EndWatch", "PollWatch"] {
+        let text = error(&proto("(stream Ask) returns (Reply)", other));
+        assert!(text.contains("the stream Watch of test.v1.Tests") && text.contains(other), "{text}");
+    }
+    generate(&proto("(Ask) returns (stream Reply)", "EndWatch")).unwrap();
+    generate(&proto("(Ask) returns (Reply)", "PollWatch")).unwrap();
+}
+
+#[test]
+fn only_a_read_can_be_marked_as_linearizable() {
+    let proto = |options: &str| {
+        format!(
+            "{HEAD} import \"google/protobuf/descriptor.proto\";
+             extend google.protobuf.MethodOptions {{ bool telegraft_linearizable = 50123; }}
+             service Tests {{ rpc A(Ask) returns (Reply) {{ {options} }} }}"
+        )
+    };
+    let text = error(&proto("option (telegraft_linearizable) = true;"));
+    assert!(text.contains("test.v1.Tests/A has the option telegraft_linearizable, which is only for reads"), "{text}");
+    generate(&proto("option (telegraft_linearizable) = false;")).unwrap();
+    generate(&proto("option (telegraft_linearizable) = true; option idempotency_level = NO_SIDE_EFFECTS;")).unwrap();
+}
+
+#[test]
+fn a_subscription_becomes_a_read_that_selects_and_a_constant_that_emits() {
     let rust = generate(&format!(
         "{HEAD} message From {{ string after = 3; message Item {{ string position = 7; }} }}
         service Tests {{ rpc WatchAll(From) returns (stream From.Item); }}"
