@@ -10,11 +10,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, overload
 
 # `entry` replaces the clocks, before a module's sources can keep one as a default value.
-from . import backfills, calls, codec, entry, stacks  # noqa: F401
+from . import backfills, calls, codec, entry, stacks, streams  # noqa: F401
 from .backfills import Backfill, Migration
 from .calls import DROP_MACHINE, Callback, CallError, CallResult, Handler, HttpResult, Reply, Value, Write
 from .first import limited
 from .http import HttpResponse, Retry, Secret, checked, host_request, secret
+from .streams import Responder
 
 __all__ = [
     "DROP_MACHINE",
@@ -28,6 +29,7 @@ __all__ = [
     "HttpResult",
     "Migration",
     "Module",
+    "Responder",
     "Retry",
     "Store",
     "StoreError",
@@ -37,6 +39,9 @@ __all__ = [
 #: The methods with which the host applies an alarm that fires, and the result of a call. Clients cannot call them.
 ON_ALARM = "on-alarm"
 ON_RESULT = "on-result"
+
+#: The method with which the host runs a step of a stream.
+ON_STREAM = "on-stream"
 
 #: An `unfollow` of this topic has hosts run the selections of subscribers again.
 RECHECK = "telegraft/recheck"
@@ -49,9 +54,11 @@ _SHORT_REPLY_BYTES = 1_024
 
 
 class Failure(Exception):
-    """A failed call: everything the entry did is rolled back, and the client gets the code and the message."""
+    """A failed call: everything the entry did is rolled back, and the client gets the code and the message.
 
-    CODES = (
+    For other codes and for details, use `telegraft.replies.Status`."""
+
+    CODES: tuple[str, ...] = (
         "INVALID_ARGUMENT",
         "NOT_FOUND",
         "ALREADY_EXISTS",
@@ -67,10 +74,15 @@ class Failure(Exception):
 
     def __init__(self, code: str, message: str) -> None:
         if code not in self.CODES:
-            raise ValueError(f"{code!r} is not a code that a module may fail with; use one of {', '.join(self.CODES)}")
+            advice = "telegraft.replies.Status" if code in calls.STATUS_CODES[1:] else f"one of {', '.join(self.CODES)}"
+            raise ValueError(f"{code!r} is not a code that a {type(self).__name__} can have; use {advice}")
         super().__init__(f"{code}: {message}")
         self.code = code
         self.message = message
+
+    def _hand_over(self, store: "Store") -> str:
+        """Called when this failure ends a call. Tells the host what the contract's `failure` cannot hold, and returns its code."""
+        return self.code
 
 
 class StoreError(Exception):
@@ -129,7 +141,7 @@ class Context:
     def __init__(self, index, time_us, entropy, caller=None):
         #: Index of the entry in the machine's log.
         self.index = index
-        #: Microseconds since the Unix epoch; never smaller than an earlier entry's.
+        #: Microseconds since the Unix epoch; never smaller than an earlier entry's. A read has the present time.
         self.time_us = time_us
         #: Two 64-bit integers drawn by the leader: the only source of randomness. Both 0 in some reads.
         self.entropy = entropy
@@ -207,7 +219,7 @@ class Store:
         return rows[0] if rows else None
 
     def emit(self, topic, payload=b""):
-        """Emits an event of at most 1 MiB for those who watch `topic`. For a streaming method, use `Method.emit`."""
+        """Emits an event of at most 1 MiB for those who watch `topic`. For a subscription, use `Method.emit`."""
         raise NotImplementedError
 
     def follow(self, topic, other):
@@ -267,6 +279,14 @@ class Store:
         """For `telegraft.files`. Returns the values of the result, and none if there is no such file."""
         raise NotImplementedError
 
+    def use_replies(self, function: str, *arguments: Any) -> None:
+        """For `telegraft.replies`."""
+        raise NotImplementedError
+
+    def use_continuity(self, function: str) -> int:
+        """For `telegraft.continuity`."""
+        raise NotImplementedError
+
     def send_request(self, request, callback):
         """For `http`."""
         raise NotImplementedError
@@ -302,6 +322,7 @@ class Module:
         self.is_reversible = any(self._downgrades)
         self._methods = codec.methods_of(description.SERVICE)
         self._handlers = {}
+        self._streams = {method.path: streams.StreamFunctions(method) for method in self._methods if method.runs_in_steps}
         self._on_alarm = None
         #: Each `Handler` of results, by its name.
         self.result_handlers = {}
@@ -313,6 +334,8 @@ class Module:
         """Decorator: the function implements the command of its name (`create_poll` is CreatePoll). It takes the store, the
         context and the request, and returns the reply's fields as a dict (None: all unset) or raises `Failure`.
 
+        If the method streams, the function runs for each request. It takes a `Responder` before the request, and returns nothing.
+
         Where two services have a method of one name, say which is meant: `@module.command(method="Users/Create")`."""
         return self._register(handler, method, is_query=False)
 
@@ -320,9 +343,18 @@ class Module:
         """Decorator: the function implements the query of its name, which the .proto must mark with
         `option idempotency_level = NO_SIDE_EFFECTS`. Like `command`, but the store rejects writes.
 
-        A method that streams its replies is a query too. Its function returns what the subscriber gets:
-        `{"keys": […], "prefixes": […]}`."""
+        A subscription is a query too. Its function returns what the subscriber gets: `{"keys": […], "prefixes": […]}`."""
         return self._register(handler, method, is_query=True)
+
+    def on_end(self, handler=None, *, method=None):
+        """Decorator: the function runs when the client of a stream has sent its last request (`end_upload` is for Upload). It takes
+        the store, the context and a `Responder`. It is a write if the method is one."""
+        return self._register_step(handler, method, streams.END, "end")
+
+    def on_poll(self, handler=None, *, method=None):
+        """Decorator: the function runs as a read while a stream polls (`poll_watch` is for Watch); see `Responder.poll`. It takes the
+        store, the context and a `Responder`."""
+        return self._register_step(handler, method, streams.POLL, "poll")
 
     def on_alarm(self, handler):
         """Decorator: the function runs as a write when an alarm fires. It takes the store, the context and the alarm, which
@@ -365,14 +397,7 @@ class Module:
         if handler is None:
             return functools.partial(self._register, name=name, is_query=is_query)
         kind = "query" if is_query else "command"
-        found = self._named(name) if name else self._like(handler.__name__)
-        if len(found) > 1:
-            services = " and ".join(method.service for method in found)
-            advice = f'name the method, as in @module.{kind}(method="{found[0].short}")'
-            raise LookupError(f"{handler.__name__}: {services} both have {found[0].name}; {advice}")
-        if not found:
-            raise LookupError(f"the service has no method for {name or handler.__name__}: its methods are {self._listing()}")
-        (method,) = found
+        method = self._method_of(handler, kind, name)
         if method.is_stream and not is_query:
             raise LookupError(f"{handler.__name__} is a command, but {method.short} streams its replies: use @module.query")
         if method.is_query != is_query:
@@ -380,8 +405,32 @@ class Module:
             raise LookupError(f"{handler.__name__} is a {kind}, but the .proto {marked} NO_SIDE_EFFECTS")
         if method.path in self._handlers:
             raise LookupError(f"{method.short} has two functions: {handler.__name__} is the second")
-        self._handlers[method.path] = method, handler
+        if method.runs_in_steps:
+            self._streams[method.path].add(streams.MESSAGE, handler)
+        else:
+            self._handlers[method.path] = method, handler
         return handler
+
+    def _register_step(self, handler, name, kind, word):
+        if handler is None:
+            return functools.partial(self._register_step, name=name, kind=kind, word=word)
+        method = self._method_of(handler, f"on_{word}", name, prefix=f"{word}_")
+        if not method.runs_in_steps:
+            form = "a subscription" if method.is_stream else "unary"
+            raise LookupError(f"{handler.__name__} would never run, because {method.short} is {form}")
+        self._streams[method.path].add(kind, handler)
+        return handler
+
+    def _method_of(self, handler, decorator, name, prefix=""):
+        """The method with this name, or else the one that is named like the function without its prefix."""
+        found = self._named(name) if name else self._like(handler.__name__.removeprefix(prefix))
+        if len(found) > 1:
+            services = " and ".join(method.service for method in found)
+            advice = f'name the method, as in @module.{decorator}(method="{found[0].short}")'
+            raise LookupError(f"{handler.__name__}: {services} both have {found[0].name}; {advice}")
+        if not found:
+            raise LookupError(f"the service has no method for {name or handler.__name__}: its methods are {self._listing()}")
+        return found[0]
 
     def _named(self, name):
         """The methods with this name: "CreatePoll", "Polls/CreatePoll" or "poll.v1.Polls/CreatePoll"."""
@@ -408,7 +457,8 @@ class Module:
         stored. Called during the build."""
         for handler in self.result_handlers.values():
             _ = handler.form
-        missing = [method for method in self._methods if method.path not in self._handlers]
+        implemented = {*self._handlers, *(path for path, stream in self._streams.items() if streams.MESSAGE in stream.by_kind)}
+        missing = [method for method in self._methods if method.path not in implemented]
         if missing:
             names = ", ".join(method.name if len(self._named(method.name)) == 1 else method.short for method in missing)
             raise LookupError(f"no function for {names}: define it with @module.command or @module.query")
@@ -416,6 +466,7 @@ class Module:
     def functions(self):
         """The author's functions that the module calls."""
         found = [*self._migrations, *self._downgrades, self._on_alarm, *(function for _, function in self._handlers.values())]
+        found += [function for stream in self._streams.values() for function in stream.by_kind.values()]
         found += [backfill.run for listed in self._backfills.values() for backfill in listed]
         return [*filter(None, found), *(handler.function for handler in self.result_handlers.values())]
 
@@ -478,6 +529,8 @@ class Module:
             return b""
         method, handler = self._handlers.get(path, (None, None))
         if method is None or method.is_query != is_query:
+            if path == ON_STREAM:
+                return self._run_step(is_query, store, context, codec.decode(codec.StreamStep, request))
             kind = "queries" if is_query else "commands"
             raise Failure("UNIMPLEMENTED", f'module {self.name} has no method "{path[:128]}" among its {kind}')
         self.tracker.enter(handler)
@@ -486,6 +539,8 @@ class Module:
         except codec.Malformed as error:
             raise Failure("INVALID_ARGUMENT", f"the request is malformed: {error}") from None
         reply = handler(store, context, request)
+        if reply is codec.NO_REPLY:
+            return b""
         try:
             encoded = codec.encode(codec.Selection if method.is_stream else method.reply, reply or {})
         except Exception as error:
@@ -494,6 +549,18 @@ class Module:
         if len(encoded) > _SHORT_REPLY_BYTES:
             self.tracker.long_reply()
         return encoded
+
+    def _run_step(self, is_query, store, context, step):
+        stream = self._streams.get(step.method)
+        if stream is None or stream.is_query(step.kind) != is_query:
+            kind = "queries" if is_query else "commands"
+            raise Failure("UNIMPLEMENTED", f'module {self.name} has no stream "{step.method[:128]}" among its {kind}')
+        self.tracker.enter(stream.by_kind.get(step.kind))
+        try:
+            requests = [codec.decode(stream.method.request, step.message)] if step.kind == streams.MESSAGE else []
+        except codec.Malformed as error:
+            raise Failure("INVALID_ARGUMENT", f"the request is malformed: {error}") from None
+        return stream.run(store, context, step, requests)
 
     def _take_result(self, store, context, result):
         handler = self.result_handlers.get(result.handler)

@@ -29,6 +29,9 @@ _RESERVED = frozenset(dir(Message)) | frozenset(
 #: By the full name of a message: the fields that have another name in Python, from their names in the .proto file.
 _renamed: dict[str, dict[str, str]] = {}
 
+#: What a function returns if the host will ignore its reply. An empty dict would not do for a message with required fields.
+NO_REPLY = object()
+
 
 class Malformed(Exception):
     """The bytes are not a valid message."""
@@ -36,18 +39,24 @@ class Malformed(Exception):
 
 class Method:
     """A method of a service: its name, the same with its service ("Polls/CreatePoll") and with the package ("poll.v1.Polls/CreatePoll"),
-    whether it is a query, whether it streams its replies, and the classes of its messages. A method that streams is a query
-    that selects keys; writes emit its messages, each with a key."""
+    whether it is a query, what it streams, and the classes of its messages.
+
+    `is_stream` says that it is a subscription: a query that selects keys, and whose messages writes emit, each with a key. Any
+    other method that streams `runs_in_steps`."""
 
     def __init__(self, package, service, descriptor):
         self.name = descriptor.name
         self.service = service
         self.short = f"{service}/{descriptor.name}"
         self.path = f"{package}.{self.short}" if package else self.short
-        self.is_stream = descriptor.server_streaming
-        self.is_query = self.is_stream or descriptor.options.idempotency_level == _NO_SIDE_EFFECTS
         self.request = message_class(descriptor.input_type)
         self.reply = message_class(descriptor.output_type)
+        self.streams_requests = descriptor.client_streaming
+        self.streams_replies = descriptor.server_streaming
+        can_resume = _has_string(self.request, "after") and _has_string(self.reply, "position")
+        self.is_stream = self.streams_replies and not self.streams_requests and can_resume
+        self.runs_in_steps = (self.streams_requests or self.streams_replies) and not self.is_stream
+        self.is_query = self.is_stream or descriptor.options.idempotency_level == _NO_SIDE_EFFECTS
         # Computed now, during the build, instead of in each call.
         _has_renamed(self.reply.DESCRIPTOR)
 
@@ -71,9 +80,16 @@ class Method:
 
     def topic(self, key):
         """The topic of the messages with this key."""
+        if self.runs_in_steps:
+            raise TypeError(f"{self.short} is not a subscription, which has the fields `string after` and `string position`")
         if not self.is_stream:
             raise TypeError(f"{self.short} does not stream its replies")
         return self.path + "/" + key
+
+
+def _has_string(kind: Any, name: str) -> bool:
+    field = kind.DESCRIPTOR.fields_by_name.get(name)
+    return bool(field) and field.type == field.TYPE_STRING and not field.is_repeated
 
 
 def _host_messages(**messages):
@@ -103,9 +119,12 @@ _OF_THE_HOST = _host_messages(
     Response="status UINT32, headers Header repeated, body BYTES",
     Error="code UINT32, message STRING, may_have_arrived BOOL",
     Result="id UINT64, handler STRING, value BYTES, failures UINT32, response Response oneof, reply BYTES oneof, failure Error oneof",
+    StreamStep="method STRING, kind UINT32, message BYTES, cursor BYTES",
+    StreamStepResult="messages BYTES repeated, cursor BYTES, polls BOOL, finishes BOOL",
+    ErrorInfo="reason STRING, domain STRING",
 )
 
-#: What the function of a streaming method returns: `telegraft.v1.TopicSelection`.
+#: What the function of a subscription returns: `telegraft.v1.TopicSelection`.
 Selection = _OF_THE_HOST["Selection"]
 
 #: The request and the reply of a drop.
@@ -116,6 +135,13 @@ Alarm = _OF_THE_HOST["Alarm"]
 
 #: How a call has ended: `telegraft.v1.CallResult`.
 Result = _OF_THE_HOST["Result"]
+
+#: The request and the reply of a stream's step, as in the package `telegraft.v1`.
+StreamStep = _OF_THE_HOST["StreamStep"]
+StreamStepResult = _OF_THE_HOST["StreamStepResult"]
+
+#: The first fields of `google.rpc.ErrorInfo`.
+ErrorInfo = _OF_THE_HOST["ErrorInfo"]
 
 
 def message_class(name: str) -> Any:

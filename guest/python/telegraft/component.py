@@ -24,6 +24,10 @@ from .calls import writes
 with contextlib.suppress(ImportError):
     from wit_world.imports import files
 
+# Only in the world of a module that imports `telegraft.replies` or `telegraft.continuity`.
+with contextlib.suppress(ImportError):
+    from wit_world.imports import continuity, replies
+
 _ERROR_KINDS = {
     store.Error_Constraint: "constraint",
     store.Error_Invalid: "invalid",
@@ -132,6 +136,16 @@ class HostStore(Store):
             return [found.id, found.name, found.content_type, found.size, found.sha256, found.uploader]
         return [found] if found else []
 
+    def use_replies(self, function: str, *arguments: object) -> None:
+        if function == "set_status":
+            code, details = arguments
+            replies.set_status(code, [replies.Detail(_text(type_url), bytes(value)) for type_url, value in details])
+        else:
+            getattr(replies, function)(*arguments)
+
+    def use_continuity(self, function: str) -> int:
+        return getattr(continuity, function)()
+
     def send_request(self, request, callback):
         headers = [calls.Header(*header) for header in request.headers]
         retry = calls.Retry(*request.retry[:-1], list(request.retry.statuses))
@@ -198,7 +212,7 @@ def _answer_with(answer, context, *arguments, is_read=False):
     try:
         return answer(HostStore(), context, *arguments)
     except Failure as failure:
-        code = types.FailureCode[failure.code]
+        code = types.FailureCode[failure._hand_over(HostStore())]
         raise componentize_py_types.Err(types.Failure(code, _text(failure.message))) from None
     finally:
         for output in _OUTPUTS:
@@ -239,6 +253,7 @@ def _rehearse(module):
     messages = [message for method in module._methods for message in (method.request, method.reply)]
     messages += [message for write in writes.values() for message in (write.request, write.reply)]
     messages += [codec.Result] if module.result_handlers else []
+    messages += [codec.StreamStep, codec.StreamStepResult] if module._streams else []
     snapshot.use_messages(message.DESCRIPTOR for message in (codec.Alarm, codec.Selection, *messages))
     _reporter.watch([handler, *module.functions()])
     module.tracker = _reporter

@@ -11,6 +11,7 @@ from .connection import Connection, ConnectionSettings
 from .http import HostRequest
 from .pending import Pending, PendingRequest, PendingWrite
 from .process import Database
+from .wishes import Wishes
 
 #: An alarm that has not fired, or only with failures. `due_us` is the time of the next attempt, or None if it is parked.
 #: `failure` is the `Failure` of the last attempt.
@@ -33,6 +34,10 @@ class MemoryStore(Store):
         self.emitted: list[tuple[str, str, bytes | str]] = []
         #: The calls of the current entry.
         self.made: list[Pending] = []
+        #: What the running call has asked of `telegraft.replies`; None outside of calls.
+        self.wishes: Wishes | None = None
+        #: What `telegraft.continuity` returns, by the names of its functions.
+        self.continuity = {"serving_since_us": 0, "generation": 0}
         self._time_us = 0
         self._connection_settings = ConnectionSettings()
         # Whether the module runs. A test's own statements have higher limits, and may use what is denied to modules.
@@ -102,6 +107,14 @@ class MemoryStore(Store):
 
     def use_file(self, function: str, file_id: str, *more: bool) -> list[Any]:
         return self._ask(f"{function}-file", file_id, *more)
+
+    def use_replies(self, function: str, *arguments: Any) -> None:
+        if self.wishes is None:
+            raise RuntimeError("telegraft.replies works only in a call that a `Machine` makes")
+        getattr(self.wishes, function)(*arguments)
+
+    def use_continuity(self, function: str) -> int:
+        return self.continuity[function]
 
     def send_request(self, request: HostRequest, callback: HostCallback | None) -> None:
         headers = [part for header in request.headers for part in header]

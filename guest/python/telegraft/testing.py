@@ -15,12 +15,28 @@ import time
 import uuid
 import zlib
 
-from . import ON_ALARM, ON_RESULT, RECHECK, Caller, Context, Failure, calls, codec, entry
+from . import ON_ALARM, ON_RESULT, ON_STREAM, RECHECK, Caller, Context, Failure, calls, codec, entry
 from .native import MemoryStore, PendingAlarm
 from .network import Network
+from .open_calls import OpenStream, StillWaiting, WaitingCall
 from .pending import PendingRequest, PendingWrite, failed, responded
+from .replies import Status
+from .wishes import Wishes
 
-__all__ = ["Event", "Machine", "MemoryStore", "Network", "PendingAlarm", "PendingRequest", "PendingWrite", "Subscriber", "module_of"]
+__all__ = [
+    "Event",
+    "Machine",
+    "MemoryStore",
+    "Network",
+    "OpenStream",
+    "PendingAlarm",
+    "PendingRequest",
+    "PendingWrite",
+    "StillWaiting",
+    "Subscriber",
+    "WaitingCall",
+    "module_of",
+]
 
 #: An event that a write has emitted. Its position is the index of the entry and its number within that: "12.0".
 Event = collections.namedtuple("Event", "position topic payload")
@@ -102,7 +118,10 @@ class Machine:
         self.index = 0
         self.time_us = 1_700_000_000_000_000
         self._emitted = []
+        self._waiting_calls = []
+        self._streams = []
         self.store = store or MemoryStore()
+        self.store.continuity["serving_since_us"] = self.time_us
         for name, value in (settings or {}).items():
             self.set(name, value)
         if store is None:
@@ -139,24 +158,100 @@ class Machine:
         return self
 
     def apply(self, method, /, **fields):
-        """Applies one command, named as in the .proto ("CreatePoll"); the reply is a message. Raises `Failure`."""
-        return self._write(lambda: self._call(self.module.apply, method, fields, self.caller))
+        """Applies one command, named as in the .proto ("CreatePoll"); the reply is a message. Raises `Failure`, or
+        `StillWaiting` if the command has been applied, and the read that answers it waits."""
+        return self._begin(self._unary(method), fields, is_read=False).result()
 
     def read(self, method, /, **fields):
         """Answers one query; otherwise as `apply`."""
-        return self._read(method, fields, self.caller)
+        found = self._unary(method)
+        if found.is_stream:
+            return self._select(found, fields, self.caller)
+        return self._begin(found, fields, is_read=True).result()
 
-    def _read(self, method, fields, caller):
+    def start(self, method, /, **fields):
+        """Makes a command or a query that may wait, and returns a `WaitingCall`. Its read runs again after each entry, until it
+        has an answer. Raises `Failure` if the call fails at once."""
+        found = self._unary(method)
+        if found.is_stream:
+            raise TypeError(f"{found.short} is a subscription: use `subscribe`")
+        call = self._begin(found, fields, found.is_query)
+        if call.is_waiting():
+            self._waiting_calls.append(call)
+        return call
+
+    def open(self, method, /, **fields):
+        """Calls a streaming method that is not a subscription, and returns an `OpenStream`. The fields are those of the request. If
+        the method streams its requests, leave them out, and use the stream's `send`."""
+        found = self.module.method(method)
+        if not found.runs_in_steps:
+            raise TypeError(f"{found.short} does not run in steps: use `{'subscribe' if found.is_stream else 'start'}`")
+        stream = OpenStream(found, functools.partial(self._step, self.caller), lambda: self.index)
+        self._streams = [*(other for other in self._streams if not other.has_ended()), stream]
+        if fields or not found.streams_requests:
+            stream.send(**fields)
+        return stream
+
+    def outage(self, seconds):
+        """Lets time pass in which the machine is down, and resumes its service. Waiting calls and streams end with UNAVAILABLE. The
+        alarms that have become due fire late, in the next `advance`."""
+        for call in (*self._waiting_calls, *(stream for stream in self._streams if not stream.has_ended())):
+            call.interrupt(Status("UNAVAILABLE", "the host has stopped"))
+        self._waiting_calls = []
+        self._streams = []
+        self.index += 1
+        self.time_us += max(round(seconds * 1_000_000), 1_000)
+        self.store.continuity["serving_since_us"] = self.time_us
+
+    def restore(self):
+        """Restores the machine from a backup that has all of its data: a short `outage`, after which the generation is higher."""
+        self.outage(0)
+        continuity = self.store.continuity
+        continuity["generation"] = max(continuity["generation"] + 1, self.time_us // 1_000)
+
+    def _unary(self, name):
+        method = self.module.method(name)
+        if method.runs_in_steps:
+            raise TypeError(f"{method.short} is a stream: use `open`")
+        return method
+
+    def _begin(self, method, fields, is_read):
+        request = codec.encode(method.request, fields)
+        if is_read:
+            return WaitingCall(method, functools.partial(self._read, method, request, self.caller))
+        wishes = Wishes(self.module, method)
+        reply = self._write(lambda: self._call(method.path, request, self.caller, is_read=False, wishes=wishes))
+        if wishes.answering_read:
+            return WaitingCall(method, functools.partial(self._read, *wishes.answering_read, self.caller))
+        return WaitingCall(method, lambda: reply)
+
+    def _read(self, method, request, caller):
+        """The encoded reply; None if the read waits."""
+        wishes = Wishes(self.module, method)
         with self.store.calling("read", self.time_us, self._entropy()):
-            return self._call(self.module.read, method, fields, caller)
+            reply = self._call(method.path, request, caller, is_read=True, wishes=wishes)
+        return None if wishes.waits else reply
+
+    def _select(self, method, fields, caller):
+        selection = self._read(method, codec.encode(method.request, fields), caller)
+        if selection is None:
+            raise Failure("FAILED_PRECONDITION", f"{method.short} is a subscription, so it cannot wait")
+        return codec.decode(codec.Selection if method.is_stream else method.reply, selection)
+
+    def _step(self, caller, step, is_read):
+        if not is_read:
+            return self._write(lambda: self._call(ON_STREAM, step, caller, is_read=False))
+        with self.store.calling("read", self.time_us, self._entropy()):
+            return self._call(ON_STREAM, step, caller, is_read=True)
 
     def subscribe(self, method, /, **fields):
-        """Calls a streaming method, and returns a `Subscriber`. It begins after the position in the field `after`; without
+        """Calls a subscription, and returns a `Subscriber`. It begins after the position in the field `after`; without
         one, after the newest entry. Raises `Failure`."""
         index, _, number = (fields.get("after") or str(self.index)).partition(".")
         position = int(index), int(number) if number else math.inf
-        read_selection = functools.partial(self._read, method, fields, self.caller)
-        return Subscriber(self.module.method(method), read_selection, self._emitted, position)
+        found = self._unary(method)
+        read_selection = functools.partial(self._select, found, fields, self.caller)
+        return Subscriber(found, read_selection, self._emitted, position)
 
     def events(self):
         """Each `Event` of the writes that have succeeded, in their order."""
@@ -273,22 +368,28 @@ class Machine:
     def _entropy(self):
         return self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index ^ zlib.crc32(self.name.encode()) << 32
 
-    def _run(self, answer, *arguments, caller=None, is_read=False):
+    def _run(self, answer, *arguments, caller=None, is_read=False, wishes=None):
         entropy = self._entropy()
+        wishes = self.store.wishes = wishes or Wishes(self.module, None)
         entry.begin(self.index, self.time_us, entropy, is_read)
         try:
             return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
+        except Failure as failure:
+            failure._hand_over(self.store)
+            raise
         finally:
             entry.end()
+            self.store.wishes = None
+            if wishes.refusal:
+                raise wishes.refusal
 
-    def _call(self, answer, name, fields, caller):
-        method = self.module.method(name)
-        request = codec.encode(method.request, fields)
-        reply = codec.Selection if method.is_stream else method.reply
-        encoded, most = self._run(answer, method.path, request, caller=caller, is_read=method.is_query), self.store.limits["reply_bytes"]
+    def _call(self, path, request, caller, is_read, wishes=None):
+        answer = self.module.read if is_read else self.module.apply
+        encoded = self._run(answer, path, request, caller=caller, is_read=is_read, wishes=wishes)
+        most = self.store.limits["reply_bytes"]
         if len(encoded) > most:
             raise Failure("RESOURCE_EXHAUSTED", f"the reply has {len(encoded)} bytes, over the limit reply_bytes of {most}")
-        return codec.decode(reply, encoded)
+        return encoded
 
     def _enter(self, kind, run):
         """Runs an entry, and keeps its events and calls if it succeeds."""
@@ -297,6 +398,9 @@ class Machine:
         self._emitted += [((self.index, number), *emitted) for number, emitted in enumerate(self.store.emitted)]
         for call in self.store.made:
             self._keep(call)
+        for call in self._waiting_calls:
+            call.read_again()
+        self._waiting_calls = [call for call in self._waiting_calls if call.is_waiting()]
         return reply
 
 

@@ -63,6 +63,9 @@ const WORLD: &str = "generated/world";
 const NOTES: &str = "generated/notes";
 const FAILURE: &str = "generated/failure";
 
+/// The worlds of a module that imports `telegraft.replies` or `telegraft.continuity`.
+const FULL_WORLDS: [&str; 2] = ["full-state-machine", "reversible-full-state-machine"];
+
 /// The minor versions of glibc that wheels are built for. Their native code is removed, so any of them will do.
 const GLIBC_MINORS: RangeInclusive<u32> = 17..=42;
 
@@ -138,7 +141,7 @@ fn build_component(
     componentize(project, guessed_world, generated, out, say)?;
     let world = needed_world(generated)?;
     if world != guessed_world {
-        say("The module has gained or lost its downgrade or its files; building the component again (only this time)");
+        say("The module has gained or lost its downgrade or an import; building the component again (only this time)");
         componentize(project, world, generated, out, say)?;
     } else if has_old_library(project) && count_compiled_files(&packages)? > compiled {
         // The component contains Python's memory after the imports, and compiling the packages leaves megabytes of
@@ -147,7 +150,7 @@ fn build_component(
         componentize(project, world, generated, out, say)?;
     }
     if needed_world(generated)? != world {
-        return Err(BuildError::component(out, "it has a downgrade or files in one import, and none in another"));
+        return Err(BuildError::component(out, "its downgrade or its imports differ from one build to the next"));
     }
     Ok(())
 }
@@ -179,7 +182,8 @@ fn has_old_library(project: &Path) -> bool {
 fn needed_world(generated: &GeneratedFolder) -> Result<&'static str, BuildError> {
     let file = generated.path(WORLD);
     let world = fs::read_to_string(&file).map_err(BuildError::at(file))?;
-    Ok(component::WORLDS.into_iter().find(|known| *known == world).unwrap_or(component::world(false)))
+    let mut worlds = component::WORLDS.into_iter().chain(FULL_WORLDS);
+    Ok(worlds.find(|known| *known == world).unwrap_or(component::world(false)))
 }
 
 /// The text of a file in which the library reports to the build, such as [`NOTES`]. Empty if there is no such file.

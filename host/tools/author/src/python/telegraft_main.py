@@ -1,7 +1,7 @@
 """What componentize-py imports: the exports of the project's library, of any release.
 
-The build must name the module's world before the sources run, and only they know whether the module has a downgrade
-or files. So this file records the answer, and the build runs again if it has named another world.
+The build must name the module's world before the sources run, and only they know whether the module has a downgrade,
+and which imports it needs. So this file records the answer, and the build runs again if it has named another world.
 """
 
 import importlib
@@ -17,6 +17,13 @@ component = importlib.import_module("telegraft.component")
 Machine = component.Machine
 Downgrade = getattr(component, "Downgrade", object)
 
+# A component imports all of its world, and each further interface needs a higher feature level.
+if "telegraft.replies" in sys.modules or "telegraft.continuity" in sys.modules:
+    world = "full-state-machine"
+elif "telegraft.files" in sys.modules:
+    world = "state-machine-with-files"
+else:
+    world = "state-machine"
+
 with open(f"{os.path.dirname(__file__)}/world", "w", encoding="utf-8") as file:
-    file.write("state-machine" if Downgrade is object else "reversible-state-machine")
-    file.write("-with-files" if "telegraft.files" in sys.modules else "")
+    file.write(world if Downgrade is object else f"reversible-{world}")
