@@ -60,6 +60,7 @@ impl Cluster {
     /// The first rule that is violated.
     pub fn check(&mut self) -> Result<(), Failure> {
         self.stop_random_events();
+        self.cancel_calls();
         self.add_to_story(|| "all faults end, and the cluster becomes idle".to_owned());
         self.machines
             .iter_mut()

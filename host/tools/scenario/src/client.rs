@@ -65,6 +65,10 @@ pub(crate) struct Client {
     /// The host that the client takes for the leader; 0 if it knows none.
     pub leader: NodeId,
     pub current: Option<ActiveRequest>,
+    /// Whether the client belongs to an open call. Its requests then have no time limit.
+    pub has_open_call: bool,
+    /// The reply that the client's open call has not taken yet.
+    pub held_answer: Option<Answer>,
 }
 
 /// A request that has no reply yet.
@@ -81,12 +85,14 @@ pub(crate) struct ActiveRequest {
     pub pausing: bool,
     /// Whether the story already says that the client must try again later.
     pub told_to_wait: bool,
+    /// If the module lets the call wait: the newest index at which it has no answer. 0 if its read has yet to run.
+    pub waits_at: Option<Index>,
 }
 
 impl Client {
     pub fn new(number: usize) -> Self {
         let name = if number == 0 { "operator".to_owned() } else { format!("client-{number}") };
-        Client { name, requests: 0, attempt: 0, leader: 0, current: None }
+        Client { name, requests: 0, attempt: 0, leader: 0, current: None, has_open_call: false, held_answer: None }
     }
 }
 

@@ -22,6 +22,7 @@ use crate::{
     event::{Chaos, Event, Host, RESTART},
     failure::Failure,
     machine::{FIRST, MAIN, Machine, MachineSpec},
+    open_call::OpenCall,
     outgoing::{Environment, OutgoingCalls},
     service::{Method, Module},
     tally::{Story, Tally},
@@ -112,6 +113,8 @@ pub struct Cluster {
     pub(crate) tally: Tally,
     /// The streams of a scenario, by their names.
     pub(crate) streams: BTreeMap<String, Stream>,
+    /// The calls that a scenario has opened with `as`, by their names.
+    pub(crate) open_calls: BTreeMap<String, OpenCall>,
     due_timers: Vec<u64>,
     pub(crate) chaos: Chaos,
     pub(crate) event_rng: Rng,
@@ -161,6 +164,7 @@ impl Cluster {
             story: Story(setup.story.then(Vec::new)),
             tally: Tally::default(),
             streams: BTreeMap::new(),
+            open_calls: BTreeMap::new(),
             due_timers: Vec::new(),
             chaos: Chaos::NONE,
             event_rng: Rng::with_seed(seed ^ 0x0c4a_2ce5),
@@ -349,6 +353,7 @@ impl Cluster {
         let now = machine.world.now();
         self.machines.iter_mut().for_each(|machine| machine.world.idle_until(now));
         self.process_notices()?;
+        self.run_open_calls()?;
         self.send_calls()
     }
 

@@ -29,7 +29,7 @@ pub enum Failure {
         /// How long the request was retried, in simulated time.
         within: Duration,
     },
-    /// The modules' calls do not come to an end.
+    /// The modules' calls, or a call that waits, do not come to an end.
     #[error("{0}")]
     Unsettled(String),
     /// A rule was violated that must hold for every module, whatever happens to the cluster.
@@ -88,7 +88,7 @@ fn describe(violation: &Violation) -> String {
 }
 
 /// All codes with which a module or a machine can refuse a call, with their gRPC names.
-const CODES: [(Code, &str); 12] = [
+const CODES: [(Code, &str); 16] = [
     (Code::InvalidArgument, "INVALID_ARGUMENT"),
     (Code::NotFound, "NOT_FOUND"),
     (Code::AlreadyExists, "ALREADY_EXISTS"),
@@ -101,19 +101,15 @@ const CODES: [(Code, &str); 12] = [
     (Code::Internal, "INTERNAL"),
     (Code::DataLoss, "DATA_LOSS"),
     (Code::Unauthenticated, "UNAUTHENTICATED"),
+    (Code::Cancelled, "CANCELLED"),
+    (Code::Unknown, "UNKNOWN"),
+    (Code::DeadlineExceeded, "DEADLINE_EXCEEDED"),
+    (Code::Unavailable, "UNAVAILABLE"),
 ];
-
-/// The codes that only hosts give to a module's calls.
-const CODES_OF_CALLS: [(u32, &str); 3] = [(1, "CANCELLED"), (4, "DEADLINE_EXCEEDED"), (14, "UNAVAILABLE")];
 
 /// The number of the code with this name, for the failure of a module's call. The error lists all names.
 pub(crate) fn call_error_code(name: &str) -> Result<u32, String> {
-    match CODES_OF_CALLS.iter().find(|(_, known)| *known == name) {
-        Some((code, _)) => Ok(*code),
-        None => parse_code(name)
-            .map(|code| code as u32)
-            .map_err(|codes| format!("{codes}, {}", CODES_OF_CALLS.map(|(_, name)| name).join(", "))),
-    }
+    parse_code(name).map(|code| code as u32)
 }
 
 /// The name of a code as gRPC spells it.

@@ -97,6 +97,24 @@
 //! - **`advance-time`** sets all clocks forward, from one alarm to the next, and ends when all alarms up to its end
 //!   have fired. It needs a majority of the hosts for that. Alarms also fire while other steps let simulated time pass.
 //!
+//! # Calls that stay open
+//!
+//! ```toml
+//! [[step]]
+//! call = "KeepAlive"                 # a call that may wait, or a stream that is not a subscription
+//! as = "lease"
+//!
+//! [[step]]
+//! send = "lease"                     # only if the method streams its requests
+//! request = { lock = "a", owner = "ada" }
+//! end = true                         # the client's last message
+//!
+//! [[step]]
+//! receive = "lease"                  # the reply of a unary call is its only message
+//! expect = [{}]
+//! end = true                         # the call must have ended; with false, it must still be open
+//! ```
+//!
 //! # Several machines, and their calls
 //!
 //! ```toml
@@ -157,12 +175,14 @@
 //! | `outgoing.rs`, `sending.rs` | the modules' calls that are under way; how they travel |
 //! | `servers.rs`, `pending.rs` | HTTP servers; what steps see of calls, and their answers by hand |
 //! | `streams.rs`, `time.rs` | subscriptions; letting time pass for alarms and calls |
+//! | `open_call.rs`, `background.rs` | a call or a stream that stays open; how these run beside the steps |
 //! | `check.rs` | what must hold for every module |
 //! | `service.rs`, `matching.rs`, `template.rs` | JSON and protobuf; expectations; variables |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod background;
 mod caller;
 mod check;
 mod client;
@@ -173,6 +193,7 @@ mod file;
 mod inject;
 mod machine;
 mod matching;
+mod open_call;
 mod outgoing;
 mod pending;
 mod play;

@@ -134,6 +134,23 @@ impl Machine {
         }
     }
 
+    /// The method with this name, of the newest module that has one. The failure lists the methods.
+    pub fn find_method(&self, name: &str) -> Result<&Method, Failure> {
+        self.newest_method(name).ok_or_else(|| {
+            let listing = self.modules.last().map(Module::describe_methods).unwrap_or_default();
+            Failure::bad_call(format!("the module does not have exactly one method {name:?}; {listing}"))
+        })
+    }
+
+    /// Whether this is the name of a method without any stream.
+    pub fn has_unary_method(&self, name: &str) -> bool {
+        self.newest_method(name).is_some_and(|method| !method.streams_requests && !method.streams_replies)
+    }
+
+    fn newest_method(&self, name: &str) -> Option<&Method> {
+        self.modules.iter().rev().find_map(|module| module.method(name))
+    }
+
     /// Encodes a request for the newest module that has a method with this name. The method decides whether it is a
     /// write or a linearizable read. With `local`, it is a read of that host's state.
     pub fn prepare_request(
@@ -143,10 +160,11 @@ impl Machine {
         caller: Option<Caller>,
         local: Option<Host>,
     ) -> Result<(Method, ClientRequest), Failure> {
-        let Some(method) = self.modules.iter().rev().find_map(|module| module.method(name)) else {
-            let listing = self.modules.last().map(Module::describe_methods).unwrap_or_default();
-            return Err(Failure::bad_call(format!("the module does not have exactly one method {name:?}; {listing}")));
-        };
+        let method = self.find_method(name)?;
+        if method.runs_in_steps() {
+            let advice = "open it in a scenario's file, by a call with as";
+            return Err(Failure::bad_call(format!("{} has a stream: {advice}", method.name)));
+        }
         let payload = method.encode(request)?;
         let caller = if method.answers_route() {
             Some(Caller { route: Some(Default::default()), ..caller.unwrap_or_default() })
@@ -157,13 +175,13 @@ impl Machine {
             Some(_) if !method.query => {
                 return Err(Failure::bad_call(format!("{} is a write: use a call, not a read", method.name)));
             }
-            Some(host) => {
+            Some(host) if !method.is_linearizable => {
                 ClientRequest::Local(host, Box::new(ModuleRead { method: method.name.clone(), payload, caller }))
             }
-            None if method.query => {
+            _ if method.query => {
                 ClientRequest::Linearizable(Box::new(ModuleRead { method: method.name.clone(), payload, caller }))
             }
-            None => {
+            _ => {
                 let call = Call { method: method.name.clone(), payload };
                 ClientRequest::Write(method.name.clone(), Body::Call(call), caller.map(Box::new))
             }

@@ -8,7 +8,7 @@ use std::{
 
 use serde_json::Value;
 use telegraft_ports::Rejection;
-use telegraft_proto::internal::command::Body;
+use telegraft_proto::internal::{Caller, command::Body};
 use telegraft_sim::{judge::Violation, panics::catch_panic, settings::Micros, trace::Digest};
 
 use crate::{
@@ -20,8 +20,8 @@ use crate::{
     matching::{difference_at, find},
     pending::CallWait,
     scenario::{
-        Action, ActionKind, Branch, CallAction, CallSelection, Expectation, ManualAnswer, Mismatch, ReceiveAction,
-        Scenario, Step, StepFailure,
+        Action, ActionKind, Branch, CallAction, CallSelection, Expectation, ManualAnswer, Mismatch, OpenAction,
+        ReceiveAction, Scenario, SendAction, Step, StepFailure,
     },
     service::{Method, Module},
     streams::{MessageWait, POLL_INTERVAL},
@@ -81,6 +81,9 @@ enum TaskState<'a> {
         expect: &'a Expectation,
         rest: VecDeque<(String, Body)>,
     },
+    /// The client waits, since this time, until the module has handled what it has sent in the open call with this
+    /// name.
+    Delivering(String, Micros),
     /// The client waits for the messages of a stream.
     Receiving(&'a ReceiveAction, MessageWait),
     /// The client waits until the time has advanced.
@@ -125,6 +128,9 @@ impl Scenario {
 
     fn play_steps(&self, seed: u64, cluster: &mut Cluster) -> Result<(), StepFailure> {
         let mut variables = Variables::from([("seed".to_owned(), Value::from(seed))]);
+        // Open calls get the clients after those of the branches.
+        let count_clients = |step: &Step| step.branches.iter().map(|branch| branch.clients as usize).sum::<usize>();
+        cluster.create_clients(self.steps.iter().map(count_clients).max().unwrap_or_default());
         for step in &self.steps {
             self.play_step(cluster, step, &mut variables)?;
         }
@@ -209,8 +215,7 @@ impl Scenario {
             ActionKind::Call(asking) => {
                 let request =
                     fill(&asking.request, &task.variables).map_err(|what| failed(&Failure::bad_call(what)))?;
-                let caller = asking.caller.as_ref().map(|who| caller::parse_caller(&fill(who, &task.variables)?));
-                let caller = caller.transpose().map_err(|what| failed(&Failure::bad_call(what)))?.flatten();
+                let caller = task.caller(asking.caller.as_ref()).map_err(|failure| failed(&failure))?;
                 let prepared =
                     cluster.machines[machine].prepare_request(&asking.method, &request, caller, asking.local);
                 let (method, ask) = prepared.map_err(|failure| failed(&failure))?;
@@ -219,6 +224,16 @@ impl Scenario {
                 }
                 cluster.begin_request(task.client, machine, ask.clone()).map_err(|failure| failed(&failure))?;
                 task.state = TaskState::AwaitingReply { asking, method, ask: Box::new(ask), since: cluster.now() };
+            }
+            ActionKind::Open(open) => {
+                let name = task.open_call(cluster, open).map_err(|failure| failed(&failure))?;
+                let since = cluster.now();
+                task.poll(cluster, TaskState::Delivering(name, since))?;
+            }
+            ActionKind::Send(send) => {
+                let name = task.send_message(cluster, send).map_err(|failure| failed(&failure))?;
+                let since = cluster.now();
+                task.poll(cluster, TaskState::Delivering(name, since))?;
             }
             ActionKind::Event(event) => {
                 cluster.inject_for(machine, event).map_err(|failure| failed(&failure))?;
@@ -282,6 +297,7 @@ impl Scenario {
                     Some(name) => task.stream_name(name).and_then(|name| {
                         let stream =
                             cluster.open_stream(machine, method.clone(), ClientRequest::clone(&ask), answer)?;
+                        cluster.cancel_call(&name);
                         cluster.streams.insert(name, stream);
                         Ok(Value::from("a stream"))
                     }),
@@ -342,12 +358,42 @@ impl<'a> Task<'a> {
         self.action().map_or(FIRST, |action| action.machine)
     }
 
+    /// The caller that a step names, with this task's variables.
+    fn caller(&self, who: Option<&Value>) -> Result<Option<Caller>, Failure> {
+        let Some(who) = self.fill_in(who)? else { return Ok(None) };
+        caller::parse_caller(&who).map_err(Failure::bad_call)
+    }
+
+    /// Replaces the variables in a value, if there is one.
+    fn fill_in(&self, value: Option<&Value>) -> Result<Option<Value>, Failure> {
+        value.map(|value| fill(value, &self.variables)).transpose().map_err(Failure::bad_call)
+    }
+
+    /// Opens a call, and returns its name.
+    fn open_call(&self, cluster: &mut Cluster, open: &OpenAction) -> Result<String, Failure> {
+        let name = self.stream_name(&open.name)?;
+        let request = self.fill_in(open.request.as_ref())?;
+        let caller = self.caller(open.caller.as_ref())?;
+        cluster.open_call(&name, self.machine(), &open.method, request, caller)?;
+        Ok(name)
+    }
+
+    /// Sends in a stream, and returns its name.
+    fn send_message(&self, cluster: &mut Cluster, send: &SendAction) -> Result<String, Failure> {
+        let name = self.stream_name(&send.stream)?;
+        cluster.send_in_stream(&name, self.fill_in(send.request.as_ref())?, send.ends)?;
+        Ok(name)
+    }
+
     /// Checks whether the wait that `state` describes is over: the messages or the calls have come, or the time has
     /// advanced. If not, the task stays in that state, and a timer calls this again.
     fn poll(&mut self, cluster: &mut Cluster, mut state: TaskState<'a>) -> Result<(), StepFailure> {
         let is_over = match &mut state {
             TaskState::AdvancingTime(advance) => {
                 cluster.continue_advance(advance).map_err(|it| step_failure(self.action(), &it))?
+            }
+            TaskState::Delivering(name, since) => {
+                cluster.has_delivered(name, *since).map_err(|it| step_failure(self.action(), &it))?
             }
             TaskState::Receiving(receive, receiving) => self.check_messages(cluster, receive, receiving)?,
             TaskState::AwaitingCalls(looking, None, waiting) => self.check_requests(cluster, looking, waiting)?,
@@ -373,21 +419,30 @@ impl<'a> Task<'a> {
         receive: &ReceiveAction,
         receiving: &MessageWait,
     ) -> Result<bool, StepFailure> {
-        let messages = self.stream_name(&receive.stream).and_then(|name| {
-            let unknown = || Failure::bad_call(format!("there is no stream {name:?} at that point"));
-            let mut stream = cluster.streams.remove(&name).ok_or_else(unknown)?;
-            let messages = cluster.take_messages(&mut stream, receiving);
-            cluster.streams.insert(name, stream);
-            messages
-        });
-        let Some(messages) = messages.transpose() else { return Ok(false) };
         let action = self.action();
+        let name = self.stream_name(&receive.stream).map_err(|failure| step_failure(action, &failure))?;
+        let messages = if let Some(mut stream) = cluster.streams.remove(&name) {
+            let messages = cluster.take_messages(&mut stream, receiving);
+            cluster.streams.insert(name.clone(), stream);
+            messages
+        } else {
+            let awaits_end = receive.ends == Some(true) || matches!(receive.expect, Expectation::Rejection { .. });
+            cluster.take_replies(&name, receiving, awaits_end)
+        };
+        let Some(messages) = messages.transpose() else { return Ok(false) };
         let answer = self.separate_rejection(messages.map(Value::from))?;
         let expect = receive
             .expect
             .with_variables(&self.variables)
             .map_err(|what| step_failure(action, &Failure::bad_call(what)))?;
         expect.check(&answer).map_err(|why| not_as_expected(action, why))?;
+        let has_ended = answer.is_err() || cluster.has_call_ended(&name);
+        if receive.ends == Some(!has_ended) {
+            let what = if has_ended { "it has ended" } else { "it is still open" }.to_owned();
+            let mismatch =
+                Mismatch { what, expected: format!("end = {}", !has_ended), actual: format!("end = {has_ended}") };
+            return Err(not_as_expected(action, mismatch));
+        }
         self.save(&receive.save, &answer).map(|()| true)
     }
 
@@ -493,6 +548,8 @@ impl Action {
         match &self.kind {
             ActionKind::Call(asking) if asking.local.is_some() => format!("read {} (local)", asking.method),
             ActionKind::Call(asking) if asking.stream.is_some() => format!("subscribe {}", asking.method),
+            ActionKind::Open(open) => format!("call {} as {}", open.method, open.name),
+            ActionKind::Send(send) => format!("send {}", send.stream),
             ActionKind::Receive(receive) => format!("receive {}", receive.stream),
             ActionKind::AdvanceTime(_) => "event advance-time".to_owned(),
             ActionKind::Call(asking) => format!("call {}", asking.method),

@@ -1,11 +1,13 @@
 //! The requests of a simulated cluster's clients: which host they ask, when they retry, and when they have their reply.
-//! Every write has a session, so that it can be sent as often as necessary.
+//! Every write has a session, so that it can be sent as often as necessary. A call that the module lets wait is read
+//! again after each new entry.
 
-use telegraft_ports::Outcome;
+use bytes::Bytes;
+use telegraft_ports::{Cause, Outcome};
 use telegraft_proto::internal::Command;
 use telegraft_raft::Index;
 use telegraft_sim::{
-    clients::{Consistency, Reply, Request, outcome_hash},
+    clients::{Consistency, ModuleRead, Reply, Request, outcome_hash},
     settings::Micros,
 };
 
@@ -17,13 +19,36 @@ use crate::{
 
 /// Number of bits in a timer's token that hold the attempt.
 const ATTEMPT_BITS: u32 = 40;
+/// Interval at which a call that waits looks for new entries, in simulated microseconds.
+const WAIT_INTERVAL_US: Micros = 10_000;
 
 impl Cluster {
     /// Starts a request of a client, which must be idle, to the machine with this number.
     pub(crate) fn begin_request(&mut self, number: usize, machine: usize, ask: ClientRequest) -> Result<(), Failure> {
-        while self.clients.len() <= number {
+        self.assign_request(number, machine, ask);
+        self.tally.calls += u64::from(number > 0);
+        if number > 0 {
+            self.schedule_random_events(machine);
+        }
+        self.send_attempt(number)
+    }
+
+    /// Starts a stream's poll. It meets no random events of its own: they would cause entries, and so further polls.
+    pub(crate) fn begin_poll(&mut self, number: usize, machine: usize, ask: ClientRequest) -> Result<(), Failure> {
+        self.assign_request(number, machine, ask);
+        self.send_attempt(number)
+    }
+
+    /// Creates the clients up to this number that do not exist yet.
+    pub(crate) fn create_clients(&mut self, last_number: usize) {
+        while self.clients.len() <= last_number {
             self.clients.push(Client::new(self.clients.len()));
         }
+    }
+
+    /// Makes a request the current one of a client.
+    fn assign_request(&mut self, number: usize, machine: usize, ask: ClientRequest) {
+        self.create_clients(number);
         let begun = self.now();
         let client = &mut self.clients[number];
         let command = if let ClientRequest::Write(_, body, caller) = &ask {
@@ -46,12 +71,8 @@ impl Cluster {
             tries: 0,
             pausing: false,
             told_to_wait: false,
+            waits_at: None,
         });
-        self.tally.calls += u64::from(number > 0);
-        if number > 0 {
-            self.schedule_random_events(machine);
-        }
-        self.send_attempt(number)
     }
 
     /// Sends the next attempt of a client's request, and sets the timer for a retry. Fails once the request is too old.
@@ -59,7 +80,7 @@ impl Cluster {
         let now = self.now();
         let client = &mut self.clients[number];
         let Some(current) = &mut client.current else { return Ok(()) };
-        if now - current.started_at > ANSWER_TIMEOUT_US {
+        if !client.has_open_call && now - current.started_at > ANSWER_TIMEOUT_US {
             let what = format!("{} of {}", current.request.describe(), client.name);
             let within = std::time::Duration::from_micros(ANSWER_TIMEOUT_US);
             return Err(Failure::NoAnswer { what, within });
@@ -102,6 +123,19 @@ impl Cluster {
         let Some(current) = &client.current else { return Ok(()) };
         let timer_attempt = token & ((1 << ATTEMPT_BITS) - 1);
         if client.attempt != timer_attempt {
+            return Ok(());
+        }
+        let committed = self.machines[current.machine].world.judge().commit_index();
+        if current.pausing && current.waits_at.is_some_and(|index| index >= committed) {
+            if !client.has_open_call && now - current.started_at > ANSWER_TIMEOUT_US {
+                return Err(Failure::Unsettled(format!(
+                    "{} still waits after {} simulated seconds\n  what to do: name the call with `as`, and `receive` \
+                     its answer after the step that causes it",
+                    current.request.describe(),
+                    ANSWER_TIMEOUT_US / 1_000_000
+                )));
+            }
+            self.set_client_timer(number, timer_attempt, WAIT_INTERVAL_US);
             return Ok(());
         }
         if !current.pausing {
@@ -149,8 +183,45 @@ impl Cluster {
         self.set_client_timer(number, attempt, pause_us);
     }
 
-    /// Ends a client's request, and queues its reply for the test.
+    /// Lets a client's unary call wait, if the outcome says so. A write continues as the read that it names. Returns
+    /// whether the call waits.
+    fn let_wait(&mut self, number: usize, index: Index, outcome: &Outcome) -> bool {
+        let now = self.now();
+        let Err(rejection) = outcome else { return false };
+        let client = &mut self.clients[number];
+        let Some(current) = &mut client.current else { return false };
+        if !self.machines[current.machine].has_unary_method(current.request.describe()) {
+            return false;
+        }
+        let seen_index = match (&rejection.cause, &current.request) {
+            (Cause::AnsweredByRead { method, request }, ClientRequest::Write(_, _, caller)) => {
+                let method = method.clone();
+                let payload = Bytes::copy_from_slice(request);
+                let caller = caller.as_deref().cloned();
+                current.request = ClientRequest::Linearizable(Box::new(ModuleRead { method, payload, caller }));
+                current.command = None;
+                0
+            }
+            (Cause::NotYet, ClientRequest::Local(..) | ClientRequest::Linearizable(_)) => index,
+            _ => return false,
+        };
+        current.waits_at = Some(seen_index);
+        current.pausing = true;
+        current.tries = 0;
+        self.story
+            .add_line(now, || format!("{}: waits for {} at index {index}", client.name, current.request.describe()));
+        // The timer of the answered attempt must not fire beside the new one.
+        client.attempt += 1;
+        let attempt = client.attempt;
+        self.set_client_timer(number, attempt, WAIT_INTERVAL_US);
+        true
+    }
+
+    /// Ends a client's request, and queues its reply for the test, unless the module lets the call wait.
     fn complete_request(&mut self, number: usize, index: Index, outcome: Outcome) {
+        if self.let_wait(number, index, &outcome) {
+            return;
+        }
         let now = self.now();
         let client = &mut self.clients[number];
         let Some(current) = client.current.take() else { return };
@@ -162,6 +233,11 @@ impl Cluster {
             let tries = if current.tries > 1 { format!(", asked {} times", current.tries) } else { String::new() };
             format!("{}: {} answered at index {index}{tries}: {summary}", client.name, current.request.describe())
         });
-        self.answers.push_back((number, Answer { index, outcome }));
+        let answer = Answer { index, outcome };
+        if client.has_open_call {
+            client.held_answer = Some(answer);
+        } else {
+            self.answers.push_back((number, answer));
+        }
     }
 }

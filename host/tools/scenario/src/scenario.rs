@@ -2,15 +2,16 @@
 
 use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
-use serde_json::Value;
-use telegraft_ports::{Code, Rejection, chain};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+use telegraft_ports::{Cause, Code, Rejection, chain};
 use telegraft_proto::v1::CallError;
 
 use crate::{
     event::{Chaos, Event, Host},
     failure::{Failure, code_name},
     machine::MachineSpec,
-    matching::difference,
+    matching::{difference, difference_at},
     outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
@@ -70,6 +71,8 @@ pub(crate) struct Action {
 #[derive(Clone, Debug)]
 pub(crate) enum ActionKind {
     Call(Box<CallAction>),
+    Open(Box<OpenAction>),
+    Send(Box<SendAction>),
     Event(Event),
     Upgrade { module: String, expect: Expectation },
     Wait(Duration),
@@ -109,13 +112,36 @@ pub(crate) enum ManualResult {
     Error(CallError),
 }
 
-/// A wait for the messages of a stream.
+/// The beginning of a call that stays open.
+#[derive(Clone, Debug)]
+pub(crate) struct OpenAction {
+    /// The call's name, which may have variables.
+    pub name: String,
+    pub method: String,
+    /// The request, or the first message of a stream, if the file has one.
+    pub request: Option<Value>,
+    /// Who asks, as in the file; `None` if the caller is anonymous.
+    pub caller: Option<Value>,
+}
+
+/// A client's message in a stream, the end of its messages, or both.
+#[derive(Clone, Debug)]
+pub(crate) struct SendAction {
+    /// The stream's name, which may have variables.
+    pub stream: String,
+    pub request: Option<Value>,
+    pub ends: bool,
+}
+
+/// A wait for the messages of a stream, or for the answer to an open call.
 #[derive(Clone, Debug)]
 pub(crate) struct ReceiveAction {
     /// The stream's name, which may have variables.
     pub stream: String,
     /// What is expected of the list of messages.
     pub expect: Expectation,
+    /// Whether the stream must have ended, or must still be open. `None` allows both.
+    pub ends: Option<bool>,
     /// Variables to save, with their paths in that list.
     pub save: BTreeMap<String, String>,
 }
@@ -143,10 +169,46 @@ pub(crate) struct CallAction {
 pub(crate) enum Expectation {
     /// A reply. If there is a value, the reply must match it.
     Reply(Option<Value>),
-    /// A rejection, with this code and this text in its message, if they are set.
-    Rejection { code: Option<Code>, message: Option<String> },
+    /// A rejection, with this code, this text in its message and these details, if they are set.
+    Rejection { code: Option<Code>, message: Option<String>, details: Option<ExpectedDetails> },
     /// A reply, or a rejection with one of these codes.
     ReplyOr(Vec<Code>, Option<Value>),
+}
+
+/// The details that a rejection must have.
+#[derive(Clone, Debug)]
+pub(crate) struct ExpectedDetails {
+    /// The list of the details, each as protobuf JSON with its `@type`.
+    pub list: Value,
+    /// The modules whose messages the details may be.
+    pub modules: Vec<Module>,
+}
+
+impl ExpectedDetails {
+    fn check(&self, rejection: &Rejection) -> Result<(), Mismatch> {
+        let actual: Value = match &rejection.cause {
+            Cause::ModuleStatus { details, .. } => {
+                details.iter().map(|detail| self.decode(&detail.type_url, &detail.value)).collect()
+            }
+            _ => json!([]),
+        };
+        match difference_at("details", &self.list, &actual) {
+            Some(what) => Err(Mismatch { what, expected: self.list.to_string(), actual: actual.to_string() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Converts a detail to JSON. If no module has its message, its bytes are the field `value`.
+    fn decode(&self, type_url: &str, value: &[u8]) -> Value {
+        let decoded = self.modules.iter().find_map(|module| module.decode_detail(type_url, value));
+        let mut detail = match decoded {
+            Some(fields) if fields.is_object() => fields,
+            Some(other) => json!({ "value": other }),
+            None => json!({ "value": STANDARD.encode(value) }),
+        };
+        detail["@type"] = Value::from(type_url);
+        detail
+    }
 }
 
 /// How a result differs from the expected one.
@@ -178,13 +240,15 @@ impl Expectation {
                 let expected = expected.as_ref().map_or_else(|| "a reply".to_owned(), Value::to_string);
                 Err(Mismatch { what: "it was refused".to_owned(), expected, actual })
             }
-            (Expectation::Rejection { code, message }, answer) => {
+            (Expectation::Rejection { code, message, details }, answer) => {
                 let message = message.as_deref().unwrap_or_default();
                 let has_code =
                     |rejection: &Rejection| code.is_none_or(|code| code_name(code) == code_name(rejection.code()));
                 let what = match answer {
                     Ok(_) => "it was not refused",
-                    Err(rejection) if has_code(rejection) && rejection.message().contains(message) => return Ok(()),
+                    Err(rejection) if has_code(rejection) && rejection.message().contains(message) => {
+                        return details.as_ref().map_or(Ok(()), |details| details.check(rejection));
+                    }
                     Err(_) => "it was refused with a different error",
                 };
                 let code = code.map_or("any code", code_name);

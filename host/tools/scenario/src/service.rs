@@ -10,9 +10,6 @@ use telegraft_sim::machine::wasm::shared_compiler;
 
 use crate::failure::Failure;
 
-/// The value NO_SIDE_EFFECTS of `google.protobuf.MethodOptions.IdempotencyLevel`.
-const NO_SIDE_EFFECTS: i32 = 1;
-
 /// A component that a cluster can run, with the same checks as for an upload. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Module {
@@ -32,6 +29,10 @@ pub(crate) struct Method {
     pub query: bool,
     /// Whether the method is a subscription. Its request is a read.
     pub streams: bool,
+    pub streams_requests: bool,
+    pub streams_replies: bool,
+    /// Whether the method is a read that is linearizable whatever its client asks for.
+    pub is_linearizable: bool,
     input: MessageDescriptor,
     output: MessageDescriptor,
 }
@@ -59,7 +60,21 @@ impl Module {
             Failure::unable(anyhow::Error::new(error).context(what))
         })?;
         let all = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-        let methods = all.map(|method| Method::new(&method)).collect();
+        let describe = |descriptor: MethodDescriptor| {
+            let name = format!("{}/{}", descriptor.parent_service().full_name(), descriptor.name());
+            let inspected = inspection.methods.iter().find(|method| method.name == name)?;
+            Some(Method {
+                name,
+                query: inspected.query,
+                streams: inspected.stream.is_some(),
+                streams_requests: inspected.streams_requests,
+                streams_replies: inspected.streams_replies,
+                is_linearizable: inspected.is_linearizable,
+                input: descriptor.input(),
+                output: descriptor.output(),
+            })
+        };
+        let methods = all.filter_map(describe).collect();
         Ok(Module { bytes, digest: inspection.digest, label, methods, pool })
     }
 
@@ -89,8 +104,22 @@ impl Module {
                 format!("{} has no message {name:?}; it has {}", self.label, names.join(", "))
             })
         };
-        let name = "the call".to_owned();
-        Ok(Method { name, query: false, streams: false, input: message(request)?, output: message(reply)? })
+        Ok(Method {
+            name: "the call".to_owned(),
+            query: false,
+            streams: false,
+            streams_requests: false,
+            streams_replies: false,
+            is_linearizable: false,
+            input: message(request)?,
+            output: message(reply)?,
+        })
+    }
+
+    /// Decodes a detail of a failure to JSON; `None` if it is no message of this module.
+    pub(crate) fn decode_detail(&self, type_url: &str, value: &[u8]) -> Option<Value> {
+        let message = self.pool.get_message_by_name(type_url.rsplit('/').next()?)?;
+        decode(&message, Bytes::copy_from_slice(value)).ok()
     }
 
     /// Lists the methods, one per line, for an error message.
@@ -100,6 +129,7 @@ impl Module {
         }
         let line = |method: &Method| match method {
             Method { name, streams: true, .. } => format!("\n  {name}  (stream)"),
+            Method { name, .. } if method.runs_in_steps() => format!("\n  {name}  (stream)"),
             Method { name, query: true, .. } => format!("\n  {name}  (read)"),
             Method { name, .. } => format!("\n  {name}"),
         };
@@ -108,15 +138,9 @@ impl Module {
 }
 
 impl Method {
-    fn new(method: &MethodDescriptor) -> Self {
-        let level = method.method_descriptor_proto().options.as_ref().and_then(|options| options.idempotency_level);
-        Method {
-            name: format!("{}/{}", method.parent_service().full_name(), method.name()),
-            query: level == Some(NO_SIDE_EFFECTS) || method.is_server_streaming(),
-            streams: method.is_server_streaming(),
-            input: method.input(),
-            output: method.output(),
-        }
+    /// Whether the method is a stream that the module runs step by step: any that is not a subscription.
+    pub fn runs_in_steps(&self) -> bool {
+        !self.streams && (self.streams_requests || self.streams_replies)
     }
 
     pub fn answers_route(&self) -> bool {

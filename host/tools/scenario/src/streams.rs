@@ -27,10 +27,10 @@ pub(crate) const EXPECTATION_TIMEOUT_US: Micros = 20_000_000;
 /// A wait for the messages of a stream.
 pub(crate) struct MessageWait {
     /// For each machine, the entry up to which its streams must have come.
-    through: Vec<Index>,
+    pub through: Vec<Index>,
     /// Number of messages that are expected.
-    count: usize,
-    since: Micros,
+    pub count: usize,
+    pub since: Micros,
 }
 
 impl Cluster {
@@ -43,7 +43,7 @@ impl Cluster {
         let not_local = None;
         let (method, ask) = self.machines[FIRST].prepare_request(method, &request, no_caller, not_local)?;
         if !method.streams {
-            return Err(Failure::bad_call(format!("{} has no stream: use a call", method.name)));
+            return Err(Failure::bad_call(format!("{} is not a subscription: use a call", method.name)));
         }
         self.begin_request(1, FIRST, ask.clone())?;
         let answer = self.wait_for(1)?;

@@ -122,6 +122,10 @@ impl Cluster {
         if self.machines.iter().zip(&*delivered).any(is_behind) {
             return Ok(false);
         }
+        // So must calls that wait, because the next alarm may take their answers away again.
+        if self.has_call_behind(delivered) {
+            return Ok(false);
+        }
         match (advance.jumps, advance.until_us) {
             (JUMPS_MAX, None) => return Err(self.endless_calls_failure()),
             (JUMPS_MAX, Some(_)) => {

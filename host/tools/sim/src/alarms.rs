@@ -1,9 +1,10 @@
-//! How leaders propose the entries that fire alarms and retry the results of calls, and how a driver lets time pass for
-//! them.
+//! How leaders propose the entries that fire alarms and retry the results of calls, and those that machines ask for.
+//! Also owns the nodes' clocks, which a driver sets forward.
 //!
 //! These leaders are less careful than a host's: they propose more entries than alarms are due, and in the simulator's
 //! own worlds also before any is. The machine must make that harmless.
 
+use bytes::Bytes;
 use prost::Message as _;
 use telegraft_machine::AlarmSummary;
 use telegraft_proto::internal::{Activate, Command, FireAlarm, HandleResult, Rollback, command::Body};
@@ -76,6 +77,42 @@ impl World {
         self.trace.event(&[17, self.now, by]);
         self.trace.line(self.now, || format!("all clocks jump by {by} us"));
         self.clock_offset = self.clock_offset.saturating_add(by);
+    }
+
+    /// Lets the reads of a driven world see the present time of their nodes.
+    pub(crate) fn set_read_clocks(&self) {
+        if self.external.is_some() {
+            for (node, process) in &self.processes {
+                process.machine_disk.set_read_clock(self.clock_of(*node));
+            }
+        }
+    }
+
+    /// Proposes the entries that a node's machine has asked for. An entry that resumes the service gets the node's
+    /// time, because that is what it records.
+    pub(crate) fn propose_for_machine(&mut self, node: NodeId, mut proposals: Vec<Bytes>) {
+        for proposal in &mut proposals {
+            if let Ok(mut command) = Command::decode(proposal.clone())
+                && matches!(command.body, Some(Body::ResumeService(_)))
+            {
+                self.stamp(node, &mut command);
+                *proposal = command.encode_to_vec().into();
+            }
+        }
+        self.propose(node, proposals);
+    }
+
+    /// Proposes what a machine has asked for in a commit after its last entry. In a driven world, no further entry may
+    /// come for a long time.
+    pub(crate) fn propose_after_commit(&mut self, node: NodeId) {
+        if self.external.is_none() {
+            return;
+        }
+        let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) else { return };
+        if !running.is_halted() {
+            let proposals = running.machine.take_proposals();
+            self.propose_for_machine(node, proposals);
+        }
     }
 
     /// The time that a node's clock shows, which drifts from the simulated time.

@@ -71,6 +71,7 @@ impl World {
             return violation('V', "there are no more events");
         };
         self.now = at;
+        self.set_read_clocks();
         if self.trace.events() > EVENTS_MAX {
             return violation('V', format!("more than {EVENTS_MAX} events: something loops endlessly"));
         }
@@ -112,7 +113,9 @@ impl World {
                 let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
                 self.schedule_after(period, Event::Tick(node, incarnation));
                 self.fire_alarms(node);
-                self.tick_machine(node)
+                self.tick_machine(node)?;
+                self.propose_after_commit(node);
+                Ok(())
             }
             Event::Turn(node, _) => self.turn(node),
             Event::LogDone(node, _) => self.finish_log_write(node),

@@ -309,7 +309,7 @@ impl World {
             return Ok(true);
         }
         self.send_input(node, Input::Applied(applied));
-        self.propose(node, proposals);
+        self.propose_for_machine(node, proposals);
         if is_idle {
             self.fire_alarms(node);
         }

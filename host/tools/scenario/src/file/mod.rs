@@ -27,7 +27,10 @@ use crate::{
     failure::parse_code,
     machine::{FIRST, MachineSpec},
     outgoing::Environment,
-    scenario::{Action, ActionKind, Branch, CallAction, Expectation, Mistake, ReceiveAction, Scenario, Step},
+    scenario::{
+        Action, ActionKind, Branch, CallAction, Expectation, ExpectedDetails, Mistake, OpenAction, ReceiveAction,
+        Scenario, SendAction, Step,
+    },
     service::Module,
     template::{is_name, variables_in},
     time::ADVANCE_MAX,
@@ -269,19 +272,29 @@ impl ScenarioReader<'_> {
         let line = line_of(self.text, &span);
         self.machine = self.machine_named(step.machine.as_deref()).or_else(|why| self.mistake_at(&span, why))?;
         let of_machine = &[more, &["machine"]].concat();
-        let kinds = [&step.call, &step.read, &step.subscribe, &step.receive, &step.requests, &step.answer, &step.event];
+        let kinds = [
+            &step.call,
+            &step.read,
+            &step.subscribe,
+            &step.send,
+            &step.receive,
+            &step.requests,
+            &step.answer,
+            &step.event,
+        ];
         let what = match kinds {
-            [Some(method), None, None, None, None, None, None] => {
+            [Some(method), None, None, None, None, None, None, None] => {
                 self.call_or_read(step, method, /* is_read */ false, of_machine)
             }
-            [None, Some(method), None, None, None, None, None] => {
+            [None, Some(method), None, None, None, None, None, None] => {
                 self.call_or_read(step, method, /* is_read */ true, of_machine)
             }
-            [None, None, Some(method), None, None, None, None] => self.subscribe(step, method, of_machine),
-            [None, None, None, Some(stream), None, None, None] => self.receive(step, stream, more),
-            [None, None, None, None, Some(url), None, None] => self.requests(step, url, of_machine),
-            [None, None, None, None, None, Some(to), None] => self.answer(step, to, of_machine),
-            [None, None, None, None, None, None, Some(event)] => match event.as_str() {
+            [None, None, Some(method), None, None, None, None, None] => self.subscribe(step, method, of_machine),
+            [None, None, None, Some(stream), None, None, None, None] => self.send(step, stream, more),
+            [None, None, None, None, Some(stream), None, None, None] => self.receive(step, stream, more),
+            [None, None, None, None, None, Some(url), None, None] => self.requests(step, url, of_machine),
+            [None, None, None, None, None, None, Some(to), None] => self.answer(step, to, of_machine),
+            [None, None, None, None, None, None, None, Some(event)] => match event.as_str() {
                 ADVANCE_TIME => advance_time(step, more),
                 SETTLE => step
                     .check_keys(SETTLE, &[&["event"], more].concat())
@@ -290,7 +303,7 @@ impl ScenarioReader<'_> {
                 _ => self.event(step, event, more),
             },
             _ => Err(format!(
-                "a step is one of call, read, subscribe, receive, requests, answer, event or parallel; this one has {}",
+                "a step is one of call, read, subscribe, send, receive, requests, answer, event or parallel; this one has {}",
                 if step.keys().is_empty() { "nothing".to_owned() } else { step.keys().join(", ") }
             )
             .into()),
@@ -309,11 +322,26 @@ impl ScenarioReader<'_> {
         is_read: bool,
         more: &[&str],
     ) -> Result<ActionKind, StepError> {
+        if let Some(call_name) = &step.r#as {
+            return self.open(step, name, call_name, more);
+        }
         let mut allowed = vec!["request", "caller", "expect", "expect_error", "may_fail", "save"];
         allowed.extend(if is_read { &["read", "consistency", "host", "live"][..] } else { &["call"] });
         allowed.extend(more);
         step.check_keys(if is_read { "a read" } else { "a call" }, &allowed)?;
         Ok(ActionKind::Call(Box::new(self.request(step, name)?)))
+    }
+
+    /// Reads a step `call` or `read` whose key `as` is `name`. Later steps may send to that name, and receive from it.
+    /// `more` lists further keys that are allowed.
+    fn open(&mut self, step: &RawStep, method: &str, name: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("a call with as", &[&["call", "read", "as", "request", "caller"], more].concat())
+            .map_err(|why| format!("{why}; a later step receive checks its result"))?;
+        let CallAction { method, request, caller, .. } = self.request(step, method)?;
+        self.check_known(variables_in(&Value::from(name)))?;
+        self.streams.insert(name.to_owned());
+        let request = step.request.is_some().then_some(request);
+        Ok(ActionKind::Open(Box::new(OpenAction { name: name.to_owned(), method, request, caller })))
     }
 
     /// Reads a step `subscribe`. Its stream is named by `as`, or else after the method. Unless the step expects an
@@ -331,18 +359,40 @@ impl ScenarioReader<'_> {
         Ok(ActionKind::Call(Box::new(asking)))
     }
 
-    /// Reads a step `receive`, whose `stream` an earlier step must have subscribed to. `more` lists further keys that
-    /// are allowed.
-    fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<ActionKind, StepError> {
-        step.check_keys("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
+    /// Refuses the name of a stream that no earlier step has opened.
+    fn check_stream(&self, stream: &str) -> Result<(), String> {
         let has_variables = |name: &str| !variables_in(&Value::from(name)).is_empty();
         // A name with variables is known only during the run, so it could match any other.
-        if !has_variables(stream) && !self.streams.iter().any(|known| known == stream || has_variables(known)) {
-            let known: Vec<&str> = self.streams.iter().map(String::as_str).collect();
-            let advice =
-                if known.is_empty() { "subscribe first".to_owned() } else { format!("there are {}", known.join(", ")) };
-            return Err(format!("there is no stream {stream:?} at that point; {advice}").into());
+        if has_variables(stream) || self.streams.iter().any(|known| known == stream || has_variables(known)) {
+            return Ok(());
         }
+        let known: Vec<&str> = self.streams.iter().map(String::as_str).collect();
+        let advice = if known.is_empty() {
+            "subscribe first, or name a call with as".to_owned()
+        } else {
+            format!("there are {}", known.join(", "))
+        };
+        Err(format!("there is no stream {stream:?} at that point; {advice}"))
+    }
+
+    /// Reads a step `send`. `more` lists further keys that are allowed.
+    fn send(&self, step: &RawStep, stream: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("send", &[&["send", "request", "end"], more].concat())?;
+        self.check_stream(stream)?;
+        let request = json(step.request.as_ref())?;
+        let ends = step.end == Some(true);
+        if request.is_none() && !ends {
+            return Err("send needs a request, end = true, or both".into());
+        }
+        self.check_known(request.iter().chain([&Value::from(stream)]).flat_map(variables_in))?;
+        Ok(ActionKind::Send(Box::new(SendAction { stream: stream.to_owned(), request, ends })))
+    }
+
+    /// Reads a step `receive`, whose `stream` an earlier step must have opened. `more` lists further keys that are
+    /// allowed.
+    fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<ActionKind, StepError> {
+        step.check_keys("receive", &[&["receive", "expect", "expect_error", "end", "save"], more].concat())?;
+        self.check_stream(stream)?;
         let messages = json(step.expect.as_ref())?;
         if messages.as_ref().is_some_and(|messages| !messages.is_array()) {
             return Err("receive expects a list of messages: write expect = [{ ... }], or [] for none".into());
@@ -350,7 +400,7 @@ impl ScenarioReader<'_> {
         self.check_known(messages.iter().chain([&Value::from(stream)]).flat_map(variables_in))?;
         let expect = self.expect(step, messages)?;
         let save = self.save(step, &expect)?;
-        Ok(ActionKind::Receive(Box::new(ReceiveAction { stream: stream.to_owned(), expect, save })))
+        Ok(ActionKind::Receive(Box::new(ReceiveAction { stream: stream.to_owned(), expect, ends: step.end, save })))
     }
 
     /// Reads what a call, a read or a subscription asks of the method `name`, and what it expects.
@@ -365,6 +415,11 @@ impl ScenarioReader<'_> {
             )
             .into());
         };
+        if method.runs_in_steps() && (step.r#as.is_none() || step.subscribe.is_some()) {
+            return Err(
+                format!("{} of {module} has a stream, but is no subscription: use call with as", method.name).into()
+            );
+        }
         if method.streams != step.subscribe.is_some() {
             let instead =
                 if method.streams { "has a stream: use subscribe" } else { "has no stream: use call or read" };
@@ -441,7 +496,11 @@ impl ScenarioReader<'_> {
             }
             (None, Some(raw)) => {
                 let code = raw.code.as_deref().map(parse_code).transpose()?;
-                Ok(Expectation::Rejection { code, message: raw.message.clone() })
+                let details = raw.details.as_ref().map(|details| ExpectedDetails {
+                    list: details.iter().map(toml_to_json).collect(),
+                    modules: self.active.iter().chain(self.modules.values()).cloned().collect(),
+                });
+                Ok(Expectation::Rejection { code, message: raw.message.clone(), details })
             }
             (Some(codes), None) => {
                 let names = match codes {

@@ -112,7 +112,9 @@ pub(super) struct RawStep {
     pub read: Option<String>,
     pub subscribe: Option<String>,
     pub r#as: Option<String>,
+    pub send: Option<String>,
     pub receive: Option<String>,
+    pub end: Option<bool>,
     pub by: Option<String>,
     pub request: Option<toml::Value>,
     pub caller: Option<toml::Value>,
@@ -149,6 +151,7 @@ pub(super) struct RawStep {
 pub(super) struct RawRejection {
     pub code: Option<String>,
     pub message: Option<String>,
+    pub details: Option<Vec<toml::Value>>,
 }
 
 #[derive(Deserialize)]
@@ -173,7 +176,9 @@ impl RawStep {
             ("read", self.read.is_some()),
             ("subscribe", self.subscribe.is_some()),
             ("as", self.r#as.is_some()),
+            ("send", self.send.is_some()),
             ("receive", self.receive.is_some()),
+            ("end", self.end.is_some()),
             ("by", self.by.is_some()),
             ("request", self.request.is_some()),
             ("caller", self.caller.is_some()),

@@ -5,6 +5,7 @@ mod calls;
 mod fixture;
 mod live;
 mod mistakes;
+mod open_calls;
 
 use bytes::Bytes;
 use fixture::{LATER, REMEMBERS, STUCK};

@@ -90,6 +90,9 @@ pub trait MachineDisk {
     /// Sets the name of the engine for the next processes.
     fn set_engine(&mut self, _engine: &str) {}
 
+    /// Sets the time that reads see, in microseconds since the Unix epoch. Until then, they see the newest entry's.
+    fn set_read_clock(&self, _time_us: u64) {}
+
     /// Simulates a power loss, after the machine's process has ended and its box was dropped. Of the commits that were
     /// not made durable, some of the newest are lost; `rng` decides how many. The first lost one may be partly on the
     /// disk.

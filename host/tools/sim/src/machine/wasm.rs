@@ -14,13 +14,17 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
-    sync::mpsc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+        mpsc,
+    },
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use telegraft_machine::{
-    EventRange, MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, decode_snapshot_info,
+    EventRange, MachineOptions, MachineReader, ReadClock, SnapshotFolder, SqliteMachine, decode_snapshot_info,
 };
 use telegraft_ports::{ErrorWithAdvice, Machine, MachineFault, Outcome, Queries, WaitReason};
 use telegraft_proto::internal::Caller;
@@ -48,6 +52,8 @@ pub struct WasmDisk {
     compiler: Compiler,
     folder: TempDir,
     options: MachineOptions,
+    /// What the clock of the machine's reads shows, in microseconds since the Unix epoch.
+    read_time_us: Arc<AtomicU64>,
     synced: SyncedFrames,
     /// Whether power was lost since a process last opened the files.
     lost_power: bool,
@@ -81,14 +87,17 @@ impl WasmDisk {
     /// Fails if there is no space for temporary files, or if the Wasm engine does not start.
     pub fn new() -> Result<WasmDisk, MachineFault> {
         let folder = temporary_folder().map_err(disk_fault)?;
-        let options = MachineOptions::default();
+        let read_time_us = Arc::new(AtomicU64::new(0));
+        let shown_time_us = Arc::clone(&read_time_us);
+        let read_clock = ReadClock(Arc::new(move || shown_time_us.load(Ordering::Relaxed)));
+        let options = MachineOptions { read_clock: Some(read_clock), ..MachineOptions::default() };
         let shared = shared_compiler()?;
         let compiler = if NEXT_DISK_RESTORES_INSTANCES.replace(!NEXT_DISK_RESTORES_INSTANCES.get()) {
             shared
         } else {
             shared.without_restoring()
         };
-        Ok(WasmDisk { compiler, folder, options, synced: SyncedFrames::default(), lost_power: false })
+        Ok(WasmDisk { compiler, folder, options, read_time_us, synced: SyncedFrames::default(), lost_power: false })
     }
 
     /// Reads the write-ahead log's index, and remembers how many frames are synced, because the index forgets that when
@@ -214,6 +223,10 @@ impl MachineDisk for WasmDisk {
 
     fn set_engine(&mut self, engine: &str) {
         engine.clone_into(&mut self.options.engine);
+    }
+
+    fn set_read_clock(&self, time_us: u64) {
+        self.read_time_us.store(time_us, Ordering::Relaxed);
     }
 
     fn lose_power(&mut self, rng: &mut fastrand::Rng) {
