@@ -46,7 +46,7 @@ pub struct Plan {
     /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
-    /// Draw no deferred machines, canceled revisions, rolling restarts or buckets, and check no conditions, as for a program below feature level 13
+    /// Draw no deferred machines, canceled revisions, rolling restarts, buckets or waiting calls, and check no conditions, as for a program below feature level 13
     #[arg(long)]
     pub no_deferrals: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -225,6 +225,8 @@ pub enum Operation {
     BreakBucket,
     /// Damages or removes an object of an idle machine's backups in the bucket
     DamageBackup,
+    /// Does nothing while clients wait for a lock and for jobs, renew a lease in a stream, and follow another stream
+    Queue,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -321,6 +323,7 @@ pub enum Feature {
     ReportedDamagedBackup,
     MendedBackup,
     ReportedUnfinishedRestore,
+    ResumedFollower,
 }
 
 impl Load {
@@ -364,7 +367,7 @@ impl Operation {
             O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks | O::BreakController => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
-            O::BreakBucket | O::DamageBackup => None,
+            O::BreakBucket | O::DamageBackup | O::Queue => None,
         }
     }
 
@@ -407,7 +410,7 @@ impl Operation {
     /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
-            || matches!(self, Self::SlowLinks | Self::BreakController)
+            || matches!(self, Self::SlowLinks | Self::BreakController | Self::Queue)
             || self.needs_bucket()
     }
 

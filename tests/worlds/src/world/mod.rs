@@ -46,6 +46,7 @@
 //! | `controllers.rs` | a controller that hangs or fails |
 //! | `backups.rs` | the folder or the bucket of the scheduled backups |
 //! | `diary.rs`, `bucket_faults.rs` | a machine whose restores are checked; outages of the bucket, and damage in it |
+//! | `queues.rs` | calls that wait for a lock or a job, and streams that run in steps |
 //! | `restarts.rs` | rolling restarts behind a load balancer |
 
 mod advice;
@@ -83,6 +84,7 @@ mod operations;
 mod operator;
 mod outside;
 mod overlap;
+mod queues;
 mod repairs;
 mod restarts;
 mod restores;
@@ -305,6 +307,9 @@ impl World {
         if plan.operations().into_iter().any(Operation::limits_space) {
             growth::create(&self.operator).await?;
         }
+        if plan.operations().contains(&Operation::Queue) {
+            queues::create(&self.operator).await?;
+        }
         Ok(())
     }
 
@@ -339,6 +344,7 @@ impl World {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
             Operation::MountLate => late_mount::play(episode, operator, operations, &self.idlers).await?,
             Operation::Crowd => crowd::play(episode, operator).await?,
+            Operation::Queue => queues::play(episode, operator).await?,
             Operation::Differ => differing::play(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator, outside).await?,
             Operation::Certify => {
