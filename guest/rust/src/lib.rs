@@ -90,5 +90,5 @@ pub use store::{Rows, Store};
 pub use streams::StreamStep;
 pub use streams::{ON_STREAM, Responder, StreamingMethod};
 #[cfg(feature = "sqlite")]
-pub use testing::{Event, FailedHandler, PendingAlarm, PendingCall, Subscriber, TestMachine};
+pub use testing::{Event, FailedHandler, PendingAlarm, PendingCall, StartedCall, Subscriber, TestMachine, TestStream};
 pub use uuid::Uuid;

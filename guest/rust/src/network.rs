@@ -261,7 +261,7 @@ impl TestNetwork {
         machine.wait_until(self.now_us);
         match machine.apply_as(roles.fold(Caller::of_machine(sender), Caller::with_role), method, request) {
             Ok(reply) => Outcome::Reply(reply),
-            Err(failure) => CallError::new(failure.code.into(), failure.message).into(),
+            Err(status) => CallError::new(status.code, status.message).into(),
         }
     }
 

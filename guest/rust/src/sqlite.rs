@@ -5,6 +5,7 @@ pub(crate) mod outputs;
 mod process;
 #[cfg(test)]
 mod tests;
+pub(crate) mod wishes;
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,8 +14,14 @@ use std::{
     sync::atomic::{AtomicI64, Ordering::Relaxed},
 };
 
-use self::{outputs::Outputs, process::Refusal};
-use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Output};
+use self::{
+    outputs::Outputs,
+    process::Refusal,
+    wishes::{CallKind, Wishes},
+};
+use crate::{
+    Context, Failure, Param, Rows, Store, StoreError, Value, continuity::Continuity, output::Output, replies::Wish,
+};
 
 /// A temporary database. It needs the program `telegraft`, on the PATH or in the variable TELEGRAFT_BIN.
 ///
@@ -31,7 +38,10 @@ pub struct MemoryStore {
     /// Why the store has refused an output or a request about a file in the running call. The module's functions for
     /// these return no error, so the call fails with this when it ends.
     refusal: RefCell<Option<Failure>>,
+    /// What the newest call has asked of the import `replies`.
+    pub(crate) wishes: RefCell<Wishes>,
     pub(crate) settings: BTreeMap<String, String>,
+    pub(crate) continuity: Continuity,
 }
 
 impl MemoryStore {
@@ -50,7 +60,9 @@ impl MemoryStore {
             is_next_entry_migration: Cell::new(false),
             outputs: RefCell::default(),
             refusal: RefCell::default(),
+            wishes: RefCell::default(),
             settings: BTreeMap::new(),
+            continuity: Continuity::default(),
         })
     }
 
@@ -89,6 +101,16 @@ impl MemoryStore {
     /// The call's failure, or that with which a host would end it: for a limit, or a foreign key that is violated at
     /// the end.
     pub fn entry<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
+        self.entry_of_kind(CallKind::UnaryWrite, call)
+    }
+
+    /// Like [`MemoryStore::entry`], for any kind of write.
+    pub(crate) fn entry_of_kind<T>(
+        &self,
+        kind: CallKind,
+        call: impl FnOnce(&dyn Store) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.wishes.replace(Wishes { kind, ..Wishes::default() });
         self.call(if self.is_next_entry_migration.take() { "migration" } else { "write" }, call)
     }
 
@@ -98,6 +120,16 @@ impl MemoryStore {
     ///
     /// The call's failure, or that with which a host would end it.
     pub fn read<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
+        self.read_of_kind(CallKind::UnaryRead, call)
+    }
+
+    /// Like [`MemoryStore::read`], for any kind of read.
+    pub(crate) fn read_of_kind<T>(
+        &self,
+        kind: CallKind,
+        call: impl FnOnce(&dyn Store) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.wishes.replace(Wishes { kind, ..Wishes::default() });
         self.call("read", call)
     }
 
@@ -115,6 +147,10 @@ impl MemoryStore {
         let has_succeeded = refusal.is_none() && matches!(outcome, Ok(Ok(_)));
         let end_result = self.request("end", &[Param::Integer(i64::from(has_succeeded))]);
         let outcome = outcome.unwrap_or_else(|payload| panic::resume_unwind(payload));
+        if refusal.is_some() || end_result.is_err() {
+            // The module's status is only for its own failures.
+            self.wishes.borrow_mut().status = None;
+        }
         end_result.map_err(Refusal::into_failure)?;
         refusal.map_or(outcome, Err)
     }
@@ -190,6 +226,16 @@ impl Store for MemoryStore {
             Ok(_) => self.outputs.borrow_mut().push(output),
             Err(refusal) => *self.refusal.borrow_mut() = Some(refusal.into_failure()),
         }
+    }
+
+    fn record_wish(&self, wish: Wish) {
+        if let Err(refusal) = self.wishes.borrow_mut().record(wish) {
+            self.refusal.replace(Some(refusal));
+        }
+    }
+
+    fn continuity(&self) -> Continuity {
+        self.continuity
     }
 
     fn use_file(&self, name: &str, arguments: &[Param<'_>]) -> Vec<Value> {

@@ -3,19 +3,25 @@
 
 mod calls;
 mod live;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod waiting;
 
 use std::{any::Any, marker::PhantomData, time::Duration};
 
 use prost::Message;
 
-use self::{calls::PendingCalls, live::EventsAndAlarms};
+use self::{calls::PendingCalls, live::EventsAndAlarms, waiting::WriteAnswer};
 pub use self::{
     calls::{FailedHandler, PendingCall},
     live::{Event, PendingAlarm, Subscriber},
+    streams::TestStream,
+    waiting::StartedCall,
 };
 use crate::{
     CallError, Caller, Command, Context, Downgrade, Failure, HttpResponse, MemoryStore, Module, ON_ALARM, ON_RESULT,
-    Query, Question, Stream, calls::Outcome, random::mix,
+    Query, Question, Status, Stream, calls::Outcome, random::mix, sqlite::wishes::CallKind,
 };
 
 /// The time of the first entry: 2023-11-14 22:13:20 UTC.
@@ -85,6 +91,8 @@ pub struct TestMachine<M> {
     context: Context,
     /// Time of the next entry, in microseconds since the Unix epoch.
     next_us: u64,
+    /// The time to which the test has advanced. Reads have it, unless the newest entry's is later.
+    clock_us: u64,
     live: EventsAndAlarms,
     calls: PendingCalls,
     /// Makes the entropy differ from that of other machines.
@@ -121,13 +129,15 @@ impl<M: Module> TestMachine<M> {
             store,
             context,
             next_us: START_US,
+            clock_us: START_US,
             live: EventsAndAlarms::default(),
             calls: PendingCalls::default(),
             salt: 0,
             module: PhantomData,
         };
         settings.iter().for_each(|(name, value)| machine.set_setting(name, value));
-        if let Err(failure) = machine.apply_entry(|store, context| M::init(store, context, None)) {
+        machine.store.continuity.serving_since_us = START_US;
+        if let Err(failure) = machine.without_caller(|store, context| M::init(store, context, None)) {
             panic!("the init of module {} failed on an empty store: {failure:?}", M::NAME);
         }
         machine
@@ -151,7 +161,8 @@ impl<M: Module> TestMachine<M> {
     ///
     /// # Errors
     ///
-    /// The module's failure, and INTERNAL for a reply that cannot be decoded as `Reply`.
+    /// The module's failure, and INTERNAL for a reply that cannot be decoded as `Reply`. FAILED_PRECONDITION if the
+    /// write is committed but its answer has to wait; see [`TestMachine::start_write`].
     pub fn apply<Reply: Message + Default>(&mut self, method: &str, request: &impl Message) -> Result<Reply, Failure> {
         decode(method, &self.apply_bytes(method, &request.encode_to_vec())?)
     }
@@ -162,14 +173,18 @@ impl<M: Module> TestMachine<M> {
     ///
     /// The module's failure.
     pub fn apply_bytes(&mut self, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        self.apply_entry(|store, context| M::apply(store, context, method, request))
+        match self.commit_write(method, request)? {
+            WriteAnswer::Reply(reply) => Ok(reply),
+            WriteAnswer::ByRead(read) => self.query_bytes(&read.method, &read.request),
+        }
     }
 
     /// Runs a read. `method` is the full gRPC method name.
     ///
     /// # Errors
     ///
-    /// The module's failure, and INTERNAL for a reply that cannot be decoded as `Reply`.
+    /// The module's failure, and INTERNAL for a reply that cannot be decoded as `Reply`. FAILED_PRECONDITION if the
+    /// read waits; see [`TestMachine::start_read`].
     pub fn query<Reply: Message + Default>(&self, method: &str, request: &impl Message) -> Result<Reply, Failure> {
         decode(method, &self.query_bytes(method, &request.encode_to_vec())?)
     }
@@ -180,27 +195,33 @@ impl<M: Module> TestMachine<M> {
     ///
     /// The module's failure.
     pub fn query_bytes(&self, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        self.store.begin(&self.context);
-        self.store.read(|store| M::query(store, &self.context, method, request))
+        self.read_at_once(self.context.caller.clone(), |store, context| M::query(store, context, method, request))
     }
 
     /// Calls one method as a write: `machine.command(|cx| Poll::vote(cx, request))`.
     ///
     /// # Errors
     ///
-    /// The method's failure.
+    /// The method's failure. FAILED_PRECONDITION if the write is committed and a read answers it, because the
+    /// method's result is then no reply; see [`TestMachine::apply`] and [`TestMachine::start_write`].
     pub fn command<T>(&mut self, run: impl FnOnce(&Command<'_>) -> Result<T, Failure>) -> Result<T, Failure> {
-        self.apply_entry(|store, context| run(&Command::new(store, context)))
+        let reply = self.apply_entry(CallKind::UnaryWrite, |store, context| run(&Command::new(store, context)))?;
+        match &self.store.wishes.borrow().answering_read {
+            None => Ok(reply),
+            Some(read) => Err(Failure::failed_precondition(format!(
+                "the write is committed, and {} answers it: call it with `apply` or `start_write`",
+                read.method
+            ))),
+        }
     }
 
     /// Calls one method as a read: `machine.read(|cx| Poll::get_poll(cx, request))`. Also gives access to the tables.
     ///
     /// # Errors
     ///
-    /// The method's failure.
+    /// The method's failure, and FAILED_PRECONDITION if it waits.
     pub fn read<T>(&self, run: impl FnOnce(&Query<'_>) -> Result<T, Failure>) -> Result<T, Failure> {
-        self.store.begin(&self.context);
-        self.store.read(|store| run(&Query::new(store, &self.context)))
+        self.read_at_once(self.context.caller.clone(), |store, context| run(&Query::new(store, context)))
     }
 
     /// Activates a newer version of the module.
@@ -300,7 +321,23 @@ impl<M: Module> TestMachine<M> {
             assert!(firings <= FIRINGS_MAX, "alarms keep firing; the next one is {:?}", self.live.next_due());
             self.fire(due_us);
         }
-        self.next_us = self.next_us.max(until_us);
+        self.move_clock(until_us);
+    }
+
+    /// Lets time pass while the machine takes no writes, and then resumes its service in an entry, which sets
+    /// [`Query::serving_since_us`]. The alarms that have become due fire in the next [`TestMachine::advance`]. Started
+    /// calls and streams stay open, although a host may end them.
+    pub fn simulate_outage(&mut self, time: Duration) {
+        self.move_clock(self.next_us.saturating_add(micros(time)));
+        self.store.continuity.serving_since_us = self.next_us;
+        self.begin_entry();
+    }
+
+    /// Restores a backup of the present state after an outage of this length, so that [`Query::generation`] grows.
+    pub fn simulate_restore(&mut self, time: Duration) {
+        self.simulate_outage(time);
+        let generation = &mut self.store.continuity.generation;
+        *generation = (*generation + 1).max(self.context.time_us / 1_000);
     }
 
     /// The alarms that have not fired: the earliest first, the parked ones last.
@@ -315,7 +352,7 @@ impl<M: Module> TestMachine<M> {
         self.live.events()
     }
 
-    /// Calls a streaming method: `machine.subscribe(&PollsService::WATCH, &request)`. The subscription begins after
+    /// Calls a subscription: `machine.subscribe(&PollsService::WATCH, &request)`. The subscription begins after
     /// the position in the request's field `after`; if that is empty, after the newest entry.
     ///
     /// # Errors
@@ -343,9 +380,8 @@ impl<M: Module> TestMachine<M> {
     #[track_caller]
     pub fn receive<Item: Message + Default>(&self, subscriber: &mut Subscriber<Item>) -> Vec<Item> {
         let reselect = |live::SubscribeCall { method, request, caller }: &live::SubscribeCall| {
-            let context = Context { caller: caller.clone(), ..self.context.clone() };
-            self.store.begin(&context);
-            let reply = self.store.read(|store| M::query(store, &context, method, request))?;
+            let reply =
+                self.read_at_once(caller.clone(), |store, context| M::query(store, context, method, request))?;
             crate::Selection::decode(reply.as_slice()).map_err(|error| Failure::internal(error.to_string()))
         };
         match self.live.receive(subscriber, self.context.index, reselect) {
@@ -402,39 +438,72 @@ impl<M: Module> TestMachine<M> {
             .inspect_err(|failure| self.calls.postpone(call, outcome, self.context.time_us, failure.clone()))
     }
 
-    /// Applies `run` as the next entry. The index and the time advance even if it fails, but its events, alarms and
-    /// calls are kept only if it succeeds.
-    fn apply_entry<T>(
-        &mut self,
+    /// Sets the time of the next entry and of reads, unless they are later already.
+    fn move_clock(&mut self, time_us: u64) {
+        self.next_us = self.next_us.max(time_us);
+        self.clock_us = self.clock_us.max(time_us);
+    }
+
+    /// Runs a read of this caller, at the present time.
+    fn run_read<T>(
+        &self,
+        kind: CallKind,
+        caller: Option<Caller>,
         run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        let context = Context { time_us: self.context.time_us.max(self.clock_us), caller, ..self.context };
+        self.store.begin(&context);
+        self.store.read_of_kind(kind, |store| run(store, &context))
+    }
+
+    /// Gives the context the index, the time and the entropy of the next entry.
+    fn begin_entry(&mut self) {
         let index = self.context.index + 1;
         // The entropy of consecutive entries has no pattern, as on a cluster.
         let caller = self.context.caller.take();
         self.context = Context { index, time_us: self.next_us, entropy: (mix(index ^ self.salt), mix(!index)), caller };
         self.next_us = self.next_us.saturating_add(STEP_US);
         self.store.begin(&self.context);
-        let reply = self.store.entry(|store| run(store, &self.context))?;
+    }
+
+    /// Applies `run` as the next entry. The index and the time advance even if it fails, but its events, alarms and
+    /// calls are kept only if it succeeds.
+    fn apply_entry<T>(
+        &mut self,
+        kind: CallKind,
+        run: impl FnOnce(&MemoryStore, &Context) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.begin_entry();
+        let reply = self.store.entry_of_kind(kind, |_| run(&self.store, &self.context))?;
         let mut outputs = self.store.take_outputs();
         self.calls.commit(self.context.time_us, std::mem::take(&mut outputs.calls));
-        self.live.commit(index, self.context.time_us, outputs);
+        self.live.commit(self.context.index, self.context.time_us, outputs);
         Ok(reply)
+    }
+
+    /// Runs an entry of this caller that is not a client's unary write.
+    fn apply_by<T>(
+        &mut self,
+        caller: Option<Caller>,
+        run: impl FnOnce(&MemoryStore, &Context) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let previous_caller = std::mem::replace(&mut self.context.caller, caller);
+        let outcome = self.apply_entry(CallKind::Other, run);
+        self.context.caller = previous_caller;
+        outcome
     }
 
     /// Runs an entry that has no caller on a host: a migration, an alarm, or a result.
     fn without_caller<T>(
         &mut self,
-        run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
+        run: impl FnOnce(&MemoryStore, &Context) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let caller = self.context.caller.take();
-        let outcome = self.apply_entry(run);
-        self.context.caller = caller;
-        outcome
+        self.apply_by(None, run)
     }
 
     fn with_module<Other>(self) -> TestMachine<Other> {
-        let Self { store, context, next_us, live, calls, salt, module: PhantomData } = self;
-        TestMachine { store, context, next_us, live, calls, salt, module: PhantomData }
+        let Self { store, context, next_us, clock_us, live, calls, salt, module: PhantomData } = self;
+        TestMachine { store, context, next_us, clock_us, live, calls, salt, module: PhantomData }
     }
 }
 
@@ -456,7 +525,7 @@ pub(crate) trait NetworkMachine: Any {
     fn calls_after(&self, id: u64) -> Vec<PendingCall>;
     fn unanswered(&self, id: u64) -> Option<PendingCall>;
     fn end(&mut self, id: u64, outcome: Outcome) -> Result<(), Failure>;
-    fn apply_as(&mut self, caller: Caller, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure>;
+    fn apply_as(&mut self, caller: Caller, method: &str, request: &[u8]) -> Result<Vec<u8>, Status>;
 }
 
 impl<M: Module + 'static> NetworkMachine for TestMachine<M> {
@@ -465,7 +534,7 @@ impl<M: Module + 'static> NetworkMachine for TestMachine<M> {
     }
 
     fn wait_until(&mut self, time_us: u64) {
-        self.next_us = self.next_us.max(time_us);
+        self.move_clock(time_us);
     }
 
     fn next_due_us(&self) -> Option<u64> {
@@ -490,11 +559,9 @@ impl<M: Module + 'static> NetworkMachine for TestMachine<M> {
         self.end_call(id, outcome)
     }
 
-    fn apply_as(&mut self, caller: Caller, method: &str, request: &[u8]) -> Result<Vec<u8>, Failure> {
-        let before = self.context.caller.replace(caller);
-        let outcome = self.apply_bytes(method, request);
-        self.context.caller = before;
-        outcome
+    fn apply_as(&mut self, caller: Caller, method: &str, request: &[u8]) -> Result<Vec<u8>, Status> {
+        let outcome = self.apply_by(Some(caller), |store, context| M::apply(store, context, method, request));
+        outcome.map_err(|failure| self.status_of(failure))
     }
 }
 

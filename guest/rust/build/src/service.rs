@@ -139,8 +139,15 @@ fn check_methods(
     }
     for method in &service.method {
         let path = format!("{name}/{}", method.name());
-        let is_read = is_query(method.options.as_ref()) || subscription_fields(files, method).is_some();
-        if linearizable.contains(&path) && !is_read {
+        if !linearizable.contains(&path) {
+            continue;
+        }
+        if subscription_fields(files, method).is_some() {
+            return Err(format!(
+                "the subscription {path} has the option telegraft_linearizable, which is only for reads: leave it out"
+            ));
+        }
+        if !is_query(method.options.as_ref()) {
             return Err(format!(
                 "the method {path} has the option telegraft_linearizable, which is only for reads: add `option \
                  idempotency_level = NO_SIDE_EFFECTS;`, or leave out the option, because every write is linearizable"

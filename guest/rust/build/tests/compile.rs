@@ -238,6 +238,10 @@ fn only_a_read_can_be_marked_as_linearizable() {
     };
     let text = error(&proto("option (telegraft_linearizable) = true;"));
     assert!(text.contains("test.v1.Tests/A has the option telegraft_linearizable, which is only for reads"), "{text}");
+    let subscription = proto("option (telegraft_linearizable) = true; option idempotency_level = NO_SIDE_EFFECTS;")
+        .replace("(Ask) returns (Reply)", "(Item) returns (stream Item)");
+    let text = error(&format!("{subscription} message Item {{ string after = 1; string position = 2; }}"));
+    assert!(text.contains("the subscription test.v1.Tests/A has the option telegraft_linearizable"), "{text}");
     generate(&proto("option (telegraft_linearizable) = false;")).unwrap();
     generate(&proto("option (telegraft_linearizable) = true; option idempotency_level = NO_SIDE_EFFECTS;")).unwrap();
 }
