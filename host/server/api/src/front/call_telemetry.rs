@@ -23,6 +23,8 @@ use telegraft_server_base::{
 use telegraft_server_cluster::{machines::Machines, modules::descriptors};
 use tonic::{Code, Status};
 
+use crate::events::subscriptions::POSITION_METADATA;
+
 /// The target of the log's line for each call.
 const TARGET: &str = "telegraft::calls";
 
@@ -66,13 +68,15 @@ impl ObservedCall {
     ) -> Self {
         let method = METHODS.get(name, || {
             let active = machines.running.by_name(machine)?.reader.active()?;
-            active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
+            let method = active.service.method(name)?;
+            Some(Streams { client: method.streams_requests, server: method.streams_replies })
         });
         method.started.add(1);
         let (span, trace) = if !traces::is_enabled() {
             (Span::default(), Trace::Off)
         } else if method.streams == (Streams { client: true, server: true }) {
-            // A stream of calls may last for days, so it gets no span. Each of its calls decides for itself.
+            // A stream in both directions may last for days, so it gets no span. In a stream of calls, each call
+            // decides for itself.
             (Span::default(), Trace::Undecided)
         } else {
             let mut span = Span::begin(trace(), SpanKind::Server, || method.name.clone().into());
@@ -111,7 +115,10 @@ impl ObservedCall {
         if let Some(id) = self.context.id.filter(|id| code.is_some() || matches!(id, RequestId::Given(_))) {
             id.add_to(response.headers_mut());
         }
-        if code.is_some() || !self.method.streams.server {
+        // A module's stream sends its head at once, even if it has only one reply. The head also tells of a stream
+        // whose method this host does not know.
+        let is_stream = self.method.streams.server || response.headers().contains_key(POSITION_METADATA);
+        if code.is_some() || !is_stream {
             self.code = code.unwrap_or(if response.status().is_success() { Code::Ok } else { Code::Unknown });
             return response;
         }

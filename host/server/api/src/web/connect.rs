@@ -15,6 +15,7 @@ use serde_json::json;
 use telegraft_server_base::{
     admission::memory::Account,
     refusal::{AppliedStatus, Cause, Refusal},
+    telemetry::methods::Streams,
 };
 use telegraft_server_cluster::{machines::calls::module_changed, modules::json};
 use tokio::time::Instant;
@@ -24,7 +25,8 @@ use super::{
     bridge::{GrpcBridge, with_deadline},
     failure::{Failure, response, unbuffered},
     head::{ConnectForm, ConnectHead},
-    methods::{MethodLookup, Methods, ModuleSource},
+    methods::{MethodLookup, Methods, ModuleSource, is_own},
+    request_streams,
 };
 use crate::{
     checks::admission::account_of,
@@ -49,7 +51,15 @@ pub async fn answer(inside: GrpcBridge, methods: Arc<Methods>, request: Request<
     let inside = GrpcBridge { timeout: head.timeout, ..inside };
     let lookup = methods.find(&head, &request, &inside).await;
     let bytes_max = methods.bytes_max(&head.method);
-    let call = Arc::new(ConnectCall { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
+    let local_streams = methods.local_streams(&request.headers, &head.method);
+    let call = Arc::new(ConnectCall {
+        head,
+        account,
+        bytes_max,
+        local_streams,
+        method: OnceLock::new(),
+        failure: OnceLock::new(),
+    });
     let deadline = inside.deadline();
     let is_stream = call.head.form.is_stream;
     let grpc_response = match lookup {
@@ -57,7 +67,7 @@ pub async fn answer(inside: GrpcBridge, methods: Arc<Methods>, request: Request<
         Ok(lookup) => {
             let module = match call.accept_lookup(lookup) {
                 Ok(module) => module,
-                Err(failure) => return failure.into_response(),
+                Err(failure) => return call.wrong_form_response(failure),
             };
             // A stream over HTTP/2 may be idle for long, because HTTP/2's pings notice a client that is gone.
             let body =
@@ -67,15 +77,18 @@ pub async fn answer(inside: GrpcBridge, methods: Arc<Methods>, request: Request<
         }
     };
     let (grpc_response, body) = grpc_response.into_parts();
-    // Whether a module's method streams may be known only now: from the response of a subscription, or from the failure
+    // Whether a module's method streams may be known only now: from the response of a stream, or from the failure
     // with which the request's body was broken off.
     let wrong_form = if grpc_response.headers.contains_key(POSITION_METADATA) {
-        call.check_form(true).err()
+        match local_streams {
+            Some(streams) if streams.client => call.check_streams(streams).err(),
+            _ => call.check_form(true).err().map(Failure::after_call_began),
+        }
     } else {
         call.failure.get().filter(|failure| failure.is_wrong_content_type()).cloned()
     };
     if let Some(failure) = wrong_form {
-        return failure.into_response();
+        return call.wrong_form_response(failure);
     }
     let mut replies = Replies { call, frames: FrameReader::new(body, usize::MAX), deadline };
     // A call that fails at once has its status among the headers.
@@ -112,6 +125,8 @@ struct ConnectCall {
     account: Arc<Account>,
     /// Maximum size of a request's message, in bytes.
     bytes_max: usize,
+    /// Which sides of the method stream, if its module runs on this host.
+    local_streams: Option<Streams>,
     /// Known before the first message is converted.
     method: OnceLock<MethodDescriptor>,
     /// Why the request's body was broken off.
@@ -130,14 +145,16 @@ impl ConnectCall {
         Ok(lookup.module)
     }
 
-    /// Finds the method in its module, unless it is known.
+    /// Finds the method in its module, unless it is known. A request that needs no descriptor only has its form
+    /// checked, so that it cannot begin a stream that writes.
     async fn find_method(&self, module: Option<&ModuleSource>) -> Result<(), Failure> {
-        if let Some(module) = module
-            && self.method.get().is_none()
-        {
-            return self.set_method(module.method(&self.head.method).await?);
+        if self.method.get().is_some() {
+            return Ok(());
         }
-        Ok(())
+        match module {
+            Some(module) => self.set_method(module.method(&self.head.method).await?),
+            None => self.local_streams.map_or(Ok(()), |streams| self.check_streams(streams)),
+        }
     }
 
     /// Records the called method, once the form of the request is found to suit it: GET may only call a read, and the
@@ -150,9 +167,25 @@ impl ConnectCall {
                 format!("`{}` is not marked NO_SIDE_EFFECTS, so GET cannot call it: use POST", self.head.method);
             return Err(Failure::with_http_status(StatusCode::METHOD_NOT_ALLOWED, message));
         }
-        self.check_form(method.is_client_streaming() || method.is_server_streaming())?;
+        self.check_streams(Streams { client: method.is_client_streaming(), server: method.is_server_streaming() })?;
         let _ = self.method.set(method);
         Ok(())
+    }
+
+    /// Checks that Connect serves a method with these streams, and that the request's content type suits them.
+    fn check_streams(&self, streams: Streams) -> Result<(), Failure> {
+        if streams.client && !is_own(&self.head.method) {
+            return Err(request_streams::refusal(&self.head.method).into());
+        }
+        self.check_form(streams.client || streams.server)
+    }
+
+    /// The response to a request whose form does not suit its method. A client that rightly expects a stream looks for
+    /// the error in its last message.
+    fn wrong_form_response(&self, failure: Failure) -> Response<Body> {
+        let form = self.head.form;
+        let expects_stream = form.is_stream && !failure.is_wrong_content_type();
+        bad_head_response(failure, expects_stream.then_some(form))
     }
 
     /// Checks that the request's content type is one for streams if and only if its method `streams`.
@@ -295,7 +328,10 @@ impl Replies {
         match (self.call.failure.get(), status) {
             (Some(failure), _) => Err(failure.clone()),
             (None, Some(status)) if status.code() == Code::Ok => Ok(None),
-            (None, Some(status)) => Err(status.into()),
+            (None, Some(status)) => {
+                let module_types = self.call.json_descriptor().map(|method| method.parent_pool().clone());
+                Err(Failure::from(status).with_module_types(module_types))
+            }
             (None, None) => Err(broken_off()),
         }
     }

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use prost::Message as _;
-use prost_reflect::DynamicMessage;
+use prost_reflect::DescriptorPool;
 use serde_json::{Value, json};
-use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::modules::descriptors;
+use telegraft_server_base::refusal::{AppliedStatus, Refusal};
+use telegraft_server_cluster::modules::{descriptors, json::to_json};
 use tonic::{Code, Status, body::Body};
 
 /// Connect's name and HTTP status for each gRPC code ("Error Codes" in the protocol's reference).
@@ -43,11 +43,13 @@ pub struct Failure {
     /// What a gRPC client would get.
     pub status: Status,
     http: StatusCode,
+    /// The types of the module's own details, if they are known.
+    module_types: Option<DescriptorPool>,
 }
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        Self { http: connect_code(status.code()).1, status }
+        Self { http: connect_code(status.code()).1, status, module_types: None }
     }
 }
 
@@ -60,7 +62,18 @@ impl From<Refusal> for Failure {
 impl Failure {
     /// The failure of an invalid request for whose mistake HTTP has a status of its own.
     pub fn with_http_status(http: StatusCode, message: impl Into<String>) -> Self {
-        Self { status: Refusal::bad_call(message).into(), http }
+        Self { status: Refusal::bad_call(message).into(), http, module_types: None }
+    }
+
+    /// The same failure of an invalid request, for a mistake that was noticed only after the call had begun.
+    pub fn after_call_began(self) -> Self {
+        let refusal = Refusal::bad_call(self.status.message().to_owned()).with_applied(AppliedStatus::Unknown);
+        Self { status: refusal.into(), ..self }
+    }
+
+    /// The failure with the types of its module, so that [`Self::to_json`] can show the module's details.
+    pub fn with_module_types(self, module_types: Option<DescriptorPool>) -> Self {
+        Self { module_types, ..self }
     }
 
     /// The failure without its details, which may have the addresses of hosts.
@@ -78,17 +91,24 @@ impl Failure {
         let details = tonic_types::pb::Status::decode(self.status.details()).unwrap_or_default().details;
         let details = details.iter().map(|detail| {
             let name = detail.type_url.rsplit('/').next().unwrap_or_default();
-            let known =
-                if name.starts_with("google.rpc.") { descriptors::POOL.get_message_by_name(name) } else { None };
-            let message = known.and_then(|known| DynamicMessage::decode(known, detail.value.as_slice()).ok());
             let mut json = json!({"type": name, "value": STANDARD_NO_PAD.encode(&detail.value)});
-            if let Some(debug) = message.and_then(|message| serde_json::to_value(message).ok()) {
+            if let Some(debug) = self.detail_as_json(name, &detail.value) {
                 json["debug"] = debug;
             }
             json
         });
         let details: Vec<Value> = details.collect();
         json!({"code": connect_code(self.status.code()).0, "message": self.status.message(), "details": details})
+    }
+
+    /// A detail as JSON. `None` if its type is unknown, or its bytes are not of that type.
+    fn detail_as_json(&self, type_name: &str, value: &[u8]) -> Option<Value> {
+        let message = if type_name.starts_with("google.rpc.") {
+            descriptors::POOL.get_message_by_name(type_name)?
+        } else {
+            self.module_types.as_ref()?.get_message_by_name(type_name)?
+        };
+        serde_json::from_slice(&to_json(message, Bytes::copy_from_slice(value)).ok()?).ok()
     }
 
     /// The response to a unary request.

@@ -6,11 +6,14 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use http::{HeaderValue, request::Parts};
+use http::{HeaderMap, HeaderValue, request::Parts};
 use parking_lot::Mutex;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_proto::v1::{DescribeModule, ModuleDescription};
-use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_base::{
+    refusal::{Cause, Refusal},
+    telemetry::methods::Streams,
+};
 use telegraft_server_cluster::{
     machines::{Machines, first_write::TemplateModule},
     modules::{descriptors, json::check_maps},
@@ -113,9 +116,7 @@ impl Methods {
         if descriptors::is_health(method) {
             return descriptors::HEALTH_MESSAGE_BYTES_MAX;
         }
-        let is_own =
-            method.split_once('/').is_some_and(|(service, _)| descriptors::POOL.get_service_by_name(service).is_some());
-        if is_own { self.message_bytes_max.max(descriptors::MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
+        if is_own(method) { self.message_bytes_max.max(descriptors::MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
     }
 
     /// Looks for the method of a request.
@@ -167,6 +168,25 @@ impl Methods {
         }
     }
 
+    /// Which sides of a method stream, without its descriptor. `None` unless the request's machine runs on this host,
+    /// and its module has the method. Only a caller that was admitted may learn the result.
+    pub fn local_streams(&self, headers: &HeaderMap, method: &str) -> Option<Streams> {
+        let machine = naming::machine_in_metadata(headers).ok()?;
+        let active = self.machines.as_ref()?.running.by_name(machine)?.reader.active()?;
+        let method = active.service.method(method)?;
+        Some(Streams { client: method.streams_requests, server: method.streams_replies })
+    }
+
+    /// Whether a request's method streams its requests, according to the description of its module. `false` if that
+    /// cannot be told.
+    pub async fn streams_requests(self: &Arc<Self>, request: &Parts, inside: GrpcBridge) -> bool {
+        let Ok(machine) = naming::machine_in_metadata(&request.headers) else { return false };
+        let describe_with = Some(Box::new((request.clone(), inside)));
+        let module = ModuleSource { methods: self.clone(), machine: machine.to_owned(), describe_with };
+        let method = module.method(request.uri.path().trim_start_matches('/')).await;
+        method.is_ok_and(|method| method.is_client_streaming())
+    }
+
     /// Finds a method of a machine that has a replica on this host, or that a first write would create.
     async fn find_locally(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
@@ -204,6 +224,11 @@ impl Methods {
         cache.insert(digest, pool.clone());
         Ok(pool)
     }
+}
+
+/// Whether a method belongs to one of the host's own services.
+pub fn is_own(method: &str) -> bool {
+    method.split_once('/').is_some_and(|(service, _)| descriptors::POOL.get_service_by_name(service).is_some())
 }
 
 fn method_in(pool: &DescriptorPool, method: &str) -> Result<MethodDescriptor, Refusal> {

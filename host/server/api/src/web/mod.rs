@@ -14,6 +14,7 @@
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
 //! | `bridge` | the gRPC call that stands for a request, and its time limits |
+//! | `request_streams` | the refusal of methods that stream their requests |
 //! | `socket` | the WebSocket that carries many such requests |
 //! | `failure` | errors in Connect's form |
 
@@ -27,6 +28,7 @@ mod head;
 mod methods;
 mod pages;
 mod rates;
+mod request_streams;
 mod routes;
 mod sign_in;
 mod sites;
@@ -273,9 +275,8 @@ impl Web {
         let shortens = self.state.short_errors;
         let grpc = service_fn(|request: Request<Body>| -> AnswerFuture {
             let (head, body) = request.into_parts();
-            inside
-                .clone()
-                .call(head, inside.with_body_timeout(body))
+            let body = inside.with_body_timeout(body);
+            request_streams::call_unless_refused(self.state.methods.clone(), inside.clone(), head, body)
                 .map(move |reply| shorten_status(reply, shortens))
                 .map(Ok)
                 .boxed()
