@@ -134,6 +134,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_stream_that_is_no_subscription_gets_no_stub() {
+        let stubs_of = |descriptors: &[u8]| stubs(descriptors, Language::Rust, Path::new(".")).unwrap().remove(0).1;
+        let mut set = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
+        for method in &mut set.file[0].service[0].method {
+            method.server_streaming = Some(method.name() == "Put");
+            method.client_streaming = Some(method.name() == "Get");
+        }
+        let text = stubs_of(&set.encode_to_vec());
+        assert!(!text.contains("fn put(") && !text.contains("fn get("), "{text}");
+        assert!(text.contains("// `Put` is a stream") && text.contains("// `Get` is a stream"), "{text}");
+        assert!(stubs_of(telegraft_proto::chat::FILE_DESCRIPTOR_SET).contains("self.0.subscribe::<"));
+    }
+
+    #[test]
     fn a_name_that_is_code_or_leaves_the_folder_is_refused() {
         let changes: [fn(&mut FileDescriptorProto); 5] = [
             |file| file.name = Some("../kv.proto".to_owned()),

@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, process::Command};
 
-use prost_types::{DescriptorProto, FileDescriptorProto};
+use prost_types::FileDescriptorProto;
 
-use super::files::{Files, files_to_generate, full_name, is_read, stubs_error};
+use super::files::{
+    Files, files_to_generate, find_message, full_name, general_stream_note, is_general_stream, is_read, stubs_error,
+};
 use crate::{BuildError, python::interpreter, tool};
 
 const GET_PROTOC: &str = "run `pip install grpcio-tools` in the active environment, or set the variable TELEGRAFT_PYTHON to a \
@@ -65,12 +67,11 @@ fn generate_messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Resul
 fn generate_services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result<String, BuildError> {
     let mut imports = BTreeMap::new();
     let mut class_of = |name: &str| {
-        let (file, class) =
-            find_message(files, name).ok_or_else(|| stubs_error(format!("it has no message {name:?}")))?;
-        let module = format!("{}_pb2", stem(file).replace('/', "."));
+        let found = find_message(files, name).ok_or_else(|| stubs_error(format!("it has no message {name:?}")))?;
+        let module = format!("{}_pb2", stem(found.file).replace('/', "."));
         let alias = format!("_{}", module.replace('.', "_"));
         imports.insert(module, alias.clone());
-        Ok::<_, BuildError>(format!("{alias}.{class}"))
+        Ok::<_, BuildError>(format!("{alias}.{}", found.name_in_file))
     };
     let mut classes = String::new();
     for service in &file.service {
@@ -80,6 +81,10 @@ fn generate_services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) 
         classes.push_str("    def __init__(self, client: _Client) -> None:\n        self._client = client\n");
         let mut live = String::new();
         for method in &service.method {
+            if is_general_stream(files, method) {
+                let _ = writeln!(classes, "\n    # {}", general_stream_note(method.name()));
+                continue;
+            }
             let request = class_of(method.input_type())?;
             let reply = class_of(method.output_type())?;
             let (kind, result) = match (method.server_streaming(), is_read(method.options.as_ref())) {
@@ -110,17 +115,6 @@ fn generate_services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) 
     text.push_str("from telegraft_client import Client as _Client, Subscription as _Subscription\n");
     text.push_str("from telegraft_client import LiveRead as _LiveRead, LiveReads as _LiveReads\n");
     Ok(format!("{text}{classes}"))
-}
-
-/// The file of the message with this full name, and its name within the file.
-fn find_message<'a>(files: &'a [FileDescriptorProto], name: &'a str) -> Option<(&'a FileDescriptorProto, &'a str)> {
-    files.iter().find_map(|file| {
-        let within = name.trim_start_matches('.').strip_prefix(&full_name(file.package(), ""))?;
-        let step = |messages: &'a [DescriptorProto], part: &str| {
-            messages.iter().find(|message| message.name() == part).map(|message| message.nested_type.as_slice())
-        };
-        within.split('.').try_fold(file.message_type.as_slice(), step).map(|_| (file, within))
-    })
 }
 
 /// `GetURL` becomes `get_url`, and `Import` becomes `import_`.

@@ -1,11 +1,14 @@
 //! Stubs in Rust: one file with prost's messages, and a struct for each service.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 use prost_build::{Config, Module, Service, ServiceGenerator};
 use prost_types::FileDescriptorProto;
 
-use super::files::{Files, full_name, is_read, stubs_error};
+use super::files::{Files, full_name, general_stream_note, is_general_stream, is_read, stubs_error};
 use crate::BuildError;
 
 const HEAD: &str = "\
@@ -23,6 +26,7 @@ pub(super) const SERVICE_MARKER: &str = "Client(pub ::telegraft_client::Client)"
 /// are several packages, each becomes a Rust module, and the items of that service's package are re-exported at the
 /// top.
 pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
+    let generator = StubGenerator { general_streams: general_streams(&files) };
     telegraft_guest_build::make_fields_distinct(&mut files);
     let module = |file: &FileDescriptorProto| Module::from_protobuf_package_name(file.package());
     let main = files.iter().find(|file| !file.service.is_empty()).ok_or_else(|| stubs_error("it has no service"))?;
@@ -33,7 +37,7 @@ pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, Bui
     let packages = std::panic::catch_unwind(|| {
         let mut config = Config::new();
         config.prost_path("::telegraft_client::prost").prost_types_path("::telegraft_client::prost_types");
-        config.service_generator(Box::new(StubGenerator)).generate(requests)
+        config.service_generator(Box::new(generator)).generate(requests)
     });
     let packages = packages.map_err(|_| stubs_error("prost cannot read its descriptors"))?.map_err(stubs_error)?;
     let packages: BTreeMap<Vec<&str>, &str> =
@@ -65,7 +69,23 @@ fn write_tree(packages: &BTreeMap<Vec<&str>, &str>, text: &mut String) {
     text.push_str(&"}\n".repeat(open.len()));
 }
 
-struct StubGenerator;
+/// The full names of the methods that are general streams.
+fn general_streams(files: &[FileDescriptorProto]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for file in files {
+        for service in &file.service {
+            let path = full_name(file.package(), service.name());
+            let streams = service.method.iter().filter(|method| is_general_stream(files, method));
+            names.extend(streams.map(|method| format!("{path}/{}", method.name())));
+        }
+    }
+    names
+}
+
+struct StubGenerator {
+    /// The full names of the methods that get no stub.
+    general_streams: BTreeSet<String>,
+}
 
 impl ServiceGenerator for StubGenerator {
     fn generate(&mut self, service: Service, text: &mut String) {
@@ -74,6 +94,10 @@ impl ServiceGenerator for StubGenerator {
         let _ = writeln!(text, "/// Calls the service `{path}`.\n#[derive(Clone, Debug)]");
         let _ = writeln!(text, "pub struct {name}Client(pub ::telegraft_client::Client);\nimpl {name}Client {{");
         for method in &service.methods {
+            if self.general_streams.contains(&format!("{path}/{}", method.proto_name)) {
+                let _ = writeln!(text, "    // {}", general_stream_note(&method.proto_name));
+                continue;
+            }
             method.comments.append_with_indent(1, text);
             if method.server_streaming {
                 let output = &method.output_type;
@@ -108,7 +132,8 @@ fn write_live_reads(service: &Service, path: &str, text: &mut String) {
         text,
         "pub struct {name}LiveReads<'a>(pub &'a mut ::telegraft_client::LiveReads);\nimpl {name}LiveReads<'_> {{"
     );
-    for method in service.methods.iter().filter(|method| !method.server_streaming && is_read(Some(&method.options))) {
+    let unary_methods = service.methods.iter().filter(|method| !method.client_streaming && !method.server_streaming);
+    for method in unary_methods.filter(|method| is_read(Some(&method.options))) {
         let _ = writeln!(
             text,
             "    pub fn {}(&mut self, request: {}) -> ::telegraft_client::Live<{}> {{\n        self.0.add(\"{path}/{}\", &request)\n    }}",
