@@ -50,7 +50,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const STOP_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum size of a reply, in bytes. The description of a module includes its descriptors, so it may be large.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+pub(crate) const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Deadline of each call: `--timeout`, otherwise a default that depends on the call.
 #[derive(Clone, Copy, Debug, Default)]
@@ -228,8 +228,14 @@ impl Connection {
 
     /// Creates a request whose deadline is `default` unless `--timeout` sets another.
     pub fn request_within<T>(&self, message: T, default: Duration) -> Request<T> {
-        let mut request = token::request(message);
+        let mut request = self.request_without_deadline(message);
         request.set_timeout(self.timeout.or(default));
+        request
+    }
+
+    /// Creates a request that may last without limit.
+    pub fn request_without_deadline<T>(&self, message: T) -> Request<T> {
+        let mut request = token::request(message);
         if let Ok(machine) = self.machine.parse()
             && !self.machine.is_empty()
         {

@@ -9,7 +9,7 @@ use telegraft_ports::chain;
 use telegraft_proto::v1::DescribeModule;
 use telegraft_wasm::decode_descriptors;
 
-use crate::{connect::Connection, failure::Failure};
+use crate::{connect::Connection, error_details::ModuleDetail, failure::Failure};
 
 /// The value NO_SIDE_EFFECTS of `google.protobuf.MethodOptions.IdempotencyLevel`.
 const NO_SIDE_EFFECTS: i32 = 1;
@@ -27,6 +27,8 @@ pub struct Method {
     pub query: bool,
     /// Whether the method is a subscription.
     pub streams: bool,
+    /// Whether the method streams its requests or its replies, but is not a subscription.
+    pub is_general_stream: bool,
     input: MessageDescriptor,
     output: MessageDescriptor,
 }
@@ -112,10 +114,13 @@ impl Service {
 impl Method {
     fn new(method: &MethodDescriptor) -> Self {
         let level = method.method_descriptor_proto().options.as_ref().and_then(|options| options.idempotency_level);
+        let has_positions = has_text_field(&method.input(), "after") && has_text_field(&method.output(), "position");
+        let is_subscription = method.is_server_streaming() && !method.is_client_streaming() && has_positions;
         Self {
             name: format!("{}/{}", method.parent_service().full_name(), method.name()),
             query: level == Some(NO_SIDE_EFFECTS),
-            streams: method.is_server_streaming(),
+            streams: is_subscription,
+            is_general_stream: !is_subscription && (method.is_server_streaming() || method.is_client_streaming()),
             input: method.input(),
             output: method.output(),
         }
@@ -125,6 +130,7 @@ impl Method {
     fn kind_suffix(&self) -> &'static str {
         match (self.streams, self.query) {
             (true, _) => "  (subscription)",
+            _ if self.is_general_stream => "  (stream)",
             (_, true) => "  (read)",
             _ => "",
         }
@@ -186,6 +192,13 @@ impl Method {
         self.decode_as_json(&self.input, payload)
     }
 
+    /// Decodes a detail of the method's failure to JSON. `None` if the module does not declare the type, or if the
+    /// bytes are not such a message.
+    pub fn decode_detail(&self, detail: &ModuleDetail) -> Option<Value> {
+        let message = self.input.parent_pool().get_message_by_name(&detail.type_name)?;
+        self.decode_as_json(&message, detail.value.clone()).ok()
+    }
+
     /// Decodes `payload` as a protobuf message of the type `message`. The JSON also has the fields with default values.
     fn decode_as_json(&self, message: &MessageDescriptor, payload: Bytes) -> Result<Value, Failure> {
         let decode_failure = |error: String| {
@@ -200,6 +213,10 @@ impl Method {
             .serialize_with_options(serde_json::value::Serializer, &SerializeOptions::new().skip_default_fields(false))
             .map_err(|error| decode_failure(error.to_string()))
     }
+}
+
+fn has_text_field(message: &MessageDescriptor, name: &str) -> bool {
+    message.get_field_by_name(name).is_some_and(|field| field.kind() == Kind::String && !field.is_list())
 }
 
 #[cfg(test)]
@@ -227,6 +244,21 @@ mod tests {
             assert_eq!((method.name.as_str(), method.query), ("chat.v1.Chat/SendMessage", false), "{name}");
         }
         assert!(chat().method("GetMessages").unwrap().query);
+    }
+
+    #[test]
+    fn only_a_server_stream_with_positions_is_a_subscription() {
+        let kind_of = |name: &str, streams_requests: bool| {
+            let mut files = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap();
+            for method in &mut files.file[0].service[0].method {
+                method.server_streaming = Some(true);
+                method.client_streaming = Some(streams_requests);
+            }
+            Service::decode(&files.encode_to_vec()).unwrap().method(name).unwrap().kind_suffix().trim()
+        };
+        assert_eq!(kind_of("Subscribe", false), "(subscription)");
+        assert_eq!(kind_of("Subscribe", true), "(stream)");
+        assert_eq!(kind_of("GetMessages", false), "(stream)");
     }
 
     #[test]

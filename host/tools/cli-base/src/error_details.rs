@@ -3,6 +3,8 @@
 //! A host attaches a `google.rpc.ErrorInfo` to each refusal (docs/clients/errors.md). This file is the only one of the
 //! command line that knows how its reasons and its metadata are spelled.
 
+use bytes::Bytes;
+use prost::Message as _;
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -47,6 +49,8 @@ open_enum! {
     Reason {
         /// The host cannot use the module that was sent or named.
         BadModule = "BAD_MODULE",
+        /// The module's check has refused a write before it reached the log.
+        CheckFailed = "CHECK_FAILED",
         /// The leader's clock differs too much from those of the other hosts.
         ClockOff = "CLOCK_OFF",
         /// The call's deadline has passed, or the host has not caught up in time.
@@ -115,6 +119,8 @@ open_enum! {
 open_enum! {
     /// Whether a failed write has taken effect.
     WriteEffect {
+        /// The write has taken effect.
+        Applied = "yes",
         /// The write has not taken effect, and never will.
         NotApplied = "no",
         /// The write may have taken effect, or may still do so.
@@ -171,6 +177,34 @@ impl Refusal {
             is_table_missing: metadata("table_missing").parse().ok(),
         })
     }
+
+    /// Whether the module itself has refused the call. Its code is then the module's choice, and says nothing about the
+    /// host.
+    pub fn is_of_module(&self) -> bool {
+        matches!(self.reason, Reason::Rejected | Reason::CheckFailed) && self.cause == Cause::Module
+    }
+}
+
+/// A detail that a module has added to its failure.
+#[derive(Clone, Debug)]
+pub struct ModuleDetail {
+    /// The full name of the message, such as `queue.v1.QueueFull`.
+    pub type_name: String,
+    /// The encoded message.
+    pub value: Bytes,
+}
+
+/// The details that a module has added to a status. They follow the host's `ErrorInfo`.
+pub fn module_details(status: &Status) -> Vec<ModuleDetail> {
+    if !Refusal::from_status(status).is_some_and(|refusal| refusal.is_of_module()) {
+        return Vec::new();
+    }
+    let all_details = tonic_types::pb::Status::decode(status.details()).unwrap_or_default().details;
+    let details = all_details.into_iter().skip(1).map(|detail| ModuleDetail {
+        type_name: detail.type_url.rsplit('/').next().unwrap_or_default().to_owned(),
+        value: detail.value.into(),
+    });
+    details.collect()
 }
 
 /// Whether the machine itself rejected the call, not a host on the path to it.

@@ -189,6 +189,8 @@ impl Failure {
             message.push_str("\n  applied: unknown, it may have happened, or may still happen");
         } else if may_write && refusal.applied == WriteEffect::NotApplied {
             message.push_str(NOTHING_WRITTEN);
+        } else if may_write && refusal.is_of_module() && refusal.applied == WriteEffect::Applied {
+            message.push_str("\n  applied: yes, only the read with which the write answers has failed");
         }
         if let Some(advice) = choose_advice(status, code, &refusal, own_advice) {
             message.push_str(&format!("\n  what to do: {advice}"));
@@ -346,6 +348,8 @@ fn choose_advice(status: &Status, code: Code, refusal: &Refusal, own_advice: Cal
         Some(USE_CLIENT_PORT)
     } else if !is_read && refusal.applied == WriteEffect::Unknown {
         own_advice.if_outcome_unknown
+    } else if refusal.is_of_module() {
+        None
     } else if is_read && code == Code::DeadlineExceeded && !was_not_applied {
         Some(MORE_TIME)
     } else {
@@ -546,6 +550,20 @@ mod tests {
             assert!(read.contains("`telegraft logs --machine shop`") && !read.contains("explain"), "{read}");
         }
         assert!(!message(Code::NotFound, &[("cause", "MODULE"), ("index", "17")]).contains("what to do"));
+    }
+
+    #[test]
+    fn a_code_that_a_module_has_chosen_gets_no_advice_about_hosts() {
+        for reason in ["REJECTED", "CHECK_FAILED"] {
+            for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::DataLoss] {
+                let status = refusal_with(code, reason, "no", &[("cause", "MODULE")]);
+                for failure in [Failure::from_status("sending", &status), Failure::from_read_status("asking", &status)]
+                {
+                    assert_eq!((failure.kind, failure.details.code), (FailureKind::Refused, Some(code)));
+                    assert!(!failure.message.contains("what to do"), "{failure}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
+//! | [`module_streams`] | the call of a module's stream |
 //! | [`local`], [`cert_folder`] | a cluster of child processes, and certificates |
 
 #![forbid(unsafe_code)]
@@ -22,6 +23,7 @@ pub mod failure;
 pub mod files;
 pub mod local;
 pub mod machines;
+pub mod module_streams;
 pub mod modules;
 pub mod older_hosts;
 pub mod operation;

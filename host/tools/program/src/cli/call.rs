@@ -1,5 +1,5 @@
 //! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out. The Rust client makes the
-//! attempts.
+//! attempts. `call` also prints the replies of a stream.
 
 use std::{iter, num::NonZeroU64, path::Path, str::FromStr};
 
@@ -10,12 +10,12 @@ use telegraft_cli_base::{
     advice::for_machine,
     connect::{Connection, Target},
     descriptors::{Method, Service},
-    error_details::Reason,
+    error_details::{Reason, module_details},
     failure::{Failure, FailureKind, code_name},
-    files,
+    files, module_streams,
     operation::Operation,
     output::Output,
-    safe_text::SafeText,
+    safe_text::{SafeText, one_line},
     streams::{stderr_line, stdout_line},
     token,
 };
@@ -27,6 +27,8 @@ use crate::cli::many::abbreviate_names;
 
 /// Longest session name that the API accepts.
 const CLIENT_ID_BYTES_MAX: usize = 64;
+/// The metadata with which a stream asks for a consistency.
+const CONSISTENCY_METADATA: &str = "telegraft-consistency";
 
 /// The method and the message of a call.
 #[derive(Args, Debug)]
@@ -169,6 +171,15 @@ impl ConsistencyLevel {
             Self::AtLeast(index) => (Consistency::AtLeast, index),
         }
     }
+
+    /// The level as metadata spells it.
+    fn text(self) -> String {
+        match self {
+            Self::Local => "local".to_owned(),
+            Self::Linearizable => "linearizable".to_owned(),
+            Self::AtLeast(index) => format!("at-least:{index}"),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -229,7 +240,7 @@ impl Body {
             });
         }
         let (connection, method) = connect_and_find_method(target, &self.method).await?;
-        check_unary(&method)?;
+        refuse_subscription(&method)?;
         let payload = method.encode(&json_text(&self.message)?)?;
         Ok(PreparedCall { connection, name: method.name.clone(), payload, method: Some(method) })
     }
@@ -275,62 +286,131 @@ pub async fn find_method(connection: &Connection, name: &str) -> Result<Method, 
     service.method(name)
 }
 
-fn check_unary(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
+fn refuse_subscription(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
     let advice = || format!("{name} is a subscription: use `telegraft watch --method {name} --request JSON`");
     if *streams { Err(Failure::usage(advice())) } else { Ok(()) }
 }
 
+fn refuse_general_stream(method: Option<&Method>) -> Result<(), Failure> {
+    match method {
+        Some(Method { name, is_general_stream: true, .. }) => {
+            Err(Failure::usage(format!("{name} is a stream: use `telegraft call`")))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Sends a write.
 pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Result<(), Failure> {
-    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &args.raw).await?;
+    let call = args.body.prepare(target, &args.raw).await?;
+    let PreparedCall { name, method, .. } = &call;
+    refuse_general_stream(method.as_ref())?;
     if method.as_ref().is_some_and(|method| method.query) {
         return Err(Failure::usage(format!(
             "{name} is a read: use `telegraft query`, or `telegraft call`, which takes both"
         )));
     }
-    let reply = write(target, &connection, &name, payload, &args.session).await?;
-    print_reply(reply, method.as_ref(), output)
+    print_reply(write(target, &call, &args.session).await?, method.as_ref(), output)
 }
 
 /// Sends a read.
 pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<(), Failure> {
-    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &args.raw).await?;
+    let call = args.body.prepare(target, &args.raw).await?;
+    let PreparedCall { name, method, .. } = &call;
+    refuse_general_stream(method.as_ref())?;
     if method.as_ref().is_some_and(|method| !method.query) {
         return Err(Failure::usage(format!(
             "{name} is a write: use `telegraft request`, or `telegraft call`, which takes both"
         )));
     }
-    print_reply(read(&connection, &name, payload, &args.freshness).await?, method.as_ref(), output)
+    print_reply(read(&call, &args.freshness).await?, method.as_ref(), output)
 }
 
-/// Sends a write or a read, whichever the method is.
+/// Sends a write or a read, or begins a stream, whichever the method is.
 pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
-    let PreparedCall { connection, name, payload, method } = args.body.prepare(target, &Raw { raw: None }).await?;
-    if args.live
-        && let Some(method) = &method
-    {
-        return follow_live_read(target, &connection, method, payload, output).await;
-    }
-    let reply = if method.as_ref().is_some_and(|method| method.query) {
-        read(&connection, &name, payload, &args.freshness).await?
-    } else {
-        write(target, &connection, &name, payload, &args.session).await?
+    let call = args.body.prepare(target, &Raw { raw: None }).await?;
+    let reply = match &call.method {
+        Some(method) if method.is_general_stream => return print_stream(target, &call, method, args, output).await,
+        Some(method) if args.live => {
+            return follow_live_read(target, &call.connection, method, call.payload.clone(), output).await;
+        }
+        Some(method) if method.query => read(&call, &args.freshness).await?,
+        _ => write(target, &call, &args.session).await?,
     };
-    print_reply(reply, method.as_ref(), output)
+    print_reply(reply, call.method.as_ref(), output)
+}
+
+/// Sends one message to a general stream, and prints each reply on a line, until the stream ends or the output is
+/// closed. A stream that breaks is not begun again, because only its module knows where it would continue.
+async fn print_stream(
+    target: &Target,
+    call: &PreparedCall,
+    method: &Method,
+    args: &CallArgs,
+    output: Output,
+) -> Result<(), Failure> {
+    let name = &method.name;
+    if args.live || args.session.client_id.is_some() {
+        return Err(Failure::usage(format!("{name} is a stream, so it takes neither --live nor --client-id")));
+    }
+    // Unlike the first connection, this one has pings, which notice a host that has vanished.
+    let connection = Connection::reconnecting(&call.connection.address, target).map_err(Failure::usage)?;
+    let mut request = connection.request_without_deadline(call.payload.clone());
+    if let Some(timeout) = target.timeout.0 {
+        request.set_timeout(timeout);
+    }
+    if let Some(level) = args.freshness.consistency
+        && let Ok(level) = level.text().parse()
+    {
+        request.metadata_mut().insert(CONSISTENCY_METADATA, level);
+    }
+    let stream_failure = |status: Status| {
+        let failure = if method.query {
+            Failure::from_read_status(name, &status)
+        } else {
+            Failure::from_write_status(name, &status, "read the data before you repeat it, or it may be applied twice")
+        };
+        with_module_details(failure.for_machine(&target.machine), &status, Some(method))
+    };
+    let mut replies = module_streams::open(&connection, name, request).await.map_err(stream_failure)?;
+    while let Some(reply) = replies.message().await.map_err(stream_failure)? {
+        let reply = method.decode(reply)?;
+        let line = if output.json { json!({ "reply": reply }) } else { reply };
+        if !stdout_line(&SafeText::new(line)) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Adds the details that the module has given its failure: as JSON if the module of `method` declares their types, and
+/// otherwise in hexadecimal.
+fn with_module_details(mut failure: Failure, status: &Status, method: Option<&Method>) -> Failure {
+    let mut entries = Vec::new();
+    for detail in module_details(status) {
+        let (key, value) = match method.and_then(|method| method.decode_detail(&detail)) {
+            Some(message) => ("message", message),
+            None => ("hex", Value::String(to_hex(&detail.value))),
+        };
+        failure.message.push_str(&format!("\n  detail: {} {value}", one_line(&detail.type_name)));
+        entries.push(json!({ "type": detail.type_name, key: value }));
+    }
+    if !entries.is_empty() {
+        failure.details.add("details", entries);
+    }
+    failure
 }
 
 /// Sends a write, with retries that apply it at most once. The retries go only to the hosts that the user has named.
-async fn write(
-    target: &Target,
-    connection: &Connection,
-    method: &str,
-    payload: Bytes,
-    session: &Session,
-) -> Result<CallReply, Failure> {
+async fn write(target: &Target, call: &PreparedCall, session: &Session) -> Result<CallReply, Failure> {
+    let PreparedCall { connection, name, payload, method } = call;
     let client = client(connection, &fallback_connections(target, connection))?;
-    let operation = session.operation(method);
-    let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
-    reply.map_err(|error| operation.failure(&to_status(error)).with_entry(&connection.machine))
+    let operation = session.operation(name);
+    let reply = operation.wait(client.write_bytes(name, payload.clone(), session.id())).await;
+    reply.map_err(|error| {
+        let status = to_status(error);
+        with_module_details(operation.failure(&status).with_entry(&connection.machine), &status, method.as_ref())
+    })
 }
 
 /// Connections to the hosts that the user has named, except the connected one. The hosts that were named before that
@@ -387,16 +467,15 @@ async fn follow_live_read(
 
 /// Sends a read to the connected host only, because the consistency `local` means that host's state. There are no
 /// retries, because the same host would refuse the read again.
-async fn read(
-    connection: &Connection,
-    method: &str,
-    payload: Bytes,
-    freshness: &Freshness,
-) -> Result<CallReply, Failure> {
+async fn read(call: &PreparedCall, freshness: &Freshness) -> Result<CallReply, Failure> {
+    let PreparedCall { connection, name, payload, method } = call;
     let (consistency, min_index) = freshness.fields();
     let client = client(connection, &[])?.without_retries().with_consistency(consistency);
     client.observe(min_index);
-    client.read_bytes(method, payload).await.map_err(|error| Failure::from_read_status(method, &to_status(error)))
+    client.read_bytes(name, payload.clone()).await.map_err(|error| {
+        let status = to_status(error);
+        with_module_details(Failure::from_read_status(name, &status), &status, method.as_ref())
+    })
 }
 
 /// A client that calls `first`, and the others after a failure.
@@ -453,6 +532,7 @@ mod tests {
         ];
         for (text, level) in levels {
             assert_eq!(text.parse(), Ok(level));
+            assert_eq!(level.text(), text);
         }
         for text in ["", "strong", "at-least", "at-least:", "at-least:x", "local:3"] {
             assert!(text.parse::<ConsistencyLevel>().is_err(), "{text}");

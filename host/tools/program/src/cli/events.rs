@@ -65,7 +65,7 @@ fn position(text: &str) -> Result<String, BadPosition> {
 struct Printer {
     /// The origin of the positions.
     origin: String,
-    /// The streaming methods of the active module, whose messages are decoded.
+    /// The subscriptions of the active module, whose messages are decoded.
     methods: Vec<Method>,
     output: Output,
 }
@@ -147,6 +147,10 @@ impl WatchArgs {
         let mut request = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
         if let Some(name) = &self.method {
             let method = find_method(connection, name).await?;
+            if method.is_general_stream {
+                let name = &method.name;
+                return Err(Failure::usage(format!("{name} is not a subscription: use `telegraft call {name} JSON`")));
+            }
             request.request = method.encode(&json_text(self.request.as_deref().unwrap_or("{}"))?)?;
             request.method = method.name;
         }

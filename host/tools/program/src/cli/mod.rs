@@ -199,7 +199,7 @@ alarms wait for that too.")]
         after_help = "Example:\n  telegraft query chat.v1.Chat/GetChatUsers '{\"chatId\": \"…\"}' --consistency at-least:42"
     )]
     Query(call::QueryArgs),
-    /// Call a method of the module's own service, a write or a read
+    /// Call a method of the module's own service: a write, a read or a stream
     #[command(after_help = "Example:\n  telegraft call chat.v1.Chat/SendMessage @message.json --host 127.0.0.1:7410")]
     Call(call::CallArgs),
     /// Show a machine's events as they are committed

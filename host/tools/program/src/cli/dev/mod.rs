@@ -409,9 +409,9 @@ async fn suggestions(
         return lines;
     }
     let service = Service::active(connection).await.ok().flatten();
-    if let Some(method) =
-        service.as_ref().and_then(|service| service.methods().find(|method| !method.query && !method.streams))
-    {
+    let methods = service.iter().flat_map(Service::methods);
+    let mut unary_methods = methods.filter(|method| !method.streams && !method.is_general_stream);
+    if let Some(method) = unary_methods.find(|method| !method.query) {
         let example = method.example();
         lines.push(format!("telegraft call {} '{example}'{host}", method.name));
         let transport = if cluster.client_files.is_some() { "-cacert \"$TELEGRAFT_CA\"" } else { "-plaintext" };

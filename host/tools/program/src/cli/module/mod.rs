@@ -344,7 +344,13 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
         let methods: Vec<Value> = inspection
             .methods
             .iter()
-            .map(|method| json!({ "name": method.name, "input": method.input, "output": method.output, "query": method.query, "streams": method.stream.is_some() }))
+            .map(|method| {
+                json!({
+                    "name": method.name, "input": method.input, "output": method.output, "query": method.query,
+                    "streams": method.stream.is_some(), "streams_requests": method.streams_requests,
+                    "streams_replies": method.streams_replies, "linearizable": method.is_linearizable,
+                })
+            })
             .collect();
         return output.json(&json!({
             "digest": inspection.digest.to_string(), "size": inspection.size, "name": inspection.name, "version": inspection.version, "schema": inspection.schema,
@@ -370,15 +376,30 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
     output.line("");
     let mut table = output.table(&["method", "request", "reply", "kind"]);
     for method in &inspection.methods {
-        let kind = match method {
-            _ if method.stream.is_some() => "subscription",
-            _ if method.query => "read",
-            _ => "write",
-        };
-        table.add_row(vec![method.name.as_str(), method.input.as_str(), method.output.as_str(), kind]);
+        let kind = method_kind(method);
+        table.add_row(vec![method.name.as_str(), method.input.as_str(), method.output.as_str(), kind.as_str()]);
     }
     output.print_table(&table);
     Ok(())
+}
+
+/// What a method does and what it streams, in a few words.
+fn method_kind(method: &telegraft_wasm::Method) -> String {
+    if method.stream.is_some() {
+        return "subscription".to_owned();
+    }
+    let effect = match (method.query, method.is_linearizable) {
+        (true, true) => "linearizable read",
+        (true, false) => "read",
+        (false, _) => "write",
+    };
+    let streams = match (method.streams_requests, method.streams_replies) {
+        (true, true) => ", streams both ways",
+        (true, false) => ", streams requests",
+        (false, true) => ", streams replies",
+        (false, false) => "",
+    };
+    format!("{effect}{streams}")
 }
 
 #[cfg(test)]
