@@ -50,5 +50,6 @@ mod tls;
 mod transfer;
 mod trials;
 mod upgrade;
+mod waiting;
 mod web;
 mod webhooks;

@@ -18,6 +18,7 @@ mod files;
 mod golden;
 mod guests;
 mod large;
+mod late_retries;
 mod live;
 mod live_init;
 mod live_lanes;
