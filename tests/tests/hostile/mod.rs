@@ -6,6 +6,8 @@ mod components;
 mod depth;
 mod honest;
 mod outcomes;
+mod replies;
+mod scripts;
 
 use std::{fs, time::Duration};
 
