@@ -2,6 +2,7 @@
 
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";
+import { base64Decode } from "@bufbuild/protobuf/wire";
 
 import { Tunnel } from "../generated/client/tunnel";
 
@@ -11,6 +12,8 @@ export interface Target {
   /** A host's client address. */
   address: string;
   token: string;
+  /** The machine, for a call on a module's own path. */
+  machine?: string;
   timeoutMs?: number;
   signal?: AbortSignal;
 }
@@ -21,6 +24,15 @@ const HEAD_BYTES = 5;
 const END_OF_STREAM = 2;
 const STREAM = "application/connect+proto";
 
+/** The reasons with which a machine refuses a call. The code may then be the module's choice. */
+export const REJECTIONS = ["REJECTED", "CHECK_FAILED"];
+
+/** A detail that a module has added to its failure. */
+interface ModuleDetail {
+  type: string;
+  value: Uint8Array;
+}
+
 /** A failed call. Its code is one of Connect's, or "unreachable" if no answer came. */
 export class CallError extends Error {
   constructor(
@@ -28,6 +40,7 @@ export class CallError extends Error {
     message: string,
     readonly reason = "",
     readonly metadata: Record<string, string> = {},
+    readonly details: ModuleDetail[] = [],
   ) {
     super(message);
   }
@@ -39,12 +52,15 @@ export const isFailure = (error: unknown, ...codes: string[]): error is CallErro
 interface WireError {
   code: string;
   message: string;
-  details?: { type: string; debug?: { reason?: string; metadata?: Record<string, string> } }[];
+  details?: { type: string; value: string; debug?: { reason?: string; metadata?: Record<string, string> } }[];
 }
 
 function refusal({ code, message, details }: WireError) {
   const info = details?.find((detail) => detail.type === "google.rpc.ErrorInfo")?.debug;
-  return new CallError(code, message, info?.reason, info?.metadata);
+  // The module's details follow the host's `ErrorInfo`.
+  const ofModule = REJECTIONS.includes(info?.reason ?? "") ? (details ?? []).slice(1) : [];
+  const decoded = ofModule.map(({ type, value }) => ({ type, value: base64Decode(value) }));
+  return new CallError(code, message, info?.reason, info?.metadata, decoded);
 }
 
 const unreachable = ({ address }: Target) => new CallError("unreachable", `${address} does not answer`);
@@ -52,10 +68,11 @@ const unreachable = ({ address }: Target) => new CallError("unreachable", `${add
 export const originOf = (address: string) => `${location.protocol}//${address}`;
 export const nameOf = (method: DescMethod) => `${method.parent.typeName}/${method.name}`;
 
-function headers({ token, timeoutMs }: Target, contentType: string): Record<string, string> {
+function headers({ token, machine, timeoutMs }: Target, contentType: string): Record<string, string> {
   return {
     "content-type": contentType,
     ...(token && { authorization: `Bearer ${token}` }),
+    ...(machine && { "telegraft-machine": machine }),
     ...(timeoutMs && { "connect-timeout-ms": String(timeoutMs) }),
   };
 }

@@ -1,6 +1,6 @@
 // A module's methods, and its messages for people, from the descriptors that it brings.
 
-import { createFileRegistry, fromBinary, toJson } from "@bufbuild/protobuf";
+import { createFileRegistry, fromBinary, ScalarType, toJson } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, Registry } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema, MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
 
@@ -39,8 +39,15 @@ export class Service {
   }
 }
 
+const hasText = (message: DescMessage, name: string): boolean =>
+  message.fields.some(
+    (field) => field.name === name && field.fieldKind === "scalar" && field.scalar === ScalarType.STRING,
+  );
+
 export function kindOf(method: DescMethod) {
-  if (method.methodKind === "server_streaming") return "stream";
+  const hasPositions = hasText(method.input, "after") && hasText(method.output, "position");
+  if (method.methodKind === "server_streaming" && hasPositions) return "subscription";
+  if (method.methodKind !== "unary") return "stream";
   return method.idempotency === MethodOptions_IdempotencyLevel.NO_SIDE_EFFECTS ? "read" : "write";
 }
 

@@ -8,6 +8,7 @@ import { Badge, type Tone } from "./parts";
 const CODES: Record<number, string> = {
   0: "OK",
   1: "Canceled",
+  2: "Unknown",
   3: "Invalid argument",
   4: "Deadline exceeded",
   5: "Not found",

@@ -5,7 +5,7 @@ import type { DescMessage, MessageInitShape } from "@bufbuild/protobuf";
 
 import { Events, type Event, type WatchEventsSchema } from "../generated/telegraft/v1/events_pb";
 import { Access, Consistency, Telegraft, type CallerIdentity } from "../generated/telegraft/v1/telegraft_pb";
-import { CallError, encode, isFailure, nameOf, stream, unary, type Method, type Target } from "./connect";
+import { CallError, REJECTIONS, encode, isFailure, nameOf, stream, unary, type Method, type Target } from "./connect";
 import { Store, sleep } from "./store";
 
 const TIMEOUT_MS = 10_000;
@@ -64,7 +64,7 @@ function leave(address: string) {
 }
 
 const isOfHost = (error: unknown) =>
-  isFailure(error, "unreachable", "unavailable", "deadline_exceeded") && error.reason !== "REJECTED";
+  isFailure(error, "unreachable", "unavailable", "deadline_exceeded") && !REJECTIONS.includes(error.reason);
 
 const hasReason = (error: unknown, ...reasons: string[]) =>
   error instanceof CallError && reasons.includes(error.reason);
@@ -187,6 +187,14 @@ export async function read<I extends DescMessage, O extends DescMessage>(
   const { payload, index } = await ask(Telegraft.method.clientQuery, call);
   return { reply: fromBinary<O>(method.output, payload), index };
 }
+
+/** The replies of a module's server stream. It is not resumed, because only its module knows where it would continue. */
+export const streamReplies = <I extends DescMessage, O extends DescMessage>(
+  machine: string,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+  signal: AbortSignal,
+) => stream<I, O>({ ...target(undefined, signal), token: tokenForModule(), machine }, method, [request]);
 
 /** Follows events until `signal` ends it. After a failure it resumes after the last position, so none is lost or repeated. */
 export async function follow(

@@ -34,6 +34,10 @@ _EXPIRY_ENTRIES = 32_768
 _LOCATION_AGE_MAX = 5
 # As many as a cluster may have. More names are those of dropped machines, so all leaders are then forgotten.
 _MACHINES_MAX = 10_001
+# Longer waits count as this one, in seconds, which gRPC's header can hold.
+_WAIT_MAX = 365 * 24 * 3_600
+# A host reports that a deadline has passed at most this many seconds before it does.
+_DEADLINE_MARGIN = 0.5
 
 
 class Consistency(enum.Enum):
@@ -98,6 +102,8 @@ class Client(Source):
             raise ValueError("a client needs the address of at least one host")
         self._timeout, self._attempt_timeout, self._stream = timeout, attempt_timeout, stream
         self._consistency = Consistency.AT_LEAST
+        # Whether the module may keep this view's calls waiting.
+        self._waits = False
         self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
         self._machine = Machine("", Place(self._hosts, self._hosts[0]))
         self._uplink = Uplink()
@@ -119,6 +125,11 @@ class Client(Source):
     def with_timeout(self, timeout: float) -> Client:
         """A view of this client whose calls have this time limit, in seconds."""
         return self._with(_timeout=timeout)
+
+    def with_waiting(self, timeout: float) -> Client:
+        """A view of this client for calls that the module keeps waiting, such as for a lock, with this time limit in
+        seconds. Such a call stays at its host as long as that answers probes, and does not use the stream of calls."""
+        return self._with(_timeout=min(timeout, _WAIT_MAX), _waits=True)
 
     @property
     def index(self) -> int:
@@ -211,13 +222,18 @@ class Client(Source):
                     self._prepare(call, host, token, until)
                     sent_with = token
                 host, is_sent = self._machine.place.host, True
-                with self._sending(call.ByteSize(), until) as extended:
-                    reply = host.send(call, self._stream, token, extended)
+                with self._sending(call.ByteSize(), until, self._waits) as extended:
+                    # A host runs only so many calls of a stream at a time, so those that wait would block the others.
+                    reply = host.send(call, self._stream and not self._waits, token, extended)
                 self._machine.observe(reply.index, reply.origin)
                 return reply
             except Error as error:
                 is_slow = isinstance(error, SlowReplyError)
-                host.note(is_slow or is_answer(error))
+                is_late = error.code is grpc.StatusCode.DEADLINE_EXCEEDED
+                # A wait that lasts until its deadline is not the host's fault, so other calls stay there.
+                is_wait_over = self._waits and is_late and deadline - time.monotonic() <= _DEADLINE_MARGIN
+                if not is_wait_over:
+                    host.note(is_slow or is_answer(error))
                 # A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
                 if not is_write or not (is_sent or in_doubt):
                     error.applied = Applied.NO
@@ -231,22 +247,24 @@ class Client(Source):
                     continue
                 # The new machine may not know the session of a write that is in doubt.
                 starts_over = error.reason == "OTHER_ORIGIN" and not in_doubt
-                if not starts_over and not is_transient(error):
+                if is_wait_over or not (starts_over or is_transient(error)):
                     raise
                 self._move_on(host, error)
                 wait = pause * random.uniform(0.5, 1) + (error.retry_delay or 0)
                 if deadline - time.monotonic() <= wait:
                     raise
-            if time.monotonic() - begun >= limit / 2:
+            # A wait that was interrupted does not count as a slow attempt.
+            if time.monotonic() - begun >= limit / 2 and (is_late or not self._waits):
                 limit *= 2
             pause = min(pause * 2, PAUSES[1])
             time.sleep(wait)
 
     @contextlib.contextmanager
-    def _sending(self, size: int, until: _Time) -> Iterator[Limit]:
-        """While large calls or replies may be under way, a request is given up only if its host is gone and there is another."""
+    def _sending(self, size: int, until: _Time, waits: bool = False) -> Iterator[Limit]:
+        """While a request waits, or large calls or replies may be under way, the request is given up only if its host
+        is gone and there is another."""
         with self._uplink.sending(size) as for_requests:
-            allowance = math.inf if until.is_slow else for_requests
+            allowance = math.inf if waits or until.is_slow else for_requests
             deadline = min(until.deadline, until.begun + until.limit + allowance)
             yield Limit(deadline, until.limit if allowance and len(self._hosts) > 1 else None)
 

@@ -2,16 +2,20 @@
 
 import dataclasses
 import enum
-from typing import Any
+from typing import Any, TypeVar
 
 import grpc
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 from grpc import StatusCode as Code
 
 from . import _wire as wire
 
 _CODES = {code.value[0]: code for code in Code}
 _OF_TRANSPORTS = {Code.ABORTED, Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE, Code.UNKNOWN}
+# The reasons with which a machine refuses a call. The code may then be the module's choice.
+_REJECTIONS = ("REJECTED", "CHECK_FAILED")
+
+Detail = TypeVar("Detail", bound=Message)
 
 
 class Applied(enum.Enum):
@@ -22,7 +26,7 @@ class Applied(enum.Enum):
     UNKNOWN = "unknown"
     """It may have, or it still may, at most once. Calling the method again is a new write."""
     YES = "yes"
-    """It has, and only its reply is lost."""
+    """It has. Its reply is lost, or the read with which it answers has failed."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -41,6 +45,18 @@ class Error(Exception):
     """What else the host said, such as `cause` and `limit`."""
     retry_delay: float | None = None
     """How long the host asks the client to wait, in seconds."""
+    details: list[tuple[str, bytes]] = dataclasses.field(default_factory=list)
+    """The details that the module has added to its failure: each one's type URL and bytes. `detail` decodes one."""
+
+    def detail(self, message: type[Detail]) -> Detail | None:
+        """Decodes the module's first detail of this type. None if there is no such detail, or if it is malformed."""
+        for type_url, value in self.details:
+            if type_url.rpartition("/")[2] == message.DESCRIPTOR.full_name:
+                try:
+                    return message.FromString(value)
+                except DecodeError:
+                    return None
+        return None
 
     def __str__(self) -> str:
         applied = {Applied.UNKNOWN: " (the write may have been applied)", Applied.YES: " (the write was applied)"}
@@ -59,7 +75,10 @@ def of_status(code: Code, message: str, details: bytes) -> Error:
     error = Error(code, message, Applied.UNKNOWN)
     try:
         for detail in wire.Status.FromString(details).details:
-            if detail.type_url.endswith("/google.rpc.RetryInfo"):
+            # All details after the host's ErrorInfo are the module's, even a RetryInfo or another ErrorInfo.
+            if error.reason in _REJECTIONS:
+                error.details.append((detail.type_url, detail.value))
+            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
                 delay = wire.RetryInfo.FromString(detail.value).retry_delay
                 error.retry_delay = max(0.0, delay.seconds + delay.nanos / 1e9)
             elif detail.type_url.endswith("/google.rpc.ErrorInfo"):
@@ -90,7 +109,7 @@ def is_answer(error: Error) -> bool:
 def is_transient(error: Error) -> bool:
     """Whether another attempt may have another result."""
     match error.reason:
-        case "REJECTED":
+        case reason if reason in _REJECTIONS:
             return False
         case "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" | "SUBSCRIBER_TOO_SLOW":
             return True

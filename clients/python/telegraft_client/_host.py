@@ -207,7 +207,7 @@ class Host:
         options = {"timeout": limit.deadline - time.monotonic(), "metadata": token.metadata}
         try:
             if limit.silence:
-                reply = _unless_gone(method.future(request, **options), connection.aside, limit.silence)
+                reply = self._unless_gone(method.future(request, **options), connection.aside, limit.silence)
             else:
                 reply = method(request, **options)
         except grpc.RpcError as failed:
@@ -217,6 +217,23 @@ class Host:
             raise error from None
         self.note(True)
         return reply
+
+    def _unless_gone(self, reply: grpc.Future, aside: grpc.Channel, silence: float) -> Any:
+        """Waits for a reply while the host answers probes. That tells a host that is gone from a slow link."""
+        interval = silence / 4
+        try:
+            while True:
+                with contextlib.suppress(grpc.FutureTimeoutError):
+                    return reply.result(interval)
+                # Many calls may wait at one host, so one answer counts for all of them.
+                if time.monotonic() - self._answered_at < interval:
+                    continue
+                if _answers_within(aside, silence):
+                    self.note(True)
+                elif not reply.done():
+                    raise Error(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", Applied.UNKNOWN)
+        finally:
+            reply.cancel()
 
     def _check_threads(self) -> None:
         if self.has_lost_threads():
@@ -275,18 +292,6 @@ def _answers_within(channel: grpc.Channel, seconds: float) -> bool:
     except grpc.RpcError as failed:
         return is_answer(of_rpc(failed))
     return True
-
-
-def _unless_gone(reply: grpc.Future, aside: grpc.Channel, silence: float) -> Any:
-    """Waits for a reply while the host answers probes. That tells a host that is gone from a slow link."""
-    try:
-        while True:
-            with contextlib.suppress(grpc.FutureTimeoutError):
-                return reply.result(silence / 4)
-            if not _answers_within(aside, silence) and not reply.done():
-                raise Error(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer in time", Applied.UNKNOWN)
-    finally:
-        reply.cancel()
 
 
 def _method(kind, name: str, reply, service: str = "Telegraft"):

@@ -87,6 +87,8 @@ pub struct Client {
     pub(crate) timeout: Duration,
     pub(crate) expiry_entries: u64,
     pub(crate) retries: bool,
+    /// Whether the module may keep this clone's calls waiting.
+    pub(crate) waits: bool,
     /// If set, each read of this clone lowers the number to its reply's index. `WithState` learns from it where the
     /// events after a state begin.
     pub(crate) oldest_read: Option<Arc<AtomicU64>>,
@@ -144,6 +146,8 @@ struct AttemptTiming {
     timeout: Duration,
     /// The deadline of the whole call, with all its attempts.
     deadline: Instant,
+    /// Whether the request may last until `deadline`, as long as its host answers probes within `timeout`.
+    waits: bool,
 }
 
 /// What the clients of one machine share.
@@ -201,7 +205,16 @@ impl Client {
         let machine = Arc::default();
         let consistency = Consistency::AtLeast;
         let expiry_entries = EXPIRY_ENTRIES;
-        Ok(Self { cluster, machine, consistency, timeout, expiry_entries, retries: true, oldest_read: None })
+        Ok(Self {
+            cluster,
+            machine,
+            consistency,
+            timeout,
+            expiry_entries,
+            retries: true,
+            waits: false,
+            oldest_read: None,
+        })
     }
 
     /// Creates a client on the same connections that gets its tokens from a function, instead of [`Options::token`]. It
@@ -241,6 +254,12 @@ impl Client {
     /// A clone whose calls have this time limit.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// A clone for calls that the module keeps waiting, such as for a lock, with this time limit. Such a call stays at
+    /// its host as long as that answers probes, and does not use the stream of calls.
+    pub fn with_waiting(&self, timeout: Duration) -> Self {
+        Self { timeout, waits: true, ..self.clone() }
     }
 
     /// A clone whose writes and reads make one attempt, and return its failure.
@@ -379,7 +398,7 @@ impl Client {
             let applied = if state.in_doubt { Applied::Unknown } else { Applied::No };
             let token = self.cluster.tokens.get(deadline).await.map_err(|error| Error { applied, ..error })?;
             let started_at = Instant::now();
-            let timing = AttemptTiming { started_at, timeout: attempt_timeout, deadline };
+            let timing = AttemptTiming { started_at, timeout: attempt_timeout, deadline, waits: self.waits };
             let (host, mut error) = match self.attempt(&mut state, &token, timing).await {
                 Ok(reply) => {
                     self.observe_in(&reply.origin, reply.index);
@@ -413,6 +432,12 @@ impl Client {
             if !starts_over && !error.is_transient() {
                 return Err(error);
             }
+            // A wait that lasts until its deadline is not the host's fault, so other calls stay there.
+            let is_late = error.code == Code::DeadlineExceeded;
+            if self.waits && is_late && Instant::now() >= latest_start {
+                self.cluster.hosts[host].reach.forget_silence();
+                return Err(error);
+            }
             self.record_failure(host, &error);
             if !self.retries {
                 return Err(error);
@@ -430,8 +455,8 @@ impl Client {
                 return Err(error);
             }
             previous_error = Some(error);
-            // After a slow attempt, the next one gets more time.
-            if started_at.elapsed() >= attempt_timeout / 2 {
+            // After a slow attempt, the next one gets more time. A wait that was interrupted does not count as slow.
+            if started_at.elapsed() >= attempt_timeout / 2 && (is_late || !self.waits) {
                 attempt_timeout = (attempt_timeout * 2).min(TIMEOUT_MAX);
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -482,9 +507,11 @@ impl Client {
         let _sending = self.cluster.uplink.track_upload(payload.len());
         let (deadline, host_gone) = self.deadline_and_watchdog(host, timing);
         let limit = self.cluster.attempt_limits(deadline, timing.deadline, timing.timeout);
+        // A host runs only so many calls of a stream at a time, so those that wait would block the others.
+        let is_streamed = self.cluster.options.stream && !timing.waits;
         tokio::select! {
             biased;
-            reply = host.send(call.clone(), self.cluster.options.stream, token, limit) => {
+            reply = host.send(call.clone(), is_streamed, token, limit) => {
                 reply.map_err(|error| (position, error))
             }
             error = host_gone => Err((position, error)),
@@ -493,15 +520,15 @@ impl Client {
 
     /// Returns the deadline of a request, and a future that fails the request early if its host is gone.
     ///
-    /// While large calls are being sent, the deadline is extended by the time that they may need. The host is then
-    /// probed, so that a dead host does not use up that time. Otherwise, or without another host to try, the future
-    /// never completes.
+    /// While large calls are being sent, the deadline is extended by the time that they may need. A request that waits
+    /// gets all the time of its call. In both cases the host is probed, so that a dead host does not use up that time.
+    /// Otherwise, or without another host to try, the future never completes.
     fn deadline_and_watchdog<'a>(
         &self,
         host: &'a Host,
         time: AttemptTiming,
     ) -> (Instant, impl Future<Output = Error> + use<'a>) {
-        let allowance = self.cluster.uplink.allowance();
+        let allowance = if time.waits { self.time_limit() } else { self.cluster.uplink.allowance() };
         let is_watched = !allowance.is_zero() && self.cluster.hosts.len() > 1;
         let gone = async move {
             if is_watched {
@@ -520,7 +547,7 @@ impl Client {
             return Ok(());
         }
         let (position, host) = self.current_host();
-        let (deadline, gone) = self.deadline_and_watchdog(host, time);
+        let (deadline, gone) = self.deadline_and_watchdog(host, AttemptTiming { waits: false, ..time });
         let location = tokio::select! {
             biased;
             location = host.locate(&self.machine.name, token, deadline) => location,

@@ -2,9 +2,11 @@
 
 use std::{collections::HashMap, error::Error as _, fmt, sync::Arc, time::Duration};
 
+use prost::Message;
+use prost_types::Any;
 use telegraft_proto::v1::CallFailure;
 use tonic::{Code, ConnectError, Status};
-use tonic_types::{ErrorDetails, StatusExt as _};
+use tonic_types::{ErrorDetails, StatusExt as _, pb};
 
 /// The domain of the reasons that hosts give.
 const DOMAIN: &str = "telegraft";
@@ -16,7 +18,7 @@ pub enum Applied {
     No,
     /// It may have, or it still may, at most once. Calling the method again is a new write.
     Unknown,
-    /// It has, and only its reply is lost.
+    /// It has. Its reply is lost, or the read with which it answers has failed.
     Yes,
 }
 
@@ -33,6 +35,8 @@ pub struct Error {
     pub applied: Applied,
     /// What else the host said, such as `cause` and `limit`.
     pub metadata: HashMap<String, String>,
+    /// The details that the module has added to its failure. [`Error::detail`] decodes one.
+    pub details: Vec<Any>,
     /// How long the host asks the client to wait.
     pub(crate) retry_delay: Option<Duration>,
     pub(crate) source: Option<Arc<dyn std::error::Error + Send + Sync>>,
@@ -47,6 +51,7 @@ impl Error {
             reason: String::new(),
             applied,
             metadata: HashMap::new(),
+            details: Vec::new(),
             retry_delay: None,
             source: None,
         }
@@ -71,13 +76,32 @@ impl Error {
                 _ => Applied::Unknown,
             };
             let error = Self::new(status.code(), status.message(), applied);
-            return Self { reason: info.reason, metadata: info.metadata, retry_delay, ..error };
+            let error = Self { reason: info.reason, metadata: info.metadata, ..error };
+            if error.is_rejection() {
+                // All details after the host's `ErrorInfo` are the module's, even a `RetryInfo`.
+                let all_details = pb::Status::decode(status.details()).unwrap_or_default().details;
+                return Self { details: all_details.into_iter().skip(1).collect(), ..error };
+            }
+            return Self { retry_delay, ..error };
         }
         let causes = || std::iter::successors(status.source(), |&cause| cause.source());
         let applied = if causes().any(|cause| cause.is::<ConnectError>()) { Applied::No } else { Applied::Unknown };
         let message = causes().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
         let error = Self { retry_delay, ..Self::new(status.code(), message, applied) };
         if status.source().is_some() { error.caused_by(status.clone()) } else { error }
+    }
+
+    /// Decodes the module's first detail of a type, such as `queue.v1.QueueFull`. `None` if there is no such detail,
+    /// or if it is malformed.
+    pub fn detail<M: Message + Default>(&self, type_name: &str) -> Option<M> {
+        let detail = self.details.iter().find(|detail| detail.type_url.rsplit('/').next() == Some(type_name))?;
+        M::decode(detail.value.as_slice()).ok()
+    }
+
+    /// Whether the machine has refused the call. The code may then be the module's choice, and says nothing about the
+    /// host.
+    fn is_rejection(&self) -> bool {
+        matches!(self.reason.as_str(), "REJECTED" | "CHECK_FAILED")
     }
 
     /// Whether the attempt has failed because no connection could be opened.
@@ -94,7 +118,7 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
         match self.reason.as_str() {
-            "REJECTED" => false,
+            _ if self.is_rejection() => false,
             "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" | "SUBSCRIBER_TOO_SLOW" => true,
             "WRITE_EXPIRED" => self.applied == Applied::No,
             _ if self.retry_delay.is_some() => true,
@@ -123,7 +147,7 @@ impl std::error::Error for Error {
 
 /// For a gRPC service that passes a failure on. Its `applied` speaks of all attempts.
 impl From<Error> for Status {
-    fn from(Error { code, message, reason, applied, mut metadata, retry_delay, source }: Error) -> Self {
+    fn from(Error { code, message, reason, applied, mut metadata, details, retry_delay, source }: Error) -> Self {
         let mut status = if reason.is_empty() {
             Self::new(code, message)
         } else {
@@ -133,17 +157,24 @@ impl From<Error> for Status {
                 Applied::Yes => "yes",
             };
             metadata.insert("applied".to_owned(), applied.to_owned());
-            let mut details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+            let mut host_details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
             if retry_delay.is_some() {
-                details.set_retry_info(retry_delay);
+                host_details.set_retry_info(retry_delay);
             }
-            Self::with_error_details(code, message, details)
+            with_further_details(&Self::with_error_details(code, message, host_details), details)
         };
         if let Some(source) = source {
             status.set_source(source);
         }
         status
     }
+}
+
+/// A copy of `status` that has `details` after its own.
+fn with_further_details(status: &Status, details: Vec<Any>) -> Status {
+    let mut encoded = pb::Status::decode(status.details()).unwrap_or_default();
+    encoded.details.extend(details);
+    Status::with_details(status.code(), status.message(), encoded.encode_to_vec().into())
 }
 
 /// Why no client can be created.
@@ -161,4 +192,32 @@ pub enum OptionsError {
     /// A certificate or a key cannot be read.
     #[error("the TLS settings cannot be used")]
     Tls(#[source] tonic::transport::Error),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn detail(type_name: &str, message: &impl Message) -> Any {
+        Any { type_url: format!("type.googleapis.com/{type_name}"), value: message.encode_to_vec() }
+    }
+
+    #[test]
+    fn a_failure_of_a_module_is_final_and_keeps_its_details_whatever_they_claim() {
+        let imitation =
+            pb::ErrorInfo { reason: "NO_LEADER".to_owned(), domain: DOMAIN.to_owned(), ..Default::default() };
+        let retry_info = pb::RetryInfo { retry_delay: Some(prost_types::Duration { seconds: 1, nanos: 0 }) };
+        let details = vec![detail("google.rpc.ErrorInfo", &imitation), detail("google.rpc.RetryInfo", &retry_info)];
+        for reason in ["REJECTED", "CHECK_FAILED"] {
+            for code in [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::DataLoss] {
+                let info = ErrorDetails::with_error_info(reason, DOMAIN, [("applied".to_owned(), "no".to_owned())]);
+                let status = with_further_details(&Status::with_error_details(code, "full", info), details.clone());
+                let error = Error::from_status(&status);
+                assert_eq!((error.code, error.reason.as_str(), error.applied), (code, reason, Applied::No));
+                assert!(!error.is_transient() && error.retry_delay.is_none(), "{error:?}");
+                assert_eq!(error.detail::<pb::RetryInfo>("google.rpc.RetryInfo").as_ref(), Some(&retry_info));
+                assert_eq!(Error::from_status(&error.into()).details, details);
+            }
+        }
+    }
 }

@@ -157,10 +157,16 @@ impl Host {
 
     /// Returns when the host has left a probe unanswered for `limit`. That tells a host that is gone from a slow link.
     pub async fn wait_until_unresponsive(&self, limit: Duration) -> Error {
+        let interval = limit / 4;
         loop {
-            sleep(limit / 4).await;
-            if !answers_within(self.probe_channel.clone(), limit).await {
-                self.reach.record_attempt(false);
+            sleep(interval).await;
+            // Thousands of calls may wait at one host, so one answer counts for all of them.
+            if self.reach.has_answered_within(interval) {
+                continue;
+            }
+            let is_answered = answers_within(self.probe_channel.clone(), limit).await;
+            self.reach.record_attempt(is_answered);
+            if !is_answered {
                 return self.timeout_error();
             }
         }

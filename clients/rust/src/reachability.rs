@@ -47,7 +47,11 @@ impl Reachability {
 
     /// Whether the address has answered recently, and no attempt has gone unanswered since.
     pub fn has_answered_lately(&self) -> bool {
-        is_within(locked(&self.state).answered_at, OBSERVATION_TTL)
+        self.has_answered_within(OBSERVATION_TTL)
+    }
+
+    pub fn has_answered_within(&self, age: Duration) -> bool {
+        is_within(locked(&self.state).answered_at, age)
     }
 
     pub fn is_silent(&self) -> bool {

@@ -8,6 +8,7 @@ import {
   fromBinary,
   type MessageInitShape,
   type MessageShape,
+  ScalarType,
   toBinary,
 } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
@@ -38,6 +39,8 @@ const LOCATION_AGE_MAX_MS = 5_000;
 const MACHINES_MAX = 10_001;
 /** Longer time limits count as this one, which timers and gRPC's header can hold. */
 const TIMEOUT_MAX_MS = 99_999_999;
+/** A host reports that a deadline has passed at most this long before it does. */
+const DEADLINE_MARGIN_MS = 500;
 const CONSISTENCIES = { local: 1, linearizable: 2, "at-least": 3 };
 /** Whether this is a page or one of its workers. */
 const IS_BROWSER = "document" in globalThis || "importScripts" in globalThis;
@@ -122,6 +125,8 @@ export class Client implements Transport {
   private readonly onRead?: (index: bigint) => void;
   /** What this view's writes show at once. */
   private readonly edits: Edit[] = [];
+  /** If the module may keep this view's calls waiting: their time limit. */
+  private readonly waitMs?: number;
 
   /** Creates a client of the machine `main`. `hosts` are client addresses, such as `127.0.0.1:7400`. */
   constructor(hosts: readonly string[], options: Options = {}) {
@@ -148,12 +153,22 @@ export class Client implements Transport {
 
   /** The client of a machine, on the same connections. It has an index of its own, and is the same one while it is kept. */
   machine(name: string): Client {
-    return this.plain(this.stateOf(name, this.state.place.host), this.consistency);
+    const client = this.plain(this.stateOf(name, this.state.place.host), this.consistency);
+    return this.waitMs === undefined ? client : client.withWaiting(this.waitMs);
   }
 
   /** A view of this client whose reads have this consistency. The default is `at-least`, with `index`. */
   withConsistency(consistency: Consistency): Client {
-    return this.onRead || this.edits.length > 0 ? this.with({ consistency }) : this.plain(this.state, consistency);
+    const isPlain = !this.onRead && this.edits.length === 0 && this.waitMs === undefined;
+    return isPlain ? this.plain(this.state, consistency) : this.with({ consistency });
+  }
+
+  /**
+   * A view of this client for calls that the module keeps waiting, such as for a lock, with this time limit. Such a
+   * call stays at its host as long as that answers probes, and does not use the stream of calls.
+   */
+  withWaiting(timeoutMs: number): Client {
+    return this.with({ waitMs: timeoutMs });
   }
 
   /**
@@ -232,7 +247,7 @@ export class Client implements Transport {
       method.idempotency === Idempotency.NO_SIDE_EFFECTS
         ? { read: { ...to, consistency: 0, minIndex: 0n } }
         : { write: { ...to, clientId: user.clientId, requestId: ++user.lastRequestId, expiresIndex: 0n } };
-    const deadline = performance.now() + this.limitMs(timeoutMs);
+    const deadline = performance.now() + this.limitMs(timeoutMs ?? this.waitMs);
     const calling = user.run(signal, (signal) => this.call(call, user, { deadline, signal, header }));
     if (call.write && this.edits.length > 0) this.liveSet().expect(this.edits, calling);
     const reply = await calling;
@@ -285,12 +300,13 @@ export class Client implements Transport {
     return Events.begin(this.source(options), asked, (event) => event);
   }
 
-  /** Like `watch`, for a streaming method of the module such as `Chat.method.subscribe`, after the request's `after`. */
-  subscribe<I extends DescMessage, O extends DescMessage>(
+  /** Like `watch`, for a subscription of the module such as `Chat.method.subscribe`, after the request's `after`. */
+  async subscribe<I extends DescMessage, O extends DescMessage>(
     method: DescMethodStreaming<I, O>,
     input: MessageInitShape<I>,
     options: SubscribeOptions = {},
   ): Promise<Subscription<MessageShape<O>>> {
+    checkSubscription(method);
     const request = toBinary(method.input, create(method.input, input));
     const name = `${method.parent.typeName}/${method.name}`;
     const after = (input as { after?: string }).after ?? "";
@@ -304,7 +320,7 @@ export class Client implements Transport {
     });
   }
 
-  /** Subscribes to a streaming method of the module. Connect's clients call it. */
+  /** Begins a subscription of the module, and refuses its other streams. Connect's clients call it. */
   async stream<I extends DescMessage, O extends DescMessage>(
     method: DescMethodStreaming<I, O>,
     signal: AbortSignal | undefined,
@@ -312,8 +328,7 @@ export class Client implements Transport {
     headers: HeadersInit | undefined,
     input: AsyncIterable<MessageInitShape<I>>,
   ): Promise<StreamResponse<I, O>> {
-    if (method.methodKind !== "server_streaming")
-      throw failed("a module's method takes one request, not a stream", Code.Unimplemented, "no");
+    checkSubscription(method);
     const { user } = this.cluster;
     const { value } = await input[Symbol.asyncIterator]().next();
     if (user.hasLeft) throw canceled("subscription");
@@ -332,7 +347,8 @@ export class Client implements Transport {
 
   /** The same object each time, so that a component can ask for it in each rendering. */
   private plain(state: Machine, consistency: Consistency): Client {
-    return (state.clients[consistency] ??= this.with({ state, consistency, onRead: undefined, edits: [] }));
+    const changes = { state, consistency, onRead: undefined, edits: [], waitMs: undefined };
+    return (state.clients[consistency] ??= this.with(changes));
   }
 
   private liveSet(): LiveSet {
@@ -373,6 +389,7 @@ export class Client implements Transport {
     // The token of the newest attempt that was not in doubt.
     let sentWith: Token | undefined;
     let wasRefused = false;
+    const waits = this.waitMs !== undefined;
     while (!isCanceled()) {
       await this.state.place.choose(whole.deadline, whole.signal);
       if (isCanceled()) break;
@@ -395,7 +412,7 @@ export class Client implements Transport {
           throw new TelegraftError(message, Code.Unauthenticated);
         }
         [host, isSent] = [this.state.place.host, true];
-        const reply = await host.send(call, this.cluster.options.stream ?? false, token, attempt);
+        const reply = await host.send(call, this.cluster.options.stream ?? false, token, { ...attempt, waits });
         this.state.seen.observe(reply.index, reply.origin);
         return reply;
       } catch (error) {
@@ -413,10 +430,17 @@ export class Client implements Transport {
         // The new machine may not know the session of a write that is in doubt.
         const startsOver = error.reason === "OTHER_ORIGIN" && !inDoubt;
         if (!(startsOver || isTransient(error)) || isCanceled()) throw told(error);
+        // A wait that lasts until its deadline is not the host's fault, so other calls stay there.
+        const isLate = error.code === Code.DeadlineExceeded;
+        if (waits && isLate && whole.deadline - performance.now() <= DEADLINE_MARGIN_MS) {
+          host.isSilent = false;
+          throw told(error);
+        }
         this.moveOn(host, error);
         const wait = (pause * (1 + Math.random())) / 2 + (error.retryDelayMs ?? 0);
         if (whole.deadline - performance.now() <= wait) throw told(error);
-        if (performance.now() - begun >= limit / 2) limit *= 2;
+        // A wait that was interrupted does not count as a slow attempt.
+        if (performance.now() - begun >= limit / 2 && (isLate || !waits)) limit *= 2;
         pause = Math.min(pause * 2, PAUSES_MS[1]);
         await sleep(wait, whole.signal);
       }
@@ -464,6 +488,17 @@ export class Client implements Transport {
     host.probe(REMEMBERED_MS);
     this.state.place.approach(host);
   }
+}
+
+/** Throws unless the method is a subscription. Other streams have no position at which they could resume. */
+function checkSubscription(method: DescMethodStreaming): void {
+  const hasText = (message: DescMessage, name: string): boolean =>
+    message.fields.some((one) => one.name === name && one.fieldKind === "scalar" && one.scalar === ScalarType.STRING);
+  const hasPositions = hasText(method.input, "after") && hasText(method.output, "position");
+  if (method.methodKind === "server_streaming" && hasPositions) return;
+  const name = `${method.parent.typeName}/${method.name}`;
+  const message = `${name} is not a subscription: call this stream with a plain Connect or gRPC transport`;
+  throw failed(message, Code.Unimplemented, "no");
 }
 
 function nameOfRead(method: DescMethodUnary): string {

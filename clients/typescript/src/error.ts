@@ -8,7 +8,7 @@ import { type CallFailure, decode } from "./wire.js";
  *
  * - `no`: it has not, and it will not. Reads always have this value.
  * - `unknown`: it may have, or it still may, at most once. Calling the method again is a new write.
- * - `yes`: it has, and only its reply is lost.
+ * - `yes`: it has. Its reply is lost, or the read with which it answers has failed.
  */
 export type Applied = "no" | "unknown" | "yes";
 
@@ -21,7 +21,13 @@ const OF_TRANSPORTS = [
   Code.Unknown,
 ];
 
-/** A call that has failed, after all retries. `code` is the module's own if it has rejected the call. */
+/** The reasons with which a machine refuses a call. The code may then be the module's choice. */
+const REJECTIONS = ["REJECTED", "CHECK_FAILED"];
+
+/**
+ * A call that has failed, after all retries. If the module has rejected the call, `code` is the module's own, and
+ * `findDetails` decodes the details that it has added.
+ */
 export class TelegraftError extends ConnectError {
   /** Whether any attempt of the write has taken effect. */
   applied: Applied = "unknown";
@@ -53,6 +59,8 @@ export function ofFailure(failure: unknown, address: string): TelegraftError {
       const info = Object.fromEntries(metadata.map(({ key, value }) => [key, value]));
       const applied = info.applied === "no" || info.applied === "yes" ? info.applied : "unknown";
       Object.assign(said, { reason, info, applied });
+      // All further details are the module's, even a `RetryInfo` or another `ErrorInfo`.
+      if (REJECTIONS.includes(reason)) break;
     }
   }
   // A browser does not tell a page why a request has failed.
@@ -72,7 +80,7 @@ export function ofCallFailure(failure: CallFailure, address: string): TelegraftE
 
 /** Whether another attempt may have another result. */
 export function isTransient(error: TelegraftError): boolean {
-  if (error.reason === "REJECTED") return false;
+  if (REJECTIONS.includes(error.reason)) return false;
   if (["DEADLINE", "OVERLOADED", "READ_FAILED", "STOPPING"].includes(error.reason)) return true;
   if (error.reason === "SUBSCRIBER_TOO_SLOW") return true;
   if (error.reason === "WRITE_EXPIRED") return error.applied === "no";

@@ -36,6 +36,8 @@ export interface Attempt {
   deadline: number;
   /** Up to when `deadline` may be postponed while the link is busy. */
   latest?: number;
+  /** Whether the attempt may last until `latest`, as long as the host answers probes. */
+  waits?: boolean;
   signal: AbortSignal | undefined;
   header: HeadersInit | undefined;
 }
@@ -51,6 +53,8 @@ export class Host {
   /** Whether the last attempt has ended without an answer. */
   isSilent = false;
   isClosed = false;
+  /** Each cancels an attempt that waits, which could keep a closed client's process running for hours. */
+  readonly #waits = new Set<() => void>();
   readonly #connect: () => Transport;
   readonly #transport: Transport;
   readonly #usesFetch: boolean;
@@ -98,8 +102,9 @@ export class Host {
 
   #send(call: Call, streamed: boolean, token: Token, attempt: Attempt): Promise<CallReply> {
     const message = call.write ?? call.read;
-    // The calls of a stream have no headers of their own.
-    if (!streamed || attempt.header || message.payload.length > STREAMED_BYTES_MAX) {
+    // The calls of a stream have no headers of their own. A host runs only so many of them at a time, so those that
+    // wait would block the others.
+    if (!streamed || attempt.header || attempt.waits || message.payload.length > STREAMED_BYTES_MAX) {
       return this.#unary(call.write ? methods.clientRequest : methods.clientQuery, message, token, attempt);
     }
     return this.#attempt(attempt, (signal, deadline) => {
@@ -154,6 +159,7 @@ export class Host {
 
   close(): void {
     this.isClosed = true;
+    for (const cancel of this.#waits) cancel();
     this.#probing?.abort();
     this.#stream?.close();
   }
@@ -194,11 +200,16 @@ export class Host {
     return this.#until({ deadline: performance.now() + limitMs, signal, header: undefined }, check).then(() => true, isAnswer);
   }
 
-  /** While large calls may still be on their way, an attempt is given up only if the host is gone and there is another. */
+  /**
+   * While large calls may still be on their way, an attempt is given up only if the host is gone and there is
+   * another. An attempt that waits probes a single host too, since only a request makes a socket notice a silence.
+   */
   async #attempt<T>(attempt: Attempt, run: (signal: AbortSignal, deadline: number) => Promise<T>): Promise<T> {
-    const deadline = Math.min(attempt.latest ?? attempt.deadline, attempt.deadline + this.#uplink.bytes / BYTES_PER_MS);
-    const watch = deadline > attempt.deadline && !this.#uplink.hasOneHost ? new AbortController() : undefined;
-    const gone = watch && this.#gone(attempt.deadline - performance.now(), watch.signal);
+    const allowanceMs = attempt.waits ? Infinity : this.#uplink.bytes / BYTES_PER_MS;
+    const deadline = Math.min(attempt.latest ?? attempt.deadline, attempt.deadline + allowanceMs);
+    const isWatched = deadline > attempt.deadline && (attempt.waits || !this.#uplink.hasOneHost);
+    const watch = isWatched ? new AbortController() : undefined;
+    const gone = watch && this.#gone(attempt, watch.signal);
     try {
       const answer = await this.#until({ ...attempt, deadline }, (signal) => run(signal, deadline), gone);
       this.#note(true);
@@ -211,13 +222,17 @@ export class Host {
     }
   }
 
-  /** Resolves when the host has left a probe unanswered for `limitMs`. That tells a host that is gone from a slow link. */
-  async #gone(limitMs: number, signal: AbortSignal): Promise<void> {
+  /** Resolves when the host has left a probe unanswered for an attempt's time. That tells it from a slow link. */
+  async #gone({ deadline, waits }: Attempt, signal: AbortSignal): Promise<void> {
+    const limitMs = deadline - performance.now();
+    const intervalMs = limitMs / 4;
     for (;;) {
-      await sleep(limitMs / 4, signal);
+      await sleep(intervalMs, signal);
       if (signal.aborted) return;
-      if (this.hasSocket) continue;
-      if (!(await this.#answersWithin((this.#aside ??= this.#connect()), limitMs, signal)) && !this.hasSocket) return;
+      // Thousands of calls may wait at one host, so one answer counts for all of them.
+      if ((this.hasSocket && !waits) || performance.now() - this.#answeredAt < intervalMs) continue;
+      if (await this.#answersWithin((this.#aside ??= this.#connect()), limitMs, signal)) this.#note(true);
+      else if (!this.hasSocket) return;
     }
   }
 
@@ -237,6 +252,7 @@ export class Host {
     let timer = setTimeout(expireUnlessBusy, deadline - performance.now());
     void gone?.then(expire);
     signal?.addEventListener("abort", cancel);
+    if (attempt.waits) this.#waits.add(cancel);
     try {
       if (signal?.aborted) cancel();
       return await (signal?.aborted ? ended : Promise.race([ended, run(canceler.signal)]));
@@ -245,6 +261,7 @@ export class Host {
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", cancel);
+      this.#waits.delete(cancel);
     }
   }
 }

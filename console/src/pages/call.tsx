@@ -6,7 +6,7 @@ import { useState } from "preact/hooks";
 
 import { CallError, nameOf } from "../connect";
 import { kindOf, useActive, type Service } from "../descriptors";
-import { useFeed, type Watched } from "../feed";
+import { useFeed, useReplies, type Watched } from "../feed";
 import { count, duration, named } from "../format";
 import { useLive } from "../live";
 import { Badge, Card, Choice, Empty, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
@@ -15,7 +15,28 @@ import { identity, read, testUser, write } from "../session";
 import { useAction } from "../store";
 import { MessageForm } from "./form";
 
-const TONES = { write: "accent", read: "plain", stream: "good" } as const;
+const TONES = { write: "accent", read: "plain", subscription: "good", stream: "good" } as const;
+const ACTIONS = {
+  write: "Send the write",
+  read: "Send the read",
+  subscription: "Subscribe",
+  stream: "Begin the stream",
+};
+
+/** A failed call, with the details that the module has added. */
+function CallFailure({ error, service }: { error: unknown; service: Service }) {
+  const details = error instanceof CallError ? error.details : [];
+  return (
+    <>
+      <Failure error={error} />
+      {details.map(({ type, value }) => (
+        <Card title={`Detail: ${type}`}>
+          <pre>{service.show(service.registry.getMessage(type), value, 2)}</pre>
+        </Card>
+      ))}
+    </>
+  );
+}
 
 function Caller({ machine, service, method }: { machine: string; service: Service; method: DescMethod }) {
   const [value, setValue] = useState<JsonObject | undefined>({});
@@ -26,19 +47,24 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
   const [isLive, setIsLive] = useState(false);
   const [followed, setFollowed] = useState<Message | undefined>(undefined);
   const live = useLive(machine, method, followed);
+  const [streamed, setStreamed] = useState<Message | undefined>(undefined);
+  const stream = useReplies(machine, method, streamed);
   // A live read follows the test user.
   testUser.use();
   const [feed, { busy, error, run }] = [useFeed(watched), useAction()];
-  const [kind, options] = [kindOf(method), { registry: service.registry }];
+  const kind = kindOf(method);
+  const options = { registry: service.registry };
   const request = () => fromJson(method.input, text === undefined ? (value ?? {}) : JSON.parse(text), options);
-  const asJson = (reply: Message) =>
-    JSON.stringify(toJson(method.output, reply, { ...options, alwaysEmitImplicit: true }), null, 2);
+  const asJson = (reply: Message, indent = 2) =>
+    JSON.stringify(toJson(method.output, reply, { ...options, alwaysEmitImplicit: true }), null, indent);
   const answer = live.value ? { json: asJson(live.value), note: `Live, since index ${count(live.index ?? 0n)}` } : once;
+  const isStreaming = streamed !== undefined && !stream.value?.hasEnded;
 
   async function send() {
     setAnswer(undefined);
     const [message, begun] = [request(), performance.now()];
-    if (kind === "stream") {
+    if (kind === "stream") return setStreamed(message);
+    if (kind === "subscription") {
       const { after = "" } = message as { after?: string };
       return setWatched({ machine, method: nameOf(method), request: toBinary(method.input, message), after });
     }
@@ -98,17 +124,22 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
               </label>
             )}
             {kind === "stream" && (
+              <button type="button" disabled={!isStreaming} onClick={() => setStreamed(undefined)}>
+                Stop
+              </button>
+            )}
+            {kind === "subscription" && (
               <button type="button" disabled={!watched} onClick={() => setWatched(undefined)}>
                 Stop
               </button>
             )}
             <button class="primary" aria-busy={busy}>
-              {{ write: "Send the write", read: "Send the read", stream: "Subscribe" }[kind]}
+              {ACTIONS[kind]}
             </button>
           </div>
         </form>
       </Card>
-      <Failure error={error ?? feed.error ?? live.error} />
+      <CallFailure error={error ?? feed.error ?? stream.error ?? live.error} service={service} />
       {error instanceof CallError && error.reason === "REJECTED" && error.metadata.index && (
         <Link page="log" entry={BigInt(error.metadata.index)}>
           Explain entry {error.metadata.index}
@@ -124,6 +155,20 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
           }
         >
           <pre>{answer.json}</pre>
+        </Card>
+      )}
+      {stream.value && (
+        <Card title="Replies" flush tools={<span class="muted">{isStreaming ? "Open" : "Ended"}</span>}>
+          <Table
+            label="List of replies"
+            rows={stream.value.replies}
+            id={({ number }) => String(number)}
+            empty={isStreaming ? "None yet." : "None."}
+            columns={[
+              ["Number", ({ number }) => number, "number"],
+              ["Reply", ({ reply }) => <Payload line={asJson(reply, 0)} whole={() => asJson(reply)} />, "wide"],
+            ]}
+          />
         </Card>
       )}
       {feed.position && (
@@ -207,7 +252,11 @@ export function CallPage({ machine }: { machine: string }) {
               ))}
             </div>
           </Card>
-          <Caller key={method} machine={machine} service={active.service} method={method} />
+          {method.methodKind === "client_streaming" || method.methodKind === "bidi_streaming" ? (
+            <Empty>{method.name} streams its requests, so only a gRPC client can call it.</Empty>
+          ) : (
+            <Caller key={method} machine={machine} service={active.service} method={method} />
+          )}
         </div>
       )}
     </>
