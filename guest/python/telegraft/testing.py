@@ -192,7 +192,7 @@ class Machine:
             stream.send(**fields)
         return stream
 
-    def outage(self, seconds):
+    def simulate_outage(self, seconds):
         """Lets time pass in which the machine is down, and resumes its service. Waiting calls and streams end with UNAVAILABLE. The
         alarms that have become due fire late, in the next `advance`."""
         for call in (*self._waiting_calls, *(stream for stream in self._streams if not stream.has_ended())):
@@ -203,9 +203,9 @@ class Machine:
         self.time_us += max(round(seconds * 1_000_000), 1_000)
         self.store.continuity["serving_since_us"] = self.time_us
 
-    def restore(self):
-        """Restores the machine from a backup that has all of its data: a short `outage`, after which the generation is higher."""
-        self.outage(0)
+    def simulate_restore(self, seconds=0):
+        """Restores the machine from a backup that has all of its data: an outage of this length, after which the generation is higher."""
+        self.simulate_outage(seconds)
         continuity = self.store.continuity
         continuity["generation"] = max(continuity["generation"] + 1, self.time_us // 1_000)
 

@@ -55,16 +55,17 @@ class Wishes:
         if len(details) > _DETAILS_MAX or size > _DETAILS_BYTES_MAX:
             self._refuse(f"a status has at most {_DETAILS_MAX} details, with {_DETAILS_BYTES_MAX} bytes in all")
         elif any(map(_imitates_host, details)):
-            self._refuse(f'a detail must not be a {_ERROR_INFO} of the domain "{_HOST_DOMAIN}"')
+            self._refuse(f'an ErrorInfo among the details must be well-formed, and must not have the domain "{_HOST_DOMAIN}"')
 
     def _refuse(self, reason: str) -> None:
         self.refusal = self.refusal or Failure("ABORTED", reason)
 
 
 def _imitates_host(detail: Detail) -> bool:
-    if detail.type_url.rpartition("/")[2] != _ERROR_INFO:
+    """A malformed ErrorInfo counts too, because a client's decoder may be more lenient."""
+    if not detail.type_url.endswith(_ERROR_INFO):
         return False
     try:
         return bool(codec.decode(codec.ErrorInfo, detail.value).domain == _HOST_DOMAIN)
     except codec.Malformed:
-        return False
+        return True
