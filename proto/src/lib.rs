@@ -94,11 +94,14 @@ impl internal::command::Body {
         )
     }
 
-    /// Whether this can make, cancel or release calls, so that it needs [`internal::Command::origin`].
+    /// Whether this needs [`internal::Command::origin`]: it can make, cancel or release calls, or begin a generation.
     #[must_use]
     pub fn needs_origin(&self) -> bool {
         self.is_for_module()
-            || matches!(self, Self::Activate(_) | Self::Rollback(_) | Self::AmendCalls(_) | Self::Release(_))
+            || matches!(
+                self,
+                Self::Activate(_) | Self::Rollback(_) | Self::AmendCalls(_) | Self::Release(_) | Self::ResumeService(_)
+            )
     }
 
     /// Whether a client asks for this, by the machine's name. Hosts propose all other commands by themselves.
@@ -128,6 +131,7 @@ impl internal::command::Body {
             | Self::EndCalls(_)
             | Self::HandleResult(_)
             | Self::SetRoute(_)
+            | Self::ResumeService(_)
             | Self::Seal(_) => false,
         }
     }

@@ -112,7 +112,7 @@ fn stages<'s>(scope: &'s Scope<'s, '_>, mut writer: RocksWriter, own: &'s Mailbo
             let entries: Vec<_> =
                 entries.into_iter().flatten().map(|e| Entry { index: e.index + before, ..e }).collect();
             let outcomes = chat.machine.apply_ahead(&entries).expect("no fault");
-            let applied = |(e, outcome): (&Entry, _)| AppliedEntry { index: e.index - before, term: e.term, outcome };
+            let applied = |(e, outcome): (&Entry, _)| AppliedEntry::new(e.index - before, e.term, outcome);
             let _ = own.send(Some(Input::Applied(entries.iter().zip(outcomes).map(applied).collect())));
         }
     };

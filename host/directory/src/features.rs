@@ -115,6 +115,10 @@ pub enum ClusterFeature {
     LogBundles,
     /// The directory records a restore of many machines, and keeps their names free until it is complete.
     RecordedRestores,
+    /// Modules may wait, set statuses, read `continuity`, serve streams in steps, and declare linearizable reads.
+    GeneralServices,
+    /// A write can carry the time of its first attempt.
+    FirstAttempts,
 }
 
 impl ClusterFeature {
@@ -169,7 +173,9 @@ impl ClusterFeature {
             | Self::FileList
             | Self::SingleChunks
             | Self::LogBundles
-            | Self::RecordedRestores => 13,
+            | Self::RecordedRestores
+            | Self::GeneralServices
+            | Self::FirstAttempts => 13,
         }
     }
 

@@ -83,6 +83,7 @@ impl Core {
         if let Some(started_at) = started_at {
             self.costs().set_time(started_at.elapsed());
         }
+        batch.set_awaited_read(guest.take_awaited_read());
         let worn = was_reused && guest.was_near_limits();
         let died = was_reused && guest.is_dead();
         if reuse && !guest.is_dead() && self.compiler().may_keep(&mut guest) {

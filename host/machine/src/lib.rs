@@ -134,8 +134,8 @@ pub use self::{
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
     options::{
-        HostEnvironment, MachineOptions, SESSION_ENTRIES, engine_name, is_first_engine, keep_temporary_files_in,
-        rename_engine,
+        HostEnvironment, MachineOptions, ReadClock, SESSION_ENTRIES, engine_name, is_first_engine,
+        keep_temporary_files_in, rename_engine,
     },
     read::{
         export::Export,

@@ -57,6 +57,7 @@ pub(crate) fn load(
         calls,
         files,
         fence: fence::read(conn)?,
+        continuity: schema::host_sql("the breaks in service", || telegraft_sqlite::Continuity::read(conn))?,
     };
     let restored_from = restored_from(conn)?;
     let halted = checkpoints::halt_reason(conn)?.map(Halt::from);

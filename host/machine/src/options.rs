@@ -10,6 +10,7 @@ use std::{
 use telegraft_ports::ModuleStore;
 use telegraft_raft::Index;
 use telegraft_sqlite::SpaceLimit;
+use telegraft_wasm::Context;
 
 use crate::crashes::{CrashHalt, Failpoint};
 
@@ -75,6 +76,16 @@ pub trait HostEnvironment: fmt::Debug + Send + Sync {
     fn trial_reserve_bytes(&self) -> u64;
 }
 
+/// Tells reads the present time, in microseconds since the Unix epoch.
+#[derive(Clone)]
+pub struct ReadClock(pub Arc<dyn Fn() -> u64 + Send + Sync>);
+
+impl fmt::Debug for ReadClock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReadClock")
+    }
+}
+
 /// Settings of this host's machines. They may differ between hosts, so none of them may decide a result.
 #[derive(Clone, Debug)]
 pub struct MachineOptions {
@@ -102,6 +113,8 @@ pub struct MachineOptions {
     pub modules: Option<Arc<dyn ModuleStore>>,
     /// The host. Without one, an activation waits until its kept state is written.
     pub host: Option<Arc<dyn HostEnvironment>>,
+    /// The clock of reads. Without one, a read has the time of the newest entry.
+    pub read_clock: Option<ReadClock>,
     /// Where the machine halts, because the host has crashed there.
     pub crash_halt: Option<CrashHalt>,
     /// The entries that this replica applies as a stand-in, although they were written for an engine that no host has
@@ -116,6 +129,12 @@ pub struct MachineOptions {
 }
 
 impl MachineOptions {
+    /// The context of a read in a state whose newest entry has this one. Its time is never earlier than that entry's.
+    pub(crate) fn read_context(&self, entry: Context) -> Context {
+        let now_us = self.read_clock.as_ref().map_or(0, |clock| (clock.0)());
+        Context { time_us: entry.time_us.max(now_us), ..entry }
+    }
+
     pub(crate) fn shares_chunks(&self) -> bool {
         self.host.as_ref().is_none_or(|host| host.shares_chunks())
     }
@@ -144,6 +163,7 @@ impl Default for MachineOptions {
             checkpoint_bytes: None,
             modules: None,
             host: None,
+            read_clock: None,
             crash_halt: None,
             stands_in: None,
             commits_singly_through: 0,

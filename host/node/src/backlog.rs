@@ -76,7 +76,7 @@ impl Backlog {
         let is_complete = state_index < first_index
             || entries.last().is_some_and(|entry| entry.index == state_index)
             || applied >= state_index;
-        let skip = |Entry { index, term, .. }| AppliedEntry { index, term, outcome: Ok(Bytes::new()) };
+        let skip = |Entry { index, term, .. }| AppliedEntry::new(index, term, Ok(Bytes::new()));
         let skipped = entries.into_iter().map(skip).collect();
         let state = if is_complete { self.replacement.take() } else { None };
         DueWork { state, skipped, entries: rest }

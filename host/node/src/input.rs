@@ -72,4 +72,13 @@ pub struct AppliedEntry {
     pub term: Term,
     /// The machine's result.
     pub outcome: Outcome,
+    /// The index that its writer is told; see [`index_of_effect`](telegraft_ports::Machine::index_of_effect).
+    pub index_of_effect: Index,
+}
+
+impl AppliedEntry {
+    /// The result of an entry that repeats no earlier one.
+    pub fn new(index: Index, term: Term, outcome: Outcome) -> Self {
+        Self { index, term, outcome, index_of_effect: index }
+    }
 }

@@ -269,7 +269,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
                     self.configurations.forget_before(last.index);
                 }
                 for entry in entries {
-                    self.pending_writes.on_applied(entry.index, entry.term, entry.outcome);
+                    self.pending_writes.on_applied(entry);
                 }
                 self.reads.on_applied(self.raft.applied_index());
             }

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 use telegraft_ports::Outcome;
 use telegraft_raft::{Index, NodeId, ProposeError, SnapshotMeta, Term};
 
+use crate::input::AppliedEntry;
+
 /// The outcome of a proposed write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOutcome {
     /// The write was committed and applied.
     Applied {
-        /// Index of the write's log entry.
+        /// Index of the log entry at which the write took effect. For a retry, that is the first attempt's.
         index: Index,
         /// The machine's result.
         outcome: Outcome,
@@ -101,9 +103,10 @@ impl<R: Responder> PendingWrites<R> {
         }
     }
 
-    /// Answers the writes at `index`, where an entry of `term` was applied: they were either applied or replaced.
+    /// Answers the writes at the index of an applied entry: they were either applied or replaced.
     /// Writes at earlier indexes were skipped by a snapshot, so their outcome is unknown.
-    pub(crate) fn on_applied(&mut self, index: Index, term: Term, outcome: Outcome) {
+    pub(crate) fn on_applied(&mut self, entry: AppliedEntry) {
+        let AppliedEntry { index, term, outcome, index_of_effect } = entry;
         let mut outcome = Some(outcome);
         while let Some(first) = self.waiting.first_entry() {
             let (waiting_index, waiting_term) = *first.key();
@@ -114,7 +117,7 @@ impl<R: Responder> PendingWrites<R> {
             let is_this_entry = waiting_index == index && waiting_term == term;
             let own_outcome = if is_this_entry { outcome.take() } else { None };
             responder.respond(match own_outcome {
-                Some(outcome) => WriteOutcome::Applied { index, outcome },
+                Some(outcome) => WriteOutcome::Applied { index: index_of_effect, outcome },
                 None if waiting_index == index => WriteOutcome::Replaced,
                 None => WriteOutcome::Unknown,
             });
@@ -156,9 +159,9 @@ mod tests {
         let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
         pending.add(6, 2, Note(2, answers.clone()));
-        pending.on_applied(4, 2, ok());
+        pending.on_applied(AppliedEntry::new(4, 2, ok()));
         assert!(answers.borrow().is_empty());
-        pending.on_applied(5, 2, ok());
+        pending.on_applied(AppliedEntry::new(5, 2, ok()));
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Applied { index: 5, outcome: ok() })]);
         assert_eq!(pending.len(), 1);
     }
@@ -168,7 +171,7 @@ mod tests {
         let answers = Answers::default();
         let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
-        pending.on_applied(5, 3, ok());
+        pending.on_applied(AppliedEntry::new(5, 3, ok()));
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Replaced)]);
     }
 
@@ -180,7 +183,7 @@ mod tests {
             pending.add(6, 2, Note(1, answers.clone()));
             pending.add(6, 4, Note(2, answers.clone()));
             assert!(answers.borrow().is_empty(), "nothing is decided before something is applied at the index");
-            pending.on_applied(6, term, ok());
+            pending.on_applied(AppliedEntry::new(6, term, ok()));
             let mut answers = answers.borrow().clone();
             answers.sort_by_key(|(number, _)| *number != winner);
             assert_eq!(answers[0], (winner, WriteOutcome::Applied { index: 6, outcome: ok() }));
@@ -193,7 +196,7 @@ mod tests {
         let answers = Answers::default();
         let mut pending = PendingWrites::new();
         pending.add(5, 2, Note(1, answers.clone()));
-        pending.on_applied(9, 3, ok());
+        pending.on_applied(AppliedEntry::new(9, 3, ok()));
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Unknown)]);
     }
 
@@ -214,9 +217,9 @@ mod tests {
         let mut pending = PendingWrites::new();
         pending.add(6, 1, Note(1, answers.clone()));
         pending.add(7, 2, Note(2, answers.clone()));
-        pending.on_applied(4, 1, ok());
+        pending.on_applied(AppliedEntry::new(4, 1, ok()));
         assert!(answers.borrow().is_empty());
-        pending.on_applied(5, 2, ok());
+        pending.on_applied(AppliedEntry::new(5, 2, ok()));
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Replaced)]);
     }
 }

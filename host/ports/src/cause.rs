@@ -136,6 +136,35 @@ pub enum BadFileUse {
     TooMany,
 }
 
+/// What is wrong with a module's use of the import `replies`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[allow(missing_docs, reason = "the text says it")]
+pub enum BadReply {
+    #[error("only a unary read can wait: a write answers with a read that waits, and a stream polls")]
+    WaitOutsideRead,
+    #[error("only a client's unary write can answer with a read")]
+    AnswerOutsideWrite,
+    #[error("a write must answer with a unary read of its module that has the same type of reply")]
+    NotARead,
+    #[error("the request of the read has {bytes} bytes, over the limit of {max}: pass only a key")]
+    LongRequest { bytes: u64, max: u64 },
+    #[error("{code} is not the gRPC code of a failure, which is 1 to 16")]
+    UnknownCode { code: u8 },
+    #[error("a failure can have at most {count} details, with {bytes} bytes in all")]
+    TooManyDetails { count: u64, bytes: u64 },
+    #[error("an ErrorInfo among a failure's details must be well-formed, and must not have the domain \"telegraft\"")]
+    HostsDetail,
+}
+
+/// A detail of a module's failure: a protobuf message, as in `google.protobuf.Any`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StatusDetail {
+    /// Ends with the full name of the message's type.
+    pub type_url: String,
+    /// The encoded message.
+    pub value: Vec<u8>,
+}
+
 /// What is wrong with a module's call of an HTTP server or of another machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the text says it")]
@@ -400,6 +429,28 @@ pub enum Cause {
     LateStep,
     #[error("{0}")]
     BadFileUse(BadFileUse),
+
+    /// Like [`Self::Module`], for a module that has set the failure's status.
+    #[error("{message}")]
+    ModuleStatus { code: Code, message: String, details: Vec<StatusDetail> },
+    #[error("the module cannot answer in this way: {0}")]
+    BadReply(BadReply),
+    /// The read waits. The host runs it again when its data changes.
+    #[error("the read has no answer yet, and can wait only if it is called by itself")]
+    NotYet,
+    /// The write was applied, and its effects are kept. The host answers its caller with this read.
+    #[error("the write was applied, and its answer is that of the read {method}")]
+    AnsweredByRead { method: String, request: Vec<u8> },
+    #[error(
+        "the write has expired: so many entries have followed its first attempt that a retry could apply it twice; read the \
+         state to find out whether it was applied"
+    )]
+    AttemptTooOld,
+    #[error(
+        "the write's first attempt is {ahead_ms} ms ahead of the cluster's time: give it in milliseconds since the Unix epoch, \
+         and check the client's clock"
+    )]
+    AttemptInFuture { ahead_ms: u64 },
 }
 
 fn activations(number: u64) -> &'static str {
@@ -432,8 +483,9 @@ impl Cause {
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
-            Self::Module { code, .. } => *code,
+            Self::Module { code, .. } | Self::ModuleStatus { code, .. } => *code,
             Self::MalformedEntry
+            | Self::AttemptInFuture { .. }
             | Self::EmptyCommand
             | Self::ClientIdTooLong { .. }
             | Self::RequestReused { .. }
@@ -473,6 +525,8 @@ impl Cause {
             | Self::ActivatedMeanwhile { .. }
             | Self::LateStep
             | Self::BadFileUse(_)
+            | Self::BadReply(_)
+            | Self::AttemptTooOld
             | Self::TransactionLost { .. } => Code::Aborted,
             Self::DeferredForeignKey
             | Self::NoModuleActive
@@ -496,6 +550,8 @@ impl Cause {
             | Self::RemoveActive { .. }
             | Self::RemoveNeeded { .. }
             | Self::RowRefused { .. }
+            | Self::NotYet
+            | Self::AnsweredByRead { .. }
             | Self::ColumnNotComputable { .. } => Code::FailedPrecondition,
         }
     }
@@ -504,7 +560,7 @@ impl Cause {
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Module { .. } => "MODULE",
+            Self::Module { .. } | Self::ModuleStatus { .. } => "MODULE",
             Self::MalformedEntry => "MALFORMED_ENTRY",
             Self::EmptyCommand => "EMPTY_COMMAND",
             Self::ClientIdTooLong { .. } => "CLIENT_ID_TOO_LONG",
@@ -566,7 +622,18 @@ impl Cause {
             Self::ActivatedMeanwhile { .. } => "ACTIVATED_MEANWHILE",
             Self::LateStep => "LATE_STEP",
             Self::BadFileUse(_) => "BAD_FILE_USE",
+            Self::BadReply(_) => "BAD_REPLY",
+            Self::NotYet => "NOT_YET",
+            Self::AnsweredByRead { .. } => "ANSWERED_BY_READ",
+            Self::AttemptTooOld => "ATTEMPT_TOO_OLD",
+            Self::AttemptInFuture { .. } => "ATTEMPT_IN_FUTURE",
         }
+    }
+
+    /// Whether the call has not failed, but has put off its answer.
+    #[must_use]
+    pub fn defers_answer(&self) -> bool {
+        matches!(self, Self::NotYet | Self::AnsweredByRead { .. })
     }
 
     /// The limit of the machine that was exceeded, which an operator can raise; `None` for other causes.

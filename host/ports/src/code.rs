@@ -30,13 +30,21 @@ pub enum Code {
     DataLoss = 15,
     /// The caller is not authenticated.
     Unauthenticated = 16,
+    /// The module says that the call was canceled. The host's own causes have neither this code nor the next ones.
+    Cancelled = 1,
+    /// The module gives no reason.
+    Unknown = 2,
+    /// The module says that the call took too long.
+    DeadlineExceeded = 4,
+    /// The module cannot serve the call now.
+    Unavailable = 14,
 }
 
 impl Code {
     /// The code with this number; `None` if outcomes may not have it.
     #[must_use]
     pub fn from_number(number: i32) -> Option<Self> {
-        const CODES: [Code; 12] = [
+        const CODES: [Code; 16] = [
             Code::InvalidArgument,
             Code::NotFound,
             Code::AlreadyExists,
@@ -49,6 +57,10 @@ impl Code {
             Code::Internal,
             Code::DataLoss,
             Code::Unauthenticated,
+            Code::Cancelled,
+            Code::Unknown,
+            Code::DeadlineExceeded,
+            Code::Unavailable,
         ];
         CODES.into_iter().find(|code| *code as i32 == number)
     }

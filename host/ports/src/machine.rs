@@ -100,6 +100,12 @@ pub trait Machine: Send {
         Ok((self.apply_ahead(entries)?, false))
     }
 
+    /// The index at which the request of this entry, which the last batch has applied, took effect. That is an earlier
+    /// entry if this one is a retry that its session has answered.
+    fn index_of_effect(&self, entry: Index) -> Index {
+        entry
+    }
+
     /// Whether [`Machine::apply_until`] has stopped before the next entry because that may take long, like the
     /// migration of much data. The next call applies it.
     fn is_next_long(&self) -> bool {

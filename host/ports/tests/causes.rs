@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 
 use telegraft_ports::{
     Cause, Code,
-    cause::{BadFileUse, BadOutgoing, BadOutput, Flaw, Limit, LongKey, Migration, Trap},
+    cause::{BadFileUse, BadOutgoing, BadOutput, BadReply, Flaw, Limit, LongKey, Migration, StatusDetail, Trap},
 };
 
 const GOLDEN: &str = include_str!("causes.txt");
@@ -46,7 +46,11 @@ all!(
     Unimplemented,
     Internal,
     DataLoss,
-    Unauthenticated
+    Unauthenticated,
+    Cancelled,
+    Unknown,
+    DeadlineExceeded,
+    Unavailable
 );
 all!(
     FLAWS: Flaw = NotWasm,
@@ -193,7 +197,16 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::ReturnNoDowngrade { .. } => vec![Cause::ActivatedMeanwhile { at: 300, expected: 2 }],
         Cause::ActivatedMeanwhile { .. } => vec![Cause::LateStep],
         Cause::LateStep => BAD_FILE_USES.map(Cause::BadFileUse).to_vec(),
-        Cause::BadFileUse(_) => Vec::new(),
+        Cause::BadFileUse(_) => {
+            let details = vec![StatusDetail { type_url: text("type.googleapis.com/a.B"), value: vec![8, 1] }];
+            vec![Cause::ModuleStatus { code: Code::Unavailable, message: text("busy"), details }]
+        }
+        Cause::ModuleStatus { .. } => BAD_REPLIES.map(Cause::BadReply).to_vec(),
+        Cause::BadReply(_) => vec![Cause::NotYet],
+        Cause::NotYet => vec![Cause::AnsweredByRead { method: text("a.B/C"), request: vec![8, 1] }],
+        Cause::AnsweredByRead { .. } => vec![Cause::AttemptTooOld],
+        Cause::AttemptTooOld => vec![Cause::AttemptInFuture { ahead_ms: 3_000 }],
+        Cause::AttemptInFuture { .. } => Vec::new(),
     }
 }
 
@@ -217,6 +230,16 @@ fn bad_outgoing() -> [BadOutgoing; 13] {
 }
 
 const BAD_FILE_USES: [BadFileUse; 3] = [BadFileUse::ChangeInRead, BadFileUse::LinkInWrite, BadFileUse::TooMany];
+
+const BAD_REPLIES: [BadReply; 7] = [
+    BadReply::WaitOutsideRead,
+    BadReply::AnswerOutsideWrite,
+    BadReply::NotARead,
+    BadReply::LongRequest { bytes: 3_000, max: 2_048 },
+    BadReply::UnknownCode { code: 17 },
+    BadReply::TooManyDetails { count: 16, bytes: 2_048 },
+    BadReply::HostsDetail,
+];
 
 const BAD_OUTPUTS: [BadOutput; 5] = [
     BadOutput::OutsideWrite,
@@ -251,7 +274,8 @@ fn numbers_are_the_order_and_names_are_unique() {
         assert!(causes.iter().all(|cause| number(cause) == at), "{causes:?}");
     }
     let names: BTreeSet<&str> = all.iter().flatten().map(Cause::name).collect();
-    assert_eq!(names.len(), all.len());
+    // Clients need not know whether a module has set its failure's status, so both causes are `MODULE`.
+    assert_eq!(names.len(), all.len() - 1);
 }
 
 #[test]

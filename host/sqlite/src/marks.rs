@@ -26,6 +26,7 @@ pub const EVERYTHING: Mark = 0;
 /// The only tables of the host that a guest can read.
 pub(crate) const SETTINGS_TABLE: &str = "_telegraft_settings";
 pub(crate) const FILES_TABLE: &str = "_telegraft_files";
+pub(crate) const CONTINUITY_TABLE: &str = "_telegraft_continuity";
 /// Stands for a table that a read uses by making a link.
 pub(crate) const LINKS: &str = "_telegraft_links";
 /// Number of marks from which on the values of changed rows are not listed.
@@ -116,7 +117,7 @@ pub(crate) struct ChangeMarks(HashSet<Mark>);
 impl ChangeMarks {
     /// Adds a change of a row.
     pub(crate) fn record_change(&mut self, name: &str, case: &PreUpdateCase) {
-        if is_reserved(name) && name != SETTINGS_TABLE && name != FILES_TABLE {
+        if is_reserved(name) && ![SETTINGS_TABLE, FILES_TABLE, CONTINUITY_TABLE].contains(&name) {
             return;
         }
         self.0.insert(table_mark(name));

@@ -10,7 +10,7 @@ pub(crate) use self::generated::{exports, telegraft};
 mod generated {
     wasmtime::component::bindgen!({
         path: "../../wit",
-        world: "state-machine-with-files",
+        world: "full-state-machine",
         imports: { default: trappable },
     });
 }
@@ -50,7 +50,9 @@ impl Contract {
     pub(crate) fn importable_interfaces(self) -> Vec<String> {
         let interfaces: &[&str] = match self {
             Self::V0_1 => &["types", "store", "log"],
-            Self::V0_2 => &["types", "store", "log", "events", "alarms", "calls", "settings", "files"],
+            Self::V0_2 => {
+                &["types", "store", "log", "events", "alarms", "calls", "settings", "files", "replies", "continuity"]
+            }
         };
         interfaces.iter().map(|interface| self.qualified_name(interface)).collect()
     }

@@ -8,7 +8,7 @@ use wasmtime::component::{
     ComponentType, Lift,
 };
 
-use crate::bindings::telegraft::machine::{calls, store};
+use crate::bindings::telegraft::machine::{calls, replies, store};
 
 /// Bytes of an item up to which it is not counted.
 const FREE_BYTES: usize = 64;
@@ -32,6 +32,12 @@ impl ListItem for store::Value {
 impl ListItem for calls::Header {
     fn bytes(&self) -> usize {
         self.name.len() + self.value.len() + self.secret.as_ref().map_or(0, String::len)
+    }
+}
+
+impl ListItem for replies::Detail {
+    fn bytes(&self) -> usize {
+        self.type_url.len() + self.value.len()
     }
 }
 

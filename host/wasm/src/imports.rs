@@ -1,20 +1,22 @@
-//! The functions that a guest may call: the WIT imports `store`, `settings`, `files` and `log`, as a thin layer over
-//! [`Database`] and [`Lines`](crate::lines::CallLog), and the way to [`outputs`](crate::outputs).
+//! The functions that a guest may call: the WIT imports `store`, `settings`, `files`, `continuity` and `log`, as a thin
+//! layer over [`Database`] and [`Lines`](crate::lines::CallLog), and the way to [`outputs`](crate::outputs) and
+//! [`replies`](crate::replies).
 
-use telegraft_ports::Cause;
-use telegraft_sqlite::{Database, FileUse, Rows, SqlEnd, StoreError, Value, stored_files::StoredFile};
+use telegraft_ports::{Cause, cause::BadReply};
+use telegraft_sqlite::{Continuity, Database, FileUse, Rows, SqlEnd, StoreError, Value, stored_files::StoredFile};
 use wasmtime::{Engine, WasmBacktrace, component::Linker};
 
 use crate::{
     allocator::Imports,
     bindings::{
         Contract,
-        telegraft::machine::{alarms, calls, events, files, log, settings, store},
+        telegraft::machine::{alarms, calls, events, files, log, replies::Detail, settings, store},
     },
     budgeted::{self, BudgetedItem, ListItem},
     engine::CompilerError,
     grace::{self, CallerStore},
     limits::HOSTCALL_BYTES_MAX,
+    replies::{AwaitedRead, ReplyWishes},
     stack::Stack,
     state::{CallState, GuestState},
 };
@@ -22,8 +24,8 @@ use crate::{
 /// Bytes that each value or log line counts in addition to its own bytes.
 const VALUE_BYTES: usize = 16;
 
-/// Bytes that the lookup of a setting or a file counts in addition to its name. A lookup costs no steps, so this is
-/// what limits a call to fewer than 65,536 of them.
+/// Bytes that a lookup, such as that of a setting, or a wish counts in addition to its arguments. These cost no steps,
+/// so this is what limits a call to fewer than 65,536 of them.
 const LOOKUP_BYTES: usize = 4 << 10;
 
 /// An upper bound on the bytes that an alarm or a call adds to the machine's data besides its own texts and bytes.
@@ -53,6 +55,8 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     Contract::ALL.into_iter().try_for_each(&mut offer).map_err(CompilerError::engine)?;
     offer_outputs(&mut linker).map_err(CompilerError::engine)?;
     offer_files(&mut linker).map_err(CompilerError::engine)?;
+    offer_replies(&mut linker).map_err(CompilerError::engine)?;
+    offer_continuity(&mut linker).map_err(CompilerError::engine)?;
     let get = |mut store: CallerStore<'_>, (name,)| settings::Host::get(store.data_mut(), name);
     let mut settings = linker.interface(&Contract::V0_2.qualified_name("settings")).map_err(CompilerError::engine)?;
     settings.function("get", get).map_err(CompilerError::engine)?;
@@ -108,6 +112,41 @@ fn offer_files(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     instance.function("link", |mut store, (id, is_download): (String, bool)| {
         let found = use_file(&mut store, &id, FileUse::Link)?.zip(store.data_mut().call.database.as_deref_mut());
         Ok(found.and_then(|(file, database)| database.link(&file, is_download)))
+    })
+}
+
+/// Defines the functions of the WIT interface `replies`.
+fn offer_replies(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("replies"))?;
+    instance.procedure("wait", |store, ()| add_wish(store, 0, ReplyWishes::wait))?;
+    instance.procedure("answer-with", |store, (method, request): (String, Vec<u8>)| {
+        add_wish(store, method.len() + request.len(), |wishes| wishes.answer_with(AwaitedRead { method, request }))
+    })?;
+    instance.procedure("set-status", |store, (code, details): (u8, Vec<BudgetedItem<Detail>>)| {
+        let (details, _reservation) = budgeted::split_reservation(details);
+        add_wish(store, details.iter().map(item_bytes).sum(), |wishes| wishes.set_status(code, details))
+    })
+}
+
+/// Records a wish for the call's answer, or ends the call. `bytes` is the size of its arguments.
+fn add_wish(
+    mut store: CallerStore<'_>,
+    bytes: usize,
+    add: impl FnOnce(&mut ReplyWishes) -> Result<(), BadReply>,
+) -> wasmtime::Result<()> {
+    store.data_mut().count_passed_bytes(LOOKUP_BYTES + bytes)?;
+    add_output(store, None, |state| add(&mut state.call.wishes).map_err(|bad| state.end(Cause::BadReply(bad).into())))
+}
+
+/// Defines the functions of the WIT interface `continuity`.
+fn offer_continuity(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("continuity"))?;
+    instance.function("serving-since-us", |mut store, ()| {
+        let state = store.data_mut();
+        Ok(state.continuity()?.map_or(0, |record| record.resumed_us.unwrap_or(state.call.time_us)))
+    })?;
+    instance.function("generation", |mut store, ()| {
+        Ok(store.data_mut().continuity()?.map_or(0, |record| record.generation))
     })
 }
 
@@ -240,6 +279,21 @@ fn item_bytes(item: &impl ListItem) -> usize {
 }
 
 impl GuestState {
+    /// The record of the breaks in the machine's service; `None` in `describe`, which has no database.
+    fn continuity(&mut self) -> wasmtime::Result<Option<Continuity>> {
+        self.count_passed_bytes(LOOKUP_BYTES)?;
+        if self.call.continuity.is_none()
+            && let Some(database) = self.call.database.as_deref_mut()
+        {
+            let stored = database.continuity().map_err(|fault| self.end(fault.into()))?;
+            // The machine stores its first record only after the `init` that needs it, with these values.
+            let generation = Continuity::generation_after(0, self.call.time_us);
+            let first = Continuity { interrupted_at: 0, resumed_us: None, generation, origin: 0 };
+            self.call.continuity = Some(stored.unwrap_or(first));
+        }
+        Ok(self.call.continuity)
+    }
+
     /// Counts bytes that the guest passes to the host, even if the call fails: copying and checking them consumes no
     /// fuel. Also ends a canceled read.
     fn count_passed_bytes(&mut self, bytes: usize) -> wasmtime::Result<()> {

@@ -13,7 +13,7 @@ use wasmtime::{
     component::{Component, types::ComponentItem},
 };
 
-use crate::{bindings::Contract, restore::part_prefix};
+use crate::{bindings::Contract, method_options, restore::part_prefix};
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -131,8 +131,28 @@ pub struct Method {
     /// Whether the module's `query` answers the method: it has `idempotency_level = NO_SIDE_EFFECTS`, or is a
     /// subscription.
     pub query: bool,
-    /// Set if the method streams its replies, which makes it a subscription.
+    /// Set if the method is a subscription: it streams only its replies, and its messages have these fields.
     pub stream: Option<StreamFields>,
+    /// Whether the client sends a stream of messages.
+    pub streams_requests: bool,
+    /// Whether the client gets a stream of messages.
+    pub streams_replies: bool,
+    /// Whether the method has the option `telegraft_linearizable`.
+    pub is_linearizable: bool,
+}
+
+impl Method {
+    /// Whether the method has one request and one reply.
+    #[must_use]
+    pub fn is_unary(&self) -> bool {
+        !self.streams_requests && !self.streams_replies
+    }
+
+    /// Whether the method is a stream that the module serves in steps, which any stream but a subscription is.
+    #[must_use]
+    pub fn runs_in_steps(&self) -> bool {
+        !self.is_unary() && self.stream.is_none()
+    }
 }
 
 /// The numbers of the two text fields that the host uses in the messages of a subscription.
@@ -145,22 +165,19 @@ pub struct StreamFields {
 }
 
 impl StreamFields {
-    /// The fields of a method; `None` if it is unary. The error says what is wrong with a method that streams.
-    fn from_method(method: &MethodDescriptor) -> Result<Option<Self>, String> {
+    /// The fields of a method; `None` if it is not a subscription.
+    fn from_method(method: &MethodDescriptor) -> Option<Self> {
         let field_number = |message: MessageDescriptor, name: &str| {
-            let field =
-                message.get_field_by_name(name).filter(|field| field.kind() == Kind::String && !field.is_list());
-            let missing = || format!("is a subscription, so {} needs a field `string {name}`", message.full_name());
-            field.map(|field| field.number()).ok_or_else(missing)
+            let field = message.get_field_by_name(name)?;
+            (field.kind() == Kind::String && !field.is_list()).then(|| field.number())
         };
-        match (method.is_client_streaming(), method.is_server_streaming()) {
-            (true, _) => Err("streams its requests; only replies can be streamed".to_owned()),
-            (false, false) => Ok(None),
-            (false, true) => Ok(Some(Self {
-                after: field_number(method.input(), "after")?,
-                position: field_number(method.output(), "position")?,
-            })),
+        if method.is_client_streaming() || !method.is_server_streaming() {
+            return None;
         }
+        Some(Self {
+            after: field_number(method.input(), "after")?,
+            position: field_number(method.output(), "position")?,
+        })
     }
 }
 
@@ -393,7 +410,10 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         )));
     }
     let pool = decode_descriptors(bytes)?;
+    let mut own_options = method_options::by_method(bytes, &pool)
+        .map_err(|e| BadModule::BadDescription("the options of a method cannot be read".to_owned(), Some(source(e))))?;
     let mut methods = Vec::new();
+    let mut checks = HashMap::new();
     for service in pool.services() {
         if let Some(prefix) = RESERVED_PACKAGES.iter().find(|prefix| service.full_name().starts_with(**prefix)) {
             return Err(bad_description(format!(
@@ -403,33 +423,53 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         }
         for method in service.methods() {
             let name = format!("{}/{}", service.full_name(), method.name());
-            let stream = StreamFields::from_method(&method)
-                .map_err(|why| bad_description(format!("its method {name} {why}")))?;
+            let stream = StreamFields::from_method(&method);
+            let own = own_options.remove(&name).unwrap_or_default();
+            checks.extend(own.check.map(|check| (name.clone(), check)));
             let options = method.method_descriptor_proto().options.as_ref();
             let query = options.is_some_and(|o| {
                 o.idempotency_level() == prost_reflect::prost_types::method_options::IdempotencyLevel::NoSideEffects
             });
             let input = method.input().full_name().to_owned();
             let output = method.output().full_name().to_owned();
-            methods.push(Method { name, input, output, query: query || stream.is_some(), stream });
+            methods.push(Method {
+                name,
+                input,
+                output,
+                query: query || stream.is_some(),
+                stream,
+                streams_requests: method.is_client_streaming(),
+                streams_replies: method.is_server_streaming(),
+                is_linearizable: own.is_linearizable,
+            });
         }
     }
     let places = methods.iter().enumerate().map(|(place, method)| (method.name.clone(), place)).collect();
-    let checks = crate::checks::checks_by_method(bytes, &pool)
-        .map_err(|e| BadModule::BadDescription("the options of a method cannot be read".to_owned(), Some(source(e))))?;
     let service = Service { bytes: bytes.to_vec(), pool, methods, method_positions: places, checks };
-    let is_unary_read =
-        |name| service.method(name).is_some_and(|method: &Method| method.query && method.stream.is_none());
-    for Method { name, query, .. } in &service.methods {
-        if let Some(check) = service.checks.get(name)
-            && (*query || !is_unary_read(check))
-        {
-            let why =
-                format!("its method {name} has the check {check}: only a write can have one, and it must name a read");
-            return Err(bad_description(truncate_detail(&why)));
-        }
+    for method in &service.methods {
+        check_options(&service, method).map_err(|why| bad_description(truncate_detail(&why)))?;
     }
     Ok(service)
+}
+
+/// Refuses options that the host could not honor for this method.
+fn check_options(service: &Service, method: &Method) -> Result<(), String> {
+    let name = &method.name;
+    let is_unary_read = |name| service.method(name).is_some_and(|method: &Method| method.query && method.is_unary());
+    if let Some(check) = service.checks.get(name)
+        && (method.query || !method.is_unary() || !is_unary_read(check))
+    {
+        return Err(format!(
+            "its method {name} has the check {check}: only a write can have one, and it must name a read; neither may stream"
+        ));
+    }
+    if method.is_linearizable && (!method.query || method.stream.is_some()) {
+        return Err(format!(
+            "its method {name} has the option telegraft_linearizable, which is only for reads: remove it, or add \
+             `idempotency_level = NO_SIDE_EFFECTS`"
+        ));
+    }
+    Ok(())
 }
 
 /// The label of a module in log lines.

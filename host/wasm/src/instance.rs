@@ -22,6 +22,7 @@ use crate::{
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
     pages::PageMap,
     prepared::{ExportedFunctions, PreparedModule},
+    replies::{AwaitedRead, Deferral, ReplyWishes},
     restore::{MemoryImage, RestoreState},
     slots::{Capacity, CapacityShare},
     stack::Stack,
@@ -68,6 +69,8 @@ pub struct Guest {
     dead: bool,
     /// Whether a memory or a table could not grow in the last call.
     refused_growth: bool,
+    /// The read with which the last call wants to answer.
+    awaited_read: Option<AwaitedRead>,
     /// Set if the instance can be restored.
     origin: Option<RestoreState>,
     restored: bool,
@@ -212,6 +215,18 @@ pub enum GuestRequest<'a> {
     },
 }
 
+impl GuestRequest<'_> {
+    /// How the call may put off its answer. The host's own methods, such as that of alarms, have no slash.
+    fn deferral(&self) -> Deferral {
+        let is_by_route = |caller: Option<&Caller>| caller.is_some_and(|caller| caller.route.is_some());
+        match *self {
+            Self::Query { method, .. } if method.contains('/') => Deferral::ByWaiting,
+            Self::Apply { method, caller, .. } if method.contains('/') && !is_by_route(caller) => Deferral::ByRead,
+            _ => Deferral::Forbidden,
+        }
+    }
+}
+
 impl Guest {
     /// Creates a new instance. `fuel` limits its start functions; the default is [`INSTANTIATION_FUEL`].
     pub fn instantiate(
@@ -234,6 +249,7 @@ impl Guest {
                     exports,
                     dead: false,
                     refused_growth: false,
+                    awaited_read: None,
                     origin: None,
                     restored: false,
                     kept: None,
@@ -286,9 +302,14 @@ impl Guest {
         self.store.data().limits.fuel.saturating_sub(self.store.get_fuel().unwrap_or(0))
     }
 
+    /// Takes the read with which the last call wants to answer. It counts only if that call has succeeded.
+    pub fn take_awaited_read(&mut self) -> Option<AwaitedRead> {
+        self.awaited_read.take()
+    }
+
     /// Calls `describe`. The module has no store meanwhile.
     pub(crate) fn describe(&mut self) -> Result<Description, CallAbort> {
-        let described = self.call(None, |store, exports| exports.describe(store)).1?;
+        let described = self.call(CallState::default(), |store, exports| exports.describe(store)).1?;
         let machine::Description { name, version, schema, service } = described;
         Ok(Description { name, version, schema, service })
     }
@@ -308,15 +329,18 @@ impl Guest {
         if !memory::grow(self.memory_bytes() as u64) {
             return (Some(database), Err(MachineFault::oversized().into()));
         }
-        let (call, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
+        let wishes = ReplyWishes::new(ask.deferral());
+        let call = CallState { database: Some(database), time_us: ctx.time_us, wishes, ..CallState::default() };
+        let (mut call, answer) = self.call(call, |store, exports| exports.ask(store, ctx, ask));
+        self.awaited_read = call.wishes.take_awaited_read();
         let answer = match answer {
             Ok(Ok(reply)) if reply.len() as u64 > reply_bytes_max => {
                 let limit = Limit::ReplyBytes;
                 let actual = Some(reply.len() as u64);
                 Err(Cause::LimitReached { limit, max: reply_bytes_max, actual }.into())
             }
-            Ok(Ok(reply)) => Ok(Bytes::from(reply)),
-            Ok(Err(failure)) => Err(module_rejection(&failure).into()),
+            Ok(Ok(reply)) => call.wishes.success(Bytes::from(reply)).map_err(CallAbort::from),
+            Ok(Err(failure)) => Err(call.wishes.failure(module_rejection(&failure)).into()),
             Err(ended) => Err(ended),
         };
         match &answer {
@@ -340,11 +364,10 @@ impl Guest {
     /// Runs a call with fresh fuel, and decides how it has ended. Also returns the call's data, which has the database.
     fn call<R>(
         &mut self,
-        database: Option<Box<Database>>,
+        call: CallState,
         run: impl FnOnce(&mut Store<GuestState>, &mut Exports) -> wasmtime::Result<R>,
     ) -> (CallState, Result<R, CallAbort>) {
         let fuel = self.store.data().limits.fuel;
-        let call = CallState { database, ..CallState::default() };
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
         if let Err(error) = self.store.set_fuel(fuel) {
             return (call, Err(engine_fault(error).into()));
@@ -405,6 +428,7 @@ impl Guest {
         let origin = self.origin.as_mut()?;
         let own_bytes = origin.restore(&mut self.store, pages)?;
         self.restored = true;
+        self.awaited_read = None;
         self.refused_growth = false;
         Some((origin.digest, own_bytes))
     }

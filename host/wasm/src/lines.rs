@@ -164,7 +164,9 @@ impl CallLog {
             let to_host_log = true;
             log(module, Level::Error, error, to_host_log);
         }
-        if matches!(cause, Cause::Module { .. }) || self.has_logged_error == Some(true) {
+        if matches!(cause, Cause::Module { .. } | Cause::ModuleStatus { .. } | Cause::NotYet)
+            || self.has_logged_error == Some(true)
+        {
             return;
         }
         self.place.log(module, cause);

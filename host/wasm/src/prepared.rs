@@ -87,6 +87,12 @@ impl PreparedModule {
         })
     }
 
+    /// Whether the module imports this interface of the newest contract, such as "replies".
+    #[must_use]
+    pub fn imports_interface(&self, interface: &str) -> bool {
+        self.imports.contains(&Contract::NEWEST.qualified_name(interface))
+    }
+
     fn metadata(&self) -> MutexGuard<'_, ModuleMetadata> {
         self.metadata.lock()
     }

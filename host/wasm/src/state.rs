@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use telegraft_ports::{CallAbort, Cause, FaultKind, MachineFault, cause::Limit, memory};
-use telegraft_sqlite::Database;
+use telegraft_sqlite::{Continuity, Database};
 use wasmtime::ResourceLimiter;
 
-use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::CallLog, stack::without_stack};
+use crate::{
+    engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::CallLog, replies::ReplyWishes, stack::without_stack,
+};
 
 /// Bytes beyond its limit that an interpreter may take in a [`Grace`], to format a stack.
 const GRACE_MEMORY_BYTES: u64 = 8 << 20;
@@ -37,6 +39,12 @@ pub(crate) struct CallState {
     pub passed_bytes: usize,
     /// An upper estimate of the bytes that its alarms and calls add to the machine's data.
     pub stored_bytes: usize,
+    /// The time of its context.
+    pub time_us: u64,
+    /// What it has asked of the import `replies`.
+    pub wishes: ReplyWishes,
+    /// The machine's record for the import `continuity`, once the guest has asked for it.
+    pub continuity: Option<Continuity>,
 }
 
 /// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect:

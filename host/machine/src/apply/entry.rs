@@ -87,6 +87,7 @@ fn body_hash(body: &Body) -> CallHash {
         Body::HandleResult(_) => call_hash(&[b"result"]),
         Body::SetRoute(set) => call_hash(&[b"route", &set.encode_to_vec()]),
         Body::AmendCalls(amend) => call_hash(&[b"amend calls", &amend.encode_to_vec()]),
+        Body::ResumeService(resume) => call_hash(&[b"resume", &resume.encode_to_vec()]),
         Body::Release(_) => call_hash(&[b"release"]),
         Body::Seal(seal) => call_hash(&[b"seal", &seal.encode_to_vec()]),
         Body::EndReuse(end) => call_hash(&[b"end reuse", &end.encode_to_vec()]),

@@ -67,7 +67,7 @@ impl Core {
             Body::Rollback(rollback) => self.halt_for_rollback(now, rollback),
             Body::SetEngine(set) => Ok(self.halt_for_named_engine(now, &set.engine)),
             // Their effects are the same on every engine, and idle machines have only these.
-            Body::Checkpoint(_) | Body::DigestReport(_) => Ok(None),
+            Body::Checkpoint(_) | Body::DigestReport(_) | Body::ResumeService(_) => Ok(None),
             Body::Call(_)
             | Body::ModuleChunk(_)
             | Body::SetLimits(_)

@@ -34,6 +34,8 @@ pub struct SqliteMachine {
     /// The transaction that is left open for the next entries.
     pub(super) open_run: Option<EntryRun>,
     pub(super) short_reads: Arc<Mutex<ShortReads>>,
+    /// The entries of the last batch that a session has answered, each with the entry of its first attempt.
+    pub(super) retries: BTreeMap<Index, Index>,
 }
 
 impl SqliteMachine {
@@ -45,6 +47,7 @@ impl SqliteMachine {
             long_entry: 0,
             open_run: None,
             short_reads,
+            retries: BTreeMap::new(),
         }
     }
 

@@ -13,8 +13,10 @@
 //! of the [`policy`]. Short reads run in it, [`short_reads`] entries.
 
 mod alarms;
+mod awaited_reads;
 mod calls;
 mod checkpoints;
+mod continuity;
 mod deliveries;
 mod entry;
 mod files;
@@ -93,6 +95,10 @@ impl Machine for SqliteMachine {
         let started_at = Instant::now();
         self.apply_batch(entries, Some(end))
             .inspect(|_| self.short_reads.lock().record_batch(started_at, Instant::now()))
+    }
+
+    fn index_of_effect(&self, entry: Index) -> Index {
+        self.retries.get(&entry).copied().unwrap_or(entry)
     }
 
     fn is_next_long(&self) -> bool {
@@ -191,6 +197,7 @@ impl SqliteMachine {
         deadline: Option<Instant>,
     ) -> Result<(Vec<Outcome>, bool), MachineFault> {
         self.core.check_not_poisoned()?;
+        self.retries.clear();
         let _counting = self.core.keeper().file().room().count_temporary_files();
         on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, deadline)))
             .inspect_err(|fault| self.core.poison(fault))

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{CallAbort, Cause, Code, MachineFault, Outcome, Rejection};
+use telegraft_ports::{CallAbort, Cause, Code, MachineFault, Outcome, Rejection, cause::BadReply};
 use telegraft_proto::{
     ON_RESULT,
     internal::{Activate, Call, Command, Delivery, Rollback, command::Body},
@@ -15,6 +15,7 @@ use telegraft_sqlite::{STATEMENT_BYTES_MAX, fault};
 use telegraft_wasm::{GuestRequest, log_overflow};
 
 use super::{
+    awaited_reads,
     entry::{DecodedEntry, session_request},
     machine::SqliteMachine,
     reuse::audit::{Audit, EntryResult},
@@ -25,6 +26,7 @@ use crate::{
     options::{engine_name, is_estimating_engine, is_first_bounded_engine},
     state::{
         calls::{inbox::StreamMark, results::UnhandledResult},
+        first_attempts::{self, Admission},
         history::{self, HistoryEvent},
         receipts,
     },
@@ -60,6 +62,17 @@ impl EntryWork<'_> {
             EntryWork::Answered(_) | EntryWork::Other => None,
         }
     }
+
+    /// The outcome of this work after it has succeeded with `reply`. A client's write may have named a read instead.
+    /// The error is the reason to undo the work.
+    fn outcome_of_success(&self, batch: &mut Batch, reply: Bytes) -> Result<Outcome, Cause> {
+        let Some(read) = batch.take_awaited_read() else { return Ok(Ok(reply)) };
+        let (EntryWork::Write(write, _), Some(active)) = (self, batch.active()) else {
+            return Err(Cause::BadReply(BadReply::AnswerOutsideWrite));
+        };
+        let deferred = awaited_reads::outcome(active, &write.method, read).map_err(Cause::BadReply)?;
+        Ok(Err(deferred.into()))
+    }
 }
 
 /// How the run of a write or of a handler has ended.
@@ -84,7 +97,10 @@ impl SqliteMachine {
     ) -> Result<EntryResult, MachineFault> {
         batch.begin_entry(entry.index);
         let command = match decoded {
-            DecodedEntry::Nothing => return Ok(EntryResult::Done(Ok(Bytes::new()))),
+            DecodedEntry::Nothing => {
+                self.core.note_empty_entry(batch)?;
+                return Ok(EntryResult::Done(Ok(Bytes::new())));
+            }
             DecodedEntry::Malformed => return Ok(EntryResult::refused(Cause::MalformedEntry)),
             DecodedEntry::Command(command) => command,
         };
@@ -92,6 +108,7 @@ impl SqliteMachine {
         let Some(body) = &command.body else {
             return Ok(EntryResult::refused(Cause::EmptyCommand));
         };
+        self.core.note_command(batch, command)?;
         let session = match session_request(command, body) {
             Ok(session) => session,
             Err(refused) => return Ok(EntryResult::refused(refused)),
@@ -99,12 +116,17 @@ impl SqliteMachine {
         if let Some(request) = &session
             && let Some(answer) = self.core.remembered_answer(entry.index, request)?
         {
+            let first_attempt = self.core.first_entry_of_request(entry.index, request);
+            self.retries.extend(first_attempt.map(|first_attempt| (entry.index, first_attempt)));
             return Ok(EntryResult::Done(answer));
         }
         // The session does not remember this refusal, because the same request may come again under the machine's
         // present name, and must then run.
         if command.epoch < batch.state().fence && body.is_by_name() {
             return Ok(EntryResult::refused(Cause::Sealed));
+        }
+        if let Some(cause) = self.core.late_retry_refusal(batch, command)? {
+            return Ok(EntryResult::refused(cause));
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
         self.core.database_mut()?.ignore_pages(command.origin != 0);
@@ -161,16 +183,20 @@ impl SqliteMachine {
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
         let result = result.and_then(|reply| {
+            let outcome = work.outcome_of_success(batch, reply)?;
             self.core.release_files(batch, body)?;
-            Ok((reply, self.core.take_outputs(batch, command.origin).inspect_err(log_refused_outputs)?))
+            Ok((outcome, self.core.take_outputs(batch, command.origin).inspect_err(log_refused_outputs)?))
         });
         match result {
-            Ok((reply, outputs)) => {
+            Ok((outcome, outputs)) => {
                 self.core.execute("RELEASE _telegraft_entry")?;
                 self.core.store_events(batch, outputs.events)?;
                 self.core.store_calls(batch, outputs.calls)?;
                 batch.grow_data(self.core.database()?.effects().growth_bytes());
-                Ok(EntryResult::Done(Ok(reply)))
+                if batch.meta().activated == index {
+                    self.core.note_module_change(batch, command, before.active.as_deref())?;
+                }
+                Ok(EntryResult::Done(outcome))
             }
             Err(ended) => {
                 let rejection = ended.into_rejection()?;
@@ -222,6 +248,8 @@ impl SqliteMachine {
             Body::SetRoute(set) => self.core.set_route(batch, set),
             Body::AmendCalls(amend) => self.core.amend_calls(batch, amend, command.origin),
             Body::Release(_) => self.core.release_calls(batch, command.origin),
+            // `note_command` has applied it.
+            Body::ResumeService(_) => Ok(Bytes::new()),
             // `HandleResult` gets here only if no result is due. Calls and deliveries never get here.
             Body::HandleResult(_) | Body::Call(_) | Body::Delivery(_) => Ok(Bytes::new()),
         }
@@ -306,6 +334,20 @@ impl Core {
         database.use_first_text_rules(is_first_bounded);
         database.hide_file_list(!is_current);
         Ok(())
+    }
+
+    /// Why a write that carries the time of its first attempt must not be applied; `None` if it may be.
+    fn late_retry_refusal(&mut self, batch: &Batch, command: &Command) -> Result<Option<Cause>, MachineFault> {
+        if command.first_attempt_ms == 0 {
+            return Ok(None);
+        }
+        let session_entries = self.options().session_entries;
+        match first_attempts::admit(self.conn()?, batch.entry(), session_entries, command.first_attempt_ms)? {
+            Admission::Refused(cause) => return Ok(Some(cause)),
+            Admission::Admitted { is_first: true } => self.database_mut()?.host_schema_changed(),
+            Admission::Admitted { is_first: false } => {}
+        }
+        Ok(None)
     }
 
     /// Determines what an entry has to do, and changes the records of calls that must change whatever its outcome is.

@@ -131,7 +131,7 @@ impl Core {
         read: &GuestRequest<'_>,
     ) -> Result<Outcome, CallAbort> {
         let mut limits = active.limits;
-        let context = context(batch.meta());
+        let context = self.options().read_context(context(batch.meta()));
         limits.fuel = limits.fuel.min(FUEL_MAX);
         limits.sql_steps = limits.sql_steps.min(SQL_STEPS_MAX);
         let mut guest = self.compiler().fresh(&active.prepared, limits.into(), active.label.clone())?;

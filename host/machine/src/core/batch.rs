@@ -7,7 +7,8 @@ use prost::Message;
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{Command, command::Body};
 use telegraft_raft::Index;
-use telegraft_wasm::Guest;
+use telegraft_sqlite::Continuity;
+use telegraft_wasm::{AwaitedRead, Guest};
 
 use crate::state::{
     active::ActiveModule,
@@ -34,6 +35,8 @@ pub(crate) struct MemoryState {
     pub files: FileTotals,
     /// See [`crate::state::fence`].
     pub fence: u64,
+    /// `None` if no module of the machine has imported `continuity` yet.
+    pub continuity: Option<Continuity>,
 }
 
 impl MemoryState {
@@ -55,6 +58,8 @@ pub(crate) struct Batch {
     /// The kept instance of a module whose activation allows reuse. It is dropped with a transaction that is rolled
     /// back, so it never remembers one.
     pub(super) instance: Option<Guest>,
+    /// The read with which the open entry's last call of the module wants to answer.
+    awaited_read: Option<AwaitedRead>,
     /// Modules that were completed, and are to be compiled ahead.
     pub(super) completed_modules: Vec<Digest>,
     /// Modules that were removed, and that the compiler is to forget.
@@ -78,6 +83,7 @@ impl Batch {
         Batch {
             state: now,
             instance,
+            awaited_read: None,
             completed_modules: Vec::new(),
             removed_modules: Vec::new(),
             proposals: Vec::new(),
@@ -114,6 +120,22 @@ impl Batch {
     pub(crate) fn begin_entry(&mut self, index: Index) {
         self.state.meta.applied = index;
         self.state.meta.entropy = (0, 0);
+        self.awaited_read = None;
+    }
+
+    /// Records the read with which a call of the module wants to answer. Of an entry's calls, the last one decides.
+    pub(crate) fn set_awaited_read(&mut self, read: Option<AwaitedRead>) {
+        self.awaited_read = read;
+    }
+
+    /// Takes the read with which the entry wants to answer.
+    pub(crate) fn take_awaited_read(&mut self) -> Option<AwaitedRead> {
+        self.awaited_read.take()
+    }
+
+    /// Replaces the record of the breaks in service, after its table has changed.
+    pub(crate) fn set_continuity(&mut self, record: Continuity) {
+        self.state.continuity = Some(record);
     }
 
     /// Sets the time and entropy that the entry's command carries. The machine's time never decreases.
@@ -222,9 +244,12 @@ impl Batch {
 
 /// Actions to run after the commit.
 impl Batch {
-    /// Queues a command to be proposed.
+    /// Queues a command to be proposed, unless it is the one that was queued last.
     pub(crate) fn propose_after_commit(&mut self, body: Body) {
-        self.proposals.push(Command { body: Some(body), ..Command::default() }.encode_to_vec().into());
+        let command = Bytes::from(Command { body: Some(body), ..Command::default() }.encode_to_vec());
+        if self.proposals.last() != Some(&command) {
+            self.proposals.push(command);
+        }
     }
 
     /// Queues a complete module to be compiled ahead.

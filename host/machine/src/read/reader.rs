@@ -16,7 +16,7 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Mark, database_lost, on_large_stack, stored_files};
-use telegraft_wasm::{Compiler, GuestRequest};
+use telegraft_wasm::{Compiler, Context, GuestRequest};
 
 use super::short::{Read, ReadAnswer, ShortReads};
 use crate::{
@@ -366,7 +366,9 @@ pub fn check_restored_folder(
     let level = schema::host_sql("the tables", || {
         let has_level_10_tables =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
-        Ok(if receipts::has_deliveries(conn)? || stored_files::has_tables(conn)? {
+        Ok(if schema::has_first_attempts_table(conn)? || schema::has_continuity_table(conn)? {
+            13
+        } else if receipts::has_deliveries(conn)? || stored_files::has_tables(conn)? {
             12
         } else if schema::has_peer_tables(conn)? || schema::has_receipts_table(conn)? {
             11
@@ -423,6 +425,8 @@ pub(super) struct ReadSession<'r> {
     inner: &'r ReaderInner,
     database: Option<Box<Database>>,
     view: View,
+    /// The context of all its reads. They must have the same time, because they share statements.
+    context: Context,
     cancellation: &'r Cancellation,
     /// Whether no further read can run.
     pub is_over: bool,
@@ -458,7 +462,7 @@ impl ReadSession<'_> {
         let (database, outcome) = if lacks_route {
             (database, Err(Cause::Module { code: Code::InvalidArgument, message: route::only_by_route(method) }.into()))
         } else {
-            self.inner.read_in_view(database, &mut self.view, &read, self.cancellation)?
+            self.inner.read_in_view(database, &mut self.view, self.context, &read, self.cancellation)?
         };
         let database = self.database.insert(database);
         let marks = database.end_tracking_reads();
@@ -485,7 +489,9 @@ impl MachineReader {
             }
             let Some(view) = view else { return Ok(()) };
             database.begin_sharing();
-            let mut moment = ReadSession { inner, database: Some(database), view, cancellation, is_over: false };
+            let context = inner.options.read_context(context(&view.meta));
+            let mut moment =
+                ReadSession { inner, database: Some(database), view, context, cancellation, is_over: false };
             on(&mut moment)?;
             let mut database = moment.database.ok_or_else(database_lost)?;
             database.end_sharing();
@@ -512,7 +518,8 @@ impl ReaderInner {
                 .give_back(ConnectionLease { database, view: None, taken_in: since })
                 .map(|()| None);
         };
-        let (database, outcome) = self.read_in_view(database, &mut view, read, cancellation)?;
+        let context = self.options.read_context(context(&view.meta));
+        let (database, outcome) = self.read_in_view(database, &mut view, context, read, cancellation)?;
         let index = view.meta.applied;
         self.connections.give_back(ConnectionLease { database, view: Some(view), taken_in: since })?;
         Ok(Some((index, outcome)))
@@ -524,13 +531,14 @@ impl ReaderInner {
         &self,
         database: Box<Database>,
         view: &mut View,
+        context: Context,
         read: &GuestRequest<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
         let Some(active) = view.active.clone() else { return Ok((database, Err(Cause::NoModuleActive.into()))) };
         match engine_mismatch(&active.record, &self.options.engine) {
             Some(rejection) => Ok((database, Err(rejection))),
-            None => self.call_guest(&active, database, view, read, cancellation),
+            None => self.call_guest(&active, database, view, context, read, cancellation),
         }
     }
 
@@ -565,10 +573,10 @@ impl ReaderInner {
         active: &ActiveModule,
         mut database: Box<Database>,
         view: &mut View,
+        context: Context,
         read: &GuestRequest<'_>,
         cancellation: &Cancellation,
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
-        let context = context(&view.meta);
         if let Some(linker) = self.published.linker() {
             database.set_linker(linker);
         }

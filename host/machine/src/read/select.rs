@@ -65,7 +65,7 @@ impl MachineReader {
         let run = || {
             self.read(|database, meta| {
                 database.refresh_schema()?;
-                database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
+                database.enter_query(&LIMITS, &self.options().read_context(context(&meta)).stamp(), cancellation);
                 let selected = database.first_rows(sql);
                 database.leave_guest();
                 let selected = match selected {

@@ -28,6 +28,8 @@ pub struct ActiveModule {
     pub limits: Limits,
     /// The service that the module declares.
     pub service: Arc<Service>,
+    /// Whether it imports `replies`, so that its calls may wait.
+    pub may_wait: bool,
     pub(crate) prepared: PreparedModule,
     pub(crate) label: Arc<str>,
 }
@@ -43,6 +45,7 @@ impl ActiveModule {
             reuse: reuses(&record, &limits),
             limits,
             service,
+            may_wait: prepared.imports_interface("replies"),
             prepared,
             label: label(&record.name, &record.version),
             record,
@@ -78,6 +81,11 @@ impl ActiveModule {
     #[must_use]
     pub fn answers_route(&self, method: &str) -> bool {
         self.service.method(method).is_some_and(|one| one.input == telegraft_proto::route::REQUEST)
+    }
+
+    /// Whether it imports `continuity`.
+    pub(crate) fn reads_continuity(&self) -> bool {
+        self.prepared.imports_interface("continuity")
     }
 
     /// Whether it can migrate data back.

@@ -7,6 +7,7 @@ pub(crate) mod connections;
 pub(crate) mod detail;
 pub(crate) mod fence;
 pub(crate) mod files;
+pub(crate) mod first_attempts;
 pub(crate) mod history;
 pub(crate) mod keeper;
 pub(crate) mod kept_files;

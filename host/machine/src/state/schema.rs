@@ -25,6 +25,8 @@
 //! | `_telegraft_files` | a file that a user has uploaded; like the next one, created by the first upload ([`stored_files`]) |
 //! | `_telegraft_file_totals` | the number and the bytes of the files in a state |
 //! | `_telegraft_fence` | the lowest epoch of calls (one row); created by the first seal ([`super::fence`]) |
+//! | `_telegraft_first_attempts` | the newest first attempt in a block of entries; created by the first guarded write ([`super::first_attempts`]) |
+//! | `_telegraft_continuity` | the last break in service, and the generation (one row); created for the first module that imports it ([`Continuity`]) |
 //! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
 //! | `_telegraft_events` | the events of an entry, by its index |
 //! | `_telegraft_alarms` | an alarm that has not fired |
@@ -51,7 +53,7 @@ use rusqlite::{Connection, OpenFlags, Row, config::DbConfig, params};
 use telegraft_ports::{Digest, ErrorWithAdvice, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Database, REBUILD_ADVICE, checksums, fault,
+    Continuity, Database, REBUILD_ADVICE, checksums, fault,
     files::{file_fault, remove_database, with_suffix},
     has_settings, is_guest_error, stored_files,
 };
@@ -384,6 +386,32 @@ pub(crate) fn has_fence_table(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_fence')", [], |row| row.get(0))
 }
 
+/// The table for the first attempts of guarded writes.
+pub(crate) const FIRST_ATTEMPTS_TABLE: &str =
+    "CREATE TABLE _telegraft_first_attempts(start INTEGER PRIMARY KEY, newest_ms INTEGER NOT NULL) STRICT";
+
+/// Whether the database has the [`FIRST_ATTEMPTS_TABLE`].
+pub(crate) fn has_first_attempts_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_first_attempts')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
+/// The table for the breaks in service.
+pub(crate) const CONTINUITY_TABLE: &str = "
+CREATE TABLE _telegraft_continuity(
+    id INTEGER PRIMARY KEY CHECK (id = 1),
+    interrupted_at INTEGER NOT NULL,
+    resumed_us INTEGER,
+    generation INTEGER NOT NULL,
+    origin INTEGER NOT NULL
+) STRICT;
+";
+
+/// Whether the database has the [`CONTINUITY_TABLE`].
+pub(crate) fn has_continuity_table(conn: &Connection) -> rusqlite::Result<bool> {
+    Continuity::read(conn).map(|record| record.is_some())
+}
+
 /// The values that change with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
@@ -588,6 +616,12 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_fence_table(conn)? {
         new.execute_batch(FENCE_TABLE)?;
+    }
+    if has_first_attempts_table(conn)? {
+        new.execute_batch(FIRST_ATTEMPTS_TABLE)?;
+    }
+    if has_continuity_table(conn)? {
+        new.execute_batch(CONTINUITY_TABLE)?;
     }
     if stored_files::has_tables(conn)? {
         new.execute_batch(stored_files::TABLES)?;

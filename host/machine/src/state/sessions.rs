@@ -61,6 +61,8 @@ const PRUNE_EVERY: u64 = 1024;
 const REPLY: i32 = 0;
 /// Value of the column `code` for a reply that is not kept.
 const NOT_KEPT: i32 = -1;
+/// Value of the column `code` for a write that a read answers. The body is that of a rejection.
+const ANSWERED_BY_READ: i32 = -2;
 
 /// First byte of the column `body` for a rejection; the cause follows. A text never begins with this byte: rows of
 /// earlier versions hold the rejection's text instead. The column is empty if only the code is kept.
@@ -229,7 +231,7 @@ impl Sessions {
         }
         Ok(Some(match code {
             REPLY => Ok(Bytes::from(body)),
-            // This code, which no guest can choose, tells the server that the request was applied.
+            // This cause tells the server that the request was applied.
             NOT_KEPT => Err(Cause::AnswerNotKept { client: client.to_owned(), request, first }.into()),
             code if body.is_empty() => {
                 let why =
@@ -258,7 +260,7 @@ impl Sessions {
             Err(rejection) => {
                 let mut body = vec![CAUSE];
                 body.extend(rejection.cause.encode());
-                (rejection.code() as i32, Cow::Owned(body))
+                (code_column(&rejection.cause), Cow::Owned(body))
             }
         };
         let write =
@@ -341,16 +343,21 @@ fn drop_content(conn: &Connection, at: Index) -> rusqlite::Result<()> {
     let (client, request, call, code): (String, i64, CallHash, i32) = conn
         .prepare_cached("DELETE FROM _telegraft_sessions WHERE at = ?1 RETURNING client, request, call, code")?
         .query_row([at as i64], |row| row.try_into())?;
-    let code = if code == REPLY { NOT_KEPT } else { code };
+    let code = if matches!(code, REPLY | ANSWERED_BY_READ) { NOT_KEPT } else { code };
     conn.prepare_cached("INSERT INTO _telegraft_sessions VALUES (?1, ?2, ?3, ?4, ?5, x'')")?
         .execute(params![at as i64, client, request, call, code])
         .map(drop)
 }
 
+/// The value of the column `code` for a rejection with this cause.
+fn code_column(cause: &Cause) -> i32 {
+    if cause.defers_answer() { ANSWERED_BY_READ } else { cause.code() as i32 }
+}
+
 /// Decodes the rejection in a row; `None` if its encoding is unknown.
 fn kept_rejection(code: i32, body: &[u8]) -> Option<Rejection> {
     match body.split_first() {
-        Some((&CAUSE, cause)) => Cause::decode(cause).filter(|cause| cause.code() as i32 == code).map(Rejection::from),
+        Some((&CAUSE, cause)) => Cause::decode(cause).filter(|cause| code_column(cause) == code).map(Rejection::from),
         _ => Some(Rejection::module(Code::from_number(code)?, std::str::from_utf8(body).ok()?)),
     }
 }

@@ -201,10 +201,7 @@ impl World {
                 worked = true;
             }
             if let Some(entries) = work.applies.pop_front() {
-                let applied = entries
-                    .iter()
-                    .map(|e| AppliedEntry { index: e.index, term: e.term, outcome: Ok(e.data.clone()) })
-                    .collect();
+                let applied = entries.iter().map(|e| AppliedEntry::new(e.index, e.term, Ok(e.data.clone()))).collect();
                 node.turn(NOW, [Input::Applied(applied)], work).unwrap();
                 worked = true;
             }

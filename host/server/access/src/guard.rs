@@ -170,6 +170,20 @@ impl Guard {
         }
     }
 
+    /// Checks that the caller of a call that has waited may still get its reply.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its credentials are no longer valid, or its roles have changed.
+    pub async fn check_again(&self, proven: &AuthenticatedCaller) -> Result<(), Refusal> {
+        if let Some(mut permit) = self.permit(proven) {
+            return permit.check().await;
+        }
+        let AuthenticatedCaller { credentials, who, directory } = proven;
+        let current = self.directory.borrow().clone();
+        self.check_unchanged(credentials, who, &self.allowance(who, directory), &current).await.map(drop)
+    }
+
     /// The permit of a subscription; `None` if it does not rest on the directory.
     pub fn permit(&self, proven: &AuthenticatedCaller) -> Option<Permit> {
         self.depends_on_directory(&proven.who).then(|| Permit {

@@ -9,6 +9,7 @@
 //! | `checks` | the bounds, the permission that a call needs, and the machine that it is for |
 //! | `relay` | calls to machines that have no replica on the host that the client is connected to |
 //! | `calls` | writes and reads of a machine |
+//! | `own_writes` | the writes that a connection's reads must see |
 //! | `events` | subscriptions, webhooks and alarms |
 //! | `outgoing` | the calls that modules make |
 //! | `machines` | machines, their limits, history, backups and data |
@@ -40,6 +41,7 @@ mod front;
 mod machines;
 mod modules;
 mod outgoing;
+mod own_writes;
 mod peer;
 mod projects;
 mod records;
@@ -99,7 +101,11 @@ impl Services {
             features: self.features.clone(),
             has_test_users: self.guard.has_test_users(),
         };
-        let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
+        let calls = ClientService {
+            machines: machines.clone(),
+            subscriptions: self.features.subscriptions.clone(),
+            stopped: stopped.clone(),
+        };
         let access = taking_compressed!(AccessServer::new(service.clone()));
         let webhooks = taking_compressed!(WebhooksServer::new(service.clone()));
         let templates = taking_compressed!(TemplatesServer::new(service.clone()));

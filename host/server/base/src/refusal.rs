@@ -6,8 +6,10 @@
 
 use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
-use prost::DecodeError;
-use telegraft_ports::{Code as OutcomeCode, FaultKind, MachineFault, Rejection, chain};
+use prost::{DecodeError, Message as _};
+use prost_types::Any;
+use telegraft_ports::{Cause as Rejected, FaultKind, MachineFault, Rejection, chain};
+use telegraft_proto::internal::Call;
 use tokio::task::JoinError;
 use tonic::Code;
 
@@ -67,6 +69,9 @@ pub const STATEMENT_INVALID: &str = "STATEMENT_INVALID";
 /// Value of [`CAUSE_KEY`] for a SQL statement that writes, or that is refused for another reason.
 pub const STATEMENT_DENIED: &str = "STATEMENT_DENIED";
 
+/// The type of the detail that names the read which answers a write.
+const AWAITED_READ_TYPE: &str = "type.googleapis.com/telegraft.internal.v1.Call";
+
 /// Whether a failed write may have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppliedStatus {
@@ -113,7 +118,7 @@ pub enum Cause {
     NotCaughtUp,
     /// Too many calls are under way on this host or on the leader.
     Overloaded,
-    /// The log has reached the index at which the client's write expires.
+    /// The log has reached the index at which the client's write expires, or its first attempt may be forgotten.
     WriteExpired,
     /// Too few hosts have disk space for more writes.
     DiskFull,
@@ -326,13 +331,19 @@ pub struct Refusal {
     pub metadata: BTreeMap<String, String>,
     /// The underlying error, if it occurred on this host.
     pub source: Option<Arc<dyn Error + Send + Sync>>,
+    /// The details of the status that follow the host's own. Few refusals have any, so they are in a box.
+    pub details: Option<Box<FurtherDetails>>,
 }
+
+/// The details that a module has given its failure, or the read that answers a write.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FurtherDetails(pub Vec<Any>);
 
 /// Two refusals are equal if the caller sees the same.
 impl PartialEq for Refusal {
     fn eq(&self, other: &Self) -> bool {
-        (&self.cause, self.applied, &self.leader, &self.message, &self.metadata)
-            == (&other.cause, other.applied, &other.leader, &other.message, &other.metadata)
+        (&self.cause, self.applied, &self.leader, &self.message, &self.metadata, &self.details)
+            == (&other.cause, other.applied, &other.leader, &other.message, &other.metadata, &other.details)
     }
 }
 
@@ -344,7 +355,7 @@ impl Refusal {
         let applied = AppliedStatus::No;
         let leader = String::new();
         let metadata = BTreeMap::new();
-        Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None }
+        Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None, details: None }
     }
 
     /// Sets whether the write may have been applied.
@@ -376,6 +387,34 @@ impl Refusal {
     pub fn with_metadata(mut self, key: &str, value: impl std::fmt::Display) -> Self {
         self.metadata.insert(key.to_owned(), value.to_string());
         self
+    }
+
+    /// Sets the details that follow the host's own.
+    pub fn with_details(self, details: Vec<Any>) -> Self {
+        Self { details: (!details.is_empty()).then(|| Box::new(FurtherDetails(details))), ..self }
+    }
+
+    /// The value of [`INDEX_KEY`].
+    pub fn index(&self) -> Option<u64> {
+        self.metadata.get(INDEX_KEY)?.parse().ok()
+    }
+
+    /// Whether the machine has rejected the call for a cause of this kind. Its values do not count.
+    pub fn is_rejection(&self, cause: &Rejected) -> bool {
+        self.metadata.get(CAUSE_KEY).is_some_and(|name| name == cause.name())
+    }
+
+    /// Whether a read has not failed, but waits.
+    pub fn is_not_yet(&self) -> bool {
+        self.is_rejection(&Rejected::NotYet)
+    }
+
+    /// The read that answers a write which has not failed, but was applied; `None` for all other refusals.
+    pub fn awaited_read(&self) -> Option<Call> {
+        if !self.is_rejection(&Rejected::AnsweredByRead { method: String::new(), request: Vec::new() }) {
+            return None;
+        }
+        Call::decode(self.details.as_ref()?.0.first()?.value.as_slice()).ok()
     }
 
     /// The text for a client: the message and all causes.
@@ -410,7 +449,7 @@ impl Refusal {
 
     /// Creates the refusal of a call that has met its machine's fence.
     pub fn sealed() -> Self {
-        let cause = telegraft_ports::Cause::Sealed;
+        let cause = Rejected::Sealed;
         Self::new(Cause::Resume, cause.to_string()).with_cause_name(cause.name())
     }
 
@@ -428,17 +467,30 @@ impl Refusal {
     /// result, so its effects are undone permanently. The rejection is not a source, because the refusal says
     /// the same.
     pub fn rejected(rejection: Rejection) -> Self {
-        let applied = if rejection.code() == OutcomeCode::DataLoss { AppliedStatus::Yes } else { AppliedStatus::No };
+        let applied = match rejection.cause {
+            Rejected::AnswerNotKept { .. } | Rejected::OutcomeNotKept | Rejected::AnsweredByRead { .. } => {
+                AppliedStatus::Yes
+            }
+            Rejected::AttemptTooOld => AppliedStatus::Unknown,
+            _ => AppliedStatus::No,
+        };
         let code = Code::from_i32(rejection.code() as i32);
         let refusal = Self::new(Cause::Rejected(code), rejection.message()).with_applied(applied);
         let mut refusal = refusal.with_cause_name(rejection.cause.name());
         if let Some(limit) = rejection.cause.limit() {
             refusal.metadata.insert(LIMIT_KEY.to_owned(), limit.name().to_owned());
         }
-        if let telegraft_ports::Cause::RowRefused { row, .. } = rejection.cause {
-            refusal.metadata.insert(ROW_KEY.to_owned(), row.to_string());
+        match rejection.cause {
+            Rejected::RowRefused { row, .. } => refusal.with_metadata(ROW_KEY, row),
+            Rejected::ModuleStatus { details, .. } => refusal.with_details(
+                details.into_iter().map(|detail| Any { type_url: detail.type_url, value: detail.value }).collect(),
+            ),
+            Rejected::AnsweredByRead { method, request } => {
+                let value = Call { method, payload: request.into() }.encode_to_vec();
+                refusal.with_details(vec![Any { type_url: AWAITED_READ_TYPE.to_owned(), value }])
+            }
+            _ => refusal,
         }
-        refusal
     }
 
     /// Creates the refusal for a bug in Telegraft. Whether the call was applied is unknown.
@@ -487,7 +539,7 @@ pub fn subscription_ended(cause: Cause, why: &str) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use telegraft_ports::{Cause as Why, cause::Limit};
+    use telegraft_ports::{Cause as Why, Code as OutcomeCode, cause::Limit};
 
     use super::*;
 

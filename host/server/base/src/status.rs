@@ -37,7 +37,8 @@ const PUSHBACK_KEY: &str = "grpc-retry-pushback-ms";
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         let message = refusal.full_message();
-        let Refusal { cause, applied, retry_ms, leader, metadata, source, .. } = refusal;
+        let Refusal { cause, applied, retry_ms, leader, metadata, source, details: further, .. } = refusal;
+        let further = further.unwrap_or_default().0;
         let retry_ms = (cause == Cause::Overloaded).then_some(retry_ms.max(RETRY_MS_MIN));
         let details = cause.reason().map(|reason| {
             let mut metadata: HashMap<_, _> = metadata.into_iter().collect();
@@ -50,7 +51,9 @@ impl From<Refusal> for Status {
             details
         });
         let mut status = status_that_fits(&message, HEADER_BYTES_MAX, |message| match &details {
-            Some(details) => Self::with_error_details(cause.code(), message, details.clone()),
+            Some(details) => {
+                with_further_details(Self::with_error_details(cause.code(), message, details.clone()), &further)
+            }
             None => Self::new(cause.code(), message),
         });
         // The pushback makes gRPC's libraries retry by themselves. They do not know whether a write may be repeated, so
@@ -65,6 +68,16 @@ impl From<Refusal> for Status {
         }
         status
     }
+}
+
+/// Appends details to the host's own, which stay first: some clients look only at the first `ErrorInfo`.
+fn with_further_details(status: Status, further: &[prost_types::Any]) -> Status {
+    if further.is_empty() {
+        return status;
+    }
+    let mut all = tonic_types::pb::Status::decode(status.details()).unwrap_or_default();
+    all.details.extend_from_slice(further);
+    Status::with_details(status.code(), status.message(), all.encode_to_vec().into())
 }
 
 impl IntoResponse for Refusal {

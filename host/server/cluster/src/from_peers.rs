@@ -130,6 +130,7 @@ fn decode_forwarded_command(host: &HostState, from: NodeId, request: ForwardRequ
             | Body::AmendCalls(_)
             | Body::Release(_)
             | Body::Seal(_)
+            | Body::ResumeService(_)
             | Body::SetEvents(_),
         ) => true,
         // Only a leader proposes these.

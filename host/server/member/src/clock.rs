@@ -77,6 +77,15 @@ impl HostClock {
         u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
     }
 
+    /// Like [`Self::now_us`], but by the median of all hosts' clocks while this clock is too far from that.
+    pub fn agreed_now_us(&self) -> u64 {
+        let now_us = self.now_us();
+        if !self.is_off.load(Relaxed) {
+            return now_us;
+        }
+        now_us.saturating_add_signed(self.offset_us(self.origin(now_us)).saturating_neg())
+    }
+
     /// The origin of a clock that shows `now_us` now.
     pub fn origin(&self, now_us: u64) -> ClockOrigin {
         let elapsed = i64::try_from(self.started.elapsed().as_micros()).unwrap_or(i64::MAX);

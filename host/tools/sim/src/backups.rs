@@ -113,7 +113,7 @@ impl World {
         if outcomes.len() != later_entries.len() {
             return violation('S', format!("it halts: {:?}", machine.halted()));
         }
-        let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
+        let applied = |(entry, outcome): (&Entry, _)| AppliedEntry::new(entry.index, entry.term, outcome);
         self.judge.check_applied_entries(
             RESTORED_NODE_ID,
             &later_entries.iter().zip(outcomes).map(applied).collect::<Vec<_>>(),

@@ -462,7 +462,7 @@ impl RunningProcess {
         if outcomes.len() != entries.len() && !is_waiting {
             return Err(MachineFault::new(format!("{} outcomes for {} entries", outcomes.len(), entries.len())));
         }
-        let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
+        let applied = |(entry, outcome): (&Entry, _)| AppliedEntry::new(entry.index, entry.term, outcome);
         let applied: Vec<_> = entries.iter().zip(outcomes).map(applied).collect();
         self.backlog.hold(entries, applied.len());
         Ok(applied)

@@ -8,6 +8,7 @@ use telegraft_proto::v1::{
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_cluster::machines::Machines;
+use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::calling::identity::has_host_identity;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::{Request, Response, Status, Streaming};
@@ -15,54 +16,77 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     first_write::{self, UnresolvedWrite},
     stream::{self, Replies, StreamContext},
+    unary::{self, Answer, CallTerms},
 };
 use crate::{
     checks::{
-        admission::{CallMemory, release_message_buffer},
+        admission::{CallMemory, account_of, release_message_buffer},
         naming,
     },
-    request::parts,
+    codec::metadata,
+    own_writes,
+    request::timeout,
 };
 
 /// The gRPC service `telegraft.v1.Telegraft`, for all machines.
 pub struct ClientService {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
+    /// Their live reads, as which calls wait.
+    pub subscriptions: Arc<Subscriptions>,
     /// Ends the streams.
     pub stopped: ShutdownReceiver,
+}
+
+impl ClientService {
+    /// The response with a call's reply, as soon as there is one.
+    async fn respond(&self, answer: Answer) -> Result<Response<CallReply>, Status> {
+        let has_waited = answer.is_waiting();
+        Ok(metadata::mark_waited(Response::new(answer.into_reply(&self.subscriptions).await?), has_waited))
+    }
 }
 
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
         let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
-        let is_forwarded = has_host_identity(request.metadata().as_ref());
-        let (who, timeout, call) = parts(request);
+        let (headers, extensions, mut call) = request.into_parts();
+        metadata::add_to_write(&headers, &mut call)?;
+        let is_forwarded = has_host_identity(headers.as_ref());
+        let who = Who::from_extensions(&extensions);
+        let timeout = timeout(headers.as_ref());
+        let account = account_of(&extensions)?.clone();
+        drop((headers, extensions));
         let caller = who.authorize_call(&self.machines.host, Permission::Write, &call.machine)?;
-        Ok(Response::new(match self.machines.resolver.resolve_for_calls(&call.machine).await {
-            Ok(machine) => machine.write(call, caller, timeout, connection_class).await?,
+        let answer = match self.machines.resolver.resolve_for_calls(&call.machine).await {
+            Ok(machine) => unary::write(machine, call, CallTerms { caller, timeout, connection_class }).await?,
             Err(refusal) => {
-                Box::pin(first_write::write(
-                    &self.machines,
-                    UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class },
-                ))
-                .await?
+                let write = UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class };
+                Box::pin(first_write::write(&self.machines, write)).await?
             }
-        }))
+        };
+        let mut response = self.respond(answer).await?;
+        own_writes::record(&account, response.get_ref());
+        if is_forwarded {
+            // The relaying host does not decode the reply, and needs the index for its client's next read.
+            let CallReply { index, origin, .. } = response.get_ref().clone();
+            metadata::add_index(response.metadata_mut(), index, origin);
+        }
+        Ok(response)
     }
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
         let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
-        let (who, timeout, call) = parts(request);
+        let (headers, extensions, mut call) = request.into_parts();
+        metadata::add_to_read(&headers, &mut call)?;
+        let who = Who::from_extensions(&extensions);
         let caller = who.authorize_call(&self.machines.host, Permission::Read, &call.machine)?;
-        Ok(Response::new(
-            self.machines
-                .resolver
-                .resolve_for_calls(&call.machine)
-                .await?
-                .read(call, caller, timeout, connection_class)
-                .await?,
-        ))
+        let machine = self.machines.resolver.resolve_for_calls(&call.machine).await?;
+        let written = own_writes::newest_index(account_of(&extensions)?, headers.as_ref(), &machine.origin);
+        own_writes::require(&mut call, written);
+        let terms = CallTerms { caller, timeout: timeout(headers.as_ref()), connection_class };
+        drop((headers, extensions));
+        self.respond(unary::read(machine, call, terms).await?).await
     }
 
     async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
@@ -89,10 +113,17 @@ impl Telegraft for ClientService {
     type ClientStreamStream = Replies;
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
+        metadata::refuse_call_options(request.metadata())?;
         let renewal = request.extensions().get().cloned();
         let memory = CallMemory::from_request(&request)?;
         let metadata_machine = naming::machine_in_metadata(request.metadata().as_ref())?.to_owned();
-        let context = StreamContext { machines: self.machines.clone(), metadata_machine, renewal, memory };
+        let context = StreamContext {
+            machines: self.machines.clone(),
+            subscriptions: self.subscriptions.clone(),
+            metadata_machine,
+            renewal,
+            memory,
+        };
         Ok(Response::new(stream::serve(context, request.into_inner(), self.stopped.clone())))
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use telegraft_directory::{Permission, has_replica};
 use telegraft_proto::{
     internal::{Call, MachineRecord},
-    v1::{CallReply, WriteCall, stream_call},
+    v1::{WriteCall, stream_call},
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::{
@@ -19,7 +19,10 @@ use telegraft_server_cluster::machines::{
 };
 use tonic::Status;
 
-use super::forward::forward;
+use super::{
+    forward::forward,
+    unary::{self, Answer, CallTerms},
+};
 
 /// A write whose machine was not found, and how it has arrived.
 pub struct UnresolvedWrite {
@@ -44,7 +47,7 @@ pub fn may_create_machine(machines: &Machines, name: &str) -> bool {
 }
 
 /// Applies a first write, and creates its machine unless that exists by now. Any other write fails with its `refusal`.
-pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallReply, Status> {
+pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<Answer, Status> {
     let UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class } = write;
     let host = &machines.host;
     let name = &call.machine;
@@ -64,7 +67,8 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
         && !is_forwarded
         && let Some(peer) = machines.forwarding.forwarding_target_for_write(name, false)
     {
-        return forward(machines, peer, who, connection_class, stream_call::Call::Write(call), time_left()).await;
+        let call = stream_call::Call::Write(call);
+        return forward(machines, peer, who, connection_class, call, timeout.and(time_left())).await.map(Answer::Reply);
     }
     let machine = loop {
         match machines.resolver.resolve_for_calls(name).await {
@@ -77,7 +81,8 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<CallRe
             result => break result?,
         }
     };
-    Ok(machine.write(call, caller, time_left(), connection_class).await?)
+    // A client without a time limit may wait for the answer as long as it likes.
+    Ok(unary::write(machine, call, CallTerms { caller, timeout: timeout.and(time_left()), connection_class }).await?)
 }
 
 /// Checks a first write, and creates its machine. `unknown` is the refusal for a machine that does not exist.

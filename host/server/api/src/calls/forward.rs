@@ -53,7 +53,10 @@ async fn send_once(
     let mut request = Request::new(());
     request.extensions_mut().insert(who);
     request.extensions_mut().insert(connection_class);
-    request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
+    // Without a time limit, the other host uses its own for everything but a wait.
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
     let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
         let host = host.clone();
         let peer = peer.clone();

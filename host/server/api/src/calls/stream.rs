@@ -14,6 +14,7 @@ use std::{
 
 use futures::{
     FutureExt as _, Stream, StreamExt as _,
+    future::BoxFuture,
     stream::{self, BoxStream, FuturesUnordered},
 };
 use parking_lot::Mutex;
@@ -30,6 +31,7 @@ use telegraft_server_base::{
     telemetry::context::Context,
 };
 use telegraft_server_cluster::machines::Machines;
+use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{
     sync::mpsc,
@@ -41,9 +43,11 @@ use tonic::{Status, Streaming};
 use super::{
     first_write::{self, UnresolvedWrite},
     forward::forward,
+    unary::{self, Answer, CallTerms, WaitingCall},
 };
 use crate::{
     checks::{admission::CallMemory, naming},
+    own_writes,
     request::{call_failure, oversize},
 };
 
@@ -67,10 +71,21 @@ pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
 /// Replies that were ready together. The transport sends them in one frame.
 type Batch = Vec<Result<StreamReply, Status>>;
 
+/// The end of a call's work.
+enum CallEnd<'a> {
+    /// It has its reply.
+    Replied(StreamReply),
+    /// It waits for its reply. It then counts as a live read, and no longer against the stream's limits: otherwise the
+    /// call that ends the wait might never be read.
+    Waits(BoxFuture<'a, StreamReply>),
+}
+
 /// What all calls of one stream have in common.
 pub struct StreamContext {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
+    /// Their live reads, as which calls wait.
+    pub subscriptions: Arc<Subscriptions>,
     /// The machine that the stream's metadata names, or empty.
     pub metadata_machine: String,
     /// Authenticates the client again for each call. `None` if the client is anonymous.
@@ -90,7 +105,7 @@ pub fn serve(context: StreamContext, calls: Streaming<StreamCall>, stopped: Shut
     spawn_in(
         &mut tasks,
         Context::current().scope(async move {
-            let answer = |call| answer(&context, call).map(|reply| filled.add(reply));
+            let answer = |call| answer(&context, &filled, call);
             run(calls, answer, replies, stopped, TIME_SLICE).await;
         }),
     );
@@ -168,7 +183,7 @@ impl Outbox {
 }
 
 /// Reads calls while there is room, and answers every call that it has read, unless the client is gone.
-async fn run<F: Future<Output = StreamReply>>(
+async fn run<'a, F: Future<Output = CallEnd<'a>>>(
     mut calls: impl Stream<Item = Result<StreamCall, Status>> + Unpin,
     answer: impl Fn(StreamCall) -> F,
     replies: mpsc::Sender<Batch>,
@@ -177,6 +192,7 @@ async fn run<F: Future<Output = StreamReply>>(
 ) {
     let mut running = FuturesUnordered::new();
     let mut running_bytes = 0;
+    let mut waiting = FuturesUnordered::new();
     let mut ready = Batch::new();
     let mut ready_bytes = 0;
     let mut stopped = pin!(stopped.changed());
@@ -185,14 +201,23 @@ async fn run<F: Future<Output = StreamReply>>(
     let mut end: Option<Result<(), Status>> = None;
     // Since when this task has been reading calls without giving up the thread.
     let mut busy_since: Option<Instant> = None;
-    while end.is_none() || !running.is_empty() || !ready.is_empty() {
+    while end.is_none() || !running.is_empty() || !waiting.is_empty() || !ready.is_empty() {
         let has_room = running.len() + ready.len() < CALLS_MAX && running_bytes + ready_bytes < BYTES_MAX;
         tokio::select! {
             biased;
             // Without `unconstrained`, tokio's budget would interrupt a large batch, and its other calls would be
             // polled in vain.
-            Some((reply, bytes)) = unconstrained(running.next()) => {
+            Some((call_end, bytes)) = unconstrained(running.next()) => {
                 running_bytes -= bytes;
+                match call_end {
+                    CallEnd::Replied(reply) => {
+                        ready_bytes += StreamReply::encoded_len(&reply);
+                        ready.push(Ok(reply));
+                    }
+                    CallEnd::Waits(reply) => waiting.push(reply),
+                }
+            }
+            Some(reply) = waiting.next() => {
                 ready_bytes += StreamReply::encoded_len(&reply);
                 ready.push(Ok(reply));
             }
@@ -208,7 +233,7 @@ async fn run<F: Future<Output = StreamReply>>(
                 Some(Ok(call)) => {
                     let bytes = counted_bytes(&call);
                     running_bytes += bytes;
-                    running.push(answer(call).map(move |reply| (reply, bytes)));
+                    running.push(answer(call).map(move |call_end| (call_end, bytes)));
                     if busy_since.get_or_insert_with(Instant::now).elapsed() >= time_slice {
                         yield_now().await;
                         busy_since = Some(Instant::now());
@@ -234,13 +259,46 @@ fn counted_bytes(call: &StreamCall) -> usize {
     call.encoded_len().max(if matches!(call.call, Some(Call::Read(_))) { READ_BYTES } else { 0 })
 }
 
-async fn answer(context: &StreamContext, StreamCall { id, timeout_ms, call }: StreamCall) -> StreamReply {
+/// Runs a call, and counts its reply in the `outbox`.
+async fn answer<'a>(context: &'a StreamContext, outbox: &'a Outbox, call: StreamCall) -> CallEnd<'a> {
+    let StreamCall { id, timeout_ms, call } = call;
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match execute_call(context, call, timeout).await {
-        Ok(reply) => Outcome::Reply(reply),
-        Err(status) => failure(&status),
+    let is_write = matches!(call, Some(Call::Write(_)));
+    let reply = move |answer: Result<CallReply, Status>| {
+        if is_write && let Ok(reply) = &answer {
+            own_writes::record(context.memory.account(), reply);
+        }
+        let outcome = answer.map_or_else(|status| failure(&status), Outcome::Reply);
+        outbox.add(StreamReply { id, outcome: Some(outcome) })
     };
-    StreamReply { id, outcome: Some(outcome) }
+    match execute_call(context, call, timeout).await {
+        Ok(Answer::Reply(answer)) => CallEnd::Replied(reply(Ok(answer))),
+        Ok(Answer::Waiting(call)) => CallEnd::Waits(wait(context, *call, is_write).map(reply).boxed()),
+        Err(status) => CallEnd::Replied(reply(Err(status))),
+    }
+}
+
+/// Waits for the reply to a call. The caller gets it only if it may still make that call.
+async fn wait(context: &StreamContext, call: WaitingCall, is_write: bool) -> Result<CallReply, Status> {
+    let machine = call.machine_name();
+    let caller_before = call.caller().cloned();
+    let reply = call.until_answered(&context.subscriptions).await?;
+    let permission = if is_write { Permission::Write } else { Permission::Read };
+    let caller = async { current_caller(context).await?.authorize_call(&context.machines.host, permission, &machine) };
+    match caller.await {
+        Ok(caller) if caller == caller_before => Ok(reply),
+        Ok(_) => Err(Refusal::new(Cause::Resume, "the caller's roles have changed while the call waited: try again")),
+        Err(refusal) => Err(refusal),
+    }
+    .map_err(|refusal| refusal.with_unknown_outcome().into())
+}
+
+/// Who the stream's credentials prove the client to be now.
+async fn current_caller(context: &StreamContext) -> Result<Who, Refusal> {
+    match &context.renewal {
+        Some(renewal) => renewal.who().await,
+        None => Ok(Who::ANONYMOUS),
+    }
 }
 
 fn failure(status: &Status) -> Outcome {
@@ -252,8 +310,8 @@ async fn execute_call(
     context: &StreamContext,
     call: Option<Call>,
     timeout: Option<Duration>,
-) -> Result<CallReply, Status> {
-    let StreamContext { machines, metadata_machine, renewal, memory } = context;
+) -> Result<Answer, Status> {
+    let StreamContext { machines, metadata_machine, memory, .. } = context;
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
     let _charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
     let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
@@ -262,12 +320,13 @@ async fn execute_call(
     }
     memory.detach(payload);
     let connection_class = memory.account().connection_class();
+    if let Call::Read(read) = &mut call {
+        let written = own_writes::newest_index_by_name(memory.account(), &machines.host, &read.machine);
+        own_writes::require(read, written);
+    }
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
     machines.directory.check_not_quarantined()?;
-    let who = match renewal {
-        Some(renewal) => renewal.who().await?,
-        None => Who::ANONYMOUS,
-    };
+    let who = current_caller(context).await?;
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.authorize_call(&machines.host, permission, machine)?;
     if machines.forwarding.may_forward()
@@ -277,10 +336,11 @@ async fn execute_call(
         }
         .or_else(|| machines.forwarding.target_if_replica_broken(machine))
     {
-        return forward(machines, peer, who, connection_class, call, timeout).boxed().await;
+        return forward(machines, peer, who, connection_class, call, timeout).boxed().await.map(Answer::Reply);
     }
+    let terms = CallTerms { caller, timeout, connection_class };
     Ok(match (machines.resolver.resolve_for_calls(machine).await, call) {
-        (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, connection_class).await?,
+        (Ok(calls), Call::Write(write)) => unary::write(calls, write, terms).await?,
         (Err(refusal), Call::Write(call)) => {
             first_write::write(
                 machines,
@@ -289,7 +349,7 @@ async fn execute_call(
             .boxed()
             .await?
         }
-        (calls, Call::Read(read)) => calls?.read(read, caller, timeout, connection_class).await?,
+        (calls, Call::Read(read)) => unary::read(calls?, read, terms).await?,
     })
 }
 
@@ -314,7 +374,7 @@ mod tests {
             begun.set(begun.get() + 1);
             may_finish.subscribe().wait_for(|may| *may).await.unwrap();
             finished.set(finished.get() + 1);
-            StreamReply { id: 0, outcome: Some(Outcome::Reply(reply.clone())) }
+            CallEnd::Replied(StreamReply { id: 0, outcome: Some(Outcome::Reply(reply.clone())) })
         };
         let calls = stream::repeat(Ok(StreamCall { call: Some(call), ..StreamCall::default() }));
         let (replies, unread) = mpsc::channel(1);

@@ -22,9 +22,8 @@ use telegraft_server_events::subscriptions::{Event, Subscriber};
 use tonic::{Response, Status};
 
 use crate::codec::frames::{PLAIN, put_frame};
+pub use crate::codec::metadata::POSITION_METADATA;
 
-/// Metadata of the response to a subscription: the position after which its stream begins.
-pub const POSITION_METADATA: &str = "telegraft-position";
 /// The field `position` of `telegraft.v1.Event`.
 const EVENT_POSITION: u32 = 1;
 /// Size up to which messages are joined to one frame, in bytes. Larger ones are sent without a copy.

@@ -47,7 +47,7 @@ impl Front {
         stopped: ShutdownReceiver,
     ) -> Self {
         call_telemetry::add_own_methods();
-        let native = NativeService { machines: machines.clone(), subscriptions };
+        let native = NativeService { machines: machines.clone(), subscriptions, stopped: stopped.clone() };
         let of_modules = native.clone();
         let of_modules = move |request| async move { of_modules.serve(request).await };
         let own = Routes::from(own.into_axum_router().fallback(of_modules)).prepare();

@@ -67,7 +67,7 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     });
 }
 
-/// Whether a call is a write of a machine that this host leads, and this host knows as much of the directory as the
+/// Whether a call is a unary write of a machine that this host leads, and this host knows as much of the directory as the
 /// sender.
 fn is_acceptable(peer: &PeerWriteStream, machine: &Machine, method: &str, directory_index: u64) -> bool {
     let directory = machine.host.directory.current();
@@ -76,5 +76,8 @@ fn is_acceptable(peer: &PeerWriteStream, machine: &Machine, method: &str, direct
         && directory.present_hosts().any(|host| host.id == peer.from)
         && peer.machines.directory.check_not_quarantined().is_ok()
         && machine.group.leads()
-        && machine.reader.active().is_some_and(|active| active.is_query(method) == Some(false))
+        // A write that waits would hold its place in the stream for too long.
+        && machine.reader.active().is_some_and(|active| {
+            !active.may_wait && active.service.method(method).is_some_and(|method| !method.query && method.is_unary())
+        })
 }

@@ -42,8 +42,12 @@ use crate::{
         guard::admit,
         naming,
     },
-    codec::frames::HEAD_BYTES,
-    events::{delivery, subscriptions::POSITION_METADATA},
+    codec::{
+        frames::HEAD_BYTES,
+        metadata::{POSITION_METADATA, WAITED},
+    },
+    events::delivery,
+    own_writes,
     request::{message_bytes_max, set_timeout, timeout},
 };
 
@@ -93,7 +97,16 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
         && !has_host_identity(headers)
         && !headers.contains_key(MACHINE_METADATA)
         && !is_of_deployment(&request);
-    let response = if is_plain { next(request).await } else { Box::pin(route_call(machines, request, next)).await };
+    let comes_from_host = has_host_identity(headers);
+    let mut response = if is_plain { next(request).await } else { Box::pin(route_call(machines, request, next)).await };
+    // A call may wait for longer than its credentials last.
+    if !comes_from_host
+        && response.headers_mut().remove(WAITED).is_some()
+        && let Some(proven) = &proven
+        && let Err(refusal) = Box::pin(guard.check_again(proven)).await
+    {
+        return Status::from(refusal.with_unknown_outcome()).into_http();
+    }
     let revoked = |proven| {
         let permit = guard.permit(&proven);
         let changed = guard.until_changed(proven);
@@ -153,13 +166,20 @@ async fn route_call<F: Future<Output = Response>>(
 /// Forwards a client's call to the host `first`, and to other replicas if that fails.
 async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, request: Request) -> Response {
     let host = &*machines.host;
-    let (head, body) = request.into_parts();
-    let charge = match account_of(&head.extensions) {
-        Ok(account) => account.empty_charge(),
+    let (mut head, body) = request.into_parts();
+    let account = match account_of(&head.extensions) {
+        Ok(account) => account.clone(),
         Err(refusal) => return Status::from(refusal).into_http(),
     };
-    let recording = Recording::new(body, message_bytes_max(&host.settings).saturating_add(HEAD_BYTES), charge);
+    own_writes::add_to_relayed(&account, host, name, &mut head.headers);
+    let bytes_max = message_bytes_max(&host.settings).saturating_add(HEAD_BYTES);
+    let recording = Recording::new(body, bytes_max, account.empty_charge());
     let may_write = may_write(host, head.uri.path());
+    let may_share = if may_write { shared_stream::is_candidate(head.uri.path(), &recording).await } else { Ok(false) };
+    let may_share = match may_share {
+        Ok(may_share) => may_share,
+        Err(status) => return status.into_http(),
+    };
     let send = |attempt: Attempt| {
         let mut request = Request::from_parts(head.clone(), recording.replay());
         if let Some(time_left) = attempt.timeout {
@@ -169,7 +189,7 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
             request.headers_mut().insert(MUST_BE_READ, HeaderValue::from_static("1"));
         }
         async move {
-            if !may_write || attempt.must_be_read {
+            if !may_share || attempt.must_be_read {
                 return relay(request, &attempt.peer, host).await;
             }
             match shared_stream::answer(machines, &attempt.peer, name, request).await {
@@ -181,7 +201,11 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
     };
     let is_whole = || recording.is_complete();
     let failover = machines.forwarding.failover(name, effect(host, head.uri.path()), timeout(&head.headers));
-    failover.only_while(&is_whole).run(first, send).await
+    let response = failover.only_while(&is_whole).run(first, send).await;
+    if may_write {
+        own_writes::record_relayed(&account, response.headers());
+    }
+    response
 }
 
 /// Whether a host makes the call to check or to drive a revision.
@@ -226,7 +250,9 @@ fn may_write(host: &HostState, path: &str) -> bool {
 /// The value of [`HINT`] for the answer to a forwarded call; `None` if there is nothing to tell.
 fn hint(machines: &Machines, name: &str, path: &str) -> Option<HeaderValue> {
     let machine = machines.running.by_name(name)?;
-    if machine.reader.active().is_some_and(|active| active.is_query(path.trim_start_matches('/')) == Some(true)) {
+    // A known read goes to a second replica if the first is silent, which a read that waits would seem to be.
+    let method = path.trim_start_matches('/');
+    if machine.reader.active().is_some_and(|active| !active.may_wait && active.is_query(method) == Some(true)) {
         return Some(HeaderValue::from_static(READ_HINT));
     }
     let own = machine.host.id();

@@ -1,17 +1,23 @@
 //! The body of a forwarded request, recorded while it passes, so that another replica can get it too. Owns the bound of
-//! that copy. The body is never read ahead, because the client of a stream may wait for a reply before it sends more.
+//! that copy. The body is read ahead only for a moment, because the client of a stream may wait for a reply before it sends more.
 
 use std::{
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use axum::{BoxError, body::Body};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http_body::Body as _;
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use telegraft_server_base::admission::memory::Charge;
+use telegraft_server_base::{
+    admission::memory::Charge,
+    refusal::{Cause, Refusal},
+};
+use tonic::Status;
 
 use crate::{checks::admission::request::MessageSizes, codec::frames::HEAD_BYTES};
 
@@ -91,6 +97,32 @@ impl Recording {
         self.0.lock().recorded.is_some()
     }
 
+    /// Whether the body consists of one message of at most `bytes_max` bytes, and ends within `time`. Reads no more of
+    /// it than is needed to tell.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body has failed, or could not be recorded.
+    pub async fn is_one_message(&self, bytes_max: usize, time: Duration) -> Result<bool, Status> {
+        let read_ahead = async {
+            let mut body = self.replay();
+            while let Some(frame) = body.frame().await {
+                frame.map_err(|error| Status::from_error(error.into_inner()))?;
+                let source = self.0.lock();
+                let no_room =
+                    || Refusal::new(Cause::Overloaded, "this host has no room for the request: try again later");
+                let bytes = &source.recorded.as_ref().ok_or_else(no_room)?.bytes;
+                let Some([_, length @ ..]) = bytes.first_chunk::<HEAD_BYTES>() else { continue };
+                let length = u32::from_be_bytes(*length) as usize;
+                if length > bytes_max || bytes.len() > HEAD_BYTES + length {
+                    return Ok(false);
+                }
+            }
+            Ok(self.0.lock().recorded.as_ref().is_some_and(|recorded| !recorded.bytes.is_empty()))
+        };
+        tokio::time::timeout(time, read_ahead).await.unwrap_or(Ok(false))
+    }
+
     /// The body from its beginning. It fails if the recording is not whole, so no replica takes a part for the whole
     /// request.
     pub fn replay(&self) -> Body {
@@ -119,7 +151,6 @@ impl Drop for Recording {
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt as _;
     use telegraft_config::settings::Settings;
     use telegraft_server_base::admission::memory::Account;
     use telegraft_server_member::host::state::HostState;

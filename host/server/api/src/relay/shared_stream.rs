@@ -25,7 +25,7 @@ use telegraft_server_member::peers::peer::PeerState;
 use telegraft_server_replica::routing::{deadline::deadline, forward::ForwardResult};
 use tonic::{Status, metadata::MetadataMap};
 
-use super::failures;
+use super::{failures, recording::Recording};
 use crate::{
     checks::admission::account_of,
     codec::{
@@ -33,11 +33,14 @@ use crate::{
         frames::{PLAIN, framed},
         metadata, unary,
     },
+    own_writes,
     request::{explain_oversize, message_bytes_max, timeout},
 };
 
 /// Size of a call above which it would delay the stream's other writes, in bytes.
 const CALL_BYTES_MAX: usize = 64 << 10;
+/// How long a request may take to end. One that takes longer may be a stream, whose client waits for a reply first.
+const REQUEST_TIME_MAX: Duration = Duration::from_millis(100);
 const CLIENT_REQUEST_PATH: &str = "/telegraft.v1.Telegraft/ClientRequest";
 
 /// Sends a write to the host `to` on the shared stream. Returns `None` if the write has had no effect, and has to be
@@ -77,14 +80,18 @@ pub async fn write(
     })
 }
 
-/// Like [`write()`], for a client's undecoded request for the machine `name` that may be a write. Returns the request
-/// as the error if it has to be forwarded as a gRPC call of its own.
-pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
-    let path = request.uri().path();
-    // Other methods of the host may take several messages.
-    if path != CLIENT_REQUEST_PATH && ["/telegraft.", "/grpc."].iter().any(|own| path.starts_with(own)) {
-        return Err(request);
+/// Whether a call that may be a write should try [`answer`]. Only a host with the module knows which of its methods
+/// stream, so this looks at the request's body.
+pub async fn is_candidate(path: &str, body: &Recording) -> Result<bool, Status> {
+    if ["/telegraft.", "/grpc."].iter().any(|own| path.starts_with(own)) {
+        return Ok(path == CLIENT_REQUEST_PATH);
     }
+    body.is_one_message(CALL_BYTES_MAX, REQUEST_TIME_MAX).await
+}
+
+/// Like [`write()`], for a client's undecoded request for the machine `name` that [may be](is_candidate) a write.
+/// Returns the request as the error if it has to be forwarded as a gRPC call of its own.
+pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
     let (mut head, body) = request.into_parts();
     let mut bare = Request::new(body);
     if let Some(encoding) = head.headers.remove(GRPC_ENCODING) {
@@ -110,18 +117,20 @@ async fn respond(
     message: Bytes,
 ) -> Option<Response> {
     let is_by_name = head.uri.path() == CLIENT_REQUEST_PATH;
-    let call = if is_by_name {
+    let mut call = if is_by_name {
         WriteCall::decode(message).ok()?
     } else {
         let method = head.uri.path().trim_start_matches('/').to_owned();
-        let headers = MetadataMap::from_headers(std::mem::take(&mut head.headers));
-        let call = metadata::write_call(name.to_owned(), method, &headers, message);
-        head.headers = headers.into_headers();
-        call.ok()?
+        WriteCall { machine: name.to_owned(), method, payload: message, ..WriteCall::default() }
     };
+    let headers = MetadataMap::from_headers(std::mem::take(&mut head.headers));
+    let added = metadata::add_to_write(&headers, &mut call);
+    head.headers = headers.into_headers();
+    added.ok()?;
     let account = account_of(&head.extensions).ok()?;
     let who = Who::from_extensions(&head.extensions);
-    let response = match write(machines, to, &who, account.connection_class(), &call, timeout(&head.headers)).await? {
+    let answer = write(machines, to, &who, account.connection_class(), &call, timeout(&head.headers)).await?;
+    let response = match answer.inspect(|reply| own_writes::record(account, reply)) {
         Ok(reply) if is_by_name => unary::response(tonic::Response::new(reply.encode_to_vec().into())),
         Ok(reply) => match (unary::response(metadata::response(reply)), Compression::for_grpc_reply(&head.headers)) {
             (response, Some(compression)) => compress_replies(response, compression, account.clone()),

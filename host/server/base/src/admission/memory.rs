@@ -20,7 +20,10 @@ use futures::task::AtomicWaker;
 use telegraft_config::settings::format_size;
 use telegraft_ports::memory::{HOST, Holder, Pressure};
 
-use super::bounds::{Bound, Bounds};
+use super::{
+    bounds::{Bound, Bounds},
+    own_writes::OwnWrites,
+};
 use crate::refusal::{Cause, Refusal};
 
 /// Bytes with which a call counts in addition to its messages: its task, its timers and its HTTP/2 stream.
@@ -51,6 +54,7 @@ pub struct Account {
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
     socket_task: AtomicWaker,
+    own_writes: OwnWrites,
 }
 
 impl Account {
@@ -64,6 +68,7 @@ impl Account {
             calls: AtomicU64::new(0),
             is_closed: AtomicBool::new(false),
             socket_task: AtomicWaker::new(),
+            own_writes: OwnWrites::default(),
         })
     }
 
@@ -75,6 +80,11 @@ impl Account {
     /// The bounds of the host.
     pub fn bounds(&self) -> &Bounds {
         &self.bounds
+    }
+
+    /// The connection's newest writes.
+    pub fn own_writes(&self) -> &OwnWrites {
+        &self.own_writes
     }
 
     /// Whether the connection comes from another host.
@@ -94,7 +104,12 @@ impl Account {
     /// Returns the refusal to send to the client if there is no room.
     pub fn charge(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
         self.try_reserve(bytes)?;
-        Ok(Charge { account: self.clone(), bytes: AtomicU64::new(bytes), is_call: false })
+        Ok(Charge {
+            account: self.clone(),
+            bytes: AtomicU64::new(bytes),
+            is_call: false,
+            is_stream: AtomicBool::new(false),
+        })
     }
 
     /// Like [`Self::charge`], for a call that has a stream of the connection.
@@ -113,7 +128,7 @@ impl Account {
 
     /// A charge of no bytes, which can grow.
     pub fn empty_charge(self: &Arc<Self>) -> Charge {
-        Charge { account: self.clone(), bytes: AtomicU64::new(0), is_call: false }
+        Charge { account: self.clone(), bytes: AtomicU64::new(0), is_call: false, is_stream: AtomicBool::new(false) }
     }
 
     /// Closes a client's connection, and counts that as a refusal by `bound`. Replies that were handed to the transport
@@ -198,9 +213,21 @@ pub struct Charge {
     bytes: AtomicU64,
     /// Whether it also counts as one of the connection's calls.
     is_call: bool,
+    /// Whether its call has turned out to be a stream.
+    is_stream: AtomicBool,
 }
 
 impl Charge {
+    /// Notes that the call is a stream, whose request may take any time to arrive.
+    pub fn mark_as_stream(&self) {
+        self.is_stream.store(true, Relaxed);
+    }
+
+    /// Whether [`Self::mark_as_stream`] was called.
+    pub fn is_stream(&self) -> bool {
+        self.is_stream.load(Relaxed)
+    }
+
     /// The connection's account.
     pub fn account(&self) -> &Arc<Account> {
         &self.account

@@ -10,5 +10,6 @@
 
 pub mod bounds;
 pub mod memory;
+pub mod own_writes;
 pub mod pressure;
 pub mod queue_time;

@@ -22,7 +22,7 @@ use telegraft_server_replica::{
     routing::{reads::read_blocking, writes::WriteRouter},
     start::module_files,
 };
-use telegraft_wasm::{Compiler, Inspection};
+use telegraft_wasm::{Compiler, Inspection, Method};
 use tokio::task::spawn_blocking;
 
 use crate::{
@@ -61,9 +61,13 @@ pub async fn inspect(compiler: Compiler, bytes: Bytes) -> Result<Inspection, Ref
     checked.map_err(|bad| Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad))
 }
 
-/// Refuses a module that some hosts of the cluster could not run, because they lack one of its imports.
+/// Refuses a module that some hosts of the cluster could not run, because they lack one of its imports or kinds of
+/// method.
 pub async fn check_imports(host: &HostState, module: &Inspection) -> Result<(), Refusal> {
-    let check = || check_imports_at(host.directory.current().level, &module.imports);
+    let check = || {
+        let level = host.directory.current().level;
+        check_imports_at(level, &module.imports).and_then(|()| check_methods_at(level, &module.methods))
+    };
     if check().is_err() {
         // This host's directory may be behind, and not have the cluster's newest feature level yet.
         host.confirmations.confirm().await;
@@ -76,6 +80,7 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
     let feature_of = |import: &str| match import.split_once('@')?.0 {
         "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls),
         "telegraft:machine/files" => Some(ClusterFeature::Files),
+        "telegraft:machine/replies" | "telegraft:machine/continuity" => Some(ClusterFeature::GeneralServices),
         _ => None,
     };
     let needs = imports.iter().filter_map(|import| Some((feature_of(import)?, import)));
@@ -86,10 +91,21 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
     checked.map_err(|refusal| Refusal { cause: Cause::BadModule, ..refusal })
 }
 
+/// Refuses a module with a method that hosts below this feature level would refuse, or would serve wrongly.
+fn check_methods_at(level: u32, methods: &[Method]) -> Result<(), Refusal> {
+    let Some(method) = methods.iter().find(|method| method.runs_in_steps() || method.is_linearizable) else {
+        return Ok(());
+    };
+    let kind = if method.runs_in_steps() { "the stream" } else { "the linearizable read" };
+    let checked =
+        check_feature(ClusterFeature::GeneralServices, level, &format!("a module with {kind} {}", method.name));
+    checked.map_err(|refusal| Refusal { cause: Cause::BadModule, ..refusal })
+}
+
 /// Like [`check_imports`], for a module of a backup.
 pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
-    // Files are the newest feature that an import needs, so such a cluster can run every module.
-    if host.directory.current().supports(ClusterFeature::Files) {
+    // This is the newest feature that a module can need, so such a cluster can run every module.
+    if host.directory.current().supports(ClusterFeature::GeneralServices) {
         return Ok(());
     }
     // A module that no host can run does no harm unless it is the active one, which is checked later.

@@ -87,8 +87,11 @@ impl<'a> CallRecorder<'a> {
     /// Ends the call with its answer, and returns that.
     pub fn end<T>(mut self, answer: Result<(Index, T), Refusal>) -> Result<(Index, T), Refusal> {
         self.index = answer.as_ref().ok().map(|(index, _)| *index);
+        let is_deferred =
+            answer.as_ref().is_err_and(|refusal| refusal.is_not_yet() || refusal.awaited_read().is_some());
         self.outcome = match answer.as_ref().map_err(|refusal| &refusal.cause) {
             Ok(_) => CallOutcome::Ok,
+            Err(_) if is_deferred => CallOutcome::Ok,
             Err(Cause::Rejected(_) | Cause::BadCall) => CallOutcome::Rejected,
             Err(cause) => {
                 self.span.fail(cause.reason().unwrap_or_default());

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use telegraft_directory::ClusterFeature;
 use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
@@ -12,7 +13,7 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 use telegraft_server_base::{
     admission::memory::ConnectionClass,
-    refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
+    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::reads::ModuleRead;
@@ -22,6 +23,7 @@ use super::{
     call_recorder::{CallKind, CallRecorder},
     resolved::ResolvedMachine,
 };
+use crate::levels::check_feature;
 
 /// Maximum length of a `client_id`, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -43,24 +45,64 @@ impl ResolvedMachine {
         self.check_call(&call.machine, &call.origin, &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         check_session(&call.client_id, call.request_id)?;
+        self.check_first_attempt(&call)?;
         self.check_route(&call.method, caller.as_ref())?;
         if let Some(check) = self.check_read_for(&call) {
             Box::pin(self.run_check_read(check, &caller, deadline, connection_class)).await?;
         }
-        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, connection_class, deadline)?;
-        let recording = CallRecorder::begin(self, CallKind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
             caller,
             expires_index: call.expires_index,
-            body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
+            first_attempt_ms: call.first_attempt_ms,
+            body: Some(Body::Call(Call { method: call.method.clone(), payload: call.payload })),
             ..Command::default()
         };
+        match self.admit_and_submit(command, &call.method, deadline, connection_class).await {
+            Ok((index, payload)) => Ok(CallReply { payload, index, origin: self.origin.clone() }),
+            // Clients handle this like a write that has reached its `expires_index`.
+            Err(refusal) if refusal.is_rejection(&Rejected::AttemptTooOld) => {
+                Err(Refusal { cause: Cause::WriteExpired, ..refusal })
+            }
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    /// Has a client's command applied if the machine's queue has room, and records it as a call of `method`.
+    pub(super) async fn admit_and_submit(
+        &self,
+        command: Command,
+        method: &str,
+        deadline: Instant,
+        connection_class: ConnectionClass,
+    ) -> Result<(Index, Bytes), Refusal> {
+        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, connection_class, deadline)?;
+        let recording = CallRecorder::begin(self, CallKind::Write, method);
         let answer = recording.span.scope(self.submit(command, deadline)).await;
         admitted.end(&answer);
-        let (index, payload) = recording.end(answer)?;
-        Ok(CallReply { payload, index, origin: self.origin.clone() })
+        recording.end(answer)
+    }
+
+    /// Refuses the time of a first attempt that could not guard its write.
+    fn check_first_attempt(&self, call: &WriteCall) -> Result<(), Refusal> {
+        if call.first_attempt_ms == 0 {
+            return Ok(());
+        }
+        if call.client_id.is_empty() {
+            return Err(Refusal::bad_call(
+                "the time of a first attempt needs a session: set a client id and a request id",
+            ));
+        }
+        check_feature(ClusterFeature::FirstAttempts, self.host.directory.current().level, "the time of a first attempt")
+    }
+
+    /// The consistency of a read whose client has `asked` for this one. The module may demand more.
+    pub(super) fn consistency_of(&self, method: &str, asked: Consistency) -> Consistency {
+        let active = self.reader.active();
+        let is_declared =
+            active.is_some_and(|active| active.service.method(method).is_some_and(|one| one.is_linearizable));
+        if is_declared { Consistency::Linearizable } else { asked }
     }
 
     /// The read that the module names as the *check* of a write: it must succeed before the write is proposed. `None`
@@ -193,17 +235,21 @@ impl ResolvedMachine {
         }
     }
 
-    /// Refuses a call of a subscription's method.
+    /// Refuses a call of a method that streams.
     pub fn check_unary(&self, method: &str) -> Result<(), Refusal> {
-        if !self.is_subscription(method) {
-            return Ok(());
+        let active = self.reader.active();
+        match active.as_ref().and_then(|active| active.service.method(method)) {
+            Some(declared) if declared.stream.is_some() => Err(Refusal::bad_call(format!(
+                "`{method}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`"
+            ))),
+            Some(declared) if declared.runs_in_steps() => {
+                Err(Refusal::bad_call(format!("`{method}` is a stream: call it by its own path, as a gRPC stream")))
+            }
+            _ => Ok(()),
         }
-        Err(Refusal::bad_call(format!(
-            "`{method}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`"
-        )))
     }
 
-    /// Whether a method of the active module streams its replies.
+    /// Whether a method of the active module is a subscription.
     pub fn is_subscription(&self, method: &str) -> bool {
         self.reader.active().is_some_and(|active| active.service.method(method).is_some_and(|one| one.stream.is_some()))
     }
@@ -226,8 +272,10 @@ impl ResolvedMachine {
         let method_to_recheck = is_unknown.then(|| call.method.clone());
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+        let consistency = self.consistency_of(&call.method, consistency);
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
-        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.newest_applied_index();
+        let waits_for_index = matches!(consistency, Consistency::AtLeast | Consistency::Unspecified);
+        let is_queued = !waits_for_index || call.min_index <= self.group.newest_applied_index();
         let admit = || self.group.read_queue.admit(&self.host.ports.bounds, connection_class, deadline);
         let admitted = is_queued.then(admit).transpose()?;
         let recording = CallRecorder::begin(self, CallKind::Read, &call.method);
@@ -334,8 +382,7 @@ pub fn check_session(client_id: &str, request_id: u64) -> Result<(), Refusal> {
 
 /// Whether a read was rejected because there is no module, or because the module does not have the method.
 fn lacks_method(refusal: &Refusal) -> bool {
-    refusal.cause == Cause::Rejected(Code::Unimplemented)
-        || refusal.metadata.get(CAUSE_KEY).is_some_and(|cause| cause == Rejected::NoModuleActive.name())
+    refusal.cause == Cause::Rejected(Code::Unimplemented) || refusal.is_rejection(&Rejected::NoModuleActive)
 }
 
 /// The refusal of a call that was checked against a module which is no longer active.

@@ -80,6 +80,7 @@ mod space_recovery;
 mod starter;
 pub mod startup;
 mod storage;
+pub mod stream_steps;
 mod stuck_jobs;
 mod template_services;
 

@@ -5,7 +5,9 @@ use std::{fmt, sync::Arc};
 
 use anyhow::bail;
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, HostEnvironment, MachineOptions, SESSION_ENTRIES, engine_name};
+use telegraft_machine::{
+    CHECKPOINT_BYTES, Failpoint, HostEnvironment, MachineOptions, ReadClock, SESSION_ENTRIES, engine_name,
+};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{disk::space::Space, process::simulated::SimulatedConditions};
@@ -51,11 +53,13 @@ pub(super) fn options_for(
     // A stand-in is the one replica that an order to resume allows to apply a range of entries with its own engine.
     let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
     let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
+    let clock_host = host.clone();
     Ok(MachineOptions {
         idle_readers_max: connections::idle_readers(&host.settings.machine),
         checkpoint_bytes: Some(SimulatedConditions::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
         modules: Some(modules.clone()),
         host: Some(Arc::new(HostSurroundings(host.clone()))),
+        read_clock: Some(ReadClock(Arc::new(move || clock_host.clock.agreed_now_us()))),
         crash_halt: crash.map(|crash| crash.stop(&record.name)),
         stands_in: stand_in.map(|by| by.after + 1..=by.through),
         commits_singly_through: if shared.crashes.was_in_commit(record.group) { last_index } else { 0 },

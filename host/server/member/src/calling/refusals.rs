@@ -57,9 +57,12 @@ fn decode(code: Code, message: String, details: &[u8]) -> Refusal {
     let mut metadata: BTreeMap<_, _> = info.metadata.into_iter().collect();
     let applied = AppliedStatus::from_name(metadata.remove(APPLIED_KEY).as_deref());
     let leader = metadata.remove(LEADER_KEY).unwrap_or_default();
-    let pause = status.get_details_retry_info().and_then(|retry| retry.retry_delay).unwrap_or_default();
-    Refusal { applied, leader, metadata, ..Refusal::new(Cause::from_wire(code, &info.reason), message) }
-        .with_retry_after(pause)
+    let refusal = Refusal { applied, leader, metadata, ..Refusal::new(Cause::from_wire(code, &info.reason), message) };
+    if matches!(refusal.cause, Cause::Rejected(_) | Cause::CheckFailed(_)) {
+        // The host's `ErrorInfo` is the first detail, and all others are the machine's.
+        return refusal.with_details(status.details.into_iter().skip(1).collect());
+    }
+    refusal.with_retry_after(status.get_details_retry_info().and_then(|retry| retry.retry_delay).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -62,7 +62,7 @@ pub fn record_applied<'a>(
         call.map_or((0, 0), |call| (call.fuel, nanoseconds(call.time)))
     };
     for (entry, outcome) in entries.clone() {
-        if let Err(rejection) = outcome {
+        if let Some(rejection) = failure(outcome) {
             let (fuel, time_ns) = cost(entry.index);
             let outcome = CallOutcome { fuel, time_ns, ..rejection_outcome(rejection) };
             let call = failed_call(entry.index, &method_of(entry, rejection), outcome);
@@ -72,13 +72,21 @@ pub fn record_applied<'a>(
     let mut kept = ENTRIES.lock();
     for (&Entry { index, .. }, outcome) in entries {
         let (fuel, time_ns) = cost(index);
-        let code = outcome.as_ref().map_or_else(|rejection| rejection.code() as i32, |_| 0);
+        let code = failure(outcome).map_or(0, |rejection| rejection.code() as i32);
         kept.push(OutcomeRecord { group, index, fuel, time_ns, code });
     }
 }
 
+/// The rejection of a call that has failed. A call that has put off its answer has not.
+fn failure(outcome: &Outcome) -> Option<&Rejection> {
+    outcome.as_ref().err().filter(|rejection| !rejection.cause.defers_answer())
+}
+
 /// Records a read that the machine has rejected in the state at `index`.
 pub fn read_failed(group: u64, index: Index, method: &str, rejection: &Rejection) {
+    if rejection.cause.defers_answer() {
+        return;
+    }
     let call = FailedCall { is_read: true, ..failed_call(index, method, rejection_outcome(rejection)) };
     FAILED_READS.lock().push((group, call));
 }

@@ -171,7 +171,7 @@ pub struct ModuleRead {
     pub epoch: u64,
     /// How current the state must be.
     pub consistency: Consistency,
-    /// For [`Consistency::AtLeast`]: the index that the read must see.
+    /// The index that the read must see. [`Consistency::Local`] ignores it, because released clients set both.
     pub min_index: Index,
 }
 
@@ -288,6 +288,10 @@ impl ReadRouter {
         deadline: Instant,
     ) -> Result<ReadTarget, Refusal> {
         match consistency {
+            Consistency::Unspecified if min_index > self.group.applied_index() => {
+                let index = min_index.max(self.group.uncommitted.index());
+                Ok(ReadTarget { index, wait_until: deadline, may_be_stale: false })
+            }
             Consistency::Unspecified | Consistency::Local => {
                 // A local read should see the writes that this host has answered. It waits a little for their commit,
                 // and then uses the older state, so that a long write does not hold it up.

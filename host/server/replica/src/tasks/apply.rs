@@ -495,8 +495,12 @@ fn apply_and_record(
         let new_outcomes = applied.clone().zip(&outcomes).filter(|(entry, _)| entry.index > applied_before);
         telegraft_wasm::with_call_costs(|spent| records::outcomes::record_applied(group.id, new_outcomes, spent));
     }
-    let applied =
-        applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
+    let applied = applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry {
+        index: entry.index,
+        term: entry.term,
+        outcome,
+        index_of_effect: machine.index_of_effect(entry.index),
+    });
     Ok((applied.collect(), is_cut_short))
 }
 

@@ -124,7 +124,7 @@ fn a_commit_without_a_quorum_is_detected() {
 fn different_outcomes_and_digests_are_detected() {
     let mut judge = Judge::new(1..=3);
     commit(&mut judge, &entry(1, 1, b"a")).unwrap();
-    let applied = |term, outcome| [AppliedEntry { index: 1, term, outcome }];
+    let applied = |term, outcome| [AppliedEntry::new(1, term, outcome)];
     judge.check_applied_entries(1, &applied(1, Ok(Bytes::from_static(b"yes"))), 0).unwrap();
     judge.check_applied_entries(2, &applied(1, Ok(Bytes::from_static(b"yes"))), 0).unwrap();
     judge.check_applied_entries(3, &applied(1, Ok(Bytes::new())), 1).unwrap();

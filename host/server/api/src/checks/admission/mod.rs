@@ -24,6 +24,7 @@ use telegraft_server_transport::listen::Remote;
 use tonic::Status;
 
 use self::{reply::CountedReplyBody, request::CountedRequestBody};
+use crate::codec::metadata::POSITION_METADATA;
 
 /// The method that carries many calls.
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
@@ -127,6 +128,10 @@ pub async fn admit<F: Future<Output = Response>>(
     let request = request
         .map(|body| Body::new(CountedRequestBody::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));
     let response = next(request).await;
+    // Only the module knows which of its methods stream, perhaps on another host.
+    if response.headers().contains_key(POSITION_METADATA) {
+        held.charge.mark_as_stream();
+    }
     response.map(|body| Body::new(CountedReplyBody::new(body, held.charge.clone(), !carries_calls)))
 }
 

@@ -91,7 +91,7 @@ impl http_body::Body for CountedRequestBody {
                 Err(refusal) => refusal,
             },
             Poll::Ready(end) => return Poll::Ready(end.map(|failed| failed.map_err(axum::Error::into_inner))),
-            Poll::Pending if self.is_long_lived => return Poll::Pending,
+            Poll::Pending if self.is_long_lived || self.charge.is_stream() => return Poll::Pending,
             Poll::Pending => std::task::ready!(self.poll_timeout(context)),
         };
         Poll::Ready(Some(Err(Status::from(refusal).into())))

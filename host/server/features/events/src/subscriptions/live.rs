@@ -1,10 +1,13 @@
 //! [`LiveStream`]: the live reads of one client (docs/clients/live.md).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_machine::{LIVE_BYTES_MAX, LiveEnd, LiveUpdate, Position, Read};
+use telegraft_machine::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveUpdate, Position, Read};
 use telegraft_proto::{
     internal::Caller,
     v1::{LiveRead, LiveReads},
@@ -66,7 +69,6 @@ impl LiveStream {
         if !(1..=READS_MAX).contains(&reads.len()) {
             return Err(Refusal::bad_call(format!("a stream has 1 to {READS_MAX} live reads, not {}", reads.len())));
         }
-        let bounds = &machine.host.ports.bounds;
         let deadline = machine.writes.deadline(timeout);
         for LiveRead { method, payload, .. } in &reads {
             check_form(&machine.host, method, payload.len())?;
@@ -77,13 +79,41 @@ impl LiveStream {
             }
         }
         let overhead_bytes = READ_BYTES + caller.as_ref().map_or(0, Caller::encoded_len);
-        let bytes = reads.iter().map(|read| (overhead_bytes + read.encoded_len()) as u64).sum();
-        let counted = (subscriptions.subscribers.admit(bounds)?, subscriptions.subscribers.reserve(bytes, bounds)?);
-
-        machine.reads.check_member()?;
-        machine.check_not_halted()?;
+        let counted =
+            admit(&machine, subscriptions, reads.iter().map(|read| overhead_bytes + read.encoded_len()).sum())?;
         machine.check_origin(&name, &origin, deadline).await?;
         machine.until_set_up(deadline).await?;
+        let to_read = |LiveRead { method, payload, digest }| {
+            (Read { method, payload, caller: caller.clone() }, digest[..].try_into().ok())
+        };
+        Self::make_live(machine, subscriptions, reads.into_iter().map(to_read).collect(), min_index, deadline, counted)
+            .await
+    }
+
+    /// Makes one read live that the host has chosen itself, for a call that waits or for a stream that polls. `known`
+    /// is the digest of a result that is not to be reported again.
+    pub async fn of_read(
+        machine: ResolvedMachine,
+        subscriptions: &Subscriptions,
+        read: Read,
+        known: Option<LiveDigest>,
+        min_index: Index,
+    ) -> Result<Self, Refusal> {
+        let bytes = READ_BYTES + read.payload.len() + read.caller.as_ref().map_or(0, Caller::encoded_len);
+        let counted = admit(&machine, subscriptions, bytes)?;
+        let deadline = machine.writes.deadline(None);
+        Self::make_live(machine, subscriptions, vec![(read, known)], min_index, deadline, counted).await
+    }
+
+    /// Adds reads to the machine's hub, once this replica is current enough for them.
+    async fn make_live(
+        machine: ResolvedMachine,
+        subscriptions: &Subscriptions,
+        mut reads: Vec<(Read, Option<LiveDigest>)>,
+        min_index: Index,
+        deadline: Instant,
+        counted: (SubscriberPermit, MemoryReservation),
+    ) -> Result<Self, Refusal> {
         let events = subscriptions.of_machine(&machine)?;
         // A client that could resume on a stale replica, again and again, would take its old results for current ones.
         let needs_majority = min_index == 0 || events.is_stale();
@@ -92,14 +122,11 @@ impl LiveStream {
         events.until_reached(Position::end_of(index), deadline).await?;
 
         // The payload is copied: a slice would keep the whole request in memory, as long as any client has that read.
-        let to_owned_read = |LiveRead { method, payload, digest }| {
-            (
-                Read { method, payload: Bytes::copy_from_slice(&payload), caller: caller.clone() },
-                digest[..].try_into().ok(),
-            )
-        };
+        for (read, _) in &mut reads {
+            read.payload = Bytes::copy_from_slice(&read.payload);
+        }
         let (hub, closed) = events.enter_live()?;
-        let client = hub.reads.add_client(reads.into_iter().map(to_owned_read).collect(), index);
+        let client = hub.reads.add_client(reads, index);
         Ok(Self { hub, closed, machine, client, index: None, pending_results: None, _counted: counted })
     }
 
@@ -136,6 +163,19 @@ impl LiveStream {
         // that.
         self.machine.check_name().map(|()| results)
     }
+}
+
+/// Counts a client whose reads have this many bytes, unless the host has no room for it or cannot serve the machine.
+fn admit(
+    machine: &ResolvedMachine,
+    subscriptions: &Subscriptions,
+    bytes: usize,
+) -> Result<(SubscriberPermit, MemoryReservation), Refusal> {
+    let bounds = &machine.host.ports.bounds;
+    let counted = (subscriptions.subscribers.admit(bounds)?, subscriptions.subscribers.reserve(bytes as u64, bounds)?);
+    machine.reads.check_member()?;
+    machine.check_not_halted()?;
+    Ok(counted)
 }
 
 /// Prepares an update of live reads for sending: records its delay, and reserves its bytes in the subscribers' memory

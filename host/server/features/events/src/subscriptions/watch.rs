@@ -191,7 +191,9 @@ fn stream_fields(machine: &ResolvedMachine, method: &str) -> Result<(StreamField
     let name = &active.record.name;
     match active.service.method(method).map(|method| method.stream) {
         Some(Some(fields)) => Ok((fields, active.record.activated_index)),
-        Some(None) => Err(Refusal::bad_call(format!("`{method}` does not stream, so it is not a subscription"))),
+        Some(None) => Err(Refusal::bad_call(format!(
+            "`{method}` is not a subscription, whose messages have the fields `after` and `position`"
+        ))),
         None => Err(Refusal::new(Cause::NotServed, format!("the active module `{name}` has no method `{method}`"))),
     }
 }
