@@ -244,7 +244,7 @@ macro_rules! codes {
                 }
             }
 
-            fn from_number(number: u32) -> Self {
+            pub(crate) fn from_number(number: u32) -> Self {
                 match number {
                     $($number => Self::$variant,)+
                     _ => Self::Unknown,

@@ -5,15 +5,6 @@ use crate::Query;
 #[cfg(target_family = "wasm")]
 use crate::bindings::telegraft::machine::continuity;
 
-/// The values of the import `continuity`, in a native test.
-#[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Continuity {
-    pub serving_since_us: u64,
-    pub generation: u64,
-}
-
 impl Query<'_> {
     /// When the machine last resumed taking writes, after an election, a restart, a migration or a restore. In
     /// microseconds since the Unix epoch, and never later than [`Query::now_us`].

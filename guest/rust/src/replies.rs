@@ -10,6 +10,8 @@ use prost_types::Any;
 
 #[cfg(target_family = "wasm")]
 use crate::bindings::telegraft::machine::replies;
+#[cfg(not(target_family = "wasm"))]
+use crate::store::{Wish, WishedStatus};
 use crate::{Code, Command, Failure, FailureCode, Query};
 
 /// A unary read of this module, for [`Command::answer_with`]. `telegraft-guest-build` generates a constant for each:
@@ -83,16 +85,6 @@ impl From<Failure> for Status {
     }
 }
 
-/// One call of the import `replies`, in a native test.
-#[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
-#[derive(Clone, Debug)]
-pub enum Wish {
-    Wait,
-    AnswerWith { method: &'static str, request: Vec<u8> },
-    SetStatus(Status),
-}
-
 impl Query<'_> {
     /// Says that this read has no answer yet: `return query.wait();`. The client keeps waiting, and the read runs again
     /// when its data changes.
@@ -122,7 +114,7 @@ impl Query<'_> {
             replies::set_status(status.code as u8, &details.collect::<Vec<_>>());
         }
         #[cfg(not(target_family = "wasm"))]
-        self.store.record_wish(Wish::SetStatus(status.clone()));
+        self.store.record_wish(Wish::SetStatus(WishedStatus { code: status.code as u32, details: status.details }));
         Failure::new(failure_code(status.code), status.message)
     }
 }

@@ -20,7 +20,9 @@ use self::{
     wishes::{CallKind, Wishes},
 };
 use crate::{
-    Context, Failure, Param, Rows, Store, StoreError, Value, continuity::Continuity, output::Output, replies::Wish,
+    Context, Failure, Param, Rows, Store, StoreError, Value,
+    output::Output,
+    store::{Continuity, Wish},
 };
 
 /// A temporary database. It needs the program `telegraft`, on the PATH or in the variable TELEGRAFT_BIN.

@@ -34,13 +34,13 @@ pub trait Store {
     /// Takes a call of the import `replies`, in a native test.
     #[cfg(not(target_family = "wasm"))]
     #[doc(hidden)]
-    fn record_wish(&self, _: crate::replies::Wish) {}
+    fn record_wish(&self, _: Wish) {}
 
     /// The values of the import `continuity`, in a native test.
     #[cfg(not(target_family = "wasm"))]
     #[doc(hidden)]
-    fn continuity(&self) -> crate::continuity::Continuity {
-        crate::continuity::Continuity::default()
+    fn continuity(&self) -> Continuity {
+        Continuity::default()
     }
 
     /// Makes a request about a file, in a native test.
@@ -77,6 +77,31 @@ impl dyn Store + '_ {
     pub fn first<R: FromRow>(&self, sql: &str, params: &[Param<'_>]) -> Result<Option<R>, Failure> {
         Ok(rows::read_all(self.query(&limited(sql), params)?, sql)?.into_iter().next())
     }
+}
+
+/// One call of the import `replies`, in a native test.
+#[cfg(not(target_family = "wasm"))]
+#[derive(Debug)]
+pub enum Wish {
+    Wait,
+    AnswerWith { method: &'static str, request: Vec<u8> },
+    SetStatus(WishedStatus),
+}
+
+/// The gRPC code and the details for the failure of a call.
+#[cfg(not(target_family = "wasm"))]
+#[derive(Clone, Debug)]
+pub struct WishedStatus {
+    pub code: u32,
+    pub details: Vec<prost_types::Any>,
+}
+
+/// The values of the import `continuity`, in a native test.
+#[cfg(not(target_family = "wasm"))]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Continuity {
+    pub serving_since_us: u64,
+    pub generation: u64,
 }
 
 /// The store of the host.

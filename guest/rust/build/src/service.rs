@@ -243,8 +243,8 @@ fn check_names(
                 let stream = method.name();
                 let other = other.name();
                 return Err(format!(
-                    "the stream {stream} of {name} gets a function `{prefix}_…` in Rust, which would have the same name \
-                     as the method {other}: rename one"
+                    "the stream {stream} of {name} gets a function `{prefix}_…` in Rust, which would have the same \
+                     name as the method {other}: rename one"
                 ));
             }
         }

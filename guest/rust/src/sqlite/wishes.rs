@@ -3,7 +3,10 @@
 use prost::Message;
 use prost_types::Any;
 
-use crate::{Failure, Status, replies::Wish};
+use crate::{
+    Failure,
+    store::{Wish, WishedStatus},
+};
 
 /// As on a host: the bounds of the request for a read that answers a write, and those of a status.
 const REQUEST_BYTES_MAX: usize = 2 << 10;
@@ -35,7 +38,7 @@ pub(crate) struct Wishes {
     pub kind: CallKind,
     pub is_waiting: bool,
     pub answering_read: Option<ReadCall>,
-    pub status: Option<Status>,
+    pub status: Option<WishedStatus>,
 }
 
 /// The field of `google.rpc.ErrorInfo` that says whose failure it is.

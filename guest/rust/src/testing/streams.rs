@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use prost::Message;
 
-use super::{TestMachine, decode};
+use super::machine::{TestMachine, decode};
 use crate::{
     Caller, Code, Module, ON_STREAM, Status, StreamStep, StreamingMethod, sqlite::wishes::CallKind,
     streams::StreamStepResult,
