@@ -133,6 +133,10 @@ files-check: setup-seaweed ## Upload, download and remove files in SeaweedFS, al
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	PYTHONPATH=benches python3 -B tests/buckets/check.py $(BIN)/telegraft $(WITH_FILES)
 
+.PHONY: plain-clients-check
+plain-clients-check: setup-grpc programs ## Run the manual's Go and Java clients against three hosts while leaders are killed (needs Debian's gRPC)
+	PYTHONPATH=benches python3 -B tests/plain-clients/check.py $(BIN)/telegraft $(ARGS)
+
 PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
 .PHONY: alerts-check
@@ -330,6 +334,10 @@ bench-failover: measured ## The first write after the leader's death, with slow 
 	@$(CARGO) build --workspace $(AS_FOR_TESTS)
 	python3 -B benches/failover.py $(SHIPPED) $(ARGS) --preload $(BIN)/examples/libdisk_preload.so --data $(TARGET_DIR)/bench
 
+.PHONY: bench-waiting
+bench-waiting: measured ## The memory of 10,000 waiting calls, and the time from a write to its waiter's answer [ARGS="--calls 1000"]
+	python3 -B benches/waiting.py $(SHIPPED) --data $(TARGET_DIR)/bench $(ARGS)
+
 .PHONY: bench-size
 bench-size: measured ## Migrations, snapshots, backups and a new replica of a large machine [ARGS="--megabytes 3000" or "--deployments 365"]
 	python3 -B benches/size.py $(SHIPPED) --data $(TARGET_DIR)/bench $(ARGS)
@@ -414,7 +422,7 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 # The checks that .ci/run leaves out, the quick ones first. `call-defects` is last, because builds after it compile most crates again.
 RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check \
   examples-check files-check sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check \
-  optimized-check dist-check package-check image-check chart-check install-check call-defects
+  plain-clients-check optimized-check dist-check package-check image-check chart-check install-check call-defects
 
 .PHONY: release-check
 release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
