@@ -35,7 +35,8 @@ pub const SCHEMA: &[&str] = &[
 
 pub fn enqueue(cx: &Command<'_>, job: NewJob) -> Result<Job, Failure> {
     require_room(cx)?;
-    let (id,) = cx.query_one("INSERT INTO jobs (is_free, payload) VALUES (1, ?1) RETURNING id", params![job.payload])?;
+    let (id,) =
+        cx.query_one("INSERT INTO jobs (is_free, payload) VALUES (1, ?1) RETURNING id", params![job.payload])?;
     assign_job(cx)?;
     Ok(Job { id, payload: job.payload, completion: 0 })
 }
@@ -95,8 +96,10 @@ pub fn complete(cx: &Command<'_>, request: &Completion) -> Result<Job, Failure> 
         _ => return Err(Failure::failed_precondition("the worker does not have this job: its lease may have ended")),
     }
     let completion = count_completed(cx)? + 1;
-    let (payload,) = cx
-        .query_one("UPDATE jobs SET completion = ?2 WHERE id = ?1 RETURNING payload", params![request.id, completion])?;
+    let (payload,) = cx.query_one(
+        "UPDATE jobs SET completion = ?2 WHERE id = ?1 RETURNING payload",
+        params![request.id, completion],
+    )?;
     Ok(Job { id: request.id, payload, completion })
 }
 

@@ -5,13 +5,9 @@
 mod jobs;
 mod leases;
 mod locks;
+mod proto;
 #[cfg(test)]
 mod tests;
-
-/// Messages and methods of the service, generated from its .proto file.
-mod proto {
-    telegraft_guest::include_proto!("queue.v1");
-}
 
 use proto::{
     ClaimRequest, Completion, Enqueued, FollowRequest, Grant, HolderReply, HolderRequest, Job, Lease, LockRequest,

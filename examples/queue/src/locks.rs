@@ -38,7 +38,7 @@ pub fn lock(cx: &Command<'_>, request: LockRequest) -> Result<Grant, Failure> {
     cx.answer_with(QueueService::GRANTED, &Ticket { lock, owner })
 }
 
-/// Reads only the owner's own row, so the writes of other owners do not run it again.
+/// The host reruns this only for rows that match the first condition. That is the owner, so a grant wakes no other.
 pub fn granted(cx: &Query<'_>, ticket: &Ticket) -> Result<Grant, Failure> {
     let token = cx.query_optional(
         "SELECT generation, granted_index FROM tickets WHERE owner = ?1 AND lock = ?2",

@@ -231,3 +231,18 @@ fn a_follower_gets_each_completed_job_once_and_in_order() {
     assert_eq!(machine.replies(&mut stream), [next]);
     assert_eq!(stream.outcome(), None);
 }
+
+#[test]
+fn the_cost_of_a_job_does_not_grow_with_the_queue() {
+    let mut machine = Machine::new();
+    for number in 0..300 {
+        enqueue(&mut machine, b"taken");
+        claim(&mut machine, &format!("worker {number}"));
+    }
+    // A scan of either table would take more steps.
+    machine.store().set_limit("sql_steps", 600).unwrap();
+    let job = enqueue(&mut machine, b"print");
+    let mut ada = claim(&mut machine, "ada");
+    assert_eq!(machine.answer(&mut ada), Some(Ok(job.clone())));
+    assert!(complete(&mut machine, "ada", job.id).is_ok());
+}
