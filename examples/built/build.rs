@@ -4,6 +4,6 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     telegraft_components::run("../..", |guests| {
-        guests.build(&["bank", "beacon", "chat", "echo", "greetings", "kv", "poll", "teller"])
+        guests.build(&["bank", "beacon", "chat", "echo", "etcd", "greetings", "kv", "poll", "queue", "teller"])
     })
 }

@@ -32,17 +32,26 @@ pub const TELLER: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/teller.wasm"
 /// `telegraft:machine/state-machine`.
 pub const ECHO: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/echo.wasm"));
 
+/// The module with locks and jobs (`queue.v1.Queue`), a component for the world `telegraft:machine/full-state-machine`.
+pub const QUEUE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/queue.wasm"));
+
+/// The module that serves etcd's protocol (`etcdserverpb`), a component for the world
+/// `telegraft:machine/full-state-machine`.
+pub const ETCD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.wasm"));
+
 /// The chat module as it was built for version 0.1 of the contract; see `contract-0.1/README.md`.
 pub const CHAT_0_1: &[u8] = include_bytes!("../../../tests/modules/contract-0.1/chat.wasm");
 
 /// All modules that can be written as files, with the names of these.
-pub const ALL: [(&str, &[u8]); 8] = [
+pub const ALL: [(&str, &[u8]); 10] = [
     ("bank.wasm", BANK),
     ("beacon.wasm", BEACON),
     ("chat.wasm", CHAT),
     ("echo.wasm", ECHO),
+    ("etcd.wasm", ETCD),
     ("greetings.wasm", GREETINGS),
     ("kv.wasm", KV),
     ("poll.wasm", POLL),
+    ("queue.wasm", QUEUE),
     ("teller.wasm", TELLER),
 ];

@@ -49,6 +49,15 @@ fn modules_import_the_store_and_the_log_and_the_rest_only_if_they_use_it() {
             offered.insert(0, ("telegraft:machine/calls@0.2.0", &["http", "write"]));
             offered.insert(2, ("telegraft:machine/settings@0.2.0", &["get"]));
         }
+        if ["etcd.wasm", "queue.wasm"].contains(&name) {
+            offered.push(("telegraft:machine/alarms@0.2.0", &["set", "cancel"]));
+            offered.push(("telegraft:machine/continuity@0.2.0", &["serving-since-us", "generation"]));
+            offered.push(("telegraft:machine/settings@0.2.0", &["get"]));
+        }
+        if name == "queue.wasm" {
+            offered.push(("telegraft:machine/replies@0.2.0", &["wait", "answer-with", "set-status"]));
+        }
+        offered.sort_unstable();
         assert_eq!(imports.len(), offered.len(), "{name}: {imports:?}");
         for ((interface, functions), (expected, known)) in imports.iter().zip(offered) {
             assert_eq!(interface, expected, "{name}");
@@ -79,7 +88,7 @@ fn modules_export_the_machine_and_a_downgrade_only_if_they_have_one() {
 fn modules_are_small_and_contain_no_paths_of_the_build_computer() {
     let home = std::env::var("HOME").unwrap_or_default();
     for (name, component) in telegraft_modules::ALL {
-        let kib_max = if ["chat.wasm", "teller.wasm"].contains(&name) { 272 } else { 128 };
+        let kib_max = if ["chat.wasm", "etcd.wasm", "queue.wasm", "teller.wasm"].contains(&name) { 272 } else { 128 };
         assert!(component.len() < kib_max * 1024, "{name} has {} bytes", component.len());
         for path in [env!("CARGO_MANIFEST_DIR"), home.as_str()] {
             let found = path.len() > 1 && component.windows(path.len()).any(|bytes| bytes == path.as_bytes());

@@ -33,6 +33,10 @@ pub enum Example {
     Echo,
     /// Calls other machines and HTTP servers on request
     Teller,
+    /// Locks with leases, and a queue of jobs
+    Queue,
+    /// Keys, watches and leases for clients of etcd
+    Etcd,
 }
 
 impl Example {
@@ -47,6 +51,8 @@ impl Example {
             Self::Beacon => telegraft_modules::BEACON,
             Self::Echo => telegraft_modules::ECHO,
             Self::Teller => telegraft_modules::TELLER,
+            Self::Queue => telegraft_modules::QUEUE,
+            Self::Etcd => telegraft_modules::ETCD,
         }
     }
 
