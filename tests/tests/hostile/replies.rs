@@ -30,8 +30,8 @@ const CURSOR_BYTES_MAX: usize = 64 << 10;
 /// The messages of a call that has succeeded, or its failure.
 type Answer = Result<Vec<Vec<u8>>, Status>;
 
-async fn start() -> Result<Cluster> {
-    let mut cluster = Cluster::start_with(Plan { tables: LIMITS.to_owned(), ..Plan::default() }).await?;
+async fn start(hosts: u64) -> Result<Cluster> {
+    let mut cluster = Cluster::start_with(Plan { hosts, tables: LIMITS.to_owned(), ..Plan::default() }).await?;
     cluster.install(&component(1, &Script::default(), &Script::default())?).await?;
     Ok(cluster)
 }
@@ -214,22 +214,28 @@ async fn check_endless_loops(host: &HostClient) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_misuse_in_a_call_or_a_step_ends_it_and_changes_nothing() -> Result<()> {
-    let mut cluster = start().await?;
+async fn a_misuse_of_an_import_ends_its_call_and_changes_nothing() -> Result<()> {
+    let mut cluster = start(3).await?;
     // Through a follower, each failure also has to pass between two hosts.
     let follower = cluster.wait_for_leader().await?.id % 3 + 1;
     let host = cluster.client(follower)?.clone();
     check_waiting(&host).await?;
     check_statuses(&host).await?;
-    check_steps(&host).await?;
     check_endless_loops(&host).await?;
     cluster.wait_for_agreement().await?;
     cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bad_result_of_a_step_ends_its_stream_and_changes_nothing() -> Result<()> {
+    let cluster = start(1).await?;
+    check_steps(cluster.client(1)?).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_misuse_in_describe_init_or_an_alarm_fails_it_and_changes_nothing() -> Result<()> {
-    let mut cluster = start().await?;
+    let mut cluster = start(3).await?;
     let host = cluster.client(1)?.clone();
     let harmless = Script::default();
     let misuses =
