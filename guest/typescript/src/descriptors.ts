@@ -1,6 +1,6 @@
 // The descriptors of a module's messages and methods, and the names that these have in JavaScript.
 
-import { create, createFileRegistry, fromBinary } from "@bufbuild/protobuf";
+import { ScalarType, create, createFileRegistry, fromBinary, getOption } from "@bufbuild/protobuf";
 import type { DescFile, DescMessage, DescMethod, FileRegistry } from "@bufbuild/protobuf";
 import { FieldDescriptorProto_Label as Label, FieldDescriptorProto_Type as Type } from "@bufbuild/protobuf/wkt";
 import { FileDescriptorSetSchema, MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
@@ -10,6 +10,9 @@ import { sized, varint } from "./wire.js";
 
 /** The field of a FileDescriptorSet that has the paths of the internal methods. Other readers than hosts skip it. */
 const INTERNAL_FIELD = 52741;
+
+/** The name of the method option that makes a read linearizable. Each .proto file declares it itself, with any number. */
+export const LINEARIZABLE_OPTION = "telegraft_linearizable";
 
 /** The messages of the host, by the types of their fields, which are numbered from 1. A list has its type in an array. */
 const HOST_MESSAGES: Record<string, Record<string, Type | string | [Type | string]>> = {
@@ -27,6 +30,8 @@ const HOST_MESSAGES: Record<string, Record<string, Type | string | [Type | strin
   HttpResponse: { status: Type.UINT32, headers: ["HttpHeader"], body: Type.BYTES },
   HttpHeader: { name: Type.STRING, value: Type.STRING },
   CallError: { code: Type.UINT32, message: Type.STRING, may_have_arrived: Type.BOOL },
+  StreamStep: { method: Type.STRING, kind: Type.UINT32, message: Type.BYTES, cursor: Type.BYTES },
+  StreamStepResult: { messages: [Type.BYTES], cursor: Type.BYTES, polls: Type.BOOL, finishes: Type.BOOL },
 };
 
 const messageType = Object.entries(HOST_MESSAGES).map(([name, types]) => ({
@@ -39,7 +44,7 @@ const messageType = Object.entries(HOST_MESSAGES).map(([name, types]) => ({
 
 export const hostRegistry = createFileRegistry(create(FileDescriptorSetSchema, { file: [{ name: "host", syntax: "proto3", messageType }] }));
 
-/** What the function of a streaming method returns: `telegraft.v1.TopicSelection`. */
+/** What the function of a subscription returns: `telegraft.v1.TopicSelection`. */
 export const SelectionSchema: DescMessage = hostRegistry.getMessage("Selection")!;
 
 /** An alarm that fires: `telegraft.v1.Alarm`. */
@@ -47,6 +52,12 @@ export const AlarmSchema: DescMessage = hostRegistry.getMessage("Alarm")!;
 
 /** How a call has ended: `telegraft.v1.CallResult`, with the fields of its oneof as plain ones. */
 export const CallResultSchema: DescMessage = hostRegistry.getMessage("CallResult")!;
+
+/** One step of a stream: `telegraft.v1.StreamStep`. */
+export const StreamStepSchema: DescMessage = hostRegistry.getMessage("StreamStep")!;
+
+/** What a step has done: `telegraft.v1.StreamStepResult`. */
+export const StreamStepResultSchema: DescMessage = hostRegistry.getMessage("StreamStepResult")!;
 
 /**
  * The descriptors in a serialized FileDescriptorSet. Appends `$` to the name of each field and oneof that every object has, or
@@ -102,9 +113,24 @@ export function methodsOf(registry: FileRegistry): DescMethod[] {
   return [...registry].flatMap((type) => (type.kind === "service" ? type.methods : []));
 }
 
-/** Whether a method streams its replies. */
+function hasText(message: DescMessage, name: string): boolean {
+  return message.fields.some((field) => field.name === name && field.fieldKind === "scalar" && field.scalar === ScalarType.STRING);
+}
+
+/** Whether a method is a subscription. */
 export function isStream(method: DescMethod): boolean {
-  return method.methodKind === "server_streaming";
+  return method.methodKind === "server_streaming" && hasText(method.input, "after") && hasText(method.output, "position");
+}
+
+/** Whether a method streams its requests or its replies, and is not a subscription. */
+export function runsInSteps(method: DescMethod): boolean {
+  return method.methodKind !== "unary" && !isStream(method);
+}
+
+/** Whether a method has the option `LINEARIZABLE_OPTION`. */
+export function isLinearizable(method: DescMethod, registry: FileRegistry): boolean {
+  const options = [...registry].filter((type) => type.kind === "extension").filter(({ name }) => name === LINEARIZABLE_OPTION);
+  return options.some((option) => option.extendee.typeName === "google.protobuf.MethodOptions" && getOption(method, option) === true);
 }
 
 /** Whether a method only reads. */
@@ -125,7 +151,7 @@ export interface Callee {
  * "Loyalty/Redeem" and the path. `imported` has the path and the names of both messages for each.
  */
 export function calleesOf(registry: FileRegistry, imported: string[][]): Map<string, Callee> {
-  const own = methodsOf(registry).filter((method) => !isQuery(method));
+  const own = methodsOf(registry).filter((method) => !isQuery(method) && !runsInSteps(method));
   const all = [
     ...own.map(({ parent, name, input, output }) => ({ path: `${parent.typeName}/${name}`, input, output })),
     ...imported.map(([path, input, output]) => ({ path, input: registry.getMessage(input)!, output: registry.getMessage(output)! })),

@@ -1,5 +1,26 @@
 // The errors of the library.
 
+/** The codes of gRPC, by their numbers. */
+export const STATUS_CODES = [
+  "OK",
+  "CANCELLED",
+  "UNKNOWN",
+  "INVALID_ARGUMENT",
+  "DEADLINE_EXCEEDED",
+  "NOT_FOUND",
+  "ALREADY_EXISTS",
+  "PERMISSION_DENIED",
+  "RESOURCE_EXHAUSTED",
+  "FAILED_PRECONDITION",
+  "ABORTED",
+  "OUT_OF_RANGE",
+  "UNIMPLEMENTED",
+  "INTERNAL",
+  "UNAVAILABLE",
+  "DATA_LOSS",
+  "UNAUTHENTICATED",
+] as const;
+
 const CODES = [
   "INVALID_ARGUMENT",
   "NOT_FOUND",
@@ -14,22 +35,42 @@ const CODES = [
   "INTERNAL",
 ] as const;
 
-/** The gRPC codes that a module may fail with. */
+/** The gRPC codes of a `Failure`. */
 export type Code = (typeof CODES)[number];
 
+/** The gRPC codes of a `Status`: all but OK. */
+export type StatusCode = Exclude<(typeof STATUS_CODES)[number], "OK">;
+
+/** An encoded protobuf message, as in `google.protobuf.Any`. */
+export interface StatusDetail {
+  typeUrl: string;
+  value: Uint8Array;
+}
+
 /** A failed call: everything the entry did is rolled back, and the client gets the code and the message. */
-export class Failure extends Error {
-  code: Code;
+export class Failure<Codes extends StatusCode = Code> extends Error {
+  code: Codes;
 
   constructor(code: Code, message: string) {
     super(message);
     if (!CODES.includes(code)) {
-      throw new RangeError(`${code} is not a code that a module may fail with; use one of ${CODES.join(", ")}`);
+      throw new RangeError(`${code} is not a code that a module may fail with; use one of ${CODES.join(", ")}, or throw a Status`);
     }
     this.name = "Failure";
-    this.code = code;
+    this.code = code as Codes;
   }
 }
+
+/** The key that marks a `Status`. With `instanceof`, every module would bundle that class, and import `replies`. */
+export const STATUS_MARK = Symbol("Status");
+
+/** Whether an error is a `Status`. An author's own subclass of `Failure` may have `details` too. */
+export function isStatus(error: unknown): error is { details: StatusDetail[] } {
+  return error instanceof Failure && STATUS_MARK in error;
+}
+
+/** What `wait` throws to end a read. It is made once, because the stack of an error costs fuel. */
+export const NOT_YET = new Error("the read waits: do not catch this");
 
 export type StoreErrorKind = "constraint" | "invalid" | "denied" | "too-large";
 

@@ -7,13 +7,16 @@ import { EmptySchema } from "@bufbuild/protobuf/wkt";
 
 import { BACKFILL_ALARM, Backfill, Backfills } from "./backfills.js";
 import type { Context } from "./context.js";
-import { AlarmSchema, SelectionSchema, calleesOf, isQuery, isStream, methodsOf, registryOf, withInternal, type Callee } from "./descriptors.js";
+import { declarationOf } from "./declared/methods.js";
+import { AlarmSchema, LINEARIZABLE_OPTION, SelectionSchema, StreamStepSchema, calleesOf, type Callee } from "./descriptors.js";
+import { isLinearizable, isQuery, isStream, methodsOf, registryOf, runsInSteps, withInternal } from "./descriptors.js";
 import { encode } from "./encode.js";
 import { enter } from "./entry.js";
-import { Failure, StoreError, UsageError } from "./failure.js";
+import { Failure, NOT_YET, StoreError, UsageError } from "./failure.js";
 import { hostRequest, type HttpRequest } from "./http.js";
 import { callbackFor, readResult, type DropResult, type HttpResult } from "./results.js";
 import { END_LOGINS_URL, type Callback, type Store } from "./store.js";
+import { STEP_KINDS, StepResponder, checkedStreamFunctions, type AnyStreamFunctions, type StepKind, type StreamStep } from "./streams.js";
 import type { CallName, CallRequest, CallResult, HandlerFor, Handlers, ValueFor } from "./types.js";
 import type { Alarm, Definition, Description, Fields, Level, MethodName, Migration, MigrationParts, Output, Service } from "./types.js";
 
@@ -23,6 +26,16 @@ export const ON_ALARM = "on-alarm";
 /** The method with which the host applies the result of a call. Clients cannot call it. */
 export const ON_RESULT = "on-result";
 
+/** The method with which the host runs a step of a stream. Clients cannot call it. */
+export const ON_STREAM = "on-stream";
+
+/** The call that runs, for `replies.ts`. A migration, an alarm and a handler have no method. */
+export const running: { module?: Pick<Module, "registry" | "methods">; context?: Context; method?: Method } = {
+  module: undefined,
+  context: undefined,
+  method: undefined,
+};
+
 /** A call that hosts answer themselves. */
 const DROP: Callee = { path: "telegraft.v1.Machines/Drop", input: EmptySchema, output: EmptySchema };
 
@@ -31,7 +44,7 @@ export type AnyModule<S extends Service = Service> = Omit<Module<S>, "http" | "c
 
 type AnyHandler = (store: Store, context: Context, request: object) => unknown;
 
-/** A method of a service. One that streams its replies is a query that selects keys; writes emit its messages, each with a key. */
+/** A method of a service. A subscription is a query that selects keys; writes emit its messages, each with a key. */
 export class Method<S extends Service = Service, Name extends MethodName<S> = MethodName<S>> {
   readonly name: string;
   readonly localName: string;
@@ -44,9 +57,17 @@ export class Method<S extends Service = Service, Name extends MethodName<S> = Me
   readonly output: DescMessage;
   /** The descriptor of what the method's function returns. */
   readonly answer: DescMessage;
+  /** Whether it is a subscription. */
   readonly isStream: boolean;
+  /** Whether it is any other stream. */
+  readonly runsInSteps: boolean;
+  readonly streamsRequests: boolean;
+  readonly streamsReplies: boolean;
   readonly isQuery: boolean;
+  /** Its function, unless it runs in steps. */
   handler!: AnyHandler;
+  /** Its functions, if it runs in steps. */
+  steps: AnyStreamFunctions | undefined;
   /** The name of its function, as `before` sees it. */
   key!: string;
   /** Whether only machines can call it. */
@@ -61,6 +82,9 @@ export class Method<S extends Service = Service, Name extends MethodName<S> = Me
     this.input = method.input;
     this.output = method.output;
     this.isStream = isStream(method);
+    this.runsInSteps = runsInSteps(method);
+    this.streamsRequests = method.proto.clientStreaming;
+    this.streamsReplies = method.proto.serverStreaming;
     this.isQuery = isQuery(method);
     this.answer = this.isStream ? SelectionSchema : method.output;
   }
@@ -94,7 +118,7 @@ export class Method<S extends Service = Service, Name extends MethodName<S> = Me
   /** The topic of the messages with this key. */
   topic(key: string): string {
     if (!this.isStream) {
-      throw new UsageError(`${this.short} does not stream its replies`);
+      throw new UsageError(`${this.short} ${this.streamsReplies ? "is not a subscription" : "does not stream its replies"}`);
     }
     return `${this.path}/${key}`;
   }
@@ -135,9 +159,12 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     if (!definition) {
       throw new Error('`Module` takes an object with its migrations and functions; import it from "./.telegraft/index.js"');
     }
-    const { migrations, commands = {}, queries = {}, internal = {}, before, onAlarm, handlers = {}, ...unknown } = definition;
+    const { migrations, commands = {}, queries = {}, internal = {}, before, onAlarm, handlers = {}, details = [], ...unknown } = definition;
     for (const name of Object.keys(unknown)) {
-      throw new Error(`a module has no ${name}: it has migrations, commands, queries, internal, before, onAlarm and handlers`);
+      throw new Error(`a module has no ${name}: it has migrations, commands, queries, internal, before, onAlarm, handlers and details`);
+    }
+    if (!Array.isArray(details) || !details.every((detail) => detail?.$shape?.kind === "message" && detail.$shape.name)) {
+      throw new Error('`details` lists messages with names, such as v.message("QueueFull", { … })');
     }
     // A misspelled name must not leave the module unguarded.
     if ("before" in definition && typeof before !== "function") {
@@ -169,6 +196,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     }
     if (!this.#isDraft()) {
       this.#assign({ ...commands, ...internal }, queries, new Set(Object.keys(internal)));
+      this.#checkLinearizableReads();
       const paths = [...this.#methods.values()].filter((it) => it.isInternal).map((it) => it.path);
       this.service = paths.length > 0 ? withInternal(this.service, paths) : this.service;
     }
@@ -188,14 +216,22 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       if (method.isQuery && internal.has(key)) {
         throw new Error(`${key} cannot be internal: it is a read, and a machine can call only writes`);
       }
+      if (method.runsInSteps && internal.has(key)) {
+        throw new Error(`${key} cannot be internal: it is a stream, and a machine can call only unary writes`);
+      }
       if (Object.hasOwn(other, key)) {
         const marked = method.isQuery ? "marks it" : "does not mark it";
-        throw new Error(`${key} belongs to the ${kind}: ${method.isStream ? "it streams its replies" : `the .proto ${marked} NO_SIDE_EFFECTS`}`);
+        throw new Error(`${key} belongs to the ${kind}: ${method.isStream ? "it is a subscription" : `the .proto ${marked} NO_SIDE_EFFECTS`}`);
       }
       if (!Object.hasOwn(own, key)) {
         throw new Error(`no function for ${method.name}: add ${key} to the ${kind}`);
       }
-      method.handler = (own as Record<string, AnyHandler>)[key];
+      const given = (own as Record<string, unknown>)[key];
+      if (method.runsInSteps) {
+        method.steps = checkedStreamFunctions(key, given, method.streamsRequests);
+      } else {
+        method.handler = given as AnyHandler;
+      }
       method.key = key;
       method.isInternal = internal.has(key);
       unused.delete(key);
@@ -203,6 +239,16 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     for (const name of unused) {
       const known = [...this.#methods.values()].map((method) => method.short).join(", ");
       throw new Error(`the service has no method for ${name}: its methods are ${known}`);
+    }
+  }
+
+  /** Hosts go by the descriptors, so `linearizable` alone would leave the read of a written service stale. */
+  #checkLinearizableReads(): void {
+    for (const descriptor of methodsOf(this.registry)) {
+      const { key, handler, steps } = this.#methods.get(`${descriptor.parent.typeName}/${descriptor.name}`)!;
+      if (declarationOf(steps ?? handler)?.isLinearizable && !isLinearizable(descriptor, this.registry)) {
+        throw new Error(`${key} is declared linearizable: give its method the option ${LINEARIZABLE_OPTION} in the .proto file`);
+      }
     }
   }
 
@@ -218,9 +264,14 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
 
   /** All of the author's functions that the module has been given. */
   functions(): object[] {
-    const ofMethods = [...this.#methods.values()].map(({ handler }) => handler);
+    const ofMethods = this.methods().flatMap<object | undefined>(({ handler, steps }) => [handler, ...STEP_KINDS.map((kind) => steps?.[kind])]);
     const ofMigrations = [...this.#migrations, ...this.#downgrades, ...this.#backfills.flat().map(({ run }) => run)];
     return [...ofMigrations, this.#onAlarm, this.#before, ...this.#handlers.values(), ...ofMethods].filter((it) => it !== undefined);
+  }
+
+  /** The methods of all services. */
+  methods(): Method[] {
+    return [...this.#methods.values()];
   }
 
   /** The method of this name ("CreatePoll", or "Polls/CreatePoll"). */
@@ -377,11 +428,50 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       return new Uint8Array();
     }
     const method = this.#methods.get(path);
-    if (method?.isQuery !== isQuery) {
+    if (method?.isQuery !== isQuery || method.runsInSteps) {
+      if (path === ON_STREAM) {
+        return this.#runStep(isQuery, store, context, fromBinary(StreamStepSchema, bytes) as unknown as StreamStep);
+      }
       const kind = isQuery ? "queries" : "commands";
       throw new Failure("UNIMPLEMENTED", `module ${this.name} has no method "${path.slice(0, 128)}" among its ${kind}`);
     }
-    return this.#run(method, store, context, bytes);
+    running.method = method;
+    try {
+      return this.#run(method, store, context, bytes);
+    } catch (error) {
+      if (error === NOT_YET) {
+        // The host knows that the read waits, and ignores the reply.
+        return new Uint8Array();
+      }
+      throw error;
+    }
+  }
+
+  #runStep(isQuery: boolean, store: Store, context: Context, step: StreamStep): Uint8Array {
+    const method = this.#methods.get(step.method);
+    const kind: StepKind | undefined = STEP_KINDS[step.kind];
+    if (!method?.steps || !kind || isQuery !== (kind === "poll" || method.isQuery)) {
+      throw new Failure("UNIMPLEMENTED", `module ${this.name} has no stream "${step.method.slice(0, 128)}" with such a step`);
+    }
+    running.method = method;
+    const { steps } = method;
+    this.beforeHandler(steps.message);
+    const request = kind === "message" ? requestOf(method, step.message) : undefined;
+    // Each step is guarded: a client can end its stream without any message, and can lose its rights while the stream polls.
+    this.#runBefore(store, context, { method: method.key, request, isQuery, isInternal: false, step: kind });
+    const stream = new StepResponder(steps, method.output, step.cursor);
+    this.beforeHandler(steps[kind] ?? steps.message);
+    const returned: unknown = kind === "message" ? steps.message(store, context, request, stream) : steps[kind]?.(store, context, stream);
+    if (finished(returned, method.name) !== undefined) {
+      throw new UsageError(`the function \`${kind}\` of ${method.name} has returned a value: send messages with stream.send`);
+    }
+    return stream.result();
+  }
+
+  #runBefore(store: Store, context: Context, call: object): void {
+    if (this.#before && finished(this.#entered(this.#before)(store, context, call as never), "`before`") !== undefined) {
+      throw new UsageError("`before` has returned a value: return nothing to allow the call, or throw a Failure");
+    }
   }
 
   #run(method: Method, store: Store, context: Context, bytes: Uint8Array): Uint8Array {
@@ -389,17 +479,9 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       throw new Failure("PERMISSION_DENIED", `${method.name} is internal: only a machine can call it`);
     }
     this.beforeHandler(method.handler);
-    let request;
-    try {
-      request = fromBinary(method.input, bytes);
-    } catch (error) {
-      throw new Failure("INVALID_ARGUMENT", `the request is malformed: ${(error as Error).message}`);
-    }
+    const request = requestOf(method, bytes);
     if (this.#before) {
-      const call = { method: method.key, request, isQuery: method.isQuery, isInternal: method.isInternal };
-      if (finished(this.#entered(this.#before)(store, context, call), "`before`") !== undefined) {
-        throw new UsageError("`before` has returned a value: return nothing to allow the call, or throw a Failure");
-      }
+      this.#runBefore(store, context, { method: method.key, request, isQuery: method.isQuery, isInternal: method.isInternal });
       this.beforeHandler(method.handler);
     }
     const reply = finished(method.handler(store, context, request), method.name);
@@ -418,6 +500,8 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
 
   #guarded<T>(context: Context, isRead: boolean, run: () => T): T {
     const before = enter({ context, isRead });
+    running.module = this;
+    running.context = context;
     try {
       const result = run();
       this.afterCall(true);
@@ -440,7 +524,16 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     } finally {
       this.afterCall(false);
       enter(before);
+      running.module = running.context = running.method = undefined;
     }
+  }
+}
+
+function requestOf(method: Method, bytes: Uint8Array): object {
+  try {
+    return fromBinary(method.input, bytes);
+  } catch (error) {
+    throw new Failure("INVALID_ARGUMENT", `the request is malformed: ${(error as Error).message}`);
   }
 }
 

@@ -58,3 +58,14 @@ declare module "telegraft:machine/files@0.2.0" {
   function remove(id: string): boolean;
   export { remove as delete };
 }
+
+declare module "telegraft:machine/replies@0.2.0" {
+  export function wait(): void;
+  export function answerWith(method: string, request: Uint8Array): void;
+  export function setStatus(code: number, details: { typeUrl: string; value: Uint8Array }[]): void;
+}
+
+declare module "telegraft:machine/continuity@0.2.0" {
+  export function servingSinceUs(): bigint;
+  export function generation(): bigint;
+}

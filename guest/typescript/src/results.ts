@@ -6,36 +6,18 @@
 import { fromBinary, type DescMessage } from "@bufbuild/protobuf";
 
 import { CallResultSchema } from "./descriptors.js";
+import { STATUS_CODES, type StatusCode } from "./failure.js";
 import { HttpResponse } from "./http.js";
 import type { Callback } from "./store.js";
 import { toBytes, utf8 } from "./utf8.js";
 import { pack, unpack } from "./values.js";
 
-/** The codes of gRPC, by their numbers. */
-export const STATUS_CODES = [
-  "OK",
-  "CANCELLED",
-  "UNKNOWN",
-  "INVALID_ARGUMENT",
-  "DEADLINE_EXCEEDED",
-  "NOT_FOUND",
-  "ALREADY_EXISTS",
-  "PERMISSION_DENIED",
-  "RESOURCE_EXHAUSTED",
-  "FAILED_PRECONDITION",
-  "ABORTED",
-  "OUT_OF_RANGE",
-  "UNIMPLEMENTED",
-  "INTERNAL",
-  "UNAVAILABLE",
-  "DATA_LOSS",
-  "UNAUTHENTICATED",
-] as const;
+export { STATUS_CODES };
 
 /** Why a call has no response or reply. */
 export interface CallError {
   /** The code of the other machine's rejection, or the host's. */
-  code: Exclude<(typeof STATUS_CODES)[number], "OK">;
+  code: StatusCode;
   message: string;
   /** Whether the request may have arrived, or the write may have been applied. If not, it never will. */
   mayHaveArrived: boolean;

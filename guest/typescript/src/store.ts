@@ -1,5 +1,6 @@
 // The store as a module sees it. The host has one behind it, and `testing.ts` another.
 
+import type { StatusDetail } from "./failure.js";
 import { limited } from "./first.js";
 
 /** An `unfollow` of this topic has hosts run the selections of subscribers again. */
@@ -53,6 +54,19 @@ export interface HostFiles {
   describe(id: string): StoredFile | null;
   delete(id: string): boolean;
   link(id: string, download: boolean): string | null;
+}
+
+/** `replies` in `wit/machine.wit`. */
+export interface HostReplies {
+  wait(): void;
+  answerWith(method: string, request: Uint8Array): void;
+  setStatus(code: number, details: StatusDetail[]): void;
+}
+
+/** `continuity` in `wit/machine.wit`. */
+export interface HostContinuity {
+  servingSinceUs(): bigint;
+  generation(): bigint;
 }
 
 /**
@@ -115,6 +129,16 @@ export abstract class Store {
   /** For `files`. */
   hostFiles(): HostFiles {
     throw new TypeError("this store has no files");
+  }
+
+  /** For `wait`, `answerWith` and `Status`. */
+  hostReplies(): HostReplies {
+    throw new TypeError("this store has no replies");
+  }
+
+  /** For `continuity`. */
+  hostContinuity(): HostContinuity {
+    throw new TypeError("this store has no continuity");
   }
 
   /** For `Module.http`. */

@@ -6,8 +6,10 @@ import "./base64.js";
 import { mix, withHyphens } from "./context.js";
 import { CallResultSchema } from "./descriptors.js";
 import { withEntrySources } from "./entry.js";
-import { AlarmSchema, Caller, Context, Failure, ON_ALARM, ON_RESULT, encode, type CallError, type Method } from "./index.js";
-import type { AnyModule } from "./module.js";
+import { isStatus } from "./failure.js";
+import { AlarmSchema, Caller, Context, Failure, ON_ALARM, ON_RESULT, Status, encode, type CallError, type Method } from "./index.js";
+import { ON_STREAM, type AnyModule } from "./module.js";
+import { OpenStream, WaitingCall, type Observer } from "./native/calls.js";
 import { withoutLocales } from "./native/locales.js";
 import { MemoryStore, type Emitted, type PendingAlarm } from "./native/store.js";
 import type { Port } from "./network.js";
@@ -19,7 +21,7 @@ import type { CallName, CallReply, CallRequest, Fields, MethodName, Output, Repl
 export { useProgram } from "./native/process.js";
 export { Network, type Server } from "./network.js";
 export { MemoryStore };
-export type { PendingAlarm, ServerRequest, ServerResponse };
+export type { OpenStream, PendingAlarm, ServerRequest, ServerResponse, WaitingCall };
 
 // As on a host: the pause after the first failure of an alarm or a handler, which doubles with each further one, and the number of
 // failures after which it is parked.
@@ -28,7 +30,7 @@ const ATTEMPTS_MAX = 10;
 
 type Positioned = Emitted & { position: string };
 
-/** What the function of a streaming method has returned. */
+/** What the function of a subscription has returned. */
 type Selected = Record<"keys" | "prefixes", string[]>;
 
 /** An HTTP call that has not ended. */
@@ -126,6 +128,8 @@ export class Machine<S extends Service = Service> {
   #emitted: Positioned[] = [];
   /** Follows from the machine's name. */
   #salt = 0n;
+  /** The calls that wait, and the open streams. */
+  readonly #observers = new Set<Observer>();
 
   /** For `Network`. */
   readonly port: Port = {
@@ -151,6 +155,7 @@ export class Machine<S extends Service = Service> {
     this.store = "database" in from ? from : new MemoryStore();
     if (!("database" in from)) {
       this.store.settings = new Map(Object.entries(from.settings ?? {}));
+      this.store.servingSinceUs = this.timeUs;
       this.upgrade(undefined);
     }
   }
@@ -162,6 +167,7 @@ export class Machine<S extends Service = Service> {
     } else {
       this.store.settings.set(name, value);
     }
+    this.#notifyObservers();
   }
 
   /** Adds a file that a write can attach, and returns its id. Its link will be `/files/` and that id. The uploader is by default the caller. */
@@ -188,9 +194,78 @@ export class Machine<S extends Service = Service> {
     return this;
   }
 
-  /** Applies one command, named as in the .proto ("CreatePoll"), and returns the reply. Throws `Failure`. */
+  /** Applies one command, named as in the .proto ("CreatePoll"), and returns the reply. Throws `Failure`, also if the call waits. */
   apply<Name extends MethodName<S>>(method: Name, fields?: Fields<S, Request<S, Name>>): Reply<S, Name> {
-    return this.#write(() => this.#call("apply", method, fields, this.caller));
+    return answered(method, this.#commit(method, fields)());
+  }
+
+  /** Starts a write or a read that may wait. The read runs again after each write, until it answers. Throws the `Failure` of a write. */
+  start<Name extends MethodName<S>>(method: Name, fields?: Fields<S, Request<S, Name>>): WaitingCall<Reply<S, Name>> {
+    const { caller } = this;
+    const { isQuery, input } = this.#unary(method);
+    const request = encode(input, fields ?? {});
+    return new WaitingCall(isQuery ? () => this.#tryRead(method, request, caller) : this.#commit(method, fields), this.#observers);
+  }
+
+  /** Applies a write. Returns a function that gives its answer, or undefined while the read with which it answers waits. */
+  #commit<Name extends MethodName<S>>(method: Name, fields: unknown): () => Reply<S, Name> | undefined {
+    const { caller } = this;
+    const request = encode(this.#unary(method).input, fields ?? {});
+    const { reply, read } = this.#write(() => ({ reply: this.#call("apply", method, request, caller), read: this.store.answeringRead }));
+    return read ? () => this.#tryRead(read.path as Name, read.request, caller) : () => reply;
+  }
+
+  #unary<Name extends MethodName<S>>(name: Name): Method<S, Name> {
+    const method = this.module.method(name);
+    if (method.runsInSteps) {
+      throw new Error(`${name} is a stream: call it with machine.open`);
+    }
+    return method;
+  }
+
+  /** Opens a stream that is not a subscription. If the method does not stream its requests, this sends its one request. */
+  open<Name extends MethodName<S>>(name: Name, fields?: Fields<S, Request<S, Name>>): OpenStream<Fields<S, Request<S, Name>>, Output<S, Name>> {
+    const { caller } = this;
+    const method = this.module.method(name);
+    if (!method.runsInSteps) {
+      throw new Error(`${name} is ${method.isStream ? "a subscription: call it with machine.subscribe" : "not a stream"}`);
+    }
+    const run = (step: Uint8Array, isRead: boolean): Uint8Array =>
+      isRead
+        ? this.store.read(this.#context(), () => asModule(() => this.#exchange("read", ON_STREAM, step, caller)))
+        : this.#write(() => this.#exchange("apply", ON_STREAM, step, caller));
+    const stream = new OpenStream<unknown, Output<S, Name>>(method as unknown as Method, run, this.#observers);
+    if (fields !== undefined || !method.streamsRequests) {
+      stream.send(fields);
+    }
+    return stream;
+  }
+
+  /** The details of a `Status`, as messages with their `$typeName`. One whose type the service lacks stays `{ typeUrl, value }`. */
+  detailsOf(failure: unknown): Record<string, unknown>[] {
+    return (isStatus(failure) ? failure.details : []).map((detail) => {
+      const type = this.module.registry.getMessage(detail.typeUrl.split("/").at(-1)!);
+      return { ...(type ? fromBinary(type, detail.value) : detail) };
+    });
+  }
+
+  /**
+   * Lets time pass without service, and then resumes it: see `continuity.servingSinceUs`. Waiting calls and streams end with
+   * UNAVAILABLE. The alarms that have become due fire late, in the next `advance`.
+   */
+  outage(seconds: number): void {
+    this.index += 1n;
+    this.timeUs += BigInt(Math.round(seconds * 1_000_000));
+    this.store.servingSinceUs = this.timeUs;
+    const failure = new Status("UNAVAILABLE", "the machine has stopped serving");
+    [...this.#observers].forEach((observer) => observer.onBreak(failure));
+  }
+
+  /** Like an `outage` that ends with the restore of a backup of the present data: `continuity.generation` grows. */
+  restore(seconds = 0): void {
+    this.outage(seconds);
+    const timeMs = this.timeUs / 1000n;
+    this.store.generation = timeMs > this.store.generation ? timeMs : this.store.generation + 1n;
   }
 
   /** Runs the next entry, at this time if that is later. */
@@ -206,11 +281,17 @@ export class Machine<S extends Service = Service> {
   }
 
   #read<Name extends MethodName<S>>(method: Name, fields: unknown, caller: Caller | undefined): Reply<S, Name> {
-    return this.store.read(this.#context(), () => asModule(() => this.#call("read", method, fields, caller)));
+    return answered(method, this.#tryRead(method, encode(this.#unary(method).input, fields ?? {}), caller));
+  }
+
+  /** Undefined if the read waits. */
+  #tryRead<Name extends MethodName<S>>(method: Name, request: Uint8Array, caller: Caller | undefined): Reply<S, Name> | undefined {
+    const reply = this.store.read(this.#context(), () => asModule(() => this.#call("read", method, request, caller)));
+    return this.store.waits ? undefined : reply;
   }
 
   /**
-   * Calls a streaming method, and returns a `Subscriber`. It begins after the position in the field `after`; without one, after
+   * Calls a subscription, and returns a `Subscriber`. It begins after the position in the field `after`; without one, after
    * the newest entry. Throws `Failure`.
    */
   subscribe<Name extends MethodName<S>>(method: Name, fields?: Fields<S, Request<S, Name>>): Subscriber<S, Name> {
@@ -334,14 +415,17 @@ export class Machine<S extends Service = Service> {
     return new Context(this.index, this.timeUs, entropy, caller);
   }
 
-  #call<Name extends MethodName<S>>(answer: "apply" | "read", name: Name, fields: unknown, caller: Caller | undefined): Reply<S, Name> {
-    const { path, input, answer: output } = this.module.method(name);
-    const request = encode(input, fields ?? {});
+  #call<Name extends MethodName<S>>(answer: "apply" | "read", name: Name, request: Uint8Array, caller: Caller | undefined): Reply<S, Name> {
+    const { path, answer: output } = this.module.method(name);
+    return fromBinary(output, this.#exchange(answer, path, request, caller)) as Reply<S, Name>;
+  }
+
+  #exchange(answer: "apply" | "read", path: string, request: Uint8Array, caller: Caller | undefined): Uint8Array {
     const reply = this.module[answer](this.store, this.#context(caller), path, request);
     if (reply.length > this.store.limits.reply_bytes) {
       throw new Failure("RESOURCE_EXHAUSTED", `the reply has ${reply.length} bytes, over the limit reply_bytes of ${this.store.limits.reply_bytes}`);
     }
-    return fromBinary(output, reply) as Reply<S, Name>;
+    return reply;
   }
 
   /** Runs an entry, and keeps its events and calls if it succeeds. */
@@ -352,8 +436,21 @@ export class Machine<S extends Service = Service> {
       const id = ++this.store.lastCall;
       this.store.calls.set(id, { ...made, id, madeUs: this.timeUs, failures: 0 });
     }
+    this.#notifyObservers();
     return reply;
   }
+
+  #notifyObservers(): void {
+    [...this.#observers].forEach((observer) => observer.onWrite());
+  }
+}
+
+/** The reply of a call that must not wait. */
+function answered<Reply>(method: string, reply: Reply | undefined): Reply {
+  if (reply === undefined) {
+    throw new Failure("FAILED_PRECONDITION", `${method} has no answer yet: to let a call wait, begin it with machine.start`);
+  }
+  return reply;
 }
 
 function asModule<T>(run: () => T): T {

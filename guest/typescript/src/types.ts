@@ -2,8 +2,10 @@
 
 import type { Backfill } from "./backfills.js";
 import type { Context } from "./context.js";
+import type { Shape } from "./declared/shapes.js";
 import type { ReplyOrError } from "./results.js";
 import type { Store } from "./store.js";
+import type { StepKind, StreamFunctions } from "./streams.js";
 
 export type Level = "debug" | "info" | "warn" | "error";
 
@@ -14,7 +16,7 @@ export interface AnyMessage {
 /** The tables of types that the build generates for a module. */
 export interface Service {
   /** By each of their names. */
-  methods: Record<string, { input: AnyMessage; output: AnyMessage; isStream: boolean }>;
+  methods: Record<string, { input: AnyMessage; output: AnyMessage; isStream: boolean; runsInSteps?: boolean }>;
   /** The methods' paths by the names of their functions. */
   commands: Record<string, string>;
   queries: Record<string, string>;
@@ -70,18 +72,37 @@ export type Handler<S extends Service, Name extends MethodName<S>> = (
   request: Request<S, Name>,
 ) => Answer<S, Name> | void;
 
+/** The functions of a method that streams, unless it is a subscription. */
+export type StreamHandler<S extends Service, Name extends MethodName<S>, Cursor = undefined> = StreamFunctions<
+  S["store"],
+  Request<S, Name>,
+  Fields<S, Output<S, Name>>,
+  Cursor
+>;
+
+type IfInSteps<S extends Service, Name extends MethodName<S>, Steps, Other> = S["methods"][Name] extends { runsInSteps: true } ? Steps : Other;
+
+type FunctionFor<S extends Service, Name extends MethodName<S>> = IfInSteps<S, Name, StreamHandler<S, Name, unknown>, Handler<S, Name>>;
+
 type FunctionsFor<S extends Service, Paths> = true extends S["isDerived"]
-  ? Record<string, (store: S["store"], context: Context, request: never) => unknown>
-  : { [Key in keyof Paths]: Handler<S, Paths[Key] & MethodName<S>> };
+  ? Record<string, ((store: S["store"], context: Context, request: never) => unknown) | StreamFunctions<S["store"], never, unknown, unknown>>
+  : { [Key in keyof Paths]: FunctionFor<S, Paths[Key] & MethodName<S>> };
 
 export type Commands<S extends Service> = FunctionsFor<S, S["commands"]>;
 export type Queries<S extends Service> = FunctionsFor<S, S["queries"]>;
 
+type RequestAndStep<S extends Service, Name extends MethodName<S>> = IfInSteps<
+  S,
+  Name,
+  { request: Request<S, Name>; step: "message" } | { request: undefined; step: Exclude<StepKind, "message"> },
+  { request: Request<S, Name>; step?: undefined }
+>;
+
 type IncomingFor<S extends Service, Paths> = {
-  [Key in keyof Paths]: { method: Key; request: Request<S, Paths[Key] & MethodName<S>>; isQuery: boolean; isInternal: boolean };
+  [Key in keyof Paths]: { method: Key; isQuery: boolean; isInternal: boolean } & RequestAndStep<S, Paths[Key] & MethodName<S>>;
 }[keyof Paths];
 
-/** A call as `before` sees it. `method` is the name of its function, such as "createPoll". */
+/** A call as `before` sees it. `method` is the name of its function, such as "createPoll". Only a stream has a `step`. */
 export type Incoming<S extends Service> = IncomingFor<S, S["commands"]> | IncomingFor<S, S["queries"]>;
 
 /** The name of a write that can be called on a machine: one of the module's own services, or of a file that its .proto imports. */
@@ -169,7 +190,7 @@ export type Matching<S extends Service, C, Q, I, Internal> = true extends S["isD
 
 /**
  * The parts of a module. `commands` and `queries` are functions with the names of their methods (`createPoll` is CreatePoll).
- * Queries are the methods that stream their replies, and those that the .proto marks with `option idempotency_level =
+ * Queries are the subscriptions, and the methods that the .proto marks with `option idempotency_level =
  * NO_SIDE_EFFECTS`; the store rejects their writes. Where two services have a method of one name, the functions have both names:
  * `"Users/Create": createUser`.
  */
@@ -185,8 +206,9 @@ export interface Definition<S extends Service = Service, C = Commands<S>, Q = Qu
   /** Commands that only machines can call, with `module.call`. Anybody else gets PERMISSION_DENIED. */
   internal?: I & Partial<Commands<S>>;
   /**
-   * Runs before the function of every method, also of internal ones and of subscriptions, and throws `Failure` to refuse the call. It
-   * must return nothing, so that no `false` is taken for a refusal. Migrations, alarms and handlers run without it.
+   * Runs before the function of every method, also of internal ones and of subscriptions, and before each step of a stream. It throws
+   * `Failure` to refuse the call, and must return nothing, so that no `false` is taken for a refusal. Migrations, alarms and handlers
+   * run without it.
    */
   before?: (store: S["store"], context: Context, call: Incoming<S>) => void | undefined;
   /** Runs as a write when an alarm fires. If it throws, the alarm fires again later. */
@@ -196,4 +218,6 @@ export interface Definition<S extends Service = Service, C = Commands<S>, Q = Qu
    * new version must keep the handlers and values that they may have.
    */
   handlers?: H;
+  /** The messages from `v.message` that a `Status` may have as details. The build adds them to a derived service. */
+  details?: readonly { readonly $shape: Shape }[];
 }

@@ -1,4 +1,5 @@
-// The form in which the host keeps the value for a handler: JSON. What JSON lacks is an object with one key that begins with `$`.
+// The form in which the host keeps the value for a handler, and the cursor of a stream: JSON. What JSON lacks is an object with one key
+// that begins with `$`.
 
 import { UsageError } from "./failure.js";
 import { fromBytes, toBytes } from "./utf8.js";
@@ -24,7 +25,7 @@ export function pack(value: unknown, depth = 0): unknown {
       return { $undefined: true };
   }
   if (depth > DEPTH_MAX) {
-    throw new UsageError(`the value for a handler contains itself, or has more than ${DEPTH_MAX} levels`);
+    throw new UsageError(`the value for a handler or a cursor contains itself, or has more than ${DEPTH_MAX} levels`);
   }
   if (value === null) {
     return null;
@@ -40,7 +41,7 @@ export function pack(value: unknown, depth = 0): unknown {
   }
   if ((Object.getPrototypeOf(value) ?? Object.prototype) !== Object.prototype) {
     const kind = (value as object).constructor?.name;
-    throw new UsageError(`the value for a handler has a ${kind}: use plain objects, arrays, primitives, Uint8Array and Date`);
+    throw new UsageError(`the value for a handler or a cursor has a ${kind}: use plain objects, arrays, primitives, Uint8Array and Date`);
   }
   const entries = Object.entries(value as object).map(([key, item]) => [key, pack(item, depth + 1)]);
   return isMarked(Object.keys(value as object)) ? { $entries: entries } : Object.fromEntries(entries);

@@ -13,8 +13,9 @@ const METHODS = [{ name: "Open" }, { name: "Init" }, { name: "List", options: { 
 const ADA = new Caller({ principal: "ada", roles: ["member", "admin"] });
 
 function machineWith(parts: Partial<Definition>, name = "Desk") {
-  const method = METHODS.map((it) => ({ ...it, inputType: ".Empty", outputType: ".Empty" }));
-  const file = [{ name, syntax: "proto3", messageType: [{ name: "Empty" }], service: [{ name, method }] }];
+  const method = METHODS.map((it) => ({ ...it, inputType: ".Note", outputType: ".Note" }));
+  const field = ["after", "position"].map((name, at) => ({ name, number: at + 1, type: 9 }));
+  const file = [{ name, syntax: "proto3", messageType: [{ name: "Note", field }], service: [{ name, method }] }];
   const service = toBinary(FileDescriptorSetSchema, create(FileDescriptorSetSchema, { file }));
   const open = (store: Store) => store.setAlarm("due", 0n);
   const functions = { commands: { open }, internal: { init() {} }, queries: { list() {}, watch() {} } };

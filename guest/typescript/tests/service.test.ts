@@ -16,7 +16,7 @@ import { deriveService } from "../src/build/service/index.js";
 import { LOCK, Lock } from "../src/build/service/lock.js";
 import { protoOf, type Method } from "../src/build/service/proto.js";
 import { openProject } from "../src/build/typecheck.js";
-import { command } from "../src/declared/methods.js";
+import { command, declarationOf, linearizable, query } from "../src/declared/methods.js";
 import { messageOf, v, type Declared, type DeclaredMessage } from "../src/declared/v.js";
 
 const START = "service desk.v1.Desk\n";
@@ -45,6 +45,28 @@ test("each scalar type of protobuf is declared by its own name", () => {
     const declare = v[type as keyof typeof v] as () => Declared;
     has(build(START, method("put", { item: declare() })).proto, `{ ${type} item = 1; }`);
   }
+});
+
+test("streams, linearizable reads and details get into the file", () => {
+  const steps = { message() {} };
+  const functions = {
+    upload: command(v.requests({}), {}, steps),
+    talk: command(v.requests({}), v.replies({}), steps),
+    follow: query({}, v.replies({}), steps),
+    get: linearizable(query({}, {}, () => {})),
+  };
+  const methods = Object.entries(functions).map(([key, run]) => ({ key, ...declarationOf(run)! }));
+  const { proto } = build(START, ...methods);
+  has(proto, "rpc Upload(stream UploadRequest) returns (UploadReply); rpc Talk(stream TalkRequest) returns (stream TalkReply);");
+  has(proto, "rpc Follow(FollowRequest) returns (stream FollowReply) { option idempotency_level = NO_SIDE_EFFECTS; }");
+  has(proto, "returns (GetReply) { option idempotency_level = NO_SIDE_EFFECTS; option (telegraft_linearizable) = true; }");
+  const numberIn = (text: string) => /bool telegraft_linearizable = (\d{5});/.exec(text)![1];
+  assert.notEqual(numberIn(proto), numberIn(build("service mail.v1.Mail\n", ...methods).proto));
+  has(protoOf(methods, new Lock(START), [messageOf(v.message("Full", { text }))]).text, "message Full {\n  string text = 1;\n}");
+
+  const ambiguous = declarationOf(query({ after: text }, v.replies({ position: text }), steps))!;
+  assert.throws(() => build(START, { key: "follow", ...ambiguous }), /would take it for a subscription/);
+  assert.throws(() => linearizable(functions.upload), /only a read/);
 });
 
 test("through random edits, a field keeps its number, and no other gets it", () => {
@@ -145,22 +167,24 @@ test("names that protobuf would confuse are avoided or refused", () => {
 });
 
 test("a written service is not adopted if it would lose an option", () => {
-  const adopted = (options: Record<string, object>) => {
+  const adopted = (options: Record<string, object>, name = "telegraft_check", linearizableKeys: string[] = []) => {
     const imported = file_google_protobuf_descriptor.proto;
     const file = {
       name: "desk.proto",
       syntax: "proto3",
       dependency: [imported.name],
       options: options.file,
-      extension: [{ name: "telegraft_check", number: 52740, type: 9, extendee: ".google.protobuf.MethodOptions" }],
+      extension: [{ name, number: 52740, type: 9, extendee: ".google.protobuf.MethodOptions" }],
       messageType: [{ name: "Note", field: [{ name: "id", jsonName: "id", number: 1, type: 3, options: options.field }] }],
       service: [{ name: "Desk", method: [{ name: "Put", inputType: ".Note", outputType: ".Note", options: options.method }] }],
     };
-    return String(adopt(toBinary(FileDescriptorSetSchema, create(FileDescriptorSetSchema, { file: [imported, file] }))));
+    return String(adopt(toBinary(FileDescriptorSetSchema, create(FileDescriptorSetSchema, { file: [imported, file] })), linearizableKeys));
   };
   const checked = Object.assign(create(MethodOptionsSchema), { $unknown: [{ no: 52740, wireType: 2, data: Buffer.from("\x03Get") }] });
   has(adopted({ method: { idempotencyLevel: 1 } }), "method Put Note Note");
   assert.throws(() => adopted({ method: checked }), /the option telegraft_check of the rpc Desk.Put: keep the written file/);
+  assert.throws(() => adopted({ method: checked }, "telegraft_linearizable"), /declare its function with linearizable/);
+  has(adopted({ method: checked }, "telegraft_linearizable", ["put"]), "method Put Note Note");
   assert.throws(() => adopted({ method: { idempotencyLevel: 2 } }), /idempotency_level of the rpc/);
   assert.throws(() => adopted({ field: { packed: false } }), /packed of the field Note.id/);
   assert.throws(() => adopted({ file: { goPackage: "desk" } }), /go_package of the file desk.proto/);

@@ -34,6 +34,7 @@ export const query = library.query as library.Declare<Store>;
 export type BackfillStep = library.BackfillStep<Store>;
 export type Fields<Message extends { $typeName: keyof tables.FieldsOf }> = library.Fields<Service, Message>;
 export type Method<Name extends MethodName = MethodName> = library.Method<Service, Name>;
+export type StreamHandler<Name extends MethodName, Cursor = undefined> = library.StreamHandler<Service, Name, Cursor>;
 ${aliases(["CallName", "Commands", "Handlers", "Incoming", "MethodName", "Migration", "Queries"])}
 ${aliases(["Answer", "Handler", "Output", "Reply", "Request"], "MethodName")}
 ${aliases(["CallReply", "CallRequest", "CallResult"], "CallName")}

@@ -8,6 +8,7 @@ import { build, type BuildFailure, type Plugin } from "esbuild";
 import { packageOf } from "../engine/places.js";
 import { Mistake } from "./mistake.js";
 import { LIBRARY, noteRead } from "./sources.js";
+import { OPTIONAL_INTERFACES } from "./world.js";
 
 /** The parts of a source map (ECMA-426) that the build uses. */
 export interface SourceMap {
@@ -19,8 +20,8 @@ export interface SourceMap {
 interface Bundle {
   code: string;
   map: SourceMap;
-  /** Whether the module uses `files`. */
-  hasFiles: boolean;
+  /** Those of `OPTIONAL_INTERFACES` that the module uses. */
+  imports: string[];
 }
 
 /** What to use instead of the modules of Node.js. */
@@ -61,9 +62,9 @@ export const withoutNode: Plugin = {
 };
 
 async function bundleWith(main: string, globals: string[]): Promise<Bundle & { warnings: string[] }> {
-  const imports = globals.map((name) => `import "./engine/${name}.js";`).join("");
+  const preamble = globals.map((name) => `import "./engine/${name}.js";`).join("");
   const { outputFiles, metafile, warnings } = await build({
-    stdin: { contents: `${imports}export * from "./engine/component.js";`, resolveDir: LIBRARY, sourcefile: "entry.js" },
+    stdin: { contents: `${preamble}export * from "./engine/component.js";`, resolveDir: LIBRARY, sourcefile: "entry.js" },
     // A shared file may find another copy of the library, whose `Failure` would be another class.
     alias: { "telegraft-module": resolve(main), "@telegraft/module": `${LIBRARY}index.ts`, "@telegraft/module/inner": resolve(LIBRARY) },
     external: ["telegraft:*"],
@@ -90,8 +91,9 @@ async function bundleWith(main: string, globals: string[]): Promise<Bundle & { w
   const [map, code] = [".map", ".js"].map((ending) => outputFiles.find(({ path }) => path.endsWith(ending))!.text);
   const texts = warnings.map(({ text, location }) => `warning: ${location ? `${location.file}:${location.line}: ` : ""}${text}`);
   const parts = Object.values(metafile.outputs).flatMap(({ inputs }) => Object.entries(inputs));
-  const hasFiles = parts.some(([file, { bytesInOutput }]) => bytesInOutput > 0 && resolve(file) === `${LIBRARY}files.ts`);
-  return { code, map: JSON.parse(map), hasFiles, warnings: texts };
+  const usedFiles = parts.filter(([, { bytesInOutput }]) => bytesInOutput > 0).map(([file]) => resolve(file));
+  const imports = OPTIONAL_INTERFACES.filter((name) => usedFiles.includes(`${LIBRARY}${name}.ts`));
+  return { code, map: JSON.parse(map), imports, warnings: texts };
 }
 
 /** The name of a file in stacks. Those of the library begin with "telegraft/", wherever it is installed. */
@@ -106,13 +108,13 @@ function named(file: string): string {
 export async function bundle(main: string): Promise<Bundle> {
   let bundled = await bundleWith(main, ["globals"]);
   const hasUrls = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code);
-  const { hasFiles } = bundled;
-  if (hasUrls || hasFiles) {
-    bundled = await bundleWith(main, ["globals", ...(hasUrls ? ["url"] : []), ...(hasFiles ? ["files"] : [])]);
+  const { imports } = bundled;
+  if (hasUrls || imports.length > 0) {
+    bundled = await bundleWith(main, ["globals", ...(hasUrls ? ["url"] : []), ...imports]);
   }
   bundled.warnings.forEach((warning) => console.error(warning));
   // A comment names each file, and `instrument` splits the bundle there.
   const names = new Map(bundled.map.sources.map((file) => [file, named(file)]));
   const code = bundled.code.replace(/^\/\/ (.+)$/gm, (_, file: string) => `// ${names.get(file) ?? file}`);
-  return { code, map: { ...bundled.map, sources: bundled.map.sources.map(named) }, hasFiles };
+  return { code, map: { ...bundled.map, sources: bundled.map.sources.map(named) }, imports };
 }

@@ -7,12 +7,13 @@ import { join } from "node:path";
 import { CAUGHT } from "../engine/mailbox.js";
 import { packageOf, translate, type Places } from "../engine/places.js";
 import { bundle } from "./bundle.js";
-import { ENGINE_WIT, flatten } from "./flatten.js";
+import { flatten } from "./flatten.js";
 import { instrument } from "./instrument.js";
 import { VERSION, checkVersion } from "./internals.js";
-import { load, loaderFor, scriptOf, type World } from "./load.js";
+import { load, loaderFor, scriptOf } from "./load.js";
 import { Mistake } from "./mistake.js";
 import { LIBRARY } from "./sources.js";
+import { engineWit, type World } from "./world.js";
 
 /** Exists if the last module could migrate its data back. It is only the first guess: the module itself decides. */
 const REVERSIBLE = ".telegraft/reversible";
@@ -24,12 +25,11 @@ const OTHER_WORLD = "telegraft:other-world";
 /** What the places in a bundle begin with, if it is loaded as a script, and if componentize-qjs runs it. */
 const BUNDLE = { script: "<input>:", module: "componentize-qjs:user.js:" };
 
-/** Has componentize-qjs run a source, and take a snapshot. That takes seconds, since it compiles the engine each time. */
-async function componentized(jsSource: string, { isReversible, hasFiles }: World): Promise<Uint8Array> {
+/** Has componentize-qjs run a source in the world of `WIT`, and take a snapshot. That takes seconds, since it compiles the engine each time. */
+async function componentized(jsSource: string): Promise<Uint8Array> {
   const { componentize } = await import("componentize-qjs");
-  const world = `${isReversible ? "reversible-" : ""}engine${hasFiles ? "-with-files" : ""}`;
   // `engine/watch.ts` decides when cycles are collected.
-  return (await componentize({ witPath: WIT, world, jsSource, sync: true, disableGc: true })).component;
+  return (await componentize({ witPath: WIT, world: "engine", jsSource, sync: true, disableGc: true })).component;
 }
 
 /** The engine without a module, which can load one. It is made once for a project. */
@@ -37,7 +37,7 @@ async function emptyEngine(world: World): Promise<Uint8Array> {
   const source = loaderFor(world);
   const file = `.telegraft/engine-${createHash("sha256").update(`${VERSION}${source}${readFileSync(WIT)}`).digest("hex").slice(0, 16)}.wasm`;
   if (!existsSync(file)) {
-    writeFileSync(`${file}.${process.pid}`, await componentized(source, world));
+    writeFileSync(`${file}.${process.pid}`, await componentized(source));
     renameSync(`${file}.${process.pid}`, file);
   }
   return readFileSync(file);
@@ -55,7 +55,7 @@ async function snapshot(code: string, places: Places, world: World): Promise<Uin
   }
   // The slow way explains a failure, and has what a script lacks, such as `await` at the top level.
   try {
-    return flatten(await componentized(source(BUNDLE.module), world));
+    return flatten(await componentized(source(BUNDLE.module)));
   } catch (error) {
     const { message } = error as Error;
     if (message.includes(OTHER_WORLD)) {
@@ -102,10 +102,12 @@ export async function component(main: string): Promise<Uint8Array> {
   checkVersion();
   const bundled = await bundle(main);
   const { code, places } = instrument(bundled.code, bundled.map);
-  writeFileSync(WIT, readFileSync(join(LIBRARY, "../wit/machine.wit"), "utf8") + ENGINE_WIT);
+  const contract = readFileSync(join(LIBRARY, "../wit/machine.wit"), "utf8");
   const guess = existsSync(REVERSIBLE);
   for (const isReversible of [guess, !guess]) {
-    const built = await snapshot(code, places, { isReversible, hasFiles: bundled.hasFiles });
+    const world = { isReversible, imports: bundled.imports };
+    writeFileSync(WIT, contract + engineWit(world));
+    const built = await snapshot(code, places, world);
     if (built) {
       if (isReversible) {
         writeFileSync(REVERSIBLE, "");

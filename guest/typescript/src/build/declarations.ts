@@ -5,7 +5,7 @@ import { ScalarType } from "@bufbuild/protobuf";
 import type { DescEnum, DescField, DescMessage, DescMethod, DescOneof, FileRegistry } from "@bufbuild/protobuf";
 import { Edition, FeatureSet_FieldPresence, isWrapperDesc } from "@bufbuild/protobuf/wkt";
 
-import { calleesOf, isQuery, isStream, methodsOf } from "../descriptors.js";
+import { calleesOf, isQuery, isStream, methodsOf, runsInSteps } from "../descriptors.js";
 import { isConverted } from "../encode.js";
 import { HEAD } from "./generated.js";
 
@@ -105,7 +105,8 @@ function methodTables(methods: DescMethod[], names: Names): string[] {
   const path = (method: DescMethod) => `${method.parent.typeName}/${method.name}`;
   const isUnique = (method: DescMethod, key: (method: DescMethod) => string) => methods.filter((it) => key(it) === key(method)).length === 1;
   const all = methods.flatMap((method) => {
-    const type = `{ input: messages.${names.get(method.input)}; output: messages.${names.get(method.output)}; isStream: ${isStream(method)} }`;
+    const form = `isStream: ${isStream(method)}${runsInSteps(method) ? "; runsInSteps: true" : ""}`;
+    const type = `{ input: messages.${names.get(method.input)}; output: messages.${names.get(method.output)}; ${form} }`;
     return [(it: DescMethod) => it.name, short, path].filter((key) => isUnique(method, key)).map((key): [string, string] => [key(method), type]);
   });
   const functions = (areQueries: boolean) =>

@@ -18,15 +18,6 @@ export const SORT = { core: 0, func: 1, type: 3, instance: 5 };
 const CORE_INSTANCE = 0x12;
 const BOOL = 0x7f;
 
-/** The library's own interface, and the worlds with it, to be appended to `machine.wit`. */
-export const ENGINE_WIT = `
-interface encoder { encode: func() -> list<u8>; }
-world engine { include state-machine; import encoder; }
-world reversible-engine { include reversible-state-machine; import encoder; }
-world engine-with-files { include engine; import files; }
-world reversible-engine-with-files { include reversible-engine; import files; }
-`;
-
 /** The code of a function without locals that is only `unreachable`. */
 const TRAP = [0, 0x00, 0x0b];
 

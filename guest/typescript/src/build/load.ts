@@ -8,6 +8,7 @@ import { setFlagsFromString } from "node:v8";
 
 import { CORE, CORE_FUNC, CORE_PREAMBLE, Reader, join, list, number, sectionsOf, sized, type Bytes } from "./binary.js";
 import { COMPONENT, SORT, flatten } from "./flatten.js";
+import type { World } from "./world.js";
 
 // The types of Node.js lack this.
 type Exports = Record<string, unknown>;
@@ -25,15 +26,9 @@ const PAGE_BYTES = 1 << 16;
 /** Maximum number of a snapshot's data segments, as with componentize-qjs. */
 const SEGMENTS_MAX = 10_000;
 
-/** What a component exports and imports beyond the world `state-machine`. */
-export interface World {
-  isReversible: boolean;
-  hasFiles: boolean;
-}
-
 /** The source of the empty engine. */
-export function loaderFor({ isReversible, hasFiles }: World): string {
-  const interfaces = hasFiles ? [...INTERFACES, "files"] : INTERFACES;
+export function loaderFor({ isReversible, imports }: World): string {
+  const interfaces = [...INTERFACES, ...imports];
   return `${interfaces.map((name) => `import * as ${name} from "telegraft:machine/${name}@0.2.0";`).join("\n")}
 export const machine = {
   describe() {

@@ -26,7 +26,16 @@ export type Single = ScalarShape | EnumShape | MessageShape;
 export type Shape = Single | { kind: Label; of: Shape };
 
 /** What `command` and `query` know of a method. A reply that is not declared is inferred. */
-export type Declaration = { isQuery: boolean } & ({ input: "route" } | { input: MessageShape; reply?: MessageShape; isStream: boolean });
+export type Declaration = { isQuery: boolean; isLinearizable?: boolean } & ({ input: "route" } | DeclaredMessages);
+
+interface DeclaredMessages {
+  input: MessageShape;
+  reply?: MessageShape;
+  /** Whether the method is a subscription, which has neither of the other two flags. */
+  isStream: boolean;
+  streamsRequests?: boolean;
+  streamsReplies?: boolean;
+}
 
 /** In a derived .proto file, begins the comment after a field whose name in the module is not in camelCase. */
 export const KEY_MARK = " telegraft:key ";

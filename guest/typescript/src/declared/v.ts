@@ -27,6 +27,16 @@ export interface Stream {
   readonly $stream: MessageShape;
 }
 
+/** What `v.requests` returns. */
+export interface Requests<D = unknown> {
+  readonly $requests: D;
+}
+
+/** What `v.replies` returns. */
+export interface Replies<D = unknown> {
+  readonly $replies: D;
+}
+
 function shapeOf(declared: unknown, what: string): Shape {
   const shape = (declared as Declared | undefined)?.$shape;
   if (!shape) {
@@ -94,6 +104,10 @@ export const v = {
   },
   /** In place of a query's reply: the messages of a subscription. */
   stream: (message: DeclaredMessage): Stream => ({ $stream: messageOf(message) }),
+  /** In place of an input: the client sends a stream of these messages. */
+  requests: <D extends DeclaredMessage>(message: D): Requests<D> => ({ $requests: message }),
+  /** In place of a reply: the method sends a stream of these messages. */
+  replies: <D extends DeclaredMessage>(message: D): Replies<D> => ({ $replies: message }),
   /** In place of an input: the method answers an HTTP route. */
   route: "route" as const,
 };

@@ -11,7 +11,7 @@ import { execute, query, type Tagged } from "telegraft:machine/store@0.2.0";
 import main from "telegraft-module";
 import { Caller, Context, type CallerFields } from "../context.js";
 import { encodeWith } from "../encode.js";
-import { Failure, StoreError, UsageError, forget, type StoreErrorKind } from "../failure.js";
+import { Failure, STATUS_CODES, StoreError, UsageError, forget, isStatus, type StoreErrorKind } from "../failure.js";
 import { Module } from "../module.js";
 import { Store, type Callback, type HostRequest, type Param, type Row, type Value } from "../store.js";
 import { reportCaught } from "./caught.js";
@@ -166,6 +166,15 @@ type Passed = Pick<Context, "index" | "timeUs" | "entropy"> & { caller?: CallerF
 
 const store = new HostStore();
 
+/** Tells the host the code and the details of a `Status`. Returns the `failure-code` of any failure, which a status overrides. */
+function reportCode(failure: Failure): string {
+  if (isStatus(failure)) {
+    store.hostReplies().setStatus(STATUS_CODES.indexOf(failure.code), failure.details);
+    return "internal";
+  }
+  return failure.code.toLowerCase().replaceAll("_", "-");
+}
+
 function answerWith<T>({ index, timeUs, entropy, caller }: Passed, answer: (context: Context) => T): T {
   beginCall();
   beginOutputs();
@@ -174,7 +183,7 @@ function answerWith<T>({ index, timeUs, entropy, caller }: Passed, answer: (cont
   } catch (failure) {
     if (failure instanceof Failure) {
       // The bindings return a thrown value as the error of the result.
-      throw { code: failure.code.toLowerCase().replaceAll("_", "-"), message: String(failure.message).toWellFormed() };
+      throw { code: reportCode(failure), message: String(failure.message).toWellFormed() };
     }
     throw failure;
   }

@@ -6,8 +6,7 @@ import { closeSync, existsSync, mkdtempSync, openSync, readFileSync, readSync, r
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 
-import { Failure, StoreError, type Code, type StoreErrorKind } from "../failure.js";
-import { STATUS_CODES } from "../results.js";
+import { Failure, STATUS_CODES, StoreError, type Code, type StoreErrorKind } from "../failure.js";
 import type { Param, Value } from "../store.js";
 import { decodeValues, encodeFrame } from "./frame.js";
 

@@ -2,7 +2,8 @@
 
 import { Failure, StoreError } from "../failure.js";
 import type { Made, Outgoing } from "../pending.js";
-import { Store, type Callback, type HostFiles, type HostRequest, type Param, type StoredFile, type Value } from "../store.js";
+import { Store, type Callback, type HostContinuity, type HostFiles, type HostReplies, type HostRequest } from "../store.js";
+import type { Param, StoredFile, Value } from "../store.js";
 import { Database } from "./database.js";
 import { ask, release } from "./process.js";
 
@@ -73,6 +74,15 @@ export class MemoryStore extends Store {
   made: Made[] = [];
   /** Its time, the number and size of its events, calls and changes of alarms, and the first one that was refused. */
   entry: { timeUs: bigint; count: number; bytes: number; refusal?: Failure } = { timeUs: 0n, count: 0, bytes: 0 };
+  /** Whether the last call was a read that waits. */
+  waits = false;
+  /** The read with which the last call has answered, if it was such a write. */
+  answeringRead: { path: string; request: Uint8Array } | undefined;
+  /** For `continuity`; see `Machine.outage` and `Machine.restore`. */
+  servingSinceUs = 0n;
+  generation = 0n;
+  /** The time of the current write or read. */
+  #timeUs = 0n;
 
   /** @deprecated Use `rows` and `execute`. */
   readonly database: Database = new Database(this);
@@ -185,6 +195,23 @@ export class MemoryStore extends Store {
     };
   }
 
+  override hostReplies(): HostReplies {
+    return {
+      wait: () => void (this.waits = true),
+      answerWith: (path, request) => void (this.answeringRead = { path, request }),
+      // A test catches the `Status` itself.
+      setStatus: () => undefined,
+    };
+  }
+
+  override hostContinuity(): HostContinuity {
+    return {
+      // The clock of a `Machine` that takes over this store begins again.
+      servingSinceUs: () => (this.servingSinceUs < this.#timeUs ? this.servingSinceUs : this.#timeUs),
+      generation: () => this.generation,
+    };
+  }
+
   sendRequest(http: HostRequest, callback?: Callback): void {
     const headers = http.headers.flatMap(({ name, value, secret }) => [name, value, secret ?? null]);
     const params = [callback?.handler ?? null, callback?.value ?? NOTHING, http.method, http.url, http.body, http.timeoutMs, ...headers];
@@ -223,6 +250,9 @@ export class MemoryStore extends Store {
   #call<T>(kind: string, { timeUs, entropy }: Stamp, run: () => T): T {
     this.#ask("stamp", [timeUs, ...entropy].map((number) => BigInt.asIntN(64, number)));
     this.#ask("begin", [kind]);
+    this.#timeUs = timeUs;
+    this.waits = false;
+    this.answeringRead = undefined;
     const wasInModule = this.isInModule;
     let hasSucceeded = false;
     this.isInModule = true;

@@ -4,9 +4,10 @@ import { ScalarType, createFileRegistry, fromBinary } from "@bufbuild/protobuf";
 import type { AnyDesc, DescEnum, DescField, DescMessage, Registry } from "@bufbuild/protobuf";
 import { Edition, FileDescriptorSetSchema, MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
 
+import { LINEARIZABLE_OPTION } from "../../descriptors.js";
 import { Mistake } from "../mistake.js";
 import { Lock } from "./lock.js";
-import { camel, snake } from "./names.js";
+import { camel, capital, snake } from "./names.js";
 
 function refuse(what: string, otherwise = ""): never {
   throw new Mistake(`a derived service cannot have ${what}: keep the written file, and name it as \`proto\` in telegraft.toml${otherwise}`);
@@ -24,18 +25,23 @@ function check(field: DescField): void {
   }
 }
 
-/** A derived file has only the option that marks a read. Hosts, proxies or generators of clients may depend on any other. */
-function checkOptions(owner: AnyDesc, registry: Registry): void {
+/** A derived file has only the options that mark a read and a linearizable one. Hosts, proxies or generators of clients may depend on any other. */
+function checkOptions(owner: AnyDesc, registry: Registry, linearizableKeys: string[]): void {
   const { $typeName, $unknown = [], ...standard } = owner.proto.options ?? {};
   const isLost = ([key, value]: [string, unknown]) => String(value) !== "" && (key !== "idempotencyLevel" || value === Idempotency.IDEMPOTENT);
   const custom = $unknown.map(({ no }) => [...registry].find((it) => it.kind === "extension" && it.number === no && it.extendee.typeName === $typeName)?.name ?? no);
   for (const option of [...custom, ...Object.entries(standard).filter(isLost).map(([key]) => snake(key))]) {
-    refuse(`the option ${option} of the ${owner}`, ". If nothing needs the option, delete it");
+    if (option !== LINEARIZABLE_OPTION) {
+      refuse(`the option ${option} of the ${owner}`, ". If nothing needs the option, delete it");
+    }
+    if (!linearizableKeys.map(capital).includes(capital(owner.name))) {
+      throw new Mistake(`the ${owner} has the option ${option}: declare its function with linearizable(query(…)), or delete the option`);
+    }
   }
 }
 
-/** The lock for a serialized FileDescriptorSet. */
-export function adopt(descriptors: Uint8Array): Lock {
+/** The lock for a serialized FileDescriptorSet. `linearizableKeys` names the functions that are declared with `linearizable`. */
+export function adopt(descriptors: Uint8Array, linearizableKeys: string[] = []): Lock {
   const registry = createFileRegistry(fromBinary(FileDescriptorSetSchema, descriptors));
   const services = [...registry].filter((it) => it.kind === "service");
   if (services.length !== 1) {
@@ -71,7 +77,7 @@ export function adopt(descriptors: Uint8Array): Lock {
   }
   for (const type of [services[0], ...named.values()].filter((it) => it.typeName !== "google.protobuf.Empty")) {
     const members = type.kind === "service" ? type.methods : type.kind === "enum" ? type.values : type.fields;
-    [...members, type, type.file].forEach((owner) => checkOptions(owner, registry));
+    [...members, type, type.file].forEach((owner) => checkOptions(owner, registry, linearizableKeys));
   }
   return lock;
 }

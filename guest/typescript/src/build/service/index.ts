@@ -4,6 +4,7 @@
 import { existsSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 
 import { declarationOf } from "../../declared/methods.js";
+import { messageOf } from "../../declared/v.js";
 import { writeGenerated } from "../generated.js";
 import { Mistake } from "../mistake.js";
 import type { Loaded } from "../native.js";
@@ -51,7 +52,8 @@ export async function deriveService({ name, load }: { name: string; main: string
   // After the slow steps, so that a lock that was checked out meanwhile is not overwritten.
   const text = existsSync(LOCK) ? readFileSync(LOCK, "utf8") : undefined;
   const isAdopted = text === undefined && existsSync(WRITTEN);
-  const lock = isAdopted ? adopt(readFileSync(WRITTEN)) : new Lock(text);
+  const linearizableKeys = methods.filter(({ isLinearizable }) => isLinearizable).map(({ key }) => key);
+  const lock = isAdopted ? adopt(readFileSync(WRITTEN), linearizableKeys) : new Lock(text);
   const [before, stem] = [String(lock), name.replaceAll("-", "_")];
   lock.service ||= `${stem}.v1.${capital(camel(stem))}`;
 
@@ -61,7 +63,7 @@ export async function deriveService({ name, load }: { name: string; main: string
     const loss = isEmpty ? "empty" : "missing";
     console.error(`warning: ${LOCK} is ${loss}, so fields are numbered anew. If the module was ever deployed, restore the file`);
   }
-  const proto = protoOf(methods, lock);
+  const proto = protoOf(methods, lock, definition.details?.map(messageOf));
   const lost = isAdopted ? proto.unused.map((it) => `the written service has ${it}, but the derived one does not`) : [];
   [...proto.warnings, ...lost].forEach((warning) => console.error(`warning: ${warning}`));
 
