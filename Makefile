@@ -137,6 +137,13 @@ files-check: setup-seaweed ## Upload, download and remove files in SeaweedFS, al
 plain-clients-check: setup-grpc programs ## Run the manual's Go and Java clients against three hosts while leaders are killed (needs Debian's gRPC)
 	PYTHONPATH=benches python3 -B tests/plain-clients/check.py $(BIN)/telegraft $(ARGS)
 
+ETCD_CHECK_DIR = $(abspath $(TARGET_DIR))/etcd-check
+
+.PHONY: etcd-check
+etcd-check: setup-etcd-check programs ## The etcd example against a real etcd, etcdctl and kube-apiserver [ARGS="--only comparison --seeds 20"]
+	PATH="$(ETCD_CHECK_DIR)/programs/bin:$$PATH" PYTHONPATH=benches $(ETCD_CHECK_DIR)/python/bin/python -B \
+	  examples/etcd/check/etcd_checks.py $(BIN)/telegraft --data $(ETCD_CHECK_DIR) $(ARGS)
+
 PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
 .PHONY: alerts-check
@@ -421,7 +428,7 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 
 # The checks that .ci/run leaves out, the quick ones first. `call-defects` is last, because builds after it compile most crates again.
 RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check \
-  examples-check files-check sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check \
+  examples-check files-check etcd-check sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check \
   plain-clients-check optimized-check dist-check package-check image-check chart-check install-check call-defects
 
 .PHONY: release-check
