@@ -275,7 +275,8 @@ mod tests {
 
     #[test]
     fn a_hopeless_search_asks_the_backups_hourly_and_the_hosts_every_minute() {
-        assert!((24..40).contains(&rounds_in_a_day(BACKUP_PAUSE_MAX)));
+        // Twelve pauses lead up to the hour, and the jitter shortens each by up to half.
+        assert!((24..=12 + 2 * 24 + 1).contains(&rounds_in_a_day(BACKUP_PAUSE_MAX)));
         assert!(rounds_in_a_day(ROUND_PAUSE_MAX) >= 24 * 60);
     }
 }
