@@ -58,8 +58,11 @@ impl Trade<'_> {
         stage.pause(5_000..5_001).await;
         let groups = groups_at(host).await.unwrap_or_default();
         let missing = SHOPS.into_iter().chain([VENUE]).find(|name| !groups.contains_key(*name));
+        let Some(missing) = missing else { return Ok(first) };
         // A cluster that has only `main` may not have heard of the restore.
-        let Some(missing) = missing.filter(|_| groups.len() > 1) else { return Ok(first) };
+        if groups.len() <= 1 {
+            return Ok(first);
+        }
 
         operator.insist(&format!("template set {missing}* --module kv.wasm --create-on-write --quota 1")).await?;
         let client = connect(stage, &[host], ADMIN_TOKEN)?.machine(missing);
@@ -72,9 +75,10 @@ impl Trade<'_> {
         let status = operator.attempt(host, "status").await?;
         let condition = conditions(&status.document).find(|one| one["kind"] == "restore_incomplete");
         let advice = condition.and_then(|one| one["message"].as_str()?.split_once(TO_CONTINUE)?.1.split_once('`'));
-        let (line, _) = advice.filter(|_| !status.is_done).with_context(|| {
-            format!("`status` does not fail for an unfinished restore: {}", status.document["conditions"])
-        })?;
+        let shown = &status.document["conditions"];
+        ensure!(!status.is_done, "`status` does not fail for an unfinished restore: {shown}");
+        let (line, _) =
+            advice.with_context(|| format!("`status` does not say how to continue the restore: {shown}"))?;
         stage.occurs(Feature::ReportedUnfinishedRestore);
         operator.attempt(host, line).await
     }
