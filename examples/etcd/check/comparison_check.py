@@ -27,7 +27,7 @@ def to_json(message: Message) -> Json:
 
 
 def keep_only_revisions(response: Json) -> None:
-    """Removes the ids of the cluster from all headers, and the headers of nested transactions, which etcd leaves empty."""
+    """Removes the ids of the cluster from all headers. Of nested transactions, etcd leaves the whole header empty."""
     response["header"] = response.get("header", {}).get("revision")
     for operation in response.get("responses", []):
         for kind, inner in operation.items():
@@ -164,7 +164,7 @@ class Comparison:
             self.send_to_streams(messages.WatchRequest(cancel_request={"watch_id": watch_id}), watch_id)
 
     def request_progress(self) -> None:
-        # A watch that starts in the future holds up the answer, and newer releases of etcd need a watch to answer at all.
+        # A watch that starts in the future holds up the answer, and a newer etcd answers only if it has a watch.
         if self.open_watches and max(self.open_watches.values()) <= self.requests.revision:
             self.settle_watches()
             self.send_to_streams(messages.WatchRequest(progress_request={}), NO_WATCH_ID)

@@ -1,4 +1,4 @@
-"""Runs etcdctl's `lock`, `elect`, `watch` and `lease keep-alive`, while leaders are killed and the module is swapped."""
+"""Runs etcdctl's `lock`, `elect`, `watch` and `lease keep-alive`, across failovers and swaps of the module."""
 
 import base64
 import json

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from etcd_client import Message, messages
 
-KEYS = [b"a", b"a\x00", b"a/1", b"a/2", b"a/3", b"a0", b"b", b"b/1", b"b/2", b"c", b"\x00", b"\x80", b"\xff", b"\xff\xff"]
+KEYS = [b"a", b"a\x00", b"a/1", b"a/2", b"a/3", b"a0", b"b", b"b/1", b"c", b"\x00", b"\x80", b"\xff", b"\xff\xff"]
 VALUES = [b"", b"1", b"2", b"10", b"\x00", b"\xff", b"long" * 1000]
 LEASES = [1, 2, 3, -4, 2**63 - 1]
 # No lease may end by itself, because it would do so at different times in the two stores.

@@ -8,18 +8,13 @@
 
 #![deny(unsafe_code)]
 
-/// Messages and methods of the services, generated from their .proto files.
-#[allow(missing_docs, clippy::enum_variant_names)]
-pub mod proto {
-    telegraft_guest::include_proto!("etcdserverpb");
-}
-
 mod changes;
 mod compaction;
 mod errors;
 mod key_range;
 mod leases;
 mod membership;
+pub mod proto;
 mod ranges;
 mod revisions;
 mod schema;

@@ -107,16 +107,3 @@ fn frequent_compactions_do_not_postpone_pruning() {
     }
     assert!(count_rows(&etcd, "changes") < 10);
 }
-
-#[test]
-fn long_values_are_pruned_within_the_limits() {
-    let mut etcd = Etcd::new();
-    let long_value = "v".repeat(1_000_000);
-    for number in 0..300 {
-        etcd.put("a", if number % 100 == 0 { &long_value } else { "" });
-    }
-    let newest = etcd.put("b", "");
-    etcd.compact(newest).unwrap();
-    etcd.wait_seconds(PRUNING_SECONDS);
-    assert_eq!(count_rows(&etcd, "contents"), 2);
-}

@@ -195,3 +195,18 @@ fn a_full_stream_refuses_further_watches_and_serves_the_others() {
     etcd.put(&key, "");
     assert_eq!(etcd.transcript(&mut stream).len(), created);
 }
+
+#[test]
+fn a_stream_serves_a_thousand_watches_within_the_limits() {
+    let mut etcd = Etcd::new();
+    let mut stream = etcd.watch(watch_of("k", "l", 0));
+    for _ in 0..1_000 {
+        etcd.add_watch(&mut stream, watch_of("k", "l", 0));
+    }
+    assert_eq!(
+        etcd.transcript(&mut stream)[999..],
+        ["999: created", "refused: this stream has no room for another watch"]
+    );
+    etcd.put_many("k", 30, 0);
+    assert_eq!(etcd.transcript(&mut stream).len(), 30_000);
+}
