@@ -64,7 +64,10 @@ impl Planner<'_> {
         // A host has received its share once the cluster is at rest and no further move is useful.
         let all_are_there =
             state.active_hosts().all(|host| survey.is_host_up(host.id) || state.lost_hosts.contains(&host.id));
-        let served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
+        let mut served = if is_complete && all_are_there && self.moves.is_empty() { owed } else { Vec::new() };
+        // No move goes to a host whose links are not all up yet, so the lack of moves says nothing about its share.
+        let active_hosts: Vec<NodeId> = state.active_hosts().map(|host| host.id).collect();
+        served.retain(|id| survey.is_linked(*id, &active_hosts));
         Plan { served, is_automatic: true, moves: self.moves.into_values().collect(), ..Plan::default() }
     }
 

@@ -101,6 +101,18 @@ fn a_lost_hosts_replicas_stay_in_its_zone_and_it_gets_its_share_when_it_returns(
 }
 
 #[test]
+fn a_host_whose_links_are_not_up_yet_is_still_owed_its_share() {
+    let mut state = cluster("aaaaa", &[3; 10]);
+    heal(&mut state, &[4]);
+    state.lost_hosts.clear();
+    let history = HostHistory { owed: [4].into(), ..steady(&state) };
+    let mut found = survey(&state, &[]);
+    found.missed.insert(4, MissedHosts { now: vec![1, 2, 3, 5], for_long: Vec::new() });
+    let plan = Planner::new(&state, &found).heal(&history);
+    assert!(plan.moves.is_empty() && plan.served.is_empty(), "{plan:?}");
+}
+
+#[test]
 fn without_a_free_host_only_five_voters_become_fewer() {
     let mut state = cluster("aaaaa", &[5]);
     for (down, voters) in
