@@ -344,6 +344,8 @@ async fn objects_in_a_cold_storage_class_are_no_damage_and_the_newest_backup_doe
     let keys = "interval = \"1s\"\nkept = 50\nlog_interval = \"0s\"\ncheck_interval = \"2s\"";
     let cluster = start_with_backups(1, PLACE, keys).await?;
     let old = next_backup(&cluster, &folder.join("main")).await?;
+    // The newest backup is written again under its own name, so only an older one stays cold.
+    next_backup(&cluster, &folder.join("main")).await?;
     let names = files(&folder, "").into_keys().filter_map(|file| Some(file.file_name()?.to_str()?.to_owned()));
     store.server.rules().cold_names = names.collect();
 

@@ -138,12 +138,37 @@ impl FaultyCluster {
             Ok(other_steps(&status, host, name))
         })
         .await?;
+        self.until_other_work(host, name, steps_before).await
+    }
+
+    /// Waits until a host's other controllers have made more steps than before, and a write through it succeeds.
+    async fn until_other_work(&self, host: u64, name: &str, steps_before: u64) -> Result<()> {
         until(&format!("other work while {name} is broken"), PATIENCE, async || {
             ensure!(other_steps(&self.status().await?, host, name) > steps_before, "no other controller makes steps");
             self.site.ask(host, &["machine", "limits", "--set", "value_bytes=2MiB"]).await?.json()
         })
         .await
         .map(drop)
+    }
+
+    /// Like [`Self::break_controller`], for a duty. Returns the host that has it. A duty can move at any moment, so
+    /// all hosts get the fault until one of them reports it.
+    async fn break_duty(&self, name: &str) -> Result<u64> {
+        for id in HOSTS {
+            self.site.cluster.host(id)?.simulate(&format!("controllers.{name} = '{}'", self.fault.name))?;
+        }
+        let (owner, steps_before) = until(&format!("a condition of {name}"), PATIENCE, async || {
+            let status = self.status().await?;
+            let reports = |id: &u64| messages(&status, *id, name).iter().any(|text| text.contains(self.fault.words));
+            let owner = HOSTS.into_iter().find(reports).context("no host reports it")?;
+            ensure!(controller(&status, owner, name)?["last_error"].is_string(), "no last error");
+            Ok((owner, other_steps(&status, owner, name)))
+        })
+        .await?;
+        for id in HOSTS.into_iter().filter(|id| *id != owner) {
+            self.site.cluster.host(id)?.simulate("")?;
+        }
+        self.until_other_work(owner, name, steps_before).await.map(|()| owner)
     }
 
     /// Ends the fault, and waits until the host no longer reports it as its own.
@@ -159,14 +184,14 @@ impl FaultyCluster {
         .await
     }
 
-    /// Waits until exactly one host has a duty, and is not `former_owner`. Returns that host.
-    async fn owner_of(&self, name: &str, former_owner: Option<u64>) -> Result<u64> {
-        until(&format!("an owner of {name} other than {former_owner:?}"), 2 * PATIENCE, async || {
+    /// Waits until exactly one host has a duty, and is not `former_owner`.
+    async fn until_moved(&self, name: &str, former_owner: u64) -> Result<()> {
+        until(&format!("an owner of {name} other than {former_owner}"), 2 * PATIENCE, async || {
             let status = self.status().await?;
             let is_owner = |id: &u64| controller(&status, *id, name).is_ok_and(|duty| duty["active"] == true);
             let owners: Vec<u64> = HOSTS.into_iter().filter(is_owner).collect();
-            ensure!(owners.len() == 1 && Some(owners[0]) != former_owner, "its owners are {owners:?}");
-            Ok(owners[0])
+            ensure!(owners.len() == 1 && owners[0] != former_owner, "its owners are {owners:?}");
+            Ok(())
         })
         .await
     }
@@ -194,9 +219,8 @@ async fn play(cluster: FaultyCluster, includes: impl Fn(&str) -> bool, expected:
     tokio::try_join!(play_on_host(1), play_on_host(2), play_on_host(3))?;
 
     for name in &duties {
-        let owner = cluster.owner_of(name, None).await?;
-        cluster.break_controller(owner, name).await?;
-        cluster.owner_of(name, Some(owner)).await?;
+        let owner = cluster.break_duty(name).await?;
+        cluster.until_moved(name, owner).await?;
         cluster.mend_controller(owner, name).await?;
     }
     cluster.site.cluster.passed()

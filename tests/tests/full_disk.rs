@@ -264,7 +264,9 @@ async fn a_migration_is_admitted_by_what_it_writes_on_the_fullest_replica() -> R
     let copying = module_file(&cluster, &Probe { schema: 3, init: COPY_ALL, ..PROBE })?;
     for command in [&["module", "activate", &copying][..], &["module", "activate", &copying, "--machine", "ma*"]] {
         let refused = run(&cluster, 1, command, 1).await?;
-        ensure!(format!("{}{}", refused.stdout, refused.stderr).contains("host 3 needs"), "{refused:?}");
+        let said = format!("{}{}", refused.stdout, refused.stderr);
+        // A rollout's dry run is on the machine's leader, which may be host 3.
+        ensure!(said.contains("host 3 needs") || said.contains("no room for the trial"), "{refused:?}");
     }
     // Here the dry run itself finds no room.
     cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 8 * MIB)?;

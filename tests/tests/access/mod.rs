@@ -68,14 +68,24 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         "Access/WhoAmI",
         "Monitor/Replicas",
         "Templates/List",
+        "Machines/ListAwaited",
     ];
+    // These name their machines in a list, which must not be empty.
+    let without_default = ["Machines/BeginRestore", "Machines/EndRestore"];
     for path in own
         .chain(["/kv.v1.Kv/Put", "/kv.v1.Kv/Get", "/no.Such/Method", "/grpc.reflection.v1.No/Such"].map(str::to_owned))
     {
         let stranger = if path.ends_with("WhoAmI") { Code::Ok } else { Code::Unauthenticated };
         ensure!(code_of(&closed, "", &path).await? == stranger, "{path} for a stranger");
         ensure!(code_of(&closed, "a-wrong-token", &path).await? == Code::Unauthenticated, "{path} with a wrong token");
-        let tenant = if filtered.iter().any(|one| path.ends_with(one)) { Code::Ok } else { Code::PermissionDenied };
+        let is_among = |methods: &[&str]| methods.iter().any(|one| path.ends_with(one));
+        let tenant = if is_among(&filtered) {
+            Code::Ok
+        } else if is_among(&without_default) {
+            Code::InvalidArgument
+        } else {
+            Code::PermissionDenied
+        };
         let got = code_of(&closed, &other, &path).await?;
         ensure!(got == tenant, "{path} for the admin of another machine: {got:?}");
     }
@@ -102,6 +112,7 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
     }
     let again = closed.run(1, &other, "machine create other").await?;
     ensure!(again.stderr.contains("already exists") && !again.stderr.contains("has created"), "{again:?}");
+    refused(&closed.run(1, &other, "cluster abandon-restore").await?, &["PERMISSION_DENIED"])?;
     refused(&closed.run(1, &other, "machine create other2 --from main").await?, &["PERMISSION_DENIED"])?;
     refused(&closed.run(1, &other, "machine rename other main --replace --yes").await?, &["PERMISSION_DENIED"])?;
     closed.cluster.passed()

@@ -108,6 +108,11 @@ async fn the_status_fails_until_a_restarted_voter_has_applied_what_it_missed() -
     }
     let missed = cluster.machine(leader).await?.commit_index;
     cluster.start_host(follower).await?;
+    until("the follower to hear of what it has missed", PATIENCE, async || {
+        ensure!(cluster.machine(follower).await?.commit_index >= missed);
+        Ok(())
+    })
+    .await?;
     until_status(&cluster, leader, true, "").await?;
     let applied = cluster.machine(follower).await?.applied_index;
     ensure!(applied >= missed, "the status is fine with {applied} of {missed} entries");

@@ -320,7 +320,13 @@ async fn a_leader_that_lacks_the_key_of_a_revision_leaves_it_to_another_host() -
         fs::write(&config, fs::read_to_string(&config)?.replace("old.key", "both.key"))?;
         hosts.cluster.kill(id)?;
         hosts.cluster.host_mut(id)?.start()?;
-        until("the host's return", PATIENCE, async || hosts.json(id, ADMIN, "machine list").await).await?;
+        // Host 1 would lose its majority, and so its leadership, if the next host stopped before this one is back.
+        until("the host's return", PATIENCE, async || {
+            let status: serde_json::Value = serde_json::from_str(&hosts.run(1, ADMIN, "--json status").await?.stdout)?;
+            ensure!(!status["conditions"].to_string().contains("host_unreachable"), "{}", status["conditions"]);
+            hosts.json(id, ADMIN, "machine limits --set value_bytes=2MiB").await
+        })
+        .await?;
     }
     process::set_variable("PAY_KEY", "the-key-for-payments");
     hosts.json(2, ADMIN, "deploy FOLDER").await?;
