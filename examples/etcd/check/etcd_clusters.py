@@ -106,7 +106,7 @@ class ModuleCluster(Cluster):
 
     def is_leader(self, host: int) -> bool:
         status = self.call(host, "telegraft.v1.Cluster/Status", {}, {})
-        machines = [machine for machine in status.get("machines", []) if machine.get("name") == "main"]
+        machines = [machine for machine in status.get("machines", []) if machine["machine"] == "main"]
         return any(machine.get("leaderId") == status["hostId"] for machine in machines)
 
     def initialize(self) -> None:
