@@ -34,8 +34,7 @@ pub fn write(machine: &str, method: &str, message: &impl Message, request_id: u6
         payload,
         client_id,
         request_id,
-        expires_index: 0,
-        origin: String::new(),
+        ..WriteCall::default()
     })
 }
 

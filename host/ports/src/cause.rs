@@ -136,7 +136,7 @@ pub enum BadFileUse {
     TooMany,
 }
 
-/// What is wrong with a module's use of the import `replies`.
+/// What is wrong with a module's use of the import `replies`, or with its result of a stream's step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the text says it")]
 pub enum BadReply {
@@ -154,6 +154,10 @@ pub enum BadReply {
     TooManyDetails { count: u64, bytes: u64 },
     #[error("an ErrorInfo among a failure's details must be well-formed, and must not have the domain \"telegraft\"")]
     HostsDetail,
+    #[error("the result of a stream's step is not a telegraft.v1.StreamStepResult")]
+    MalformedStep,
+    #[error("the stream's cursor has {bytes} bytes, over the limit of {max}")]
+    LongCursor { bytes: u64, max: u64 },
 }
 
 /// A detail of a module's failure: a protobuf message, as in `google.protobuf.Any`.

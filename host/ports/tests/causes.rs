@@ -231,7 +231,7 @@ fn bad_outgoing() -> [BadOutgoing; 13] {
 
 const BAD_FILE_USES: [BadFileUse; 3] = [BadFileUse::ChangeInRead, BadFileUse::LinkInWrite, BadFileUse::TooMany];
 
-const BAD_REPLIES: [BadReply; 7] = [
+const BAD_REPLIES: [BadReply; 9] = [
     BadReply::WaitOutsideRead,
     BadReply::AnswerOutsideWrite,
     BadReply::NotARead,
@@ -239,6 +239,8 @@ const BAD_REPLIES: [BadReply; 7] = [
     BadReply::UnknownCode { code: 17 },
     BadReply::TooManyDetails { count: 16, bytes: 2_048 },
     BadReply::HostsDetail,
+    BadReply::MalformedStep,
+    BadReply::LongCursor { bytes: 70_000, max: 65_536 },
 ];
 
 const BAD_OUTPUTS: [BadOutput; 5] = [

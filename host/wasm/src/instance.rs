@@ -8,7 +8,10 @@ use telegraft_ports::{
     cause::Limit,
     memory::{self, HOST, Holder, MemoryReservation, TaskKind},
 };
-use telegraft_proto::internal::{Caller, caller::Kind};
+use telegraft_proto::{
+    ON_STREAM,
+    internal::{Caller, caller::Kind},
+};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
     PoolConcurrencyLimitError, Store, Trap, WasmBacktrace,
@@ -222,6 +225,7 @@ impl GuestRequest<'_> {
         match *self {
             Self::Query { method, .. } if method.contains('/') => Deferral::ByWaiting,
             Self::Apply { method, caller, .. } if method.contains('/') && !is_by_route(caller) => Deferral::ByRead,
+            Self::Query { method: ON_STREAM, .. } | Self::Apply { method: ON_STREAM, .. } => Deferral::ByPolling,
             _ => Deferral::Forbidden,
         }
     }

@@ -1,5 +1,5 @@
 //! The WIT import `replies`. Its functions only record wishes, and this file decides what these make of the call's
-//! answer when the guest has returned.
+//! answer when the guest has returned. It also checks the results of a stream's steps.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -7,6 +7,7 @@ use telegraft_ports::{
     Cause, Code, Outcome, Rejection,
     cause::{BadReply, StatusDetail},
 };
+use telegraft_proto::v1::StreamStepResult;
 
 use crate::bindings::telegraft::machine::replies::Detail;
 
@@ -18,6 +19,8 @@ const METHOD_BYTES_MAX: usize = 256;
 const DETAILS_MAX: usize = 16;
 /// Maximum size of a failure's details together, in bytes. They travel in headers, which proxies limit.
 const DETAIL_BYTES_MAX: usize = 2 << 10;
+/// Maximum size of a stream's cursor, in bytes.
+const CURSOR_BYTES_MAX: usize = 64 << 10;
 
 /// The detail by which clients recognize the host's own failures.
 const ERROR_INFO: &str = "google.rpc.ErrorInfo";
@@ -40,6 +43,8 @@ pub(crate) enum Deferral {
     ByWaiting,
     /// It is a unary write, which may name a read.
     ByRead,
+    /// It is a step of a stream, whose result says whether to poll.
+    ByPolling,
 }
 
 /// The read whose answer the caller of a write gets.
@@ -108,6 +113,9 @@ impl ReplyWishes {
 
     /// The outcome of a call that has returned this reply.
     pub(crate) fn success(&self, reply: Bytes) -> Outcome {
+        if self.deferral == Deferral::ByPolling {
+            check_step_result(reply.clone()).map_err(Cause::BadReply)?;
+        }
         if self.waits { Err(Cause::NotYet.into()) } else { Ok(reply) }
     }
 
@@ -121,6 +129,15 @@ impl ReplyWishes {
     pub(crate) fn take_awaited_read(&mut self) -> Option<AwaitedRead> {
         self.awaited_read.take()
     }
+}
+
+/// Refuses a result that the stream's host could not use, while the step can still be undone.
+fn check_step_result(encoded: Bytes) -> Result<(), BadReply> {
+    let result = StreamStepResult::decode(encoded).map_err(|_| BadReply::MalformedStep)?;
+    if result.cursor.len() > CURSOR_BYTES_MAX {
+        return Err(BadReply::LongCursor { bytes: result.cursor.len() as u64, max: CURSOR_BYTES_MAX as u64 });
+    }
+    Ok(())
 }
 
 /// Whether a client could take this detail for the host's. One that cannot be decoded counts too, because a client's

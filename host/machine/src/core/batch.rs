@@ -59,7 +59,7 @@ pub(crate) struct Batch {
     /// back, so it never remembers one.
     pub(super) instance: Option<Guest>,
     /// The read with which the open entry's last call of the module wants to answer.
-    awaited_read: Option<AwaitedRead>,
+    pub(super) awaited_read: Option<AwaitedRead>,
     /// Modules that were completed, and are to be compiled ahead.
     pub(super) completed_modules: Vec<Digest>,
     /// Modules that were removed, and that the compiler is to forget.

@@ -451,6 +451,7 @@ impl Core {
             unsettled,
             halting,
             may_have_unneeded_states: states_left,
+            awaited_read: _,
         } = batch;
         let conn = self.open_database.database.as_deref().ok_or_else(database_lost)?.host();
         self.loaded.sessions.prune(conn, now.meta.applied)?;

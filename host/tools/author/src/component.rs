@@ -16,7 +16,8 @@ use crate::BuildError;
 const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
 /// The interfaces that a module may import.
-const IMPORTABLE_INTERFACES: [&str; 8] = ["alarms", "calls", "events", "files", "log", "settings", "store", "types"];
+const IMPORTABLE_INTERFACES: [&str; 10] =
+    ["alarms", "calls", "continuity", "events", "files", "log", "replies", "settings", "store", "types"];
 
 /// The full name of an interface in a version of the contract.
 fn interface(name: &str, version: &str) -> String {
@@ -24,8 +25,14 @@ fn interface(name: &str, version: &str) -> String {
 }
 
 /// The worlds of the contract. The first is the usual one.
-pub(crate) const WORLDS: [&str; 4] =
-    ["state-machine", "reversible-state-machine", "state-machine-with-files", "reversible-state-machine-with-files"];
+pub(crate) const WORLDS: [&str; 6] = [
+    "state-machine",
+    "reversible-state-machine",
+    "state-machine-with-files",
+    "reversible-state-machine-with-files",
+    "full-state-machine",
+    "reversible-full-state-machine",
+];
 
 /// The world of a module without files. `is_reversible` says whether the module can migrate its data back.
 pub(crate) fn world(is_reversible: bool) -> &'static str {

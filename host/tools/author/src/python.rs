@@ -63,9 +63,6 @@ const WORLD: &str = "generated/world";
 const NOTES: &str = "generated/notes";
 const FAILURE: &str = "generated/failure";
 
-/// The worlds of a module that imports `telegraft.replies` or `telegraft.continuity`.
-const FULL_WORLDS: [&str; 2] = ["full-state-machine", "reversible-full-state-machine"];
-
 /// The minor versions of glibc that wheels are built for. Their native code is removed, so any of them will do.
 const GLIBC_MINORS: RangeInclusive<u32> = 17..=42;
 
@@ -182,7 +179,7 @@ fn has_old_library(project: &Path) -> bool {
 fn needed_world(generated: &GeneratedFolder) -> Result<&'static str, BuildError> {
     let file = generated.path(WORLD);
     let world = fs::read_to_string(&file).map_err(BuildError::at(file))?;
-    let mut worlds = component::WORLDS.into_iter().chain(FULL_WORLDS);
+    let mut worlds = component::WORLDS.into_iter();
     Ok(worlds.find(|known| *known == world).unwrap_or(component::world(false)))
 }
 

@@ -102,8 +102,7 @@ impl Call {
                 payload,
                 client_id,
                 request_id,
-                expires_index: 0,
-                origin: String::new(),
+                ..WriteCall::default()
             });
         };
         let consistency = match level {

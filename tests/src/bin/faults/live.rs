@@ -178,6 +178,7 @@ async fn write(hosts: Vec<HostClient>, mut rng: Rng, stopped: watch::Receiver<bo
             request_id,
             expires_index: 0,
             origin: String::new(),
+            first_attempt_ms: 0,
         };
         let index = loop {
             match hosts[rng.usize(..hosts.len())].request(call.clone(), ATTEMPT).await.and_then(decoded::<Done>) {

@@ -13,10 +13,11 @@ use http_body::Frame;
 use prost::Message as _;
 use telegraft_directory::Permission;
 use telegraft_machine::{LiveDigest, Read};
+use telegraft_ports::Outcome;
 use telegraft_proto::{
     ON_STREAM,
     internal::Caller,
-    v1::{StreamStep, stream_step::Kind},
+    v1::{StreamStep, StreamStepResult, stream_step::Kind},
 };
 use telegraft_raft::Index;
 use telegraft_server_access::who::Who;
@@ -27,12 +28,12 @@ use telegraft_server_base::{
 use telegraft_server_cluster::machines::{
     Machines,
     resolved::ResolvedMachine,
-    stream_steps::{StepCall, StepSession, decode_result, module_defect},
+    stream_steps::{StepCall, StepSession},
 };
 use telegraft_server_events::subscriptions::{Subscriptions, live::LiveStream};
 use telegraft_server_transport::listen::ShutdownReceiver;
 use telegraft_wasm::Method;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::{
     codec::{
@@ -69,7 +70,7 @@ enum StreamEvent {
     /// Run a step for a message, or for the end of the client's messages.
     Step(Kind, Bytes),
     /// A poll has a new result, in the state at this index.
-    Polled(Index, Bytes),
+    Polled(Index, Outcome),
     /// A poll has nothing new.
     Unchanged,
 }
@@ -163,6 +164,13 @@ fn stream_ended(cause: Cause, why: &str) -> Refusal {
     Refusal::new(cause, format!("the stream ends because {why}: call it again, at any host"))
 }
 
+/// The refusal that ends a stream whose module has not sent exactly one reply, although its method has one. The steps
+/// so far stay applied.
+fn wrong_reply_count(what: &str) -> Refusal {
+    let message = format!("the module has sent {what}, but its method has exactly one reply");
+    Refusal::new(Cause::Rejected(Code::Internal), message).with_applied(AppliedStatus::Unknown)
+}
+
 /// The frame that ends a stream.
 fn trailers(status: &Status) -> Frame<Bytes> {
     let mut trailers = HeaderMap::new();
@@ -201,7 +209,11 @@ impl ModuleStream {
         while !self.is_finished && (self.requests.is_some() || self.poll.is_some()) {
             let (index, result) = match self.next_event().await? {
                 StreamEvent::Step(kind, message) => Box::pin(self.run_step(kind, message)).await?,
-                StreamEvent::Polled(index, result) => (index, result),
+                StreamEvent::Polled(index, outcome) => {
+                    // Another module may have answered the poll.
+                    Box::pin(self.terms.prepare_step()).await?;
+                    (index, outcome.map_err(Refusal::rejected)?)
+                }
                 StreamEvent::Unchanged => continue,
             };
             let messages = self.take_result(index, result)?;
@@ -210,7 +222,7 @@ impl ModuleStream {
             }
         }
         if !self.has_replied && !self.terms.method.streams_replies {
-            return Err(module_defect("has ended the stream without its reply").into());
+            return Err(wrong_reply_count("no message").into());
         }
         Ok(None)
     }
@@ -280,12 +292,12 @@ impl ModuleStream {
 
     /// Does what the result of a step says, and returns its messages as frames.
     fn take_result(&mut self, index: Index, encoded: Bytes) -> Result<Bytes, Refusal> {
-        let result = decode_result(encoded)?;
+        let result = StreamStepResult::decode(encoded).map_err(|error| Refusal::undecodable("the module's", error))?;
         self.index = self.index.max(index);
         self.is_finished = result.finishes;
         if !self.terms.method.streams_replies && !result.messages.is_empty() {
             if result.messages.len() > 1 {
-                return Err(module_defect("has sent several replies, but its method has only one"));
+                return Err(wrong_reply_count("several messages"));
             }
             self.has_replied = true;
             self.is_finished = true;
@@ -294,7 +306,8 @@ impl ModuleStream {
         if result.cursor != self.cursor {
             self.cursor_charge.shrink(self.cursor.len() as u64);
             self.cursor_charge.grow(result.cursor.len() as u64)?;
-            self.cursor = result.cursor;
+            // A slice would keep the step's messages in memory for as long as the stream waits.
+            self.cursor = Bytes::copy_from_slice(&result.cursor);
             poll = Poll { is_due: poll.is_due, ..Poll::default() };
         }
         self.poll = result.polls.then_some(poll);
@@ -312,6 +325,6 @@ impl Poll {
         self.is_due = false;
         let Some((_, digest, outcome)) = results.update.results.pop() else { return Ok(StreamEvent::Unchanged) };
         self.last_result = Some(digest);
-        Ok(StreamEvent::Polled(results.update.index, outcome.map_err(Refusal::rejected)?))
+        Ok(StreamEvent::Polled(results.update.index, outcome))
     }
 }

@@ -6,20 +6,13 @@ use prost::Message as _;
 use telegraft_proto::{
     ON_STREAM,
     internal::{Call, Caller, Command, command::Body},
-    v1::{Consistency, StreamStep, StreamStepResult},
+    v1::{Consistency, StreamStep},
 };
 use telegraft_raft::Index;
-use telegraft_server_base::{
-    admission::memory::ConnectionClass,
-    refusal::{Cause, Refusal},
-};
+use telegraft_server_base::{admission::memory::ConnectionClass, refusal::Refusal};
 use telegraft_server_replica::routing::reads::ModuleRead;
-use tonic::Code;
 
 use super::{calls::check_form, resolved::ResolvedMachine};
-
-/// Maximum size of a stream's cursor, in bytes.
-const CURSOR_BYTES_MAX: usize = 64 << 10;
 
 /// One step, and who asks for it.
 pub struct StepCall {
@@ -81,26 +74,4 @@ impl ResolvedMachine {
     fn encode_step(&self, step: &StreamStep) -> Result<Bytes, Refusal> {
         check_form(&self.host, &step.method, step.encoded_len()).map(|()| step.encode_to_vec().into())
     }
-}
-
-/// Decodes the module's result of a step.
-///
-/// # Errors
-///
-/// Fails with [`module_defect`] if it is malformed.
-pub fn decode_result(encoded: Bytes) -> Result<StreamStepResult, Refusal> {
-    let mut result = StreamStepResult::decode(encoded)
-        .map_err(|error| module_defect("has answered a step of the stream with a malformed result").caused_by(error))?;
-    if result.cursor.len() > CURSOR_BYTES_MAX {
-        let bytes = result.cursor.len();
-        return Err(module_defect(&format!("has set a cursor of {bytes} bytes, over the limit of {CURSOR_BYTES_MAX}")));
-    }
-    // A slice would keep the step's messages in memory for as long as the stream waits.
-    result.cursor = Bytes::copy_from_slice(&result.cursor);
-    Ok(result)
-}
-
-/// The refusal that ends a stream whose module has broken a rule. `what` completes "the module …".
-pub fn module_defect(what: &str) -> Refusal {
-    Refusal::new(Cause::Rejected(Code::Internal), format!("the module {what}")).with_cause_name("BAD_REPLY")
 }

@@ -132,6 +132,7 @@ fn describe(body: &Body) -> (&'static str, String) {
         Body::SetEngine(set) => ("engine", set.engine.clone()),
         Body::EndReuse(end) => ("end-of-reuse", format!("because of entry {}", end.index)),
         Body::Checkpoint(_) => ("checkpoint", String::new()),
+        Body::ResumeService(resume) => ("resumption", format!("after entry {}", resume.interrupted_at)),
         Body::DigestReport(report) => {
             ("digest", format!("host {} has {} at {}", report.host_id, short(&report.digest), report.index))
         }
