@@ -29,8 +29,9 @@ fn claim(worker: &str) -> ClaimRequest {
     ClaimRequest { worker: worker.to_owned(), lease_ms: LONG_LEASE_MS }
 }
 
-fn read(method: &str, request: &impl Message) -> Call {
-    Call::Read(ReadCall { method: method.to_owned(), payload: request.encode_to_vec().into(), ..ReadCall::default() })
+fn read(machine: &str, method: &str, request: &impl Message) -> Call {
+    let payload = request.encode_to_vec().into();
+    Call::Read(ReadCall { machine: machine.to_owned(), method: method.to_owned(), payload, ..ReadCall::default() })
 }
 
 /// Waits until host 1 has so many different live reads. A call that waits is one.
@@ -154,7 +155,7 @@ async fn a_waiting_call_ends_at_its_deadline_and_its_retry_gets_the_job() -> Res
     until_live_reads(&cluster, 1).await?;
     first_attempt.abort();
 
-    for (call, is_write) in [(write.clone(), true), (read("queue.v1.Queue/Claimed", &worker), false)] {
+    for (call, is_write) in [(write.clone(), true), (read("main", "queue.v1.Queue/Claimed", &worker), false)] {
         let started_at = Instant::now();
         calls.send(call, DEADLINE);
         let (_, answer) = calls.reply().await?.context("the stream has ended")?;
@@ -172,20 +173,28 @@ async fn a_waiting_call_ends_at_its_deadline_and_its_retry_gets_the_job() -> Res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_calls_do_not_block_their_stream_of_calls() -> Result<()> {
-    // A host reads no further calls from a stream in which 1,024 are running.
-    const WAITING_CALLS: u64 = 1_100;
-    let cluster = start(plan(1), QUEUE).await?;
-    let caller = Caller::new(cluster.client(1)?, "main");
+    // Only one of the two hosts has a replica, and the other forwards the calls.
+    let cluster = start_with_solo(plan(2), QUEUE).await?;
+    for host in cluster.ids() {
+        check_waiting_calls_in_a_stream(&cluster, host).await.with_context(|| format!("through host {host}"))?;
+    }
+    cluster.passed()
+}
+
+async fn check_waiting_calls_in_a_stream(cluster: &Cluster, host: u64) -> Result<()> {
+    // A host reads no further calls from a stream in which 128 reads are running.
+    const WAITING_CALLS: u64 = 300;
+    let caller = Caller::new(cluster.client(host)?, "solo");
     caller.lock("door", "ada").await?;
     let waiter = caller.begin_lock("door", "grace");
     caller.until_waiting("door", 1).await?;
 
-    let mut calls = CallStream::open(cluster.client(1)?).await?;
+    let mut calls = CallStream::open(cluster.client(host)?).await?;
     for _ in 0..WAITING_CALLS {
-        calls.send(read("queue.v1.Queue/Granted", &ticket("door", "grace")), stretched(PATIENCE));
+        calls.send(read("solo", "queue.v1.Queue/Granted", &ticket("door", "grace")), stretched(PATIENCE));
     }
-    calls.call(read("queue.v1.Queue/Holder", &HolderRequest { lock: "door".to_owned() })).await??;
-    calls.send(stream::write("main", "queue.v1.Queue/Unlock", &ticket("door", "ada"), 1), PATIENCE);
+    calls.call(read("solo", "queue.v1.Queue/Holder", &HolderRequest { lock: "door".to_owned() })).await??;
+    calls.send(stream::write("solo", "queue.v1.Queue/Unlock", &ticket("door", "ada"), host), PATIENCE);
 
     let replies = calls.finish().await?;
     let grant = outcome(waiter).await??.into_inner();
@@ -193,5 +202,5 @@ async fn waiting_calls_do_not_block_their_stream_of_calls() -> Result<()> {
         let reply = replies.get(&id).with_context(|| format!("call {id} has no reply"))?;
         ensure!(Grant::decode(reply.payload.clone())? == grant, "call {id}: {reply:?}");
     }
-    cluster.passed()
+    caller.unlock("door", "grace").await.map(drop)
 }

@@ -225,7 +225,11 @@ async fn a_revoked_caller_gets_no_answer_and_its_streams_apply_nothing() -> Resu
     let mut calls = OpenCalls::open(anonymous.with("authorization", format!("Bearer {token}"))).await?;
     work_and_follow(std::slice::from_mut(&mut calls)).await?;
 
+    let failing_waiter = anonymous.with("authorization", format!("Bearer {token}")).begin_lock(&anonymous.name, "alan");
+    admin.until_waiting(&anonymous.name, 2).await?;
+
     closed.json(1, ADMIN, "token revoke grace").await?;
+    admin.unlock(&anonymous.name, "alan").await?;
     // The host may have ended these streams already. Their statuses show that.
     let _ = calls.tickets.send(ticket(&anonymous.name, HOLDER));
     let _ = calls.new_jobs.send(NewJob::default());
@@ -234,7 +238,27 @@ async fn a_revoked_caller_gets_no_answer_and_its_streams_apply_nothing() -> Resu
     failure(outcome(calls.waiter).await?, Code::Unauthenticated).context("the waiting call")?;
     failure(next_item(&mut calls.completed_jobs).await?, Code::Unauthenticated).context("Follow")?;
     failure(next_item(&mut calls.leases).await?, Code::Unauthenticated).context("KeepAlive")?;
-    failure(outcome(calls.enqueued).await?, Code::Unauthenticated).context("EnqueueMany")?;
+    let refusal = failure(outcome(calls.enqueued).await?, Code::Unauthenticated).context("EnqueueMany")?;
+    ensure!(refusal["applied"] == "unknown", "its first job was applied: {refusal:?}");
+    let refusal = failure(outcome(failing_waiter).await?, Code::Unauthenticated).context("a wait that fails")?;
+    ensure!(refusal["applied"] == "unknown", "{refusal:?}");
     ensure!(admin.enqueue().await?.id == 2, "the revoked caller has added a job");
     closed.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_that_fails_after_a_write_does_not_claim_to_have_had_no_effect() -> Result<()> {
+    let cluster = start(plan(1), QUEUE).await?;
+    let caller = Caller::new(cluster.client(1)?, "main");
+    caller.lock("door", HOLDER).await?;
+    for (owners, applied) in [(&["nobody"][..], "no"), (&[HOLDER, "nobody"], "unknown")] {
+        let tickets: Vec<_> = owners.iter().map(|owner| ticket("door", owner)).collect();
+        let mut leases = caller.queue().keep_alive(tokio_stream::iter(tickets)).await?.into_inner();
+        for _ in 1..owners.len() {
+            next_message(&mut leases).await?;
+        }
+        let refusal = failure(next_item(&mut leases).await?, Code::NotFound)?;
+        ensure!(refusal["applied"] == applied, "{owners:?}: {refusal:?}");
+    }
+    cluster.passed()
 }

@@ -15,7 +15,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::caller::{Caller, MACHINES, callers, now_us, outcome, plan, start, start_with_solo};
+use super::caller::{Caller, MACHINES, callers, now_us, outcome, plan, start, start_with_solo, ticket};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_read_of_an_idle_machine_has_the_present_time() -> Result<()> {
@@ -103,5 +103,23 @@ async fn the_generation_grows_with_each_restore_rename_and_recovery() -> Result<
     telegraft(&["--json", "cluster", "recover", "--config", &config, "--yes"]).await?.json()?;
     cluster.start_host(1).await?;
     next_grant(&caller, "recovered", grant).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rehearsal_ends_leases_as_the_log_did() -> Result<()> {
+    let cluster = start(plan(1), QUEUE).await?;
+    let caller = Caller::new(cluster.client(1)?, "main");
+    let short = LockRequest { lock: "door".to_owned(), owner: "ada".to_owned(), lease_ms: 300 };
+    caller.queue().lock(short).await?;
+    // This answers when the first lease has ended, and the stream of renewals then finds no ticket for it.
+    caller.lock("door", "grace").await?;
+    let mut leases = caller.queue().keep_alive(tokio_stream::iter([ticket("door", "ada")])).await?.into_inner();
+    ensure!(leases.message().await.is_err());
+
+    let file = cluster.folder()?.join("queue.wasm");
+    std::fs::write(&file, QUEUE)?;
+    let rehearsal = at(cluster.client(1)?, &["--json", "module", "rehearse", &file.to_string_lossy()]).await?.json()?;
+    ensure!(rehearsal["commands"] == 3 && rehearsal["differing"] == 0, "{rehearsal}");
     cluster.passed()
 }

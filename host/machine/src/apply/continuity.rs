@@ -12,7 +12,7 @@ use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{Command, ResumeService, command::Body};
 use telegraft_sqlite::Continuity;
 
-use super::entry::replaces_the_data;
+use super::{entry::replaces_the_data, machine::SqliteMachine};
 use crate::{
     core::{Core, batch::Batch},
     state::{
@@ -96,6 +96,18 @@ impl Core {
         }
         write(self.conn()?, record)?;
         batch.set_continuity(record);
+        Ok(())
+    }
+}
+
+impl SqliteMachine {
+    /// Makes a rehearsal's candidate forget that its activation has interrupted the service, which the replayed log will
+    /// never resume. `original` is the machine that it is compared with. No transaction may be open.
+    pub(crate) fn continue_service_of(&mut self, original: &Self) -> Result<(), MachineFault> {
+        let Some(own) = self.core.committed().continuity else { return Ok(()) };
+        let record = original.core.committed().continuity.unwrap_or(Continuity { resumed_us: Some(0), ..own });
+        write(self.core.conn()?, record)?;
+        self.core.replace_continuity(record);
         Ok(())
     }
 }

@@ -128,6 +128,11 @@ impl Batch {
         self.awaited_read = read;
     }
 
+    /// The read with which the entry's last call wants to answer.
+    pub(crate) fn awaited_read(&self) -> Option<&AwaitedRead> {
+        self.awaited_read.as_ref()
+    }
+
     /// Takes the read with which the entry wants to answer.
     pub(crate) fn take_awaited_read(&mut self) -> Option<AwaitedRead> {
         self.awaited_read.take()

@@ -315,6 +315,11 @@ impl Core {
         self.loaded.committed.meta.applied = to;
     }
 
+    /// Replaces the record of the breaks in service, in memory only. For trials.
+    pub(crate) fn replace_continuity(&mut self, record: telegraft_sqlite::Continuity) {
+        self.loaded.committed.continuity = Some(record);
+    }
+
     /// Publishes which modules the machine has, and the newest entry that removed some.
     pub(crate) fn publish_modules(&self, modules: Vec<Digest>) -> Result<(), MachineFault> {
         self.published.set_modules(modules, ModuleNeeds::read(self.conn()?)?);

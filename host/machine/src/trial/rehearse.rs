@@ -239,6 +239,7 @@ impl Trial<'_> {
                 continue;
             }
             candidate::rewind_applied_index(&mut new, base);
+            new.continue_service_of(&old)?;
             // Reopen the old side, so that both begin as newly opened machines.
             let copy = Arc::clone(old.core().keeper());
             drop(old);

@@ -6,7 +6,7 @@ use prost::Message;
 use telegraft_ports::{Cause, Code, Machine, Outcome, Rejection};
 use telegraft_proto::{
     ON_ALARM, ON_RESULT,
-    internal::{Call, Delivery, command::Body},
+    internal::{Call, Command, Delivery, command::Body},
     v1::RolledBack,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
@@ -76,6 +76,7 @@ impl ReplayCost {
     fn add(&mut self, outcome: &Outcome, cost: &Cost) {
         match outcome {
             Ok(_) => self.replies += 1,
+            Err(rejection) if rejection.cause.defers_answer() => self.replies += 1,
             Err(rejection) => {
                 self.rejections += 1;
                 self.traps += u64::from(is_trap(rejection));
@@ -184,7 +185,7 @@ impl SideBySide {
         Ok(switch)
     }
 
-    /// The entry as the new side applies it: empty, at the same index, if it would have another meaning there. This
+    /// The entry as the new side applies it: without effect, at the same index, if it would have another meaning there. This
     /// concerns uploads, removals, changes of the module, and checkpoints with their reports.
     fn entry_for_candidate(&mut self, entry: &Entry, body: &Option<Body>) -> Entry {
         let applies_on_both_sides = match body {
@@ -198,6 +199,7 @@ impl SideBySide {
                 | Body::Release(_)
                 | Body::SetLimits(_)
                 | Body::EndReuse(_)
+                | Body::ResumeService(_)
                 | Body::Seal(_),
             ) => true,
             Some(other) => other.is_of_data(),
@@ -206,8 +208,12 @@ impl SideBySide {
         if applies_on_both_sides {
             return entry.clone();
         }
-        self.left_out += u64::from(entry.kind == EntryKind::Normal && !entry.data.is_empty());
-        Entry { data: Bytes::new(), ..entry.clone() }
+        if entry.kind != EntryKind::Normal || entry.data.is_empty() {
+            return entry.clone();
+        }
+        self.left_out += 1;
+        // An entry without data would count as an election. A command without a body does nothing.
+        Entry { data: Command { time_us: 1, ..Command::default() }.encode_to_vec().into(), ..entry.clone() }
     }
 }
 

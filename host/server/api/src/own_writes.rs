@@ -14,10 +14,15 @@ use crate::codec::metadata::{INDEX, index_and_origin};
 /// Metadata of a relayed call: the newest write of the client's connection, as `INDEX@ORIGIN`.
 const WRITTEN: &str = "telegraft-forwarded-written";
 
-/// Records the reply to a write. A connection from another host carries the writes of many clients, so it has no own.
+/// Records the reply to a write.
 pub fn record(account: &Account, reply: &CallReply) {
+    record_index(account, &reply.origin, reply.index);
+}
+
+/// Records the index of a write. A connection from another host carries the writes of many clients, so it has no own.
+pub fn record_index(account: &Account, origin: &str, index: u64) {
     if !account.is_peer() {
-        account.own_writes().record(&reply.origin, reply.index);
+        account.own_writes().record(origin, index);
     }
 }
 

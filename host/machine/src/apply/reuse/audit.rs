@@ -82,6 +82,12 @@ fn is_audited(index: Index, activated: Index) -> bool {
     hash * entries_since < FULLY_AUDITED_ENTRIES << 32
 }
 
+/// What an audit compares of a run that has succeeded with `reply`. If the run has named a read, that is its outcome.
+fn compared_outcome(batch: &Batch, reply: Bytes) -> Outcome {
+    let Some(read) = batch.awaited_read() else { return Ok(reply) };
+    Err(Cause::AnsweredByRead { method: read.method.clone(), request: read.request.clone() }.into())
+}
+
 impl SqliteMachine {
     /// Whether the entry's call may use the kept instance.
     pub(crate) fn may_reuse(&self, batch: &Batch, index: Index) -> bool {
@@ -117,7 +123,7 @@ impl SqliteMachine {
             Err(CallAbort::Fault(fault)) => return Err(fault),
             Err(CallAbort::Again) => None,
             Err(CallAbort::Rejected(rejection)) => Some(Err(rejection)),
-            Ok(reply) => Some(Ok(reply)),
+            Ok(reply) => Some(compared_outcome(batch, reply)),
         };
         let digest = outcome.as_ref().map(|outcome| self.effects_so_far(outcome)).transpose()?;
         if self.core.undo_savepoint()? {
@@ -161,7 +167,7 @@ impl SqliteMachine {
             return Ok(());
         };
         let current = match result {
-            Ok(reply) => self.effects_so_far(&Ok(reply.clone()))?,
+            Ok(reply) => self.effects_so_far(&compared_outcome(batch, reply.clone()))?,
             Err(CallAbort::Rejected(rejection)) => self.effects_so_far(&Err(rejection.clone()))?,
             Err(CallAbort::Fault(_) | CallAbort::Again) => return Ok(()),
         };

@@ -11,12 +11,13 @@ use telegraft_server_cluster::machines::Machines;
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::calling::identity::has_host_identity;
 use telegraft_server_transport::listen::ShutdownReceiver;
+use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     first_write::{self, UnresolvedWrite},
     stream::{self, Replies, StreamContext},
-    unary::{self, Answer, CallTerms},
+    unary::{self, CallTerms},
 };
 use crate::{
     checks::{
@@ -38,14 +39,6 @@ pub struct ClientService {
     pub stopped: ShutdownReceiver,
 }
 
-impl ClientService {
-    /// The response with a call's reply, as soon as there is one.
-    async fn respond(&self, answer: Answer) -> Result<Response<CallReply>, Status> {
-        let has_waited = answer.is_waiting();
-        Ok(metadata::mark_waited(Response::new(answer.into_reply(&self.subscriptions).await?), has_waited))
-    }
-}
-
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
@@ -65,7 +58,7 @@ impl Telegraft for ClientService {
                 Box::pin(first_write::write(&self.machines, write)).await?
             }
         };
-        let mut response = self.respond(answer).await?;
+        let mut response = answer.finish(&self.subscriptions).await.into_response(Response::new)?;
         own_writes::record(&account, response.get_ref());
         if is_forwarded {
             // The relaying host does not decode the reply, and needs the index for its client's next read.
@@ -86,7 +79,7 @@ impl Telegraft for ClientService {
         own_writes::require(&mut call, written);
         let terms = CallTerms { caller, timeout: timeout(headers.as_ref()), connection_class };
         drop((headers, extensions));
-        self.respond(unary::read(machine, call, terms).await?).await
+        unary::read(machine, call, terms).await?.finish(&self.subscriptions).await.into_response(Response::new)
     }
 
     async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
@@ -123,6 +116,7 @@ impl Telegraft for ClientService {
             metadata_machine,
             renewal,
             memory,
+            waiting_seats: Semaphore::new(stream::WAITING_MAX),
         };
         Ok(Response::new(stream::serve(context, request.into_inner(), self.stopped.clone())))
     }

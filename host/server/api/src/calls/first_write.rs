@@ -1,7 +1,10 @@
 //! Handles a write whose machine was not found. If a template covers the machine's name, the write is a *first write*:
 //! the machine is created, and the write goes to a host that has it. Any other such write is refused.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use telegraft_directory::{Permission, has_replica};
 use telegraft_proto::{
@@ -47,7 +50,7 @@ pub fn may_create_machine(machines: &Machines, name: &str) -> bool {
 }
 
 /// Applies a first write, and creates its machine unless that exists by now. Any other write fails with its `refusal`.
-pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<Answer, Status> {
+pub async fn write(machines: &Arc<Machines>, write: UnresolvedWrite) -> Result<Answer, Status> {
     let UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class } = write;
     let host = &machines.host;
     let name = &call.machine;
@@ -68,7 +71,7 @@ pub async fn write(machines: &Machines, write: UnresolvedWrite) -> Result<Answer
         && let Some(peer) = machines.forwarding.forwarding_target_for_write(name, false)
     {
         let call = stream_call::Call::Write(call);
-        return forward(machines, peer, who, connection_class, call, timeout.and(time_left())).await.map(Answer::Reply);
+        return Ok(forward(machines.clone(), peer, who, connection_class, call, timeout.and(time_left())));
     }
     let machine = loop {
         match machines.resolver.resolve_for_calls(name).await {

@@ -13,25 +13,29 @@ use telegraft_server_cluster::machines::{
     failover::{Attempt, Effect},
 };
 use telegraft_server_member::peers::peer::PeerState;
-use tonic::{Request, Status};
+use tonic::{Request, Response, Status};
 
+use super::unary::{Answer, FinalAnswer};
 use crate::relay::{outgoing, shared_stream};
 
 /// Forwards a call to the host `first`, and to other replicas of its machine if that fails.
-pub async fn forward(
-    machines: &Machines,
+pub fn forward(
+    machines: Arc<Machines>,
     first: Arc<PeerState>,
     who: Who,
     connection_class: ConnectionClass,
     call: Call,
     timeout: Option<Duration>,
-) -> Result<CallReply, Status> {
-    let (name, effect) = match &call {
-        Call::Write(write) => (&write.machine, Effect::Change),
-        Call::Read(read) => (&read.machine, Effect::Read),
-    };
-    let send = |attempt: Attempt| send_once(machines, attempt, who.clone(), connection_class, call.clone()).boxed();
-    machines.forwarding.failover(name, effect, timeout).run(first, send).await
+) -> Answer {
+    Answer::Forwarded(Box::pin(async move {
+        let (name, effect) = match &call {
+            Call::Write(write) => (&write.machine, Effect::Change),
+            Call::Read(read) => (&read.machine, Effect::Read),
+        };
+        let send =
+            |attempt: Attempt| send_once(&machines, attempt, who.clone(), connection_class, call.clone()).boxed();
+        FinalAnswer::from_response(machines.forwarding.failover(name, effect, timeout).run(first, send).await)
+    }))
 }
 
 /// Makes one attempt at one host. A write tries the stream that relayed writes share, before it gets a gRPC call of its
@@ -42,12 +46,12 @@ async fn send_once(
     who: Who,
     connection_class: ConnectionClass,
     call: Call,
-) -> Result<CallReply, Status> {
+) -> Result<Response<CallReply>, Status> {
     let Attempt { peer, timeout, .. } = attempt;
     if let Call::Write(write) = &call
         && let Some(answer) = shared_stream::write(machines, &peer, &who, connection_class, write, timeout).await
     {
-        return Ok(answer?);
+        return Ok(Response::new(answer?));
     }
     let host = machines.host.clone();
     let mut request = Request::new(());
@@ -63,9 +67,8 @@ async fn send_once(
         async move { Ok::<_, Infallible>(outgoing::send(request.map(Body::new), &peer, &host).await) }
     });
     let mut client = TelegraftClient::new(relay).max_decoding_message_size(usize::MAX);
-    let reply = match call {
+    match call {
         Call::Write(write) => client.client_request(request.map(|()| write)).await,
         Call::Read(read) => client.client_query(request.map(|()| read)).await,
-    };
-    Ok(reply?.into_inner())
+    }
 }

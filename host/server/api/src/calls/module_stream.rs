@@ -4,7 +4,10 @@
 //! The stream has no task. The transport polls the response's body only while the client reads, and only then do steps
 //! run. So a slow client holds one step's messages and the cursor, and nothing queues up.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
@@ -31,18 +34,25 @@ use telegraft_server_cluster::machines::{
     stream_steps::{StepCall, StepSession},
 };
 use telegraft_server_events::subscriptions::{Subscriptions, live::LiveStream};
+use telegraft_server_member::calling::refusals;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use telegraft_wasm::Method;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Response, Status, metadata::MetadataValue};
 
 use crate::{
     codec::{
         frames::{PLAIN, put_frame},
-        metadata::POSITION_METADATA,
+        metadata::{POSITION_METADATA, STREAM_WRITES},
     },
     events::subscriptions::SubscriptionBody,
+    own_writes,
     request::oversize,
 };
+
+/// Number of silent polls after which each further one comes after a pause. A client that reads nothing does not hold
+/// them back, so a module whose cursor never rests would keep a thread busy.
+const SILENT_POLLS_MAX: u32 = 1_000;
+const SILENT_POLL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The client's messages.
 pub type Requests = stream::BoxStream<'static, Result<Bytes, Status>>;
@@ -100,6 +110,10 @@ struct ModuleStream {
     index: Index,
     is_finished: bool,
     has_replied: bool,
+    /// Whether a step has been applied as a write.
+    has_written: bool,
+    /// Number of polls in a row that have moved the cursor, but have seen no new entry and sent nothing.
+    silent_polls: u32,
 }
 
 /// The response to a stream, which has the form of a subscription's, so that `events::delivery` treats it like one.
@@ -111,6 +125,7 @@ pub fn respond(
     charge: Charge,
     stopped: ShutdownReceiver,
 ) -> Response<Bytes> {
+    let writes = !terms.method.query;
     let module_stream = ModuleStream {
         terms,
         requests: Some(requests),
@@ -121,11 +136,12 @@ pub fn respond(
         index: min_index,
         is_finished: false,
         has_replied: false,
+        has_written: false,
+        silent_polls: 0,
     };
-    let next = |state: Option<(ModuleStream, ShutdownReceiver)>| async move {
+    let next = move |state: Option<(ModuleStream, ShutdownReceiver)>| async move {
         let (mut module_stream, mut stopped) = state?;
         let deadline = module_stream.terms.deadline;
-        let writes = !module_stream.terms.method.query;
         let messages = tokio::select! {
             biased;
             refusal = until_interrupted(&mut stopped, deadline) => {
@@ -136,11 +152,18 @@ pub fn respond(
         Some(match messages {
             Ok(Some(messages)) => (Frame::data(messages), Some((module_stream, stopped))),
             Ok(None) => (trailers(&Status::ok("")), None),
+            // What a failure says about its own step does not hold for the earlier ones.
+            Err(status) if module_stream.has_written => {
+                (trailers(&refusals::from_status(&status).with_applied(AppliedStatus::Unknown).into()), None)
+            }
             Err(status) => (trailers(&status), None),
         })
     };
     let mut response = Response::new(Bytes::new());
     response.metadata_mut().insert(POSITION_METADATA, min_index.into());
+    if writes {
+        response.metadata_mut().insert(STREAM_WRITES, MetadataValue::from_static("1"));
+    }
     response.extensions_mut().insert(SubscriptionBody::new(stream::unfold(Some((module_stream, stopped)), next)));
     response
 }
@@ -216,8 +239,10 @@ impl ModuleStream {
                 }
                 StreamEvent::Unchanged => continue,
             };
+            self.silent_polls = if index > self.index { 0 } else { self.silent_polls.saturating_add(1) };
             let messages = self.take_result(index, result)?;
             if !messages.is_empty() {
+                self.silent_polls = 0;
                 return Ok(Some(messages));
             }
         }
@@ -230,6 +255,9 @@ impl ModuleStream {
     /// Waits for the client's next message, or for a result of the poll.
     async fn next_event(&mut self) -> Result<StreamEvent, Status> {
         if self.poll.as_ref().is_some_and(|poll| poll.live.is_none()) {
+            if self.silent_polls > SILENT_POLLS_MAX {
+                tokio::time::sleep(SILENT_POLL_PAUSE).await;
+            }
             Box::pin(self.begin_poll()).await?;
         }
         let Self { requests, poll, .. } = self;
@@ -271,6 +299,7 @@ impl ModuleStream {
 
     /// Runs the step for a message of the client, or for the end of its messages.
     async fn run_step(&mut self, kind: Kind, message: Bytes) -> Result<(Index, Bytes), Refusal> {
+        self.silent_polls = 0;
         // A result that the live read has found meanwhile would be older than this step.
         if let Some(poll) = &mut self.poll {
             poll.live = None;
@@ -280,10 +309,12 @@ impl ModuleStream {
         let connection_class = self.cursor_charge.account().connection_class();
         let call = StepCall { step: self.step(kind, message), caller, connection_class };
         if self.terms.method.query {
-            machine.read_step(call, self.index).await
-        } else {
-            machine.write_step(call, &mut self.session).await
+            return machine.read_step(call, self.index).await;
         }
+        let (index, result) = machine.write_step(call, &mut self.session).await?;
+        self.has_written = true;
+        own_writes::record_index(self.cursor_charge.account(), &self.terms.origin, index);
+        Ok((index, result))
     }
 
     fn step(&self, kind: Kind, message: Bytes) -> StreamStep {

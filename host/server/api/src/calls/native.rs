@@ -37,8 +37,8 @@ use crate::{
         self,
         compression::{Compression, GRPC_ENCODING, compress_replies},
         metadata::{
-            POSITION_METADATA, ReadConsistency, add_to_read, consistency, mark_waited, refuse_write_options, response,
-            text, write_call,
+            POSITION_METADATA, ReadConsistency, add_to_read, consistency, refuse_write_options, response, text,
+            write_call,
         },
     },
     events::subscriptions::{MessageForm, respond},
@@ -232,12 +232,11 @@ impl NativeService {
     /// The response with a call's reply, as soon as there is one. `writer` is the connection's account if the call is
     /// a write.
     async fn respond(&self, answer: Answer, writer: Option<&Account>) -> Result<Response<Bytes>, Status> {
-        let has_waited = answer.is_waiting();
-        let reply = answer.into_reply(&self.subscriptions).await?;
-        if let Some(account) = writer {
-            own_writes::record(account, &reply);
+        let answer = answer.finish(&self.subscriptions).await;
+        if let (Some(account), Ok(reply)) = (writer, &answer.result) {
+            own_writes::record(account, reply);
         }
-        Ok(mark_waited(response(reply), has_waited))
+        answer.into_response(response)
     }
 
     /// Answers a call whose machine was not found, with the `refusal` unless it is a first write.
@@ -249,7 +248,7 @@ impl NativeService {
         refusal: Refusal,
         connection_class: ConnectionClass,
     ) -> Result<Answer, Status> {
-        let machines = &*self.machines;
+        let machines = &self.machines;
         let template = if may_create_machine(machines, &machine) {
             machines.first_writes.template_module(&machine).await?
         } else {

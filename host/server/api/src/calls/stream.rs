@@ -20,6 +20,7 @@ use futures::{
 use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_directory::Permission;
+use telegraft_proto::internal::Caller;
 use telegraft_proto::v1::{
     CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
 };
@@ -34,7 +35,7 @@ use telegraft_server_cluster::machines::Machines;
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{
-    sync::mpsc,
+    sync::{Semaphore, mpsc},
     task::{JoinSet, coop::unconstrained, yield_now},
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -43,7 +44,7 @@ use tonic::{Status, Streaming};
 use super::{
     first_write::{self, UnresolvedWrite},
     forward::forward,
-    unary::{self, Answer, CallTerms, WaitingCall},
+    unary::{self, Answer, CallTerms, FinalAnswer},
 };
 use crate::{
     checks::{admission::CallMemory, naming},
@@ -56,6 +57,10 @@ use crate::{
 const CALLS_MAX: usize = 1_024;
 /// Size of these calls and replies at which a stream is no longer read, in bytes.
 const BYTES_MAX: usize = 16 << 20;
+/// Maximum number of a stream's calls that wait. They do not count for the two limits above.
+pub const WAITING_MAX: usize = 2_048;
+/// Time after which a forwarded call counts as one that waits.
+const FORWARDED_WAIT_AFTER: Duration = Duration::from_millis(250);
 /// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of
 /// reads.
 const READ_BYTES: usize = BYTES_MAX / 128;
@@ -75,7 +80,7 @@ type Batch = Vec<Result<StreamReply, Status>>;
 enum CallEnd<'a> {
     /// It has its reply.
     Replied(StreamReply),
-    /// It waits for its reply. It then counts as a live read, and no longer against the stream's limits: otherwise the
+    /// It waits for its reply. It then no longer counts against the stream's limits: otherwise the
     /// call that ends the wait might never be read.
     Waits(BoxFuture<'a, StreamReply>),
 }
@@ -92,6 +97,8 @@ pub struct StreamContext {
     pub renewal: Option<StreamCredentials>,
     /// The memory that the stream holds of its connection's account.
     pub memory: CallMemory,
+    /// The free places for calls that wait.
+    pub waiting_seats: Semaphore,
 }
 
 /// Serves a stream until the client ends it or the host stops.
@@ -271,26 +278,64 @@ async fn answer<'a>(context: &'a StreamContext, outbox: &'a Outbox, call: Stream
         let outcome = answer.map_or_else(|status| failure(&status), Outcome::Reply);
         outbox.add(StreamReply { id, outcome: Some(outcome) })
     };
-    match execute_call(context, call, timeout).await {
-        Ok(Answer::Reply(answer)) => CallEnd::Replied(reply(Ok(answer))),
-        Ok(Answer::Waiting(call)) => CallEnd::Waits(wait(context, *call, is_write).map(reply).boxed()),
-        Err(status) => CallEnd::Replied(reply(Err(status))),
+    let BegunCall { mut answer, grant, charge } = match execute_call(context, call, timeout).await {
+        Ok(begun) => begun,
+        Err(status) => return CallEnd::Replied(reply(Err(status))),
+    };
+    // Only the other host knows whether a forwarded call waits, so this takes a slow one to do so.
+    if let Answer::Forwarded(forwarded) = &mut answer
+        && let Ok(ended) = tokio::time::timeout(FORWARDED_WAIT_AFTER, forwarded).await
+    {
+        return CallEnd::Replied(reply(grant.release(context, ended).await));
     }
+    if let Answer::Reply(answer) = answer {
+        return CallEnd::Replied(reply(Ok(answer)));
+    }
+    let is_forwarded = matches!(answer, Answer::Forwarded(_));
+    let seat = context.waiting_seats.try_acquire().ok();
+    let has_seat = seat.is_some();
+    if !has_seat && !is_forwarded {
+        let message = format!("{WAITING_MAX} calls of this stream are waiting, which is the most: use another stream");
+        return CallEnd::Replied(reply(Err(Refusal::new(Cause::Overloaded, message).with_unknown_outcome().into())));
+    }
+    let replied = Box::pin(async move {
+        let _counted = (seat, charge);
+        reply(grant.release(context, answer.finish(&context.subscriptions).await).await)
+    });
+    if has_seat { CallEnd::Waits(replied) } else { CallEnd::Replied(replied.await) }
 }
 
-/// Waits for the reply to a call. The caller gets it only if it may still make that call.
-async fn wait(context: &StreamContext, call: WaitingCall, is_write: bool) -> Result<CallReply, Status> {
-    let machine = call.machine_name();
-    let caller_before = call.caller().cloned();
-    let reply = call.until_answered(&context.subscriptions).await?;
-    let permission = if is_write { Permission::Write } else { Permission::Read };
-    let caller = async { current_caller(context).await?.authorize_call(&context.machines.host, permission, &machine) };
-    match caller.await {
-        Ok(caller) if caller == caller_before => Ok(reply),
-        Ok(_) => Err(Refusal::new(Cause::Resume, "the caller's roles have changed while the call waited: try again")),
-        Err(refusal) => Err(refusal),
+/// A call that has passed its checks.
+struct BegunCall {
+    answer: Answer,
+    grant: CallGrant,
+    /// Counts the call for its connection.
+    charge: Charge,
+}
+
+/// What the caller of a call was allowed when the call began.
+struct CallGrant {
+    machine: String,
+    permission: Permission,
+    caller: Option<Caller>,
+}
+
+impl CallGrant {
+    /// The result for the client. After a wait, it gets the machine's answer only if it may still make that call.
+    async fn release(self, context: &StreamContext, answer: FinalAnswer) -> Result<CallReply, Status> {
+        if answer.has_waited {
+            Box::pin(self.check_again(context)).await.map_err(Refusal::with_unknown_outcome)?;
+        }
+        answer.result
     }
-    .map_err(|refusal| refusal.with_unknown_outcome().into())
+
+    async fn check_again(self, context: &StreamContext) -> Result<(), Refusal> {
+        let who = current_caller(context).await?;
+        if who.authorize_call(&context.machines.host, self.permission, &self.machine)? == self.caller {
+            return Ok(());
+        }
+        Err(Refusal::new(Cause::Resume, "the caller's roles have changed while the call waited: try again"))
+    }
 }
 
 /// Who the stream's credentials prove the client to be now.
@@ -310,10 +355,10 @@ async fn execute_call(
     context: &StreamContext,
     call: Option<Call>,
     timeout: Option<Duration>,
-) -> Result<Answer, Status> {
+) -> Result<BegunCall, Status> {
     let StreamContext { machines, metadata_machine, memory, .. } = context;
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
-    let _charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
+    let charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
     let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
     if naming::agreed_name(metadata_machine, machine)? != machine {
         metadata_machine.clone_into(machine);
@@ -329,6 +374,7 @@ async fn execute_call(
     let who = current_caller(context).await?;
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.authorize_call(&machines.host, permission, machine)?;
+    let grant = CallGrant { machine: machine.clone(), permission, caller: caller.clone() };
     if machines.forwarding.may_forward()
         && let Some(peer) = match permission {
             Permission::Write => machines.forwarding.forwarding_target_for_write(machine, false),
@@ -336,10 +382,11 @@ async fn execute_call(
         }
         .or_else(|| machines.forwarding.target_if_replica_broken(machine))
     {
-        return forward(machines, peer, who, connection_class, call, timeout).boxed().await.map(Answer::Reply);
+        let answer = forward(machines.clone(), peer, who, connection_class, call, timeout);
+        return Ok(BegunCall { answer, grant, charge });
     }
     let terms = CallTerms { caller, timeout, connection_class };
-    Ok(match (machines.resolver.resolve_for_calls(machine).await, call) {
+    let answer = match (machines.resolver.resolve_for_calls(machine).await, call) {
         (Ok(calls), Call::Write(write)) => unary::write(calls, write, terms).await?,
         (Err(refusal), Call::Write(call)) => {
             first_write::write(
@@ -350,7 +397,8 @@ async fn execute_call(
             .await?
         }
         (calls, Call::Read(read)) => unary::read(calls?, read, terms).await?,
-    })
+    };
+    Ok(BegunCall { answer, grant, charge })
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use telegraft_machine::Read;
 use telegraft_proto::{
     internal::{Call, Caller},
@@ -15,6 +16,9 @@ use telegraft_server_base::{
 };
 use telegraft_server_cluster::machines::{calls::module_changed, resolved::ResolvedMachine};
 use telegraft_server_events::subscriptions::{Subscriptions, live::LiveStream};
+use tonic::{Response, Status, metadata::MetadataValue};
+
+use crate::codec::metadata::WAITED;
 
 /// Who makes a call, and on which terms.
 pub struct CallTerms {
@@ -32,20 +36,47 @@ pub enum Answer {
     Reply(CallReply),
     /// The module has put off the reply.
     Waiting(Box<WaitingCall>),
+    /// Another host is to answer, where the call may wait too.
+    Forwarded(BoxFuture<'static, FinalAnswer>),
 }
 
 impl Answer {
-    /// Whether the reply is still to come.
-    pub fn is_waiting(&self) -> bool {
-        matches!(self, Self::Waiting(_))
+    /// Waits until the call has ended.
+    pub async fn finish(self, subscriptions: &Subscriptions) -> FinalAnswer {
+        match self {
+            Self::Reply(reply) => FinalAnswer { result: Ok(reply), has_waited: false },
+            Self::Waiting(call) => {
+                let result = Box::pin(call.until_answered(subscriptions)).await;
+                FinalAnswer { result: result.map_err(Status::from), has_waited: true }
+            }
+            Self::Forwarded(answer) => answer.await,
+        }
+    }
+}
+
+/// How a call has ended.
+pub struct FinalAnswer {
+    /// Its reply or its failure.
+    pub result: Result<CallReply, Status>,
+    /// Whether it has waited. Its caller's credentials must then be checked again before it gets the result.
+    pub has_waited: bool,
+}
+
+impl FinalAnswer {
+    /// The answer that another host has sent.
+    pub fn from_response(response: Result<Response<CallReply>, Status>) -> Self {
+        let metadata = response.as_ref().map_or_else(Status::metadata, Response::metadata);
+        Self { has_waited: metadata.contains_key(WAITED), result: response.map(Response::into_inner) }
     }
 
-    /// The reply, as soon as there is one.
-    pub async fn into_reply(self, subscriptions: &Subscriptions) -> Result<CallReply, Refusal> {
-        match self {
-            Self::Reply(reply) => Ok(reply),
-            Self::Waiting(call) => Box::pin(call.until_answered(subscriptions)).await,
+    /// The answer for the client, whose reply `encode` turns into a response.
+    pub fn into_response<T>(self, encode: impl FnOnce(CallReply) -> Response<T>) -> Result<Response<T>, Status> {
+        let mut response = self.result.map(encode);
+        if self.has_waited {
+            let metadata = response.as_mut().map_or_else(Status::metadata_mut, Response::metadata_mut);
+            metadata.insert(WAITED, MetadataValue::from_static("1"));
         }
+        response
     }
 }
 
@@ -94,18 +125,8 @@ pub fn client_deadline(timeout: Option<Duration>) -> Option<Instant> {
 }
 
 impl WaitingCall {
-    /// The caller for whom the read runs.
-    pub fn caller(&self) -> Option<&Caller> {
-        self.read.caller.as_ref()
-    }
-
-    /// The present name of the call's machine.
-    pub fn machine_name(&self) -> String {
-        self.machine.host.machine_name(self.machine.group.id)
-    }
-
     /// Waits for the reply, until the client's deadline.
-    pub async fn until_answered(self, subscriptions: &Subscriptions) -> Result<CallReply, Refusal> {
+    async fn until_answered(self, subscriptions: &Subscriptions) -> Result<CallReply, Refusal> {
         let Self { machine, read, written_at, deadline } = self;
         let answer = first_answer(machine, subscriptions, read, written_at.unwrap_or(0));
         let answer = match deadline {

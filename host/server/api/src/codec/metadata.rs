@@ -21,7 +21,7 @@ pub const REQUEST_ID: &str = "telegraft-request-id";
 /// Metadata of a write: the log index from which it is refused, as `INDEX` or `INDEX@ORIGIN`.
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a write: the time of its first attempt, in milliseconds since the Unix epoch.
-const FIRST_ATTEMPT: &str = "telegraft-first-attempt-ms";
+pub const FIRST_ATTEMPT: &str = "telegraft-first-attempt-ms";
 /// All metadata of a write.
 const WRITE_OPTIONS: [&str; 4] = [CLIENT_ID, REQUEST_ID, EXPIRES_INDEX, FIRST_ATTEMPT];
 /// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
@@ -31,7 +31,9 @@ pub const INDEX: &str = "telegraft-index";
 /// Metadata of the response to a subscription: the position after which it begins. Other streams have it too, because
 /// hosts recognize a stream by it.
 pub const POSITION_METADATA: &str = "telegraft-position";
-/// Metadata of a reply for which the call has waited. The host that the client has called removes it, and checks the
+/// Metadata of the response to a module's stream that writes. However such a stream ends, its steps may be applied.
+pub const STREAM_WRITES: &str = "telegraft-stream-writes";
+/// Metadata of an answer for which the call has waited. The host that the client has called removes it, and checks the
 /// client's credentials again.
 pub const WAITED: &str = "telegraft-waited";
 
@@ -115,14 +117,6 @@ pub fn add_index(metadata: &mut MetadataMap, index: u64, origin: String) {
     if let Ok(origin) = MetadataValue::try_from(Bytes::from(origin)) {
         metadata.insert(ORIGIN_METADATA, origin);
     }
-}
-
-/// Marks a response whose call has waited, if it `has_waited`.
-pub fn mark_waited<T>(mut response: Response<T>, has_waited: bool) -> Response<T> {
-    if has_waited {
-        response.metadata_mut().insert(WAITED, MetadataValue::from_static("1"));
-    }
-    response
 }
 
 /// The value of a key.

@@ -14,7 +14,7 @@ use telegraft_server_access::guard::Permit;
 use telegraft_server_base::{
     admission::{bounds::Bound, memory::Account},
     process::tasks::spawn_in,
-    refusal::{Cause, POSITION_KEY, Refusal, subscription_ended},
+    refusal::{AppliedStatus, Cause, POSITION_KEY, Refusal, subscription_ended},
 };
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::{calling::identity::RELAY_WINDOW_BYTES, host::state::HostState};
@@ -23,7 +23,10 @@ use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tonic::Status;
 
 use super::subscriptions::{POSITION_METADATA, SubscriptionBody, position_in, trailers};
-use crate::codec::frames::{FrameReader, put_frame};
+use crate::codec::{
+    frames::{FrameReader, put_frame},
+    metadata::STREAM_WRITES,
+};
 
 /// Size at which a frame from another host takes no further messages, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
@@ -46,42 +49,65 @@ pub fn attach_stream<F: Future<Output = Refusal> + Send + 'static>(
 ) -> Response {
     let Some(start_position) = response.headers().get(POSITION_METADATA) else { return response };
     let start_position = position_in(start_position.as_bytes()).unwrap_or(Position::end_of(0));
+    let writes = response.headers().contains_key(STREAM_WRITES);
+    let applied = if writes { AppliedStatus::Unknown } else { AppliedStatus::No };
     let mut response = match SubscriptionBody::take(response.extensions_mut()) {
         Some(body) => response.map(|_| body),
         // A response without a body in its extensions comes from another host.
         None => match subscriptions.subscribers.admit(&host.ports.bounds) {
             Ok(seat) => {
                 let account = response.extensions_mut().remove::<Arc<Account>>();
-                response.map(|body| relay_stream(body, host.clone(), account, seat, start_position, stopped.clone()))
+                response.map(|body| {
+                    relay_stream(
+                        body,
+                        host.clone(),
+                        account,
+                        seat,
+                        StreamStart { position: start_position, applied },
+                        stopped.clone(),
+                    )
+                })
             }
-            Err(refusal) => return Status::from(refusal).into_http(),
+            Err(refusal) => return Status::from(refusal.with_applied(applied)).into_http(),
         },
     };
     if let Some((revoked, permit)) = revoked() {
-        response = response.map(|body| end_on_refusal(body, revoked, permit));
+        response = response.map(|body| end_on_refusal(body, revoked, permit, applied));
     }
     response
 }
 
 /// A body that ends with a refusal as soon as there is one, or when its permit fails. Its frames must have whole
 /// messages.
-fn end_on_refusal(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, permit: Option<Permit>) -> Body {
-    let next = |state: Option<(Body, BoxFuture<'static, Refusal>, Option<Permit>)>| async move {
+fn end_on_refusal(
+    body: Body,
+    refusal: impl Future<Output = Refusal> + Send + 'static,
+    permit: Option<Permit>,
+    applied: AppliedStatus,
+) -> Body {
+    let next = move |state: Option<(Body, BoxFuture<'static, Refusal>, Option<Permit>)>| async move {
         let (mut body, mut refusal, mut permit) = state?;
         let frame = tokio::select! {
             biased;
-            refusal = &mut refusal => return Some((Ok(trailers(refusal)), None)),
+            refusal = &mut refusal => return Some((Ok(trailers(refusal.with_applied(applied))), None)),
             frame = body.frame() => frame?,
         };
         if frame.as_ref().is_ok_and(Frame::is_data)
             && let Some(permit) = &mut permit
             && let Err(refusal) = permit.check().await
         {
-            return Some((Ok(trailers(refusal)), None));
+            return Some((Ok(trailers(refusal.with_applied(applied))), None));
         }
         Some((frame, Some((body, refusal, permit))))
     };
     Body::new(StreamBody::new(stream::unfold(Some((body, refusal.boxed(), permit)), next).fuse()))
+}
+
+/// What the head of another host's stream says.
+struct StreamStart {
+    position: Position,
+    /// What the client may assume about the stream's effects if it breaks.
+    applied: AppliedStatus,
 }
 
 /// Passes on the stream of another host. A separate task reads it, because the transport does not poll a body while its
@@ -91,7 +117,7 @@ fn relay_stream(
     host: Arc<HostState>,
     account: Option<Arc<Account>>,
     seat: impl Send + 'static,
-    mut position: Position,
+    StreamStart { mut position, applied }: StreamStart,
     mut stopped: ShutdownReceiver,
 ) -> Body {
     let (sender, mut receiver) = mpsc::channel(1);
@@ -104,7 +130,9 @@ fn relay_stream(
         };
         drop(seat);
         // The client may be gone.
-        let _ = sender.send(end.unwrap_or_else(|why| trailers(why.with_metadata(POSITION_KEY, position)))).await;
+        let _ = sender
+            .send(end.unwrap_or_else(|why| trailers(why.with_metadata(POSITION_KEY, position).with_applied(applied))))
+            .await;
     });
     Body::new(StreamBody::new(stream::poll_fn(move |context| {
         let _owned = &task;

@@ -58,11 +58,18 @@ pub async fn submit<F: Future<Output = ()> + Send>(
     let observed = call_telemetry::ObservedCall::begin_method(&machines, &call.machine, &call.method, id, trace);
     spawn_request_task(async move {
         let under_way = machine.group.positions.begin_forwarded();
+        let has_session = !call.client_id.is_empty();
         let applied = observed.around_result(async {
             let named = machines.resolver.resolve_for_calls(&call.machine).await?;
             named.write(call, write.caller, Some(timeout), account.connection_class()).await
         });
-        reply(Some(applied.await.map(|reply| (reply.index, reply.encode_to_vec().into())))).await;
+        let answer = match applied.await {
+            // A module that waits has just been activated. The sender repeats the write as a call of its own, which its
+            // session answers, and which can wait.
+            Err(refusal) if has_session && refusal.awaited_read().is_some() => None,
+            applied => Some(applied.map(|reply| (reply.index, reply.encode_to_vec().into()))),
+        };
+        reply(answer).await;
         drop((permit, under_way, charge));
     });
 }

@@ -18,6 +18,7 @@ use telegraft_server_base::{
 use telegraft_server_cluster::{
     machines::{
         Machines,
+        calls::check_first_attempts,
         failover::{Attempt, Effect},
     },
     modules::descriptors,
@@ -44,7 +45,7 @@ use crate::{
     },
     codec::{
         frames::HEAD_BYTES,
-        metadata::{POSITION_METADATA, WAITED},
+        metadata::{FIRST_ATTEMPT, POSITION_METADATA, WAITED},
     },
     events::delivery,
     own_writes,
@@ -171,6 +172,12 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
         Ok(account) => account.clone(),
         Err(refusal) => return Status::from(refusal).into_http(),
     };
+    // An older host would ignore this guard.
+    if head.headers.contains_key(FIRST_ATTEMPT)
+        && let Err(refusal) = check_first_attempts(host)
+    {
+        return Status::from(refusal).into_http();
+    }
     own_writes::add_to_relayed(&account, host, name, &mut head.headers);
     let bytes_max = message_bytes_max(&host.settings).saturating_add(HEAD_BYTES);
     let recording = Recording::new(body, bytes_max, account.empty_charge());

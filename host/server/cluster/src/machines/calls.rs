@@ -94,7 +94,7 @@ impl ResolvedMachine {
                 "the time of a first attempt needs a session: set a client id and a request id",
             ));
         }
-        check_feature(ClusterFeature::FirstAttempts, self.host.directory.current().level, "the time of a first attempt")
+        check_first_attempts(&self.host)
     }
 
     /// The consistency of a read whose client has `asked` for this one. The module may demand more.
@@ -362,6 +362,11 @@ pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Resul
         )));
     }
     Ok(())
+}
+
+/// Refuses the time of a first attempt while some hosts would not know it.
+pub fn check_first_attempts(host: &HostState) -> Result<(), Refusal> {
+    check_feature(ClusterFeature::FirstAttempts, host.directory.current().level, "the time of a first attempt")
 }
 
 /// Refuses a write with a malformed session.

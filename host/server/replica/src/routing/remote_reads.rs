@@ -77,7 +77,10 @@ async fn read_from_host(
         Err(Failure::Status(status)) => {
             let refusal = refusals::from_status_if_shut_out(&status)
                 .or_else(|| refusals::from_status_if_sent_by_host(&status))?;
-            let another_host_may_answer = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
+            // A module's own failure may have that code too.
+            let is_unavailable =
+                refusal.cause.code() == Code::Unavailable && !matches!(refusal.cause, Cause::Rejected(_));
+            let another_host_may_answer = refusal.cause == Cause::Halted || is_unavailable;
             if another_host_may_answer { None } else { Some(Err(refusal)) }
         }
     }
