@@ -12,7 +12,7 @@ pub(crate) const VALUE: &str = "(SELECT value FROM contents WHERE change_id = id
 
 telegraft_guest::row! {
     /// A put or a deletion of one key, without its value.
-    pub(crate) struct Change {
+    pub struct Change {
         pub id: i64,
         pub revision: i64,
         pub create_revision: i64,

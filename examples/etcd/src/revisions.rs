@@ -12,7 +12,7 @@ const CLUSTER_ID: u64 = 1;
 telegraft_guest::row! {
     /// The only row of the table `revisions`. `pruned <= compacted <= newest` always holds.
     #[derive(Clone, Copy)]
-    pub(crate) struct Revisions {
+    pub struct Revisions {
         pub newest: i64,
         /// The oldest revision that a range can read, or at which a watch can start.
         pub compacted: i64,

@@ -45,7 +45,8 @@ async fn text_from_a_module_stays_text_and_json_keeps_its_value() -> Result<()> 
 
 /// Commands, each of which reads the file that is named first.
 const READERS: [(&str, &str); 8] = [
-    ("request.json", "telegraft call Try @$F --json"),
+    // The reply has the present time.
+    ("request.json", "telegraft call Try @$F --json | tr -d 0-9 | grep timeUs"),
     ("query.sql", "cat $F | telegraft sql --json"),
     ("host.toml", "telegraft config --config $F --json | grep -o 'from-the-file'"),
     ("host.toml", "cat $F | telegraft config --config - --json | grep -o 'from-the-file'"),

@@ -88,7 +88,9 @@ async fn a_write_shows_what_it_did_to_the_state_before_it(cluster: &Cluster) -> 
         ensure!(told["outcome"]["fuel"] == outcome.fuel && told["oldest_index"] == 1, "{told}");
     }
     let again = write(cluster.client(1)?, steps, &["--client-id", "me", "--request-id", "1"]).await?;
-    let told = explain(cluster.client(1)?, again).await?;
+    ensure!(again == index, "the retry reports the index {again}");
+    let retry = entry(cluster.client(2)?, |entry| entry.index > index && entry.kind == "write").await?;
+    let told = explain(cluster.client(1)?, retry.index).await?;
     ensure!(
         told["repeats_index"] == index && told["statement_count"] == 0 && told["outcome"]["code"] == "OK",
         "{told}"

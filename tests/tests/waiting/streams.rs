@@ -262,3 +262,21 @@ async fn a_stream_that_fails_after_a_write_does_not_claim_to_have_had_no_effect(
     }
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_does_not_report_writes_that_a_rollback_has_discarded() -> Result<()> {
+    let cluster = start(plan(1), KV).await?;
+    activate(&cluster, "main", QUEUE).await?;
+    let (new_jobs, requests) = mpsc::unbounded_channel();
+    let mut queue = Caller::new(cluster.client(1)?, "main").queue();
+    let mut worker_client = queue.clone();
+    let enqueued = tokio::spawn(async move { queue.enqueue_many(UnboundedReceiverStream::new(requests)).await });
+    new_jobs.send(NewJob::default())?;
+    worker_client.claim(ClaimRequest { worker: "ada".to_owned(), lease_ms: LONG_LEASE_MS }).await?;
+
+    at(cluster.client(1)?, &["--json", "module", "rollback", "--discard-since-activation", "--yes"]).await?.json()?;
+    activate(&cluster, "main", QUEUE).await?;
+    drop(new_jobs);
+    ensure!(failure(outcome(enqueued).await?, Code::Unavailable)?["reason"] == "RESUME");
+    cluster.passed()
+}

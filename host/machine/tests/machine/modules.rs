@@ -101,6 +101,13 @@ fn bad_files_are_refused_with_the_reason() {
 }
 
 #[test]
+fn a_stream_without_the_fields_of_a_subscription_runs_in_steps() {
+    let inspection = compiler().inspect(&Probe { service: service(None, true), ..PROBE }.build()).unwrap();
+    let write = inspection.methods.iter().find(|method| method.name == "p.v1.P/Write").unwrap();
+    assert!(write.runs_in_steps() && !write.query, "{write:?}");
+}
+
+#[test]
 fn modules_that_describe_themselves_badly_are_refused() {
     for (probe, words) in [
         (Probe { name: "", ..PROBE }, "its name is empty"),
@@ -109,10 +116,6 @@ fn modules_that_describe_themselves_badly_are_refused() {
         (Probe { name: "a-name-of-more-than-sixty-four-bytes-is-no-good-for-a-table-of-modules", ..PROBE }, "64 bytes"),
         (Probe { service: b"\xff\xff".to_vec(), ..PROBE }, "no complete FileDescriptorSet"),
         (Probe { service: service(Some("missing.proto"), false), ..PROBE }, "missing.proto"),
-        (
-            Probe { service: service(None, true), ..PROBE },
-            "p.v1.P/Write is a subscription, so p.v1.M needs a field `string after`",
-        ),
         (Probe { describe: "(unreachable)", ..PROBE }, "trapped"),
         (Probe { describe: "(loop $l (br $l))", ..PROBE }, "units of fuel"),
         (Probe { describe: "(drop (memory.grow (i32.const 20000)))", ..PROBE }, "memory limit"),

@@ -15,7 +15,7 @@ use http::HeaderMap;
 use http_body::Frame;
 use prost::Message as _;
 use telegraft_directory::Permission;
-use telegraft_machine::{LiveDigest, Read};
+use telegraft_machine::{HISTORY_KEPT, HistoryEvent, LiveDigest, Read};
 use telegraft_ports::Outcome;
 use telegraft_proto::{
     ON_STREAM,
@@ -35,6 +35,7 @@ use telegraft_server_cluster::machines::{
 };
 use telegraft_server_events::subscriptions::{Subscriptions, live::LiveStream};
 use telegraft_server_member::calling::refusals;
+use telegraft_server_replica::routing::reads::read_blocking;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use telegraft_wasm::Method;
 use tonic::{Code, Response, Status, metadata::MetadataValue};
@@ -57,7 +58,7 @@ const SILENT_POLL_PAUSE: Duration = Duration::from_millis(100);
 /// The client's messages.
 pub type Requests = stream::BoxStream<'static, Result<Bytes, Status>>;
 
-/// What stays the same during a stream.
+/// What a stream is called for, and by whom.
 pub struct StreamTerms {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
@@ -69,6 +70,8 @@ pub struct StreamTerms {
     pub origin: String,
     /// The method, as the module declared it when the stream began.
     pub method: Method,
+    /// The index at which the module of the last step was activated.
+    pub activated_index: Index,
     /// The caller.
     pub who: Who,
     /// The client's deadline.
@@ -210,7 +213,7 @@ impl StreamTerms {
 
     /// Finds the machine and checks the caller for one step, as for a call of its own. A stream that waits for its
     /// client holds no machine, so it keeps none from being rebuilt or moved.
-    async fn prepare_step(&self) -> Result<(ResolvedMachine, Option<Caller>), Refusal> {
+    async fn prepare_step(&mut self) -> Result<(ResolvedMachine, Option<Caller>), Refusal> {
         let caller = self.who.authorize_call(&self.machines.host, self.permission(), &self.machine)?;
         let machine = self.machines.resolver.resolve_for_calls(&self.machine).await?;
         if machine.origin != self.origin {
@@ -222,7 +225,22 @@ impl StreamTerms {
         if active.and_then(|active| active.service.method(&self.method.name).map(form)) != Some(form(&self.method)) {
             return Err(stream_ended(Cause::Resume, "the active module no longer has its method in this form"));
         }
+        self.check_not_rolled_back(&machine)?;
         Ok((machine, caller))
+    }
+
+    /// Ends the stream if a rollback has come since its last step. The cursor may describe writes that are gone now.
+    fn check_not_rolled_back(&mut self, machine: &ResolvedMachine) -> Result<(), Refusal> {
+        let activated_index = machine.reader.active().map_or(0, |active| active.record.activated_index);
+        let before = std::mem::replace(&mut self.activated_index, activated_index);
+        if before == activated_index {
+            return Ok(());
+        }
+        let history = read_blocking(|| machine.reader.history(HISTORY_KEPT as usize))?;
+        if history.iter().any(|line| line.index > before && line.what == HistoryEvent::RolledBack.as_str()) {
+            return Err(stream_ended(Cause::Resume, "its module was rolled back"));
+        }
+        Ok(())
     }
 }
 

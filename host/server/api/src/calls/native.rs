@@ -153,6 +153,7 @@ impl NativeService {
             machine: machine_in_metadata(&head.headers)?.to_owned(),
             origin: calls.origin.clone(),
             method,
+            activated_index: calls.reader.active().map_or(0, |active| active.record.activated_index),
             who: Who::from_extensions(&head.extensions),
             deadline: client_deadline(timeout),
         };

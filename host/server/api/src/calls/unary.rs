@@ -135,7 +135,7 @@ impl WaitingCall {
                 Err(Refusal::new(Cause::Deadline, "the deadline passed while the module had no answer yet"))
             }),
         };
-        answer.map_err(|refusal| match (written_at, &refusal.cause) {
+        answer.map_err(with_advice_for_waits).map_err(|refusal| match (written_at, &refusal.cause) {
             (None, _) => refusal,
             (Some(_), Cause::Rejected(_)) => refusal.with_applied(AppliedStatus::Yes),
             // The write was applied, but clients take `yes` as final. With `unknown`, they repeat the write in its
@@ -143,6 +143,17 @@ impl WaitingCall {
             (Some(_), _) => refusal.with_unknown_outcome(),
         })
     }
+}
+
+/// Replaces the message with which live reads end, which tells a subscriber to resume at its position.
+fn with_advice_for_waits(refusal: Refusal) -> Refusal {
+    let why = match refusal.cause {
+        Cause::StartingOrStopping => "this host or its replica is stopping",
+        Cause::NoLeader | Cause::NotCaughtUp => "this host cannot keep its replica current",
+        Cause::Resume => "the machine has lost its name",
+        _ => return refusal,
+    };
+    Refusal { message: format!("the call no longer waits because {why}: repeat it, at any host"), ..refusal }
 }
 
 /// Makes a read live, and returns its first result that does not wait. With a `min_index` of 0, the read sees all that

@@ -22,6 +22,8 @@ pub const REQUEST_ID: &str = "telegraft-request-id";
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a write: the time of its first attempt, in milliseconds since the Unix epoch.
 pub const FIRST_ATTEMPT: &str = "telegraft-first-attempt-ms";
+/// The earliest plausible first attempt, in 2001. Times in seconds are far smaller.
+const FIRST_ATTEMPT_MS_MIN: u64 = 1_000_000_000_000;
 /// All metadata of a write.
 const WRITE_OPTIONS: [&str; 4] = [CLIENT_ID, REQUEST_ID, EXPIRES_INDEX, FIRST_ATTEMPT];
 /// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
@@ -49,7 +51,15 @@ pub fn add_to_write(metadata: &MetadataMap, write: &mut WriteCall) -> Result<(),
     merge(REQUEST_ID, request_id, &mut write.request_id)?;
     merge(EXPIRES_INDEX, expires_index, &mut write.expires_index)?;
     merge(EXPIRES_INDEX, origin.to_owned(), &mut write.origin)?;
-    merge(FIRST_ATTEMPT, first_attempt_ms(metadata)?, &mut write.first_attempt_ms)
+    merge(FIRST_ATTEMPT, first_attempt_ms(metadata)?, &mut write.first_attempt_ms)?;
+    // The machine would take such a time until it first forgets a session, so the mistake would pass a client's tests.
+    if (1..FIRST_ATTEMPT_MS_MIN).contains(&write.first_attempt_ms) {
+        let time = write.first_attempt_ms;
+        return Err(Refusal::bad_call(format!(
+            "the time of the first attempt, {time}, must be in milliseconds, not seconds"
+        )));
+    }
+    Ok(())
 }
 
 /// Like [`add_to_write`], for a read.
@@ -216,10 +226,11 @@ mod tests {
 
     #[test]
     fn metadata_fills_in_a_message_and_must_not_contradict_it() {
-        let given = metadata(&[(CLIENT_ID, "a"), (REQUEST_ID, "7"), (FIRST_ATTEMPT, "5")]);
+        let given = metadata(&[(CLIENT_ID, "a"), (REQUEST_ID, "7"), (FIRST_ATTEMPT, "1799142000000")]);
         let mut write = WriteCall { client_id: "a".into(), expires_index: 9, ..WriteCall::default() };
         add_to_write(&given, &mut write).unwrap();
-        assert_eq!([write.request_id, write.first_attempt_ms, write.expires_index], [7, 5, 9]);
+        assert_eq!([write.request_id, write.first_attempt_ms, write.expires_index], [7, 1_799_142_000_000, 9]);
+        assert!(add_to_write(&metadata(&[(FIRST_ATTEMPT, "1799142000")]), &mut WriteCall::default()).is_err());
         assert!(add_to_write(&given, &mut WriteCall { request_id: 8, ..WriteCall::default() }).is_err());
         let mut local = ReadCall { consistency: Consistency::Local.into(), ..ReadCall::default() };
         assert!(add_to_read(&metadata(&[(CONSISTENCY, "linearizable")]), &mut local).is_err());
