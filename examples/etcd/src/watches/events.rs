@@ -37,7 +37,7 @@ impl RevisionSpan {
 
 telegraft_guest::row! {
     /// An upper bound on the size of a watch's events of one revision.
-    pub(super) struct RevisionSize {
+    pub struct RevisionSize {
         pub revision: i64,
         pub bytes: u64,
     }
