@@ -45,6 +45,7 @@ impl<'a> Arbitrary<'a> for Data {
             turn: None,
             origin: u.int_in_range(0..=2)?,
             skipped: u.ratio(1, 16)?,
+            first_attempt_ms: if u.ratio(1, 4)? { u.arbitrary()? } else { 0 },
         };
         Ok(Data(command.encode_to_vec().into()))
     }

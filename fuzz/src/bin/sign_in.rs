@@ -43,7 +43,9 @@ fuzz_target!(|input: &[u8]| {
     if browser::login_for_route(&head).is_some() || browser::own_origin(&head).is_ok() {
         assert_eq!(head.headers["origin"], "https://app.test");
     }
-    if let Some(Ok(path)) = browser::parameter(&head, "return_to").map(|asked| browser::return_path(&asked)) {
+    if let Some(asked) = browser::parameter(&head, "return_to")
+        && let Ok(path) = browser::return_path(&asked)
+    {
         let seen = path.replace(['\t', '\r', '\n'], "").replace('\\', "/");
         assert!(seen.starts_with('/') && !seen.starts_with("//"), "{path}");
     }
