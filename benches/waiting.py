@@ -168,7 +168,8 @@ class Bench(ProgramLauncher):
                 request = b"\x0a" + short_text(f"worker-{next(self.worker_numbers)}") + b"\x10" + varint(LEASE_MS)
                 self.claims.append(self.begin("busy", "Claim", request))
             deadline = time.monotonic() + PATIENCE_SECONDS
-            while self.metric("telegraft_live_reads") != len(self.claims):
+            # `telegraft_live_reads` would also count the reads of answered calls, which the host keeps for a moment.
+            while self.metric("telegraft_subscribers") != len(self.claims):
                 if time.monotonic() > deadline:
                     raise SystemExit(f"waited in vain for {len(self.claims)} calls to wait")
                 self.receive(0.01)
