@@ -218,6 +218,22 @@ async fn a_lost_backup_is_replaced_as_soon_as_the_draft_of_another_host_is_gone(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_draft_that_another_host_has_left_delays_backups_by_at_most_one_interval() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let cluster = start_with_backups(1, folder.path(), OFTEN).await?;
+    let first = until_backed_up(&main, 0).await?;
+    let origin = first.rsplit('-').nth(1).context("no origin")?;
+    let other_draft = main.join(format!("unfinished-{origin}-2"));
+    fs::write(&other_draft, "")?;
+    // The first of these may have begun before the draft was there.
+    next_backup(&cluster, &main).await?;
+    next_backup(&cluster, &main).await?;
+    ensure!(other_draft.exists(), "the draft protects its writer's chunks until it is abandoned");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_names_of_dropped_machines_outlast_damaged_records() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let place = &*folder.path().to_string_lossy();

@@ -41,8 +41,8 @@ pub struct Inspection {
     pub backups: Vec<StoredBackup>,
     /// When the newest of them was complete.
     pub written_at: Option<SystemTime>,
-    /// Whether another host is writing one.
-    pub is_being_written: bool,
+    /// The time since another host has last renewed a draft of one. `None` if there is no such draft.
+    pub other_draft_age: Option<Duration>,
 }
 
 impl MachineLocation {
@@ -68,18 +68,19 @@ impl MachineLocation {
         // The location of all machines must exist: its disk may not be mounted.
         self.location.create().await?;
         let listed = self.location.list().await?;
-        let mut is_being_written = false;
+        let mut other_draft_ages = Vec::new();
         for ListedFile { name, modified, .. } in listed.iter().filter(|file| file.name.starts_with(DRAFT_PREFIX)) {
-            let is_leftover = is_abandoned(*modified) || name == own_draft;
-            // Those of another cluster are no reason to wait.
-            is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
-            if is_leftover {
+            if is_abandoned(*modified) || name == own_draft {
                 let _ = self.location.discard(name).await;
+            } else if name.starts_with(&self.draft_prefix()) {
+                // Those of another cluster have another prefix, and are no reason to wait.
+                other_draft_ages.push(modified.elapsed().unwrap_or_default());
             }
         }
         let backups = self.sorted_backups(listed.clone());
         let newest_file = backups.last().and_then(|newest| listed.iter().find(|file| file.name == newest.name()));
-        Ok(Inspection { written_at: newest_file.map(|file| file.modified), backups, is_being_written })
+        let written_at = newest_file.map(|file| file.modified);
+        Ok(Inspection { backups, written_at, other_draft_age: other_draft_ages.into_iter().min() })
     }
 
     /// The beginning of the names of this machine's unfinished backups. Several clusters may share a place.
@@ -251,12 +252,15 @@ mod tests {
         assert_eq!(place.inspect(&one).await.unwrap().backups.last().map(|newest| newest.index), Some(12));
         fs::write(orders.join(another.draft(1)), "").unwrap();
         assert!(
-            !place.inspect(&one).await.unwrap().is_being_written && orders.join(another.draft(1)).exists(),
+            place.inspect(&one).await.unwrap().other_draft_age.is_none() && orders.join(another.draft(1)).exists(),
             "that of another cluster"
         );
         fs::write(orders.join(&two), "").unwrap();
-        assert!(place.inspect(&one).await.unwrap().is_being_written, "another host is writing");
-        assert!(!place.inspect(&two).await.unwrap().is_being_written && !orders.join(&two).exists(), "a leftover");
+        assert!(place.inspect(&one).await.unwrap().other_draft_age.is_some(), "another host is writing");
+        assert!(
+            place.inspect(&two).await.unwrap().other_draft_age.is_none() && !orders.join(&two).exists(),
+            "a leftover"
+        );
         let missing = MachineLocation { location: root.within("missing").within("orders"), ..place.clone() };
         assert!(missing.inspect(&one).await.is_err());
     }

@@ -232,7 +232,9 @@ impl Step<'_> {
         if let Some(newest) = newest {
             backups.timetable.note_backup(self.record.group, newest.taken_at);
         }
-        if found.is_being_written {
+        // Waiting only saves a second backup, so it must not cost more than one. The draft may be one that its host could
+        // not remove, for example from a locked bucket.
+        if found.other_draft_age.is_some_and(|age| age < backups.interval) {
             return Ok(Finding::Unsettled);
         }
         if let Some(finding) = self.examine_unknown(&found.backups).await? {
