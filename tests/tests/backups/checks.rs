@@ -241,7 +241,14 @@ async fn the_names_of_dropped_machines_outlast_damaged_records() -> Result<()> {
     let until_listed =
         async |text| until(text, PATIENCE, async || expect(&["backup", "list", place], 0, text).await).await;
     at(cluster.client(1)?, &["--json", "machine", "create", "gone"]).await?.json()?;
-    until_listed("has 2 machines").await?;
+    // A backup may list the machine before the records have it, and only they remember its name after the drop.
+    until("records with the machine", PATIENCE, async || {
+        let listed = telegraft(&["--json", "backup", "list", place]).await?.json()?;
+        let mut machines = listed["clusters"][0]["machines"].as_array().into_iter().flatten();
+        ensure!(machines.any(|machine| machine["name"] == "gone" && machine["since"].is_string()), "{listed}");
+        Ok(())
+    })
+    .await?;
     at(cluster.client(1)?, &["--json", "machine", "drop", "gone", "--yes"]).await?.json()?;
     until_listed("dropped or replaced").await?;
 
