@@ -146,3 +146,25 @@ async fn a_host_begins_traces_itself_also_in_streams_and_drops_those_that_are_re
     .await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_new_spans_notices_that_its_collector_is_back() -> Result<()> {
+    let (cluster, collector) = start_traced(1).await?;
+    let host = cluster.host(2)?;
+    collector.1.store(true, Relaxed);
+    until("the failure of the export", PATIENCE, async || {
+        cluster.client(2)?.status(false).await?;
+        ensure!(host.output()?.contains("the controller trace_export fails"));
+        Ok(())
+    })
+    .await?;
+    // All spans that wait are dropped meanwhile.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    collector.1.store(false, Relaxed);
+    until("the end of the failure", PATIENCE, async || {
+        ensure!(host.output()?.contains("the controller trace_export works again"));
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}

@@ -87,6 +87,7 @@ pub struct Exporter {
     tracer: &'static Tracer,
     collector: SpanExporter,
     queue: Mutex<mpsc::Receiver<Box<SpanData>>>,
+    /// Whether the last request to the collector has failed.
     has_failed: AtomicBool,
 }
 
@@ -96,12 +97,8 @@ impl Exporter {
         self.tracer.arrivals.subscribe()
     }
 
-    /// Whether the last request to the collector has failed.
-    pub fn has_failed(&self) -> bool {
-        self.has_failed.load(SeqCst)
-    }
-
-    /// Sends up to [`BATCH_MAX`] spans, and returns their number.
+    /// Sends up to [`BATCH_MAX`] spans, and returns their number. After a failure it sends even an empty batch, which
+    /// shows whether the collector is back.
     ///
     /// # Errors
     ///
@@ -111,7 +108,7 @@ impl Exporter {
         let queued = std::iter::from_fn(|| self.queue.lock().try_recv().ok());
         let batch: Vec<SpanData> = queued.take(BATCH_MAX).map(|span| *span).collect();
         let count = batch.len();
-        if count == 0 {
+        if count == 0 && !self.has_failed.load(SeqCst) {
             return Ok(0);
         }
         let exported = self.collector.export(batch).await;

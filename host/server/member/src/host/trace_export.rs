@@ -33,8 +33,6 @@ impl Controller for TraceExport {
         let Some(exporter) = &self.0 else { return Ok(Next::AtNextScan) };
         let count = exporter.export_batch().await.context("spans are dropped (check telemetry.trace_endpoint)")?;
         Ok(match count {
-            // Without a span, nothing shows whether the collector is back.
-            0 if exporter.has_failed() => Next::Postponed(RETRY_PAUSE_MAX),
             0 => Next::AtNextScan,
             BATCH_MAX => Next::After(Duration::ZERO),
             _ => Next::After(EXPORT_PAUSE),
