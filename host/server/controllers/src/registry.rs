@@ -68,7 +68,7 @@ impl Controllers {
         let namesake = self.0.records.0.lock().insert(name, record.clone());
         assert!(namesake.is_none(), "two controllers have the name {name}");
         let runner = Runner::new(
-            Arc::new(WithSimulatedFaults { name, controller }),
+            Arc::new(WithSimulatedFaults::new(name, controller)),
             spec,
             ownership,
             record,

@@ -1,7 +1,8 @@
 //! Lets a test make any controller hang, fail or panic (`controllers` in [`SimulatedConditions`]).
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
+use parking_lot::Mutex;
 use telegraft_conditions::Subject;
 use telegraft_server_base::process::simulated::{ControllerFault, SimulatedConditions};
 
@@ -12,9 +13,17 @@ use crate::{
 };
 
 /// A controller whose steps first play the fault that a test has asked for. Without one, it only delegates.
-pub(crate) struct WithSimulatedFaults<C> {
-    pub(crate) name: &'static str,
-    pub(crate) controller: Arc<C>,
+pub(crate) struct WithSimulatedFaults<C: Controller> {
+    name: &'static str,
+    controller: Arc<C>,
+    /// The keys whose last step has played a fault.
+    faulted_keys: Mutex<BTreeSet<C::Key>>,
+}
+
+impl<C: Controller> WithSimulatedFaults<C> {
+    pub(crate) fn new(name: &'static str, controller: Arc<C>) -> Self {
+        Self { name, controller, faulted_keys: Mutex::default() }
+    }
 }
 
 /// A key of the controller, or the key that exists only during a simulated fault. With that one, a test also reaches
@@ -52,7 +61,11 @@ impl<C: Controller> Controller for WithSimulatedFaults<C> {
     }
 
     async fn reconcile(&self, key: &Self::Key, progress: &Progress) -> anyhow::Result<Next> {
-        match SimulatedConditions::controller_fault(self.name) {
+        let fault = SimulatedConditions::controller_fault(self.name);
+        if let (Some(_), KeyOrProbe::Key(key)) = (&fault, key) {
+            self.faulted_keys.lock().insert(key.clone());
+        }
+        match fault {
             None => {}
             Some(ControllerFault::Hang) => {
                 let mut faults = SimulatedConditions::watch_controller_faults();
@@ -61,9 +74,12 @@ impl<C: Controller> Controller for WithSimulatedFaults<C> {
             Some(ControllerFault::Fail) => anyhow::bail!("a test makes this step fail"),
             Some(ControllerFault::Panic) => panic!("a test makes this step panic"),
         }
-        match key {
-            KeyOrProbe::Key(key) => self.controller.reconcile(key, progress).await,
-            KeyOrProbe::Probe => Ok(Next::AtNextScan),
+        let KeyOrProbe::Key(key) = key else { return Ok(Next::AtNextScan) };
+        let was_faulted = self.faulted_keys.lock().remove(key);
+        match self.controller.reconcile(key, progress).await? {
+            // A postponed step lets a failure stand, perhaps for hours. A simulated one must end with its fault.
+            Next::Postponed(pause) if was_faulted => Ok(Next::After(pause)),
+            next => Ok(next),
         }
     }
 }
