@@ -10,6 +10,7 @@ use tokio::time::timeout;
 use tonic::Code;
 
 use super::{
+    hosts::Hosts,
     operator::{Operator, as_admin, channel, groups_at, objects},
     stage::Stage,
 };
@@ -89,14 +90,19 @@ pub async fn check_failing_machines(stage: &Stage, operator: &Operator, host: u8
     Ok(())
 }
 
+/// Whether a condition of this kind may outlast an episode.
+fn may_last(kind: &Value, hosts: &Hosts) -> bool {
+    // A host that gets another address may get another zone. By default, healing waits five minutes before it uses it.
+    let awaits_healing = kind == "majority_in_one_zone" && !hosts.heals_soon();
+    awaits_healing || LASTING_KINDS.iter().any(|lasting| kind == *lasting)
+}
+
 /// After an episode: waits until no condition is left that would raise an alert.
-pub async fn until_cleared(operator: &Operator) -> Result<()> {
+pub async fn until_cleared(operator: &Operator, hosts: &Hosts) -> Result<()> {
     let are_cleared = async || {
         let status = operator.run("status").await?;
         status["conditions"].as_array().context("`status` lists no conditions")?;
-        let must_end = |condition: &&Value| {
-            condition["severity"] != "info" && !LASTING_KINDS.iter().any(|kind| condition["kind"] == *kind)
-        };
+        let must_end = |condition: &&Value| condition["severity"] != "info" && !may_last(&condition["kind"], hosts);
         let describe = |condition: &Value| format!("{}: {}", condition["kind"], condition["message"]);
         let left: Vec<String> = conditions(&status).filter(must_end).map(describe).collect();
         ensure!(left.is_empty(), "{}", left.join("; "));

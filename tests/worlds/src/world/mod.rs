@@ -324,7 +324,7 @@ impl World {
             let episode = Episode { stage, hosts, operator, faults, fault, cast: operations.cast() };
             self.play_one(operation, &episode).await.context(title.clone())?;
             if hosts.has_conditions() {
-                conditions::until_cleared(operator).await.context(title)?;
+                conditions::until_cleared(operator, hosts).await.context(title)?;
             }
         }
         Ok(())
