@@ -227,8 +227,17 @@ async fn a_draft_that_another_host_has_left_delays_backups_by_at_most_one_interv
     let other_draft = main.join(format!("unfinished-{origin}-2"));
     fs::write(&other_draft, "")?;
     // The first of these may have begun before the draft was there.
-    next_backup(&cluster, &main).await?;
-    next_backup(&cluster, &main).await?;
+    for _ in 0..2 {
+        let index = put_to(&cluster, "main", "small", Vec::new()).await?;
+        until("a backup beside the draft", PATIENCE, async || {
+            let newest = backups_in(&main)?.pop().context("there is none")?;
+            let name = newest.to_string_lossy();
+            let (_, saved_index) = name.trim_end_matches(".tar").rsplit_once('-').context("no index")?;
+            ensure!(saved_index.parse::<u64>()? >= index, "{name}");
+            Ok(())
+        })
+        .await?;
+    }
     ensure!(other_draft.exists(), "the draft protects its writer's chunks until it is abandoned");
     cluster.passed()
 }
