@@ -150,6 +150,8 @@ impl Permissions {
         operator.run(&format!("token create {name} --role write")).await?;
         operator.run(&format!("grant set {name} --role admin")).await?;
         operator.run(&format!("destination allow {URL} --machine {name}/*")).await?;
+        // Scheduled backups get the cluster's records about a second after a change.
+        stage.pause(2_000..2_001).await;
         Ok(Self(name))
     }
 
