@@ -26,9 +26,10 @@ async fn a_running_restore_keeps_its_backup_with_its_chunks_and_segments() -> Re
     next_backup(&cluster, &main).await?;
 
     // The command is stopped as soon as it has announced itself, which stands for a long download. `$0` is the program
-    // itself: a signal to the shell's function `telegraft` would not reach it.
+    // itself: a signal to the shell's function `telegraft` would not reach it. The stop may meet a request, whose deadline
+    // must outlast it.
     let script = format!(
-        "\"$0\" restore {main} --at latest --into copy --host {host} & \
+        "\"$0\" restore {main} --at latest --into copy --host {host} --timeout 5m & \
          until ls {main}/../_cluster/reading-* >/dev/null 2>&1; do :; done; kill -STOP $!; touch stopped; \
          until [ -e continue ]; do sleep 0.1; done; kill -CONT $!; wait $!",
         main = main.display(),
