@@ -231,6 +231,8 @@ impl<'a> Revisions<'a> {
         victims.iter().try_for_each(|victim| victim.hide_folder(episode))?;
         let next = studio.edit()?;
         if stage.one_in(3) {
+            // Until the machine's leader notices that it has lost its majority, a deployment may still be accepted.
+            stage.pause(2_000..2_001).await;
             let before = self.at_rest().await?;
             let ran = operator.attempt(cast.terminal, &deploy(next)).await?;
             ensure!(!ran.is_done, "a deployment has succeeded without a machine that was not deferred");
