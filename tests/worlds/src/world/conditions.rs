@@ -66,8 +66,23 @@ fn explains_failure_of(condition: &Value, machine: &str) -> bool {
     is_severe && (is_general || condition["subject"] == machine)
 }
 
+/// Whether a replica of this machine waits for the upgrade of other hosts.
+fn is_half_upgraded(status: &Value, machine: &str) -> bool {
+    conditions(status).any(|condition| condition["kind"] == "replica_awaits_upgrade" && condition["subject"] == machine)
+}
+
+/// Whether a machine serves through any of the `hosts`.
+async fn serves_anywhere(hosts: &[u8], machine: &str) -> bool {
+    for host in hosts {
+        if probe(*host, machine).await.is_ok() {
+            return true;
+        }
+    }
+    false
+}
+
 /// While a fault lasts: checks that `main` and one other machine either serve through `host`, or have a condition.
-pub async fn check_failing_machines(stage: &Stage, operator: &Operator, host: u8) -> Result<()> {
+pub async fn check_failing_machines(stage: &Stage, operator: &Operator, members: &[u8], host: u8) -> Result<()> {
     // A host without a majority may list no machines. Then `main` fails too.
     let groups = timeout(PROBE_TIMEOUT, groups_at(host)).await.ok().and_then(Result::ok).unwrap_or_default();
     let names: Vec<&str> = groups.keys().map(String::as_str).filter(|name| *name != "main").collect();
@@ -76,6 +91,10 @@ pub async fn check_failing_machines(stage: &Stage, operator: &Operator, host: u8
         let serves_or_is_reported = async || {
             let Err(error) = probe(host, machine).await else { return Ok(()) };
             let status = operator.attempt(host, "status").await?;
+            // A host whose replica waits forwards its clients' calls, but tells the probe to ask another host.
+            if is_half_upgraded(&status.document, machine) && serves_anywhere(members, machine).await {
+                return Ok(());
+            }
             let is_reported = conditions(&status.document).any(|condition| explains_failure_of(condition, machine));
             ensure!(
                 is_reported && !status.is_done,

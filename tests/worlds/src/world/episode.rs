@@ -55,7 +55,7 @@ impl Episode<'_> {
         let mut untouched = self.faults.harm().untouched;
         untouched.retain(|host| members.contains(host));
         let host = self.stage.pick(if untouched.is_empty() { &members } else { &untouched });
-        conditions::check_failing_machines(self.stage, self.operator, host).await
+        conditions::check_failing_machines(self.stage, self.operator, &members, host).await
     }
 
     /// Does that, and ends the fault.
