@@ -64,16 +64,29 @@ async fn run_copy(cluster: &mut Cluster, main: &Path, count: usize, saved_in: Sa
     Ok(index)
 }
 
-/// Lets the only host write up to an index before it looks into the folder again, and then starts it with other keys.
+/// Lets the cluster write up to an index before it looks into the folder again. Its hosts then stay stopped, and have
+/// other keys.
 async fn overtake(cluster: &mut Cluster, folder: &Path, index: u64, keys: &str, new_keys: &str) -> Result<()> {
-    let config = cluster.host(1)?.config();
-    let with_folder = fs::read_to_string(&config)?;
-    fs::write(&config, with_folder.replace(&format!("{folder:?}"), "\"\""))?;
+    let mut configs = Vec::new();
+    for id in cluster.ids() {
+        let config = cluster.host(id)?.config();
+        let with_folder = fs::read_to_string(&config)?;
+        fs::write(&config, with_folder.replace(&format!("{folder:?}"), "\"\""))?;
+        configs.push((config, with_folder));
+    }
     start_all(cluster).await?;
     while put_to(cluster, "main", "order", b"production".to_vec()).await? < index {}
-    kill_all(cluster)?;
-    fs::write(&config, with_folder.replace(keys, new_keys))?;
-    start_all(cluster).await
+    // Host 1 has applied all writes once it has answered a linearizable read.
+    let read = at(cluster.client(1)?, &["sql", "SELECT 1"]).await?;
+    ensure!(read.code == 0, "{read:?}");
+    // A host that is killed may have to apply its last entries again, which takes a majority.
+    for id in cluster.ids() {
+        ensure!(cluster.host_mut(id)?.terminate(PATIENCE)?.success());
+    }
+    for (config, with_folder) in configs {
+        fs::write(config, with_folder.replace(keys, new_keys))?;
+    }
+    Ok(())
 }
 
 /// Restores the newest state of `main` from a location, and returns the value of its key `order`.
@@ -132,6 +145,7 @@ async fn a_host_whose_log_has_overtaken_that_of_its_copy_notices_the_other_entri
     next_backup(&cluster, &main).await?;
     let index = run_copy(&mut cluster, &main, 5, SavedIn::Backup).await?;
     overtake(&mut cluster, folder.path(), index + 25, KEYS, KEYS).await?;
+    start_all(&mut cluster).await?;
     check_branch(&mut cluster, folder.path()).await?;
     cluster.passed()
 }
@@ -145,6 +159,7 @@ async fn a_backup_of_a_copy_is_noticed_where_the_log_has_the_empty_entry_of_an_e
     let index = run_copy(&mut cluster, &main, 5, SavedIn::Backup).await?;
     // The host's next start adds the entry at `index`.
     overtake(&mut cluster, folder.path(), index - 1, ONLY_BACKUPS, ONLY_BACKUPS).await?;
+    start_all(&mut cluster).await?;
     until_condition(&cluster, "backup_forked", true).await?;
     cluster.passed()
 }
@@ -159,6 +174,7 @@ async fn no_backup_joins_the_segments_of_a_copy_and_no_segment_its_backup() -> R
         let index = run_copy(&mut cluster, &main, 5, saved_in).await?;
         let of_copy = [".tar", ".segment"].map(|suffix| files(&main, suffix));
         overtake(&mut cluster, folder.path(), index + 5, keys, KEYS).await?;
+        start_all(&mut cluster).await?;
         until_condition(&cluster, "backup_forked", true).await?;
         until("a backup in the branch", PATIENCE, async || {
             ensure!(files(folder.path(), ".tar").keys().any(|backup| !backup.starts_with(&main)));
@@ -170,4 +186,31 @@ async fn no_backup_joins_the_segments_of_a_copy_and_no_segment_its_backup() -> R
         cluster.passed()?;
     }
     Ok(())
+}
+
+/// Starts one host of three on its original disk. It hears from no leader, and must notice the copy by itself.
+async fn check_start_without_majority(keys: &str, saved_in: SavedIn) -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let main = folder.path().join("main");
+    let mut cluster = start_with_backups(3, folder.path(), keys).await?;
+    until_backed_up(&main, 0).await?;
+    let index = run_copy(&mut cluster, &main, 5, saved_in).await?;
+    let of_copy = [".tar", ".segment"].map(|suffix| files(&main, suffix));
+    overtake(&mut cluster, folder.path(), index + 5, keys, KEYS).await?;
+
+    cluster.host_mut(1)?.start()?;
+    until_condition(&cluster, "backup_forked", true).await?;
+    let now = [".tar", ".segment"].map(|suffix| files(&main, suffix));
+    ensure!(now == of_copy, "{of_copy:?} have become {now:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_a_majority_does_not_continue_the_segments_of_a_copy() -> Result<()> {
+    check_start_without_majority(ONLY_SEGMENTS, SavedIn::Segment).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_without_a_majority_does_not_continue_the_backup_of_a_copy() -> Result<()> {
+    check_start_without_majority(ONLY_BACKUPS, SavedIn::Backup).await
 }

@@ -185,6 +185,8 @@ impl Replica {
         let log_reader = Arc::new(reader.clone());
         let is_new = reader.last_index() == 0 && reader.initial_state()?.0.term == 0;
         let node = new_node(host, &group, reader, beginning, is_new)?;
+        // Controllers may read this before the node's first turn. They compare only committed entries with backups.
+        group.positions.commit.set(node.raft().commit_index());
         let (proposals, proposed) = mpsc::channel(checkpoints::PROPOSALS_MAX);
         let place = match id {
             DIRECTORY_GROUP => Some(OpenMachines::unlimited_slot(&group)),

@@ -43,19 +43,6 @@ fn digest_of_entry(machine: &Machine, index: Index) -> Option<Digest> {
     Some(Digest::of(&machine.log.entries(index, index + 1, u64::MAX).ok()?.pop()?.data))
 }
 
-/// Waits until the node knows that the applied entry at `index` is committed, because only such entries are compared.
-/// After a start, the node learns that only from a leader.
-///
-/// # Errors
-///
-/// If the node does not know it yet, and no majority answers.
-pub(crate) async fn until_commit_is_known(machine: &Machine, index: Index) -> anyhow::Result<()> {
-    if index > machine.group.positions.commit.get() {
-        machine.until_current(Instant::now() + machine.host.settings.requests.timeout).await?;
-    }
-    Ok(())
-}
-
 /// Says why a backup is foreign to the history of a `replica`. `None` if it is not, as far as that can be told.
 ///
 /// # Errors
@@ -89,7 +76,6 @@ pub(crate) async fn find_mismatch(
     };
     let Some(stored) = stored else { return Ok(None) };
     let index = stored.index;
-    until_commit_is_known(machine, index).await?;
     // After a rebuild, the machine may be ahead of the node, whose own entry at that index may still be replaced.
     if index > machine.group.positions.commit.get() {
         return Ok(None);

@@ -17,10 +17,7 @@ use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
 use super::replica::{ArchivedReplica, read_log};
-use crate::{
-    history::{find_mismatch, until_commit_is_known},
-    state::Backups,
-};
+use crate::{history::find_mismatch, state::Backups};
 
 /// Number of entries at the end of a segment among which one with a command is sought. Entries without one, such as
 /// those of new leaders, are the same in all histories.
@@ -64,8 +61,6 @@ pub(super) async fn check_provenance(
             segments.retain(|segment| *segment != newest);
             continue;
         };
-        // Entries are archived also without a majority.
-        let _ = until_commit_is_known(machine, newest.last.min(applied)).await;
         if let Some(index) = differing_entry(replica, stored, applied).await? {
             return Ok(Provenance::Foreign(format!(
                 "the archive of the machine {name} has another entry at index {index} than its log"
