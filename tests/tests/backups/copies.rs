@@ -77,7 +77,7 @@ async fn overtake(cluster: &mut Cluster, folder: &Path, index: u64, keys: &str, 
     start_all(cluster).await?;
     while put_to(cluster, "main", "order", b"production".to_vec()).await? < index {}
     // Host 1 has applied all writes once it has answered a linearizable read.
-    let read = at(cluster.client(1)?, &["sql", "SELECT 1"]).await?;
+    let read = at(cluster.client(1)?, &["sql", "--consistency", "linearizable", "SELECT 1"]).await?;
     ensure!(read.code == 0, "{read:?}");
     // A host that is killed may have to apply its last entries again, which takes a majority.
     for id in cluster.ids() {
