@@ -5,6 +5,7 @@ use std::{fs, os::unix::fs::symlink, path::PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use telegraft_tests::{
+    client::HostClient,
     command::at,
     host::{HostProcess, HostSettings},
     http,
@@ -207,6 +208,37 @@ async fn status_names_the_claim_of_a_restore_drill_until_its_lease_ends() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_warning_about_a_restored_machine_that_does_not_answer_ends_when_it_is_dropped() -> Result<()> {
+    const WARNING: &str = "claimed for restored machines";
+    let mut papers = Papers::start_on(3).await?;
+    papers.run("backup --machine docs FOLDER/docs.tar").await?;
+    papers.run("restore FOLDER/docs.tar --into copy --replicas 1").await?;
+    let list = papers.run("machine list copy").await?;
+    let lost = list["machines"][0]["voters"][0].as_u64().with_context(|| list.to_string())?;
+    let survivors: Vec<u64> = (1..=3).filter(|id| *id != lost).collect();
+
+    // After its start, a host claims the files of all restored machines again.
+    (1..=3).try_for_each(|id| papers.hosts.cluster.kill(id))?;
+    for id in &survivors {
+        papers.hosts.cluster.host_mut(*id)?.start()?;
+    }
+    let check_warning = async |is_expected: bool| {
+        let status = papers.hosts.run(survivors[0], ADMIN, "--json status").await?;
+        let status: Value = serde_json::from_str(&status.stdout)?;
+        let conditions = status["conditions"].to_string();
+        ensure!(conditions.contains("host_unreachable") && conditions.contains(WARNING) == is_expected, "{conditions}");
+        Ok(())
+    };
+    until("the warning", 2 * PATIENCE, async || check_warning(true).await).await?;
+    until("the drop", PATIENCE, async || {
+        papers.hosts.json(survivors[0], ADMIN, "machine drop copy --yes --force").await
+    })
+    .await?;
+    until("the warning's end", PATIENCE, async || check_warning(false).await).await?;
+    papers.hosts.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_operator_deletes_a_file_whose_row_is_gone_and_sees_what_keeps_its_bytes() -> Result<()> {
     const ORPHANS: &str = "FROM _telegraft_files WHERE id NOT IN (SELECT id FROM papers)";
     let papers = Papers::start_on(1).await?;
@@ -274,7 +306,11 @@ async fn neither_a_new_host_nor_the_removal_of_the_old_one_strands_a_folder_of_f
     refused(&papers.hosts.run(1, ADMIN, "cluster remove 1").await?, &["only host 1 has the `folder` of files"])?;
 
     symlink(&shared, second.data_dir().join("files"))?;
-    until("the removal", PATIENCE, async || papers.run("cluster remove 1").await).await?;
+    // A host that removes itself may never hear that it has succeeded.
+    let new_host = HostClient::new(second.addresses().client);
+    let token = format!("--token-file={}", papers.hosts.file("admin.token").display());
+    let removal = ["cluster", "remove", "1", "--json", &token];
+    until("the removal", PATIENCE, async || at(&new_host, &removal).await?.json()).await?;
     let request = format!("GET {}", text(&file, "link"));
     until("the file on the new host", PATIENCE, async || {
         expect(http::send(second.addresses().client, &request, &[("host", "papers.test")], "").await?, 200, "a paper")

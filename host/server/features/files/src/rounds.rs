@@ -122,7 +122,11 @@ impl Controller for FileClaims {
     fn keys(&self) -> Vec<ClaimsKey> {
         let directory = self.0.directory.host.directory.current();
         let key_of = |storage: StorageKey| {
-            let newest_claimant = self.0.new_claimants(&directory, &storage).pop()?;
+            let Some(newest_claimant) = self.0.new_claimants(&directory, &storage).pop() else {
+                // A machine that did not answer may have been dropped. No step follows that would end its report.
+                self.0.files.clear_failure(&storage.project, StorageOperation::Claim);
+                return None;
+            };
             Some(ClaimsKey { storage, newest_claimant })
         };
         self.0.storages.keys().into_iter().filter_map(key_of).collect()
