@@ -60,6 +60,8 @@ enum Finding {
     Unchanged(StoredBackup),
     /// Nothing can be done now: another host is writing a backup, or this one cannot tell yet whose the newest one is.
     Unsettled,
+    /// The machine has no backup, whatever an earlier check has found, and another host seems to be writing one.
+    Missing,
     /// A backup or a segment belongs to another history, for this reason.
     Foreign(String),
 }
@@ -154,6 +156,7 @@ impl Step<'_> {
                     let pause = if is_urgent { URGENT_PAUSE } else { SCAN_INTERVAL };
                     return Ok(Next::Postponed(pause.min(backups.interval / 2)));
                 }
+                Finding::Missing => return Ok(Next::Postponed(URGENT_PAUSE.min(backups.interval / 2))),
                 Finding::Foreign(reason) => return self.branch_off(reason).await,
             }
         }
@@ -235,7 +238,7 @@ impl Step<'_> {
         // Waiting only saves a second backup, so it must not cost more than one. The draft may be one that its host could
         // not remove, for example from a locked bucket.
         if found.other_draft_age.is_some_and(|age| age < backups.interval) {
-            return Ok(Finding::Unsettled);
+            return Ok(if newest.is_some() { Finding::Unsettled } else { Finding::Missing });
         }
         if let Some(finding) = self.examine_unknown(&found.backups).await? {
             return Ok(finding);
