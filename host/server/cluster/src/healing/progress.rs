@@ -31,6 +31,9 @@ const INTERVALS_MAX: u8 = 5;
 const INSTALL_TIME: Duration = Duration::from_secs(60);
 /// The due index of a replica that has restarted, until it knows what was committed without it.
 const ALL_ENTRIES: Index = Index::MAX;
+/// The same, for a replica that has heard from a leader. A leader's first heartbeat commits only what the replica's log
+/// has already, so only the next check can trust the commit index.
+const ALL_ENTRIES_UNTIL_NEXT_CHECK: Index = ALL_ENTRIES - 1;
 
 /// Where a replica was at one check.
 #[derive(Clone, Copy)]
@@ -268,11 +271,13 @@ impl ProgressCheck<'_> {
         let is_behind = sample.position < sample.commit && !group.is_migrating();
         let observation = if is_behind { self.continue_lag(replica, Some(sample)).assess() } else { None };
         let due = group.positions.apply_due.get();
-        let knows_commit = group.leader() != 0 || group.is_quiescent();
+        let has_leader = group.leader() != 0 || group.is_quiescent();
         // A restarted replica counts as catching up at least until it has learned what was committed without it.
-        if due != ALL_ENTRIES || knows_commit {
+        if due != ALL_ENTRIES {
             let is_catching_up = sample.position < due || observation.is_some();
             group.positions.set_apply_due(if is_catching_up { sample.commit } else { 0 });
+        } else if has_leader {
+            group.positions.set_apply_due(ALL_ENTRIES_UNTIL_NEXT_CHECK);
         }
         observation
     }
