@@ -24,6 +24,8 @@ pub const BUCKET_VARIABLES: [(&str, &str); 4] = [
 ];
 /// `backups.check_interval` in the worlds that damage backups.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How the names of the files begin by which a restore says that it is running.
+const RESTORE_LEASE_PREFIX: &str = "reading-";
 
 pub struct Backups {
     bucket: Option<MemoryServer>,
@@ -115,6 +117,23 @@ impl Backups {
         };
         files.retain(|file| file.rsplit('.').next() == Some("tar"));
         files
+    }
+
+    /// Removes the leases of restores that the operator has killed. Each would hold up all removals for ten minutes.
+    pub fn forget_killed_restores(&self) -> Result<()> {
+        let folder = self.prefix_of("_cluster");
+        if let Some(bucket) = &self.bucket {
+            for (key, _) in bucket.objects().sizes(&format!("{folder}{RESTORE_LEASE_PREFIX}")) {
+                bucket.objects().remove(&key);
+            }
+            return Ok(());
+        }
+        for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+            if file.file_name().to_string_lossy().starts_with(RESTORE_LEASE_PREFIX) {
+                fs::remove_file(file.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Announces damage to the backups of a machine.

@@ -110,9 +110,11 @@ pub async fn check_failing_machines(stage: &Stage, operator: &Operator, members:
 }
 
 /// Whether a condition of this kind may outlast an episode.
-fn may_last(kind: &Value, hosts: &Hosts) -> bool {
+fn may_last(kind: &Value, status: &Value, hosts: &Hosts) -> bool {
     // A host that gets another address may get another zone. By default, healing waits five minutes before it uses it.
-    let awaits_healing = kind == "majority_in_one_zone" && !hosts.heals_soon();
+    // It never separates zones by using a host that is short of memory.
+    let may_lack_target = conditions(status).any(|condition| condition["kind"] == "memory_short");
+    let awaits_healing = kind == "majority_in_one_zone" && (!hosts.heals_soon() || may_lack_target);
     awaits_healing || LASTING_KINDS.iter().any(|lasting| kind == *lasting)
 }
 
@@ -121,7 +123,8 @@ pub async fn until_cleared(operator: &Operator, hosts: &Hosts) -> Result<()> {
     let are_cleared = async || {
         let status = operator.run("status").await?;
         status["conditions"].as_array().context("`status` lists no conditions")?;
-        let must_end = |condition: &&Value| condition["severity"] != "info" && !may_last(&condition["kind"], hosts);
+        let must_end =
+            |condition: &&Value| condition["severity"] != "info" && !may_last(&condition["kind"], &status, hosts);
         let describe = |condition: &Value| format!("{}: {}", condition["kind"], condition["message"]);
         let left: Vec<String> = conditions(&status).filter(must_end).map(describe).collect();
         ensure!(left.is_empty(), "{}", left.join("; "));

@@ -1,15 +1,25 @@
 //! One controller of one host hangs or fails, and keeps doing so through the episode's fault.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::{
     conditions::conditions,
     episode::Episode,
+    hosts::output,
     idlers::{Patience, write_main},
     operator::{Operator, objects},
 };
 use crate::plan::Feature;
+
+/// The time within which a host must pass on a failing duty. It keeps one longer that it has passed on before.
+fn time_to_move(host: u8, duty: &str) -> Result<Duration> {
+    let is_handover = |line: &str| line.contains("offers it to another") && line.contains(duty);
+    let has_passed_it_on = output(host)?.lines().any(is_handover);
+    Ok(Duration::from_mins(if has_passed_it_on { 11 } else { 1 }))
+}
 
 /// Breaks a controller. Checks that its host reports that, that writes go on, and that a duty moves to another host.
 pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
@@ -24,6 +34,7 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     let name = controller["name"].as_str().context("a controller has no name")?;
     let (&host, &id) = ids.iter().find(|(_, id)| controller["host_id"] == **id).context("its host is no member")?;
 
+    let moving_time = time_to_move(host, name)?;
     hosts.set_controller_fault(host, Some((name, stage.pick(&["hang", "fail"]))))?;
     let is_reported = async || {
         let status = operator.attempt(host, "status").await?.document;
@@ -49,7 +60,7 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
             ensure!(objects(&status["controllers"]).any(is_successor), "{name} at host {host}");
             Ok(())
         };
-        stage.until("a failing duty does not move", has_moved).await?;
+        stage.within(moving_time, "a failing duty does not move", has_moved).await?;
         stage.occurs(Feature::MovedDuty);
         hosts.set_controller_fault(host, None)?;
     }

@@ -323,6 +323,9 @@ impl World {
             stage.note(format_args!("{EPISODE}{title}"));
             let episode = Episode { stage, hosts, operator, faults, fault, cast: operations.cast() };
             self.play_one(operation, &episode).await.context(title.clone())?;
+            if let Some(backups) = &hosts.backups {
+                backups.forget_killed_restores()?;
+            }
             if hosts.has_conditions() {
                 conditions::until_cleared(operator, hosts).await.context(title)?;
             }
