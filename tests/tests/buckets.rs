@@ -382,16 +382,21 @@ async fn an_idle_machine_costs_no_request_and_a_backup_few_although_three_hosts_
     for seed in 1..5 {
         back_up(seed).await?;
     }
-    store.server.rules().seen.clear();
     let backup_count = 4;
-    for seed in 5..5 + backup_count {
-        back_up(seed).await?;
-    }
-    let seen = store.server.rules().seen.clone();
-    ensure!(seen.iter().all(|seen| !seen.line.contains("idle")), "{seen:#?}");
-    // These are the requests that stores charge most for. The cluster's records and modules account for three of them.
-    let costly_count =
-        seen.iter().filter(|seen| seen.line.starts_with("PUT") || seen.line.contains("list-type")).count();
-    ensure!(costly_count as u64 <= 22 * backup_count, "{costly_count}: {seen:#?}");
+    // A host that is silent for a second loses its machines for a while, and their new owner looks at their files.
+    until("backups without a change of owners", 3 * PATIENCE, async || {
+        store.server.rules().seen.clear();
+        for seed in 5..5 + backup_count {
+            back_up(seed).await?;
+        }
+        let seen = store.server.rules().seen.clone();
+        ensure!(seen.iter().all(|seen| !seen.line.contains("idle")), "{seen:#?}");
+        // These are the requests that stores charge most for. The cluster's records and modules account for three of them.
+        let costly_count =
+            seen.iter().filter(|seen| seen.line.starts_with("PUT") || seen.line.contains("list-type")).count();
+        ensure!(costly_count as u64 <= 22 * backup_count, "{costly_count}: {seen:#?}");
+        Ok(())
+    })
+    .await?;
     cluster.passed()
 }

@@ -59,7 +59,7 @@ fn is_not_found(ran: &Ran) -> bool {
 /// Waits until [`HOST`] is a voter with this id, and checks that it serves a write that is made then.
 async fn until_member(cluster: &mut Cluster, member_id: u64) -> Result<()> {
     cluster.wait_for_members(3).await?;
-    let actual_id = cluster.client(HOST)?.status(false).await?.host_id;
+    let actual_id = until("a status", PATIENCE, async || Ok(cluster.client(HOST)?.status(false).await?)).await?.host_id;
     ensure!(actual_id == member_id, "it is host {actual_id}, not host {member_id}");
     let key = format!("as-host-{member_id}-{}", fastrand::u32(..));
     write(cluster, &key).await?;

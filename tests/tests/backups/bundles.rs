@@ -185,7 +185,13 @@ async fn a_bundle_keeps_nothing_of_a_machine_that_was_shrunk_or_dropped() -> Res
     let all = tempfile::tempdir()?;
     let folder = all.path();
     let shops = Shops::on_one_host(folder, "").await?;
-    shops.save_in_bundle("a-private-key", folder).await?;
+    // The machines that were created last may not be ready for the first bundle.
+    until("a key of a machine that stays", 2 * PATIENCE, async || {
+        shops.save_in_bundle("a-private-key", folder).await?;
+        ensure!(!files_below(&folder.join("shop-2"), "key-").is_empty(), "there is none");
+        Ok(())
+    })
+    .await?;
     for bundle in files_below(folder, ".bundle") {
         ensure!(!fs::read(&bundle)?.windows(13).any(|bytes| bytes == b"a-private-key"), "{}", bundle.display());
     }

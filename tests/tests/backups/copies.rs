@@ -1,6 +1,6 @@
 //! A cluster and a copy of its disks write to the same `backups.folder`.
 
-use std::{fs, path::Path, process::Command};
+use std::{collections::BTreeSet, fs, path::Path, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use telegraft_tests::{
@@ -105,8 +105,16 @@ async fn check_branch(cluster: &mut Cluster, folder: &Path) -> Result<()> {
     ensure!(at(cluster.client(1)?, &["status"]).await?.code == 1);
     let index = put_to(cluster, "main", "order", b"production".to_vec()).await?;
     let branch = until("a backup in the branch", PATIENCE, async || {
-        let message = until_condition(cluster, "backup_forked", true).await?;
-        let name = message.split([' ', ',', '/']).find(|word| word.starts_with("_branch-")).context("no branch")?;
+        // Each host may begin a branch, and all follow the last one.
+        let mut names = BTreeSet::new();
+        for host in cluster.clients() {
+            let conditions = host.status(false).await?.conditions.unwrap_or_default().conditions;
+            let fork = conditions.iter().find(|condition| condition.kind == "backup_forked").context("no fork")?;
+            let name = fork.message.split([' ', ',', '/']).find(|word| word.starts_with("_branch-"));
+            names.insert(name.context("no branch")?.to_owned());
+        }
+        ensure!(names.len() == 1, "{names:?}");
+        let name = names.first().context("no host")?;
         ensure!(!files(&folder.join(name).join("main"), ".tar").is_empty());
         Ok(folder.join(name))
     })

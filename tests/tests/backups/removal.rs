@@ -82,11 +82,14 @@ async fn backups_of_idle_and_dropped_machines_expire_only_with_the_setting() -> 
     for file in files(folder.path(), ".tar").keys().filter(|file| !file.starts_with(&main)) {
         fs::File::options().append(true).open(file)?.set_modified(SystemTime::UNIX_EPOCH)?;
     }
-    let dropped_files = files(&dropped, "");
+    // A backup or a segment with the machine's last entry may still be under way.
+    let mut dropped_files = files(&dropped, "");
+    dropped_files.retain(|file, _| !file.to_string_lossy().contains("unfinished-"));
     for _ in 0..3 {
         next_backup(&cluster, &main).await?;
     }
-    ensure!(files(&dropped, "") == dropped_files && backups_in(&main)?.len() >= 3);
+    ensure!(dropped_files.keys().all(|file| file.exists()) && files(&dropped, "ended-").is_empty());
+    ensure!(backups_in(&main)?.len() >= 3);
 
     let config = cluster.host(1)?.config();
     let without_expiry = fs::read_to_string(&config)?;

@@ -60,11 +60,17 @@ pub async fn check_sharing(location: &str, folder: &Path, hosts: u64) -> Result<
     expect(&["backup", path, "--from", &second], 0, "machine main").await?;
     ensure!(has(&copy, secret) && files(&main, ".pack").keys().all(|pack| !has(pack, secret)));
 
-    let mut damaged = files(folder, ".pack");
-    for (file, bytes) in damaged.iter().chain(&files(folder, ".wasm")) {
-        fs::write(file, vec![0; *bytes as usize])?;
-    }
-    expect(&["backup", "verify", &second], 2, "damaged").await?;
+    // The hosts may repair the files before the command reads them.
+    let mut damaged = until("the report of the damage", PATIENCE, async || {
+        let newest = next().await?;
+        let packs = files(folder, ".pack");
+        for (file, bytes) in packs.iter().chain(&files(folder, ".wasm")) {
+            fs::write(file, vec![0; *bytes as usize])?;
+        }
+        expect(&["backup", "verify", &newest], 2, "damaged").await?;
+        Ok(packs)
+    })
+    .await?;
     // A module is read again only after an interval.
     until("a sound backup", PATIENCE, async || expect(&["backup", "verify", &next().await?], 0, "undamaged").await)
         .await?;

@@ -106,7 +106,7 @@ async fn the_status_fails_until_a_restarted_voter_has_applied_what_it_missed() -
         // Each of these writes computes until its fuel is gone, on every replica.
         ensure!(probe::write(cluster.client(leader)?, probe::LOOP, "").await.is_err());
     }
-    let missed = cluster.machine(leader).await?.commit_index;
+    let missed = until("the leader's status", PATIENCE, async || cluster.machine(leader).await).await?.commit_index;
     cluster.start_host(follower).await?;
     until("the follower to hear of what it has missed", PATIENCE, async || {
         ensure!(cluster.machine(follower).await?.commit_index >= missed);
@@ -114,7 +114,8 @@ async fn the_status_fails_until_a_restarted_voter_has_applied_what_it_missed() -
     })
     .await?;
     until_status(&cluster, leader, true, "").await?;
-    let applied = cluster.machine(follower).await?.applied_index;
+    let applied =
+        until("the follower's status", PATIENCE, async || cluster.machine(follower).await).await?.applied_index;
     ensure!(applied >= missed, "the status is fine with {applied} of {missed} entries");
     cluster.passed()
 }

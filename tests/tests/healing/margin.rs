@@ -27,17 +27,23 @@ async fn until_reported(
     expected: &[(&str, Severity)],
     wanted: impl Fn(&Margin) -> bool,
 ) -> Result<Report> {
-    until("the margin", 2 * PATIENCE, async || {
-        let status = cluster.client(id)?.status(false).await?;
-        let margin = status.margin.context("no margin")?;
-        let mut conditions = status.conditions.unwrap_or_default().conditions;
-        conditions.retain(|condition| KINDS.contains(&condition.kind.as_str()));
-        let found: Vec<_> =
-            conditions.iter().map(|condition| (condition.kind.as_str(), condition.severity())).collect();
-        ensure!(found == expected && wanted(&margin), "{margin:?}, {conditions:?}");
-        Ok(Report { margin, messages: conditions.iter().map(|condition| condition.message.as_str()).collect() })
-    })
-    .await
+    until("the margin", 2 * PATIENCE, async || report_of(cluster, id, expected, &wanted).await).await
+}
+
+/// Like [`until_reported`], but asks only once.
+async fn report_of(
+    cluster: &Cluster,
+    id: u64,
+    expected: &[(&str, Severity)],
+    wanted: impl Fn(&Margin) -> bool,
+) -> Result<Report> {
+    let status = cluster.client(id)?.status(false).await?;
+    let margin = status.margin.context("no margin")?;
+    let mut conditions = status.conditions.unwrap_or_default().conditions;
+    conditions.retain(|condition| KINDS.contains(&condition.kind.as_str()));
+    let found: Vec<_> = conditions.iter().map(|condition| (condition.kind.as_str(), condition.severity())).collect();
+    ensure!(found == expected && wanted(&margin), "{margin:?}, {conditions:?}");
+    Ok(Report { margin, messages: conditions.iter().map(|condition| condition.message.as_str()).collect() })
 }
 
 /// Adds a host to three, and waits until it runs `main`.
@@ -99,17 +105,16 @@ async fn a_healed_cluster_has_its_margin_again_and_only_warns_of_the_lost_host()
 
     until("healing", PATIENCE, async || run(&cluster, 1, "cluster healing resume").await?.json()).await?;
     until_voters(&cluster, "shop", |now| now.len() == 3 && !now.contains(&lost)).await?;
-    let leader = until("the directory's leader", 2 * PATIENCE, async || {
+    // Only the directory's leader reports a loss, and that may change.
+    until("a report of only the loss", 2 * PATIENCE, async || {
         for id in cluster.live() {
-            let conditions = cluster.client(id)?.status(false).await?.conditions.unwrap_or_default().conditions;
-            if conditions.iter().any(|condition| condition.kind == "host_lost") {
-                return Ok(id);
+            if report_of(&cluster, id, &[("host_lost", Severity::Warning)], |margin| margin.hosts == 1).await.is_ok() {
+                return Ok(());
             }
         }
-        anyhow::bail!("no host reports the loss")
+        anyhow::bail!("no host reports only the loss, with a margin of one host")
     })
     .await?;
-    until_reported(&cluster, leader, &[("host_lost", Severity::Warning)], |margin| margin.hosts == 1).await?;
     cluster.passed()
 }
 

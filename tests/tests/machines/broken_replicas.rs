@@ -78,6 +78,10 @@ impl Orders {
         until("the failed start", PATIENCE, async || {
             let machines = self.cluster.client(id)?.status(false).await?.machines;
             ensure!(machines.iter().any(|one| one.halted.contains("cannot be started")), "{machines:?}");
+            // The host forwards calls only to peers that have connected to it.
+            let hosts = self.cluster.client(id)?.cluster().hosts(ListHosts {}).await?.into_inner().hosts;
+            let is_connected = |voter: &u64| hosts.iter().any(|one| one.host_id == *voter && one.connected);
+            ensure!(self.voters.iter().all(is_connected), "{hosts:?}");
             Ok(())
         })
         .await?;

@@ -167,8 +167,12 @@ async fn a_fix_reaches_deferred_machines_when_they_are_back_also_under_another_l
     ensure!(repeated["revision"] == 2 && repeated["owed"] == deployed["owed"], "{repeated}");
     let status = tenants.until_owed(&tenants.on_weak_host).await?;
     assert_eq!(listed(&status), ["2 deployment done", "1 deployment done"]);
-    let shown = tenants.run("status").await?;
-    ensure!(format!("{shown:?}").contains("revision 2 of the project desk has not reached a"), "{shown:?}");
+    until("the warning", PATIENCE, async || {
+        let shown = tenants.run("status").await?;
+        ensure!(format!("{shown:?}").contains("revision 2 of the project desk has not reached a"), "{shown:?}");
+        Ok(())
+    })
+    .await?;
 
     let leader = tenants.last_driver()?;
     tenants.desk.0.cluster.kill(leader)?;
@@ -258,6 +262,13 @@ async fn a_canceled_revision_names_its_changes_and_makes_way_for_a_rollback() ->
     write(Probe { version: "2", ..PROBE }, 3)?;
     let cancel = async {
         until_blocked(&desk).await?;
+        // A step is announced before it is made.
+        until("the new number of replicas", PATIENCE, async || {
+            let list = desk.run("machine list b").await?;
+            ensure!(list["machines"][0]["replicas"] == 3, "{list}");
+            Ok(())
+        })
+        .await?;
         desk.0.run(2, ADMIN, "deploy FOLDER --cancel").await
     };
     let (waited, account) = tokio::try_join!(desk.0.run(1, ADMIN, "deploy FOLDER"), cancel)?;

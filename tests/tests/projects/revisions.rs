@@ -313,7 +313,9 @@ async fn a_leader_that_lacks_the_key_of_a_revision_leaves_it_to_another_host() -
     let both_keys = format!("{}\n{old_key}", "cd".repeat(32));
     let project = "name = \"shop\"\n[machines.orders]\nmodule = \"kv.wasm\"\nsecrets.pay.variable = \"PAY_KEY\"\n";
     let files = [("telegraft.toml", project), ("old.key", old_key.as_str()), ("both.key", both_keys.as_str())];
-    let mut hosts = Closed::start(3, "[secrets]\nkey_file = \"FOLDER/old.key\"", &files).await?;
+    // A short stall must not cost host 1 its leadership.
+    let settings = "[secrets]\nkey_file = \"FOLDER/old.key\"\n[raft]\nelection_min = \"2s\"\nelection_max = \"4s\"";
+    let mut hosts = Closed::start(3, settings, &files).await?;
     // Host 1 has founded the cluster and leads the directory. Only the others get the new key.
     for id in [2, 3] {
         let config = hosts.cluster.host(id)?.config();

@@ -26,7 +26,8 @@ async fn a_host_fails_its_checks_and_serves_until_a_second_signal_ends_the_delay
     let mut cluster = start(Plan::default()).await?;
     let id = create_machine(&cluster, "solo", 1).await?[0];
     let other = id % 3 + 1;
-    at(cluster.client(id)?, &["cluster", "transfer-leader", "--to", &id.to_string(), "--json"]).await?.json()?;
+    let transfer = ["cluster", "transfer-leader", "--to", &id.to_string(), "--json"];
+    until("the transfer", PATIENCE, async || at(cluster.client(id)?, &transfer).await?.json()).await?;
     until_page(&cluster, id, "/readyz", 200, "ok").await?;
     let address = cluster.client(id)?.address();
     let write = Call::json("/kv.v1.Kv/Put", &json!({"key": "a"}));
@@ -64,7 +65,9 @@ async fn a_host_fails_its_checks_and_serves_until_a_second_signal_ends_the_delay
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hosts_stay_ready_while_leadership_is_transferred() -> Result<()> {
-    let cluster = start(Plan::default()).await?;
+    // After a stall, a host takes its peers for silent. These timeouts make that rare.
+    let tables = Plan::default().tables + "[raft]\nelection_min = \"500ms\"\nelection_max = \"1s\"\n";
+    let cluster = start(Plan { tables, ..Plan::default() }).await?;
     until_page(&cluster, 3, "/readyz", 200, "ok").await?;
     let is_done = Cell::new(false);
     let transfer = async {

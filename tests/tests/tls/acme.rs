@@ -104,8 +104,10 @@ async fn a_host_that_cannot_reach_the_ca_is_named_and_another_one_orders_after_t
     let ca = ports.addresses(1).client;
     let key_file = site.cluster.folder()?.join("secrets.key");
     fs::write(&key_file, "ab".repeat(32))?;
+    // A short stall must not cost host 1 its leadership.
     let keys = format!(
-        "[tls.acme]\nurl = 'https://{ca}/dir'\ndomains = ['{DOMAIN}']\nretry_time = '15s'\n[secrets]\nkey_file = {key_file:?}"
+        "[tls.acme]\nurl = 'https://{ca}/dir'\ndomains = ['{DOMAIN}']\nretry_time = '15s'\n\
+         [secrets]\nkey_file = {key_file:?}\n[raft]\nelection_min = '2s'\nelection_max = '4s'"
     );
     (1..=3).try_for_each(|id| site.configure(id, id, &keys))?;
     let _programs = pebble(&site, ca, &ports)?;

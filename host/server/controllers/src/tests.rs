@@ -244,8 +244,8 @@ async fn progress_renews_the_deadline() {
     let step = fixture.next_step().await;
     let started_at = Instant::now();
     while started_at.elapsed() < STALL_LIMIT * 3 {
-        step.progress.advance();
         sleep(STALL_LIMIT / 100).await;
+        step.progress.advance();
     }
     step.end(Ok(Next::AtNextScan));
     assert!(fixture.messages().await.is_empty());
