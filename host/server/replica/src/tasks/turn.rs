@@ -421,7 +421,8 @@ impl<S: LogReader> TurnLoop<S> {
         self.publish_leadership();
         let raft = self.node.raft();
         let positions = &self.group.positions;
-        positions.first.set(raft.storage().first_index());
+        // A compaction is published before the log thread has made it. An idle group has no later turn to restore that.
+        positions.first.raise_to(raft.storage().first_index());
         positions.last.set(raft.last_index());
         positions.commit.set(raft.commit_index());
         positions.uncommitted_bytes.set(raft.uncommitted_bytes());
