@@ -96,6 +96,8 @@ impl ProjectFile {
                 table.get_mut().remove(*key);
             }
         }
+        // The build tools read this key, which is the same for all environments.
+        table.get_mut().remove("checks");
         let environments = match table.get_mut().remove("environments").map(|all| (all.span(), all.into_inner())) {
             None => DeTable::new(),
             Some((_, DeValue::Table(all))) => all,

@@ -18,6 +18,7 @@
 #![warn(missing_docs)]
 
 pub mod client;
+mod checks;
 mod component;
 mod derived;
 mod error;
@@ -41,6 +42,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+pub use checks::Checks;
 pub use component::{BuiltComponent, check};
 pub use error::BuildError;
 pub use library::{has_copied_library, use_program};

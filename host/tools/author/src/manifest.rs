@@ -9,7 +9,7 @@ use std::{
 use serde::Deserialize;
 use toml::de::DeTable;
 
-use crate::BuildError;
+use crate::{BuildError, Checks, checks::CHECKS_KEY};
 
 /// Name of the manifest's file. A folder with this file is a project.
 pub const MANIFEST_FILE: &str = "telegraft.toml";
@@ -182,6 +182,9 @@ impl Manifest {
         let is_application = APPLICATION_KEYS.iter().filter_map(|key| table.get_mut().remove(*key)).count() > 0;
         if is_application && !table.get_ref().contains_key("language") {
             return Err(invalid("it describes an application, and no module: name a module's folder, or run `telegraft dev` or `telegraft deploy`".to_owned()));
+        }
+        if table.get_mut().remove(CHECKS_KEY).is_some() {
+            Checks::of(project)?;
         }
         let manifest = Self::deserialize(toml::Deserializer::from(table)).map_err(|mut error| {
             error.set_input(Some(&text));
