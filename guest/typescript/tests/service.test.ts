@@ -249,8 +249,30 @@ test("a reply follows its function's type, after each edit", (context) => {
     ["{ a: string | bigint }", /protobuf has no such type/],
     ["{ a: (string | null)[] }", /an item cannot be null/],
     ["{ a: never[] }", /say with `as`/],
-    ["{ a: Misspelled }", /Cannot find name 'Misspelled'/],
   ] as const) {
     assert.throws(() => inferred(type), mistake);
   }
+});
+
+test("all replies that cannot be derived are reported at once, each with its cause", async (context) => {
+  const main = enterModule(context);
+  const source = `class Module { constructor(_: object) {} } type Value = null | bigint | number | string | Uint8Array;
+    declare const times: () => { from: Date; to: Date };
+    declare const rooms: () => { rooms: Record<string, Value>[] };
+    declare const other: () => { a: Misspelled };
+    export default new Module({ queries: { times, rooms, other } });`;
+  writeFileSync(main, source);
+  const queries = Object.fromEntries(["times", "rooms", "other"].map((key) => [key, query({}, () => {})]));
+  const load = async () => ({ definition: { migrations: [], queries }, files: [main] }) as unknown as Loaded;
+  const lines = await deriveService({ name: "desk", main, load }).then(() => [], (error: Error) => error.message.split("\n"));
+  const expected = [
+    /^module.ts:2: times returns from with the type Date/,
+    /^error: module.ts:2: times returns to with the type Date/,
+    /^error: module.ts:3: rooms returns .* their SQL is not constant.*json_each/,
+    /^error: module.ts:4: other returns a /,
+    /Cannot find name 'Misspelled'/,
+  ];
+  assert.equal(lines.length, expected.length, lines.join("\n"));
+  expected.forEach((pattern, at) => assert.match(lines[at], pattern));
+  assert.throws(() => build(START, method("put", { "count(*)": text }), method("post", { "max(a)": text })), /count.*\nerror: .*max/);
 });

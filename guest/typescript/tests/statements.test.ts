@@ -21,8 +21,15 @@ const CREATE = 'store.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, due INTEG
 const PATHS = { "@telegraft/module": [fileURLToPath(new URL("../src/store.ts", import.meta.url))] };
 const CONFIG = { files: ["uses.ts"], compilerOptions: { strict: true, noEmit: true, module: "preserve", lib: ["es2024"], paths: PATHS } };
 
-/** Checks the files in a new working directory. Returns the first line of each finding, and then the failure. */
+const SCAN = /^warning: module.ts:(\d+): the statement may read every row of (.*?):/;
+
+/** Like `allFindings`, without the warnings of full scans. */
 async function findings(context: TestContext, files: Record<string, string>, sql: "checked" | "warn" = "checked"): Promise<string[]> {
+  return (await allFindings(context, files, { sql })).filter((line) => !line.includes("may read every row"));
+}
+
+/** Checks the files in a new working directory. Returns the first line of each finding, and then the failure. */
+async function allFindings(context: TestContext, files: Record<string, string>, settings: { sql: "checked" | "warn"; isStrict?: boolean }): Promise<string[]> {
   const folder = mkdtempSync(join(tmpdir(), "statements-"));
   context.after(() => rmSync(folder, { recursive: true }));
   process.chdir(folder);
@@ -32,7 +39,7 @@ async function findings(context: TestContext, files: Record<string, string>, sql
   Object.entries(files).forEach(([name, text]) => writeFileSync(name, name === "module.ts" ? HEAD + text : text));
   const lines: string[] = [];
   context.mock.method(console, "error", (text: string) => lines.push(text.split("\n")[0]));
-  await checkStatements({ main: "module.ts", sql, load: () => loadNatively("module.ts") }).catch((error: Error) => lines.push(error.message));
+  await checkStatements({ main: "module.ts", ...settings, load: () => loadNatively("module.ts") }).catch((error: Error) => lines.push(error.message));
   return lines;
 }
 
@@ -194,4 +201,94 @@ test("TypeScript knows rows and parameters without a cast", async (context) => {
   const tsc = join(createRequire(import.meta.url).resolve("typescript/package.json"), "../bin/tsc");
   const { status, stdout } = spawnSync(process.execPath, [tsc], { encoding: "utf8" });
   assert.deepEqual([stdout, status], ["", 0]);
+});
+
+const BOOKINGS = [
+  "CREATE TABLE rooms (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, floor INTEGER) STRICT",
+  "CREATE TABLE bookings (id INTEGER PRIMARY KEY, room_id INTEGER NOT NULL REFERENCES rooms, at INTEGER NOT NULL, note TEXT) STRICT",
+  "CREATE INDEX by_time ON bookings (at)",
+  "CREATE INDEX noted ON bookings (id) WHERE note IS NOT NULL",
+  "CREATE VIEW listing AS SELECT b.id, b.note FROM bookings b",
+  "CREATE TEXT INDEX words ON bookings (note)",
+  "UPDATE bookings SET note = trim(note)",
+];
+
+/** A module with the tables of `BOOKINGS`, whose calls of the store begin in line 2. */
+function withBookings(calls: string[]): Record<string, string> {
+  const migration = BOOKINGS.map((sql) => `store.execute("${sql}");`).join(" ");
+  const module = `export default new Module(about, { migrations: [(store) => { ${migration} }], onAlarm });`;
+  return { "module.ts": `function onAlarm(store) {\n${calls.join(";\n")} }\n${module}` };
+}
+
+test("a column that a row would lose is an error in a strict project, and otherwise a warning", async (context) => {
+  const join = "FROM bookings b JOIN rooms r ON r.id = room_id WHERE b.id = 1";
+  const files = withBookings([
+    `store.query("SELECT * ${join}")`,
+    `one(store, "SELECT b.id, r.id ${join}")`,
+    'store.query("DELETE FROM bookings WHERE id = 1 RETURNING at AS id, id")',
+    'store.query("SELECT 1 AS __proto__")',
+    `store.rows("SELECT * ${join}"); store.query("SELECT b.*, r.id AS room ${join}")`,
+    'store.query("SELECT * FROM bookings JOIN rooms USING (id) WHERE id = 1"); function one(db, sql) { return db.first(sql); }',
+  ]);
+  const expected = (level: string) => [...[2, 3, 4].map((line) => `${level}: module.ts:${line}: several columns have the name id`), `${level}: module.ts:5: a row cannot keep a column with the name __proto__`];
+  const beginnings = async (settings: Parameters<typeof allFindings>[2]) => (await allFindings(context, files, settings)).map((line) => line.split(/, and a row|: rename/)[0]);
+  assert.deepEqual(await beginnings({ sql: "checked" }), expected("warning"));
+  for (const sql of ["checked", "warn"] as const) {
+    assert.deepEqual(await beginnings({ sql, isStrict: true }), [...expected("error"), "rows would lose or invent values"]);
+  }
+});
+
+test("a stated type must fit the columns, also after an edit of the type alone", async (context) => {
+  const problems = async (type: string): Promise<string[]> => {
+    const files = withBookings([`/* é😀 */ store.first<${type}>("SELECT id, note FROM bookings WHERE id = 1")`]);
+    const lines = await allFindings(context, files, { sql: "checked" });
+    return lines.map((line) => line.replace("warning: module.ts:2: the stated type has ", "").split(": correct")[0]);
+  };
+  assert.deepEqual(await problems("{ id: bigint; note: 'a' | 'b' | null; more?: string }"), []);
+  assert.deepEqual(await problems("{ id: number; note: string; title: string }"), [
+    "id as number, but the column is bigint",
+    "note as string, but the column is string | null",
+    "title, but the statement has no such column",
+  ]);
+});
+
+test("each statement of a call that may read a whole table gets a warning, in each build", async (context) => {
+  const scanned: Record<string, string | undefined> = {
+    "SELECT * FROM bookings": "bookings",
+    "SELECT id FROM bookings AS b WHERE b.room_id = 1": "bookings",
+    "SELECT id FROM bookings WHERE note LIKE 'a%' LIMIT 10": "bookings",
+    "SELECT id FROM bookings ORDER BY note LIMIT 10": "bookings",
+    "SELECT count(*) FROM bookings LIMIT 1": "bookings",
+    "SELECT max(floor) FROM rooms": "rooms",
+    "SELECT max(room_id) FROM bookings": "bookings",
+    "SELECT id FROM listing WHERE id % 2 = 0 LIMIT 1": "bookings",
+    "SELECT r.name FROM rooms r LEFT JOIN bookings b ON b.room_id = r.id WHERE r.id = 1": "bookings",
+    "SELECT r.name FROM rooms r WHERE r.id = 1 AND EXISTS (SELECT 1 FROM bookings WHERE room_id = r.id)": "bookings",
+    "SELECT 1 IN (SELECT floor FROM rooms) LIMIT 1": "rooms",
+    "UPDATE rooms SET floor = 1 WHERE floor = 2": "rooms",
+    "DELETE FROM rooms WHERE id = 1": "bookings",
+    "SELECT * FROM bookings /* full scan */": undefined,
+    "SELECT * FROM bookings WHERE at < 5": undefined,
+    "SELECT * FROM bookings ORDER BY at DESC LIMIT 10": undefined,
+    "SELECT b.id FROM bookings b JOIN rooms r ON r.id = room_id ORDER BY b.id LIMIT 10": undefined,
+    "SELECT id FROM listing LIMIT 10": undefined,
+    "SELECT id FROM bookings WHERE note IS NOT NULL": undefined,
+    "SELECT coalesce(max(id), 0) + 1 FROM bookings": undefined,
+    "SELECT min(at) FROM bookings": undefined,
+    "SELECT EXISTS (SELECT 1 FROM rooms)": undefined,
+    "SELECT * FROM rooms WHERE id IN (SELECT value FROM json_each('[1]'))": undefined,
+    "WITH RECURSIVE rooms(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM rooms WHERE n < 5) SELECT n FROM rooms": undefined,
+    "SELECT * FROM text_search(words, 'piano')": undefined,
+    "SELECT id FROM _telegraft_files": undefined,
+    "INSERT INTO rooms (name) VALUES ('a') ON CONFLICT (name) DO UPDATE SET floor = 1 RETURNING id": undefined,
+  };
+  const statements = Object.keys(scanned);
+  const silentCalls = ['store.first("SELECT * FROM rooms")', 'store.first("SELECT count(*) FROM rooms /* full scan */")'];
+  const files = withBookings([...statements.map((sql) => `store.query("${sql}")`), ...silentCalls]);
+  // The second build reuses what the first has found.
+  for (let build = 0; build < 2; build++) {
+    const lines = await allFindings(context, files, { sql: "checked", isStrict: true });
+    const warned = lines.map((line) => SCAN.exec(line) ?? assert.fail(line)).map(([, line, table]) => [statements[Number(line) - 2], table]);
+    assert.deepEqual(warned, Object.entries(scanned).filter(([, table]) => table));
+  }
 });

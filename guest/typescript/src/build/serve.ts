@@ -15,15 +15,17 @@ import { writeGenerated } from "./generated.js";
 import { Mistake } from "./mistake.js";
 import { NotLoaded, loadNatively, type Loaded } from "./native.js";
 import { deriveService } from "./service/index.js";
+import { checkReplies } from "./service/losses.js";
 import { noteRead, writeRead } from "./sources.js";
 import { checkStatements } from "./sql/index.js";
-import { checkTypes, writeConfig } from "./typecheck.js";
+import { checkTypes, openProject, writeConfig } from "./typecheck.js";
 
 /** The exports of `description.js`. */
 interface Described extends Description {
   sql: "checked" | "warn";
   program?: string;
   derived?: boolean;
+  isStrict?: boolean;
 }
 
 function writeAll(files: Record<string, string>): void {
@@ -44,7 +46,7 @@ async function derive(described: Described, main: string): Promise<void> {
   const load = lazily(main, true);
   writeAll(draft);
   try {
-    await checkStatements({ main, sql: described.sql, load });
+    await checkStatements({ main, sql: described.sql, isStrict: described.isStrict, load });
     await deriveService({ name: described.name, main, load });
   } catch (error) {
     if (error instanceof NotLoaded) {
@@ -57,13 +59,24 @@ async function derive(described: Described, main: string): Promise<void> {
 }
 
 /** Checks the statements, and then the types while esbuild bundles the sources. Returns the failures of all steps. */
-async function make({ derived = false, ...described }: Described, language: string, main: string, out: string): Promise<unknown[]> {
+async function make({ derived = false, isStrict = false, ...described }: Described, language: string, main: string, out: string): Promise<unknown[]> {
   writeAll(binding(described, derived));
-  const [sql] = await Promise.allSettled([derived || checkStatements({ main, sql: described.sql, load: lazily(main, false) })]);
+  const [sql] = await Promise.allSettled([derived || checkStatements({ main, sql: described.sql, isStrict, load: lazily(main, false) })]);
   if (sql.status === "rejected" && !(sql.reason instanceof NotLoaded)) {
     return [sql.reason];
   }
-  const [built, types] = await Promise.allSettled([component(main), language === "typescript" && checkTypes()]);
+  const checkSources = async (): Promise<void> => {
+    // In JavaScript, only the functions of a derived service have types.
+    if (language === "javascript" && !derived) {
+      return;
+    }
+    const project = openProject();
+    if (language === "typescript") {
+      checkTypes(project);
+    }
+    checkReplies(project, described.service, isStrict);
+  };
+  const [built, types] = await Promise.allSettled([component(main), checkSources()]);
   const failures = [built.status === "rejected" ? built : sql, types].flatMap((step) => (step.status === "rejected" ? [step.reason] : []));
   if (built.status === "fulfilled" && failures.length === 0) {
     writeFileSync(out, built.value);

@@ -52,8 +52,7 @@ export function shown(errors: readonly Diagnostic[]): string {
   return formatDiagnostics(errors, { getCurrentDirectory: () => resolve(), getCanonicalFileName: (file) => file, getNewLine: () => "\n" }).trimEnd();
 }
 
-export async function checkTypes(): Promise<void> {
-  const { program } = openProject();
+export function checkTypes({ program }: Project): void {
   const files = noteRead([...program.getSourceFileNames()]).map((file) => resolve(file));
   const first = [...program.getConfigFileParsingDiagnostics(), ...program.getProgramDiagnostics(), ...program.getSyntacticDiagnostics(files)];
   const errors = first.length > 0 ? first : program.getSemanticDiagnostics(files);

@@ -3,10 +3,10 @@
 import { relative, resolve } from "node:path";
 
 import { SyntaxKind, type NewExpression, type Node } from "typescript/ast";
-import { SymbolFlags, type Project, type Symbol } from "typescript/sync";
+import { SymbolFlags, type Project, type Symbol, type Type } from "typescript/sync";
 
 import type { MessageShape } from "../../declared/shapes.js";
-import { Mistake } from "../mistake.js";
+import { Mistake, Mistakes, together } from "../mistake.js";
 import { shown } from "../typecheck.js";
 import { Inference } from "./infer.js";
 
@@ -57,22 +57,32 @@ export class Functions {
     return new Mistake(`${place}${key} ${text}`);
   }
 
+  has(key: string): boolean {
+    return this.#properties.has(key);
+  }
+
+  /** Undefined if the compiler does not know the function. */
+  returnType(key: string): Type | undefined {
+    const property = this.#properties.get(key);
+    return property && this.#project.checker.getTypeOfSymbol(property).getCallSignatures()[0]?.getReturnType();
+  }
+
+  /** The type errors of the sources. One leaves a value without a type, from which no reply can be inferred. */
+  typeErrors(): string {
+    return shown(this.#project.program.getSemanticDiagnostics(this.#files));
+  }
+
   /** Undefined if the function returns nothing. */
   reply(key: string): MessageShape | undefined {
-    const property = this.#properties.get(key);
-    const signature = property && this.#project.checker.getTypeOfSymbol(property).getCallSignatures()[0];
-    try {
-      if (!signature) {
-        throw new Mistake("has no known type: list it by its name in `new Module({ … })`, and use no `module` in what it returns");
-      }
-      return this.#inference.reply(signature.getReturnType());
-    } catch (error) {
-      if (!(error instanceof Mistake)) {
-        throw error;
-      }
-      // A type error leaves a value without a type.
-      const causes = shown(this.#project.program.getSemanticDiagnostics(this.#files));
-      throw this.mistake(key, `${error.message}\n${causes}`.trim());
+    const returned = this.returnType(key);
+    if (!returned) {
+      throw this.mistake(key, "has no known type: list it by its name in `new Module({ … })`, and use no `module` in what it returns");
     }
+    const mistakes = new Mistakes();
+    const reply = mistakes.attempt(() => this.#inference.reply(returned));
+    if (mistakes.messages.length > 0) {
+      throw together(mistakes.messages.map((message) => this.mistake(key, message).message));
+    }
+    return reply;
   }
 }

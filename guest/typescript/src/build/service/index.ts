@@ -6,7 +6,7 @@ import { existsSync, readFileSync, renameSync, writeFileSync } from "node:fs";
 import { declarationOf } from "../../declared/methods.js";
 import { messageOf } from "../../declared/v.js";
 import { writeGenerated } from "../generated.js";
-import { Mistake } from "../mistake.js";
+import { Mistake, Mistakes, together } from "../mistake.js";
 import type { Loaded } from "../native.js";
 import { noteRead } from "../sources.js";
 import { openProject } from "../typecheck.js";
@@ -22,6 +22,7 @@ const PROTO = "service.proto";
 
 function methodsOf({ commands, internal, queries }: Loaded["definition"], functions: Functions): Method[] {
   const methods = new Map<string, Method>();
+  const mistakes = new Mistakes();
   for (const [group, all] of Object.entries({ commands, internal, queries })) {
     for (const [key, run] of Object.entries(all ?? {})) {
       const [declared, isQuery] = [declarationOf(run as object), group === "queries"];
@@ -32,9 +33,12 @@ function methodsOf({ commands, internal, queries }: Loaded["definition"], functi
       if (!/^[a-z]\w*$/.test(key) || key in Object.prototype || methods.has(key)) {
         throw functions.mistake(key, "needs another name: one of its own, of letters and digits, with a lowercase letter first");
       }
-      const reply = declared.input === "route" ? {} : { reply: declared.reply ?? functions.reply(key) };
+      const reply = declared.input === "route" ? {} : { reply: declared.reply ?? mistakes.attempt(() => functions.reply(key)) };
       methods.set(key, { ...declared, ...reply, key, comment: functions.comment(key) });
     }
+  }
+  if (mistakes.messages.length > 0) {
+    throw new Mistake(`${together(mistakes.messages).message}\n${functions.typeErrors()}`.trim());
   }
   if (methods.size === 0) {
     throw new Mistake("the module has no method: add one, as in `commands: { add: command({ title: v.string() }, function) }`");

@@ -3,7 +3,7 @@
 import { TypeFlags, type Checker, type Type } from "typescript/sync";
 
 import type { MessageShape, Shape } from "../../declared/shapes.js";
-import { Mistake } from "../mistake.js";
+import { Mistake, Mistakes } from "../mistake.js";
 
 /** Maximum depth of messages. A generic type can have no end. */
 const DEPTH_MAX = 32;
@@ -17,6 +17,21 @@ const PRIMITIVES: [TypeFlags, Sort][] = [
   [TypeFlags.NumberLike, "number"],
   [TypeFlags.BigIntLike, "bigint"],
 ];
+
+const UNTYPED_ROWS_ADVICE =
+  'these rows have no types, because their SQL is not constant, or because telegraft.toml lacks sql = "checked". Make the SQL constant ' +
+  "(for a list: IN (SELECT value FROM json_each(?))), or state the type, as in store.query<Ticket>(…)";
+
+/** The members of unions, and the other types as they are. */
+export function alternativesOf(types: readonly Type[]): Type[] {
+  return types.flatMap((type) => (type.isUnionType() ? type.getTypes() : [type])).filter((type) => !(type.flags & TypeFlags.Never));
+}
+
+/** Whether these are the alternatives of `Value`, which the columns of an unchecked statement have. */
+export function isAnyValue(types: Type[]): boolean {
+  const flags = [TypeFlags.Null, TypeFlags.BigInt, TypeFlags.Number, TypeFlags.String, TypeFlags.Object];
+  return flags.every((flag) => types.some((type) => type.flags & flag));
+}
 
 export class Inference {
   #checker: Checker;
@@ -59,7 +74,10 @@ export class Inference {
 
   /** The shape of a value that has one of these types. Undefined if there is never a value. */
   #shape(types: readonly Type[], path: string[], isItem = false): Shape | undefined {
-    const all = types.flatMap((type) => (type.isUnionType() ? type.getTypes() : [type])).filter((type) => !(type.flags & TypeFlags.Never));
+    const all = alternativesOf(types);
+    if (isAnyValue(all) && types.some((type) => this.#checker.typeToString(type).startsWith("Value"))) {
+      throw this.#mistake(types, path, UNTYPED_ROWS_ADVICE);
+    }
     const sorts = all.map((type) => this.#sortOf(type));
     const present = all.filter((_, at) => sorts[at] !== "nothing");
     const sort = [...new Set(sorts)].filter((it) => it !== "nothing").sort().reverse().join(" | ");
@@ -115,10 +133,17 @@ export class Inference {
     this.#messages.set(id, message);
     const properties = types.flatMap((type) => type.getProperties()).filter(({ name }) => name !== "$typeName" && name !== "$unknown");
     const ofProperties = this.#checker.getTypeOfSymbol(properties);
+    const mistakes = new Mistakes();
     for (const name of new Set(properties.map((it) => it.name))) {
       const own = ofProperties.filter((_, at) => properties[at].name === name);
-      message.fields.set(name, this.#known(own.length < types.length ? [...own, this.#checker.getUndefinedType()] : own, [...path, name], false));
+      const possible = own.length < types.length ? [...own, this.#checker.getUndefinedType()] : own;
+      mistakes.attempt(() => message.fields.set(name, this.#known(possible, [...path, name], false)));
     }
+    if (mistakes.messages.length > 0) {
+      // Another method with this type needs its own report.
+      this.#messages.delete(id);
+    }
+    mistakes.throwIfAny();
     return message;
   }
 }

@@ -4,7 +4,7 @@
 // longer like the others of its name, takes along the numbers that its place had.
 
 import type { EnumShape, Label, MessageShape, Shape, Single } from "../../declared/shapes.js";
-import { Mistake } from "../mistake.js";
+import { Mistake, Mistakes } from "../mistake.js";
 import { LOCK, inherit, nextNumber, type Lock, type LockedField, type LockedMessage } from "./lock.js";
 import { camel, capital, singular, snake } from "./names.js";
 
@@ -60,6 +60,8 @@ export class Numbering {
   readonly messages = new Map<string, Field[]>();
   readonly enums = new Map<string, Map<string, number>>();
   readonly warnings: string[] = [];
+  /** Those in fields. A field that has one is left out. */
+  readonly mistakes = new Mistakes();
   readonly lock: Lock;
   /** The first shape of each name. */
   #shapes = new Map<string, MessageShape | EnumShape>();
@@ -109,11 +111,13 @@ export class Numbering {
     this.messages.set(name, fields);
     this.#open.set(first, name);
     for (const [key, it] of first.fields) {
-      const field = this.#field(name, key, it);
-      for (const other of fields.filter((one) => camel(one.name).toLowerCase() === camel(field.name).toLowerCase())) {
-        throw new Mistake(`${name} has both ${other.key} and ${key}, which are one name in protobuf: rename one`);
-      }
-      fields.push(field);
+      this.mistakes.attempt(() => {
+        const field = this.#field(name, key, it);
+        for (const other of fields.filter((one) => camel(one.name).toLowerCase() === camel(field.name).toLowerCase())) {
+          throw new Mistake(`${name} has both ${other.key} and ${key}, which are one name in protobuf: rename one`);
+        }
+        fields.push(field);
+      });
     }
     this.#open.delete(first);
     return name;

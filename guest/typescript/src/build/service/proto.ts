@@ -96,6 +96,7 @@ export function protoOf(methods: Method[], lock: Lock, details: MessageShape[] =
   const refer = (type: string) => (isMethod(type) || /.Entry$/.test(type) ? ["", ...path, type].join(".") : type);
   const rpcs = methods.flatMap((method) => rpc(method, numbering, refer));
   details.forEach((detail) => numbering.message(detail, undefined, []));
+  numbering.mistakes.throwIfAny();
   const hasLinearizableRead = methods.some(({ isLinearizable }) => isLinearizable);
   const values = (all: Map<string, number>) => [...all].sort(([, a], [, b]) => Math.abs(a) - Math.abs(b)).map((it) => `${it.join(" = ")};`);
   const parts = [

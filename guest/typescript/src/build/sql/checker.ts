@@ -8,8 +8,9 @@ import { MemoryStore } from "../../native/store.js";
 import type { Param, Value } from "../../store.js";
 import type { Migration, MigrationParts } from "../../types.js";
 import { infer, type Signature } from "./inference.js";
+import { scannedTables } from "./scans.js";
 import { Schema } from "./schema.js";
-import type { Site, Sites } from "./sites.js";
+import { textOf, type Site, type Sites } from "./sites.js";
 import { Tokens } from "./tokens.js";
 
 export interface Finding {
@@ -23,6 +24,8 @@ export interface Checked {
   findings: Finding[];
   /** By text. One that runs at several moments has a signature for each. */
   signatures: Map<string, Set<Signature>>;
+  /** The tables that the statements of calls read in full, by the texts that the store gets. */
+  scans: Map<string, string[]>;
 }
 
 type Outcome = Signature | StoreError;
@@ -64,6 +67,7 @@ class WatchedStore extends MemoryStore {
 class Checker implements Checked {
   readonly findings: Finding[] = [];
   readonly signatures = new Map<string, Set<Signature>>();
+  readonly scans = new Map<string, string[]>();
   readonly store = new WatchedStore();
   #schema = new Schema(this.store);
   /** For the current schema. */
@@ -108,6 +112,11 @@ class Checker implements Checked {
     const [called, migrating] = [new Set(ofCalls), new Set([...ofMigrations, ...this.#hasRun])];
     const rest = all.filter((site) => (called.has(site) ? !creations.includes(site) : !migrating.has(site)));
     rest.forEach((site) => this.#note(site, this.#prepare(site.sql)));
+    // Migrations are left out: each runs once, and most have to visit every row.
+    for (const text of new Set(ofCalls.filter(({ sql }) => this.signatures.has(sql)).map(textOf))) {
+      const tables = attempt(() => scannedTables(text, this.store, this.#schema));
+      this.scans.set(text, tables instanceof StoreError ? [] : tables);
+    }
   }
 
   #wasCreated(site: Site, creations: Site[]): boolean {

@@ -19,7 +19,7 @@ function parameter({ kinds, name = "" }: Parameter, at: number): string {
   return `$${/^\w+$/.test(name) ? name : at + 1}: ${typeOf(kinds, OF_PARAMETERS)}`;
 }
 
-/** Of two columns with one name, an object has the last. */
+/** Of two columns with one name, an object has the last. `lost.ts` reports that. */
 function row({ columns }: Signature): string {
   const fields = new Map(columns.map(({ name, kinds }) => [name, `${JSON.stringify(name)}: ${typeOf(kinds)}`]));
   return fields.size > 0 ? `{ ${[...fields.values()].join("; ")} }` : "never";

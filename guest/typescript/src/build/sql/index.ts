@@ -10,18 +10,28 @@ import { pathToFileURL } from "node:url";
 import { HEAD, writeGenerated } from "../generated.js";
 import { Mistake } from "../mistake.js";
 import type { Loaded } from "../native.js";
-import { check, type Finding } from "./checker.js";
+import { check, type Checked, type Finding } from "./checker.js";
 import { declarations } from "./declarations.js";
 import { joinedQueries } from "./joined.js";
+import { lostColumns, makesObjects } from "./lost.js";
 import { readProgram, type Place, type Program } from "./program.js";
-import { findSites } from "./sites.js";
+import { INTENDED_SCAN, isScanIntended } from "./scans.js";
+import { findSites, textOf, type Site, type Sites } from "./sites.js";
 
 const FILE = "statements.ts";
 /** Maximum number of the characters that are shown of a statement. */
 const SHOWN_MAX = 120;
 
-/** The last check, if it found nothing. Most edits under `telegraft dev` change neither a statement nor a migration. */
-let passed: { key: string; text: string } | undefined;
+interface CheckRequest {
+  main: string;
+  sql: "checked" | "warn";
+  /** Whether a lost value is an error. */
+  isStrict?: boolean;
+  load: () => Promise<Loaded>;
+}
+
+/** The last check, if it found no mistake. Most edits under `telegraft dev` change neither a statement nor a migration. */
+let passed: { key: string; text: string; checked: Checked } | undefined;
 
 /** The innermost of the author's frames. */
 function placeOf({ stack = "" }: Error, files: string[]): Place | undefined {
@@ -73,44 +83,80 @@ async function reportUsesInRows(findings: Finding[], files: string[]): Promise<n
   return uses.length;
 }
 
-async function checkAndReport(main: string, load: () => Promise<Loaded>, isChecked: boolean): Promise<void> {
+/** Prepares the statements, writes their types, and prints their mistakes. */
+async function checkAndReport(program: Program, sites: Sites, { main, sql, load }: CheckRequest): Promise<Checked> {
+  const isChecked = sql === "checked";
+  report(isChecked ? joinedQueries(program, sites.all) : [], program, main, []);
+  const key = sites.code && JSON.stringify([isChecked, sites], (name, value) => (name === "node" ? undefined : value));
+  if (key && key === passed?.key) {
+    writeGenerated(FILE, passed.text);
+    return passed.checked;
+  }
+  const { definition, files } = await load();
+  const steps = definition.migrations.map((step) => (Array.isArray(step) ? { up: step[0], down: step[1] } : "up" in step ? step : { up: step }));
+  const checked = check(sites, steps);
+  const { findings, signatures } = checked;
+  const text = HEAD + declarations(isChecked ? signatures : undefined);
+  writeGenerated(FILE, text);
+  passed = key && findings.length === 0 ? { key, text, checked } : undefined;
+  const errors = report(isChecked ? findings : findings.map((finding) => ({ ...finding, isWarning: true })), program, main, files);
+  if (errors > 0) {
+    const all = errors + (await reportUsesInRows(findings, files));
+    throw new Mistake(`the SQL has ${all} ${all === 1 ? "error" : "errors"}`);
+  }
+  return checked;
+}
+
+function scanWarnings(sites: Sites, { scans }: Checked): Finding[] {
+  const advice = `add an index, or write ${INTENDED_SCAN} in the statement if that is intended`;
+  return sites.ofCalls.filter(({ sql }) => !isScanIntended(sql)).flatMap((site) => {
+    const tables = scans.get(textOf(site))?.join(" and ");
+    return tables ? [{ at: site, message: `the statement may read every row of ${tables}: ${advice}`, isWarning: true }] : [];
+  });
+}
+
+/** Whether the call has a type argument, as in `store.query<Ticket>(…)`. */
+function hasStatedType(program: Program, site: Site): boolean {
+  return makesObjects(site) && program.source(site.node).before.trimEnd().endsWith(">(");
+}
+
+/** Prints all findings. Returns the number of errors about lost values. */
+async function checkAll(request: CheckRequest): Promise<number> {
+  const { main, sql, isStrict, load } = request;
   const program = await readProgram(main).catch(async (error: unknown) => {
     // Loading fails too, with the better explanation.
     await load();
     throw error;
   });
   const sites = findSites(program);
-  report(isChecked ? joinedQueries(program, sites.all) : [], program, main, []);
-  const key = sites.code && JSON.stringify([isChecked, sites], (name, value) => (name === "node" ? undefined : value));
-  if (key && key === passed?.key) {
-    writeGenerated(FILE, passed.text);
-    return;
+  const checked = await checkAndReport(program, sites, request);
+  const losses = lostColumns(sites.all, checked.signatures);
+  const typedSites = sites.all.filter((site) => hasStatedType(program, site));
+  // A project with a copied library may lack the compiler, and has neither of these settings.
+  if (typedSites.length > 0 && (sql === "checked" || isStrict)) {
+    const { wrongStatedTypes } = await import("./stated.js");
+    losses.push(...wrongStatedTypes(program, typedSites, checked.signatures));
   }
-  const { definition, files } = await load();
-  const steps = definition.migrations.map((step) => (Array.isArray(step) ? { up: step[0], down: step[1] } : "up" in step ? step : { up: step }));
-  const { findings, signatures } = check(sites, steps);
-  const text = HEAD + declarations(isChecked ? signatures : undefined);
-  writeGenerated(FILE, text);
-  passed = key && findings.length === 0 ? { key, text } : undefined;
-  const errors = report(isChecked ? findings : findings.map((finding) => ({ ...finding, isWarning: true })), program, main, files);
-  if (errors > 0) {
-    const all = errors + (await reportUsesInRows(findings, files));
-    throw new Mistake(`the SQL has ${all} ${all === 1 ? "error" : "errors"}`);
-  }
+  const findings = [...losses.map((loss) => ({ ...loss, isWarning: !isStrict })), ...scanWarnings(sites, checked)];
+  return report(findings, program, main, []);
 }
 
-/** Prints all findings. With "checked", it throws `Mistake` for errors. With "warn", nothing stops the build. */
-export async function checkStatements({ main, sql, load }: { main: string; sql: "checked" | "warn"; load: () => Promise<Loaded> }): Promise<void> {
-  const isChecked = sql === "checked";
+/** Prints all findings. Throws `Mistake` for wrong SQL if that is "checked", and for lost values if `isStrict`. */
+export async function checkStatements(request: CheckRequest): Promise<void> {
+  const isChecked = request.sql === "checked";
   if (!isChecked || !existsSync(`.telegraft/${FILE}`)) {
     writeGenerated(FILE, HEAD + declarations());
   }
+  let lossCount = 0;
   try {
-    await checkAndReport(main, load, isChecked);
+    lossCount = await checkAll(request);
   } catch (error) {
     if (isChecked) {
       throw error;
     }
     console.error(`warning: the SQL is not checked: ${(error as Error).message}`);
+  }
+  if (lossCount > 0) {
+    throw new Mistake("rows would lose or invent values");
   }
 }

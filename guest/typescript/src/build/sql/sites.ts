@@ -2,6 +2,7 @@
 
 import type { AnyNode, CallExpression, Property } from "acorn";
 
+import { limited } from "../../first.js";
 import { itemsOf, propertyOf, resolved, valuesOf } from "./constants.js";
 import { childrenOf, isFunction, keyOf, type Binding, type Program } from "./program.js";
 
@@ -10,6 +11,8 @@ export interface Site {
   sql: string;
   /** The argument that has it. */
   node: AnyNode;
+  /** The method of the store that runs it. */
+  method: string;
   /** The number of parameters, if the call shows it. */
   given?: number;
   /** Whether the author may expect it to fail. */
@@ -30,11 +33,16 @@ export interface Sites {
   steps?: Record<"up" | "down" | "backfills", Site[] | undefined>[];
 }
 
+/** The text that the store gets for a statement. */
+export function textOf({ sql, method }: Site): string {
+  return method === "first" ? limited(sql) : sql;
+}
+
 const METHODS = ["execute", "query", "first", "rows"];
 const STATEMENT = /^(\s|--.*\n|\/\*[^]*?\*\/)*(select|insert|replace|update|delete|with|values|create|alter|drop)\s/i;
 
 /** The statements in an argument. If that is a parameter of the author's own function, they are in the calls of this. */
-function sitesIn(program: Program, call: CallExpression, at: number, seen: AnyNode[] = []): Site[] {
+function sitesIn(program: Program, call: CallExpression, at: number, seen: AnyNode[] = []): Omit<Site, "method">[] {
   const node = call.arguments[at];
   if (!node || seen.includes(call) || call.arguments.slice(0, at).some(({ type }) => type === "SpreadElement")) {
     return [];
@@ -60,7 +68,9 @@ function sitesOfCall(program: Program, node: AnyNode): Site[] {
     return [];
   }
   const isStore = /\bstore\d*$/.test(program.text(node.callee.object));
-  return sitesIn(program, node, 0).filter(({ sql }) => isStore || STATEMENT.test(sql));
+  const method = keyOf(node.callee)!;
+  const statements = sitesIn(program, node, 0).filter(({ sql }) => isStore || STATEMENT.test(sql));
+  return statements.map((statement) => ({ ...statement, method }));
 }
 
 /** The nodes of `root`, and of the declarations of the names in it, each at its first use. */

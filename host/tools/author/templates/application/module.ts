@@ -10,6 +10,7 @@ function schema1(store: Store) {
   store.execute(`CREATE TABLE polls (
     id TEXT PRIMARY KEY, question TEXT NOT NULL, closed INTEGER NOT NULL, created_us INTEGER NOT NULL
   ) STRICT, WITHOUT ROWID`);
+  store.execute("CREATE INDEX polls_by_time ON polls (created_us)");
   store.execute(`CREATE TABLE options (
     poll TEXT, number INTEGER, text TEXT NOT NULL, PRIMARY KEY (poll, number)
   ) STRICT, WITHOUT ROWID`);

@@ -11,8 +11,9 @@ function schema1(store) {
     "CREATE TABLE polls (id TEXT PRIMARY KEY, question TEXT NOT NULL, closed INTEGER NOT NULL, " +
       "created_us INTEGER NOT NULL) STRICT, WITHOUT ROWID",
   );
+  store.execute("CREATE INDEX polls_by_time ON polls (created_us)");
   store.execute(
-    "CREATE TABLE options (poll TEXT, number INTEGER, text TEXT, PRIMARY KEY (poll, number)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE options (poll TEXT, number INTEGER, text TEXT NOT NULL, PRIMARY KEY (poll, number)) STRICT, WITHOUT ROWID",
   );
   store.execute(
     "CREATE TABLE votes (poll TEXT, voter TEXT, option INTEGER, PRIMARY KEY (poll, voter)) STRICT, WITHOUT ROWID",

@@ -100,7 +100,7 @@ function guard(context: Context, call: string) {
 }
 
 function schema1(store: Store) {
-  store.execute("CREATE TABLE seats (id TEXT PRIMARY KEY, state TEXT, cents INTEGER) STRICT");
+  store.execute("CREATE TABLE seats (id TEXT PRIMARY KEY, state TEXT NOT NULL, cents INTEGER NOT NULL) STRICT");
   store.execute("CREATE TABLE notes (text TEXT) STRICT");
   const numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)";
   store.execute(`${numbers} INSERT INTO seats SELECT printf('%036d', i), 'Łukasz Müller-Lüdenscheidt, Zürich ' || i, 4500 + i FROM n`);
