@@ -63,6 +63,11 @@ export const withoutNode: Plugin = {
 
 async function bundleWith(main: string, globals: string[]): Promise<Bundle & { warnings: string[] }> {
   const preamble = globals.map((name) => `import "./engine/${name}.js";`).join("");
+  const define: Record<string, string> = { global: "globalThis" };
+  if (globals.includes("zones")) {
+    const { zoneTable } = await import("../native/zone-table.js");
+    define.$telegraftZoneTable = JSON.stringify(JSON.stringify(zoneTable()));
+  }
   const { outputFiles, metafile, warnings } = await build({
     stdin: { contents: `${preamble}export * from "./engine/component.js";`, resolveDir: LIBRARY, sourcefile: "entry.js" },
     // A shared file may find another copy of the library, whose `Failure` would be another class.
@@ -71,7 +76,7 @@ async function bundleWith(main: string, globals: string[]): Promise<Bundle & { w
     bundle: true,
     format: "esm",
     target: "es2022",
-    define: { global: "globalThis" },
+    define,
     // `instrument` counts lines by "\n" and columns by characters, and adds to the first line, which must have no code.
     charset: "ascii",
     legalComments: "none",
@@ -104,13 +109,31 @@ function named(file: string): string {
   return resolve(file).startsWith(LIBRARY) ? `telegraft/${relative(LIBRARY, file)}` : relative(".", file);
 }
 
+/** The code of the author's files and packages. A comment names each file. */
+function withoutLibrary({ code, map }: Bundle): string {
+  const files = new Set(map.sources);
+  const heads = [...code.matchAll(/^\/\/ (.+)$/gm)].filter((head) => files.has(head[1]));
+  const parts = heads.map((head, at) => (resolve(head[1]).startsWith(LIBRARY) ? "" : code.slice(head.index, heads[at + 1]?.index)));
+  return parts.join("");
+}
+
+/** The files of the engine for the large globals that a bundle names. */
+function optionalGlobals(bundled: Bundle): string[] {
+  const globals = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code) ? ["url"] : [];
+  const code = withoutLibrary(bundled);
+  if (/\b(DateTimeFormat|supportedValuesOf)\b|\.toLocale(Date|Time)?String\b/.test(code)) {
+    globals.push("dates", ...(/\btimeZone\b/.test(code) ? ["zones"] : []));
+  }
+  return globals;
+}
+
 /** The bundle, with a map whose files are relative to the module. */
 export async function bundle(main: string): Promise<Bundle> {
   let bundled = await bundleWith(main, ["globals"]);
-  const hasUrls = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code);
   const { imports } = bundled;
-  if (hasUrls || imports.length > 0) {
-    bundled = await bundleWith(main, ["globals", ...(hasUrls ? ["url"] : []), ...imports]);
+  const additions = [...optionalGlobals(bundled), ...imports];
+  if (additions.length > 0) {
+    bundled = await bundleWith(main, ["globals", ...additions]);
   }
   bundled.warnings.forEach((warning) => console.error(warning));
   // A comment names each file, and `instrument` splits the bundle there.

@@ -3,10 +3,11 @@
 import { unreported } from "../failure.js";
 import { toBytes, utf8 } from "../utf8.js";
 import { CAUGHT } from "./mailbox.js";
+import { caughtWarning } from "./refusals.js";
 import { locate, log, stackOf } from "./watch.js";
 
 function warning(error: Error): string {
-  return `this error was caught, so check what the code does without it: ${error.message}\n${stackOf(error)}`.trimEnd();
+  return `${caughtWarning(error)}\n${stackOf(error)}`.trimEnd();
 }
 
 function throwFatal(): void {

@@ -17,8 +17,8 @@ import { Store, type Callback, type HostRequest, type Param, type Row, type Valu
 import { reportCaught } from "./caught.js";
 import { show } from "./console.js";
 import { encoderFor } from "./encoder.js";
-import { INSTEAD } from "./globals.js";
 import { beginOutputs, checkOutput, checkRequest, checkWrite } from "./outputs.js";
+import { INSTEAD } from "./refusals.js";
 import { messagesOf, prepareSnapshot } from "./snapshot.js";
 import { beginCall, gotValues, locate, log, watchHandlers } from "./watch.js";
 
