@@ -1,5 +1,5 @@
 // Lets Node.js import what the build can bundle: TypeScript, JSON, and files without their ending.
-// Use it with `node --import @telegraft/module/loader`.
+// Use it with `node --import @telegraft/module/loader`. It also records what native tests need to imitate a host (`native/records.ts`).
 
 import { readFileSync } from "node:fs";
 import { createRequire, register } from "node:module";
@@ -8,11 +8,89 @@ import { isMainThread } from "node:worker_threads";
 
 const require = createRequire(import.meta.url);
 const LIBRARY = new URL(".", import.meta.url).href;
+const RECORDS = "telegraft.records";
 
 // Node.js imports this file again in another thread, for the two functions below.
 if (isMainThread) {
   register(import.meta.url);
   process.setSourceMapsEnabled(true);
+  startRecords();
+}
+
+function startRecords() {
+  /** @type {import("./native/records.js").Records} */
+  const records = { variables: new Map(), formatArguments: new WeakMap() };
+  Reflect.set(globalThis, Symbol.for(RECORDS), records);
+  /** @type {(formatter: object, values: unknown[]) => object} */
+  const recorded = (formatter, values) => {
+    records.formatArguments.set(formatter, values);
+    return formatter;
+  };
+  Intl.DateTimeFormat = new Proxy(Intl.DateTimeFormat, {
+    construct: (target, values, newTarget) => recorded(Reflect.construct(target, values, newTarget), values),
+    apply: (target, _this, values) => recorded(Reflect.construct(target, values), values),
+  });
+}
+
+/**
+ * Whether a file may be one of a module's own sources.
+ * @param {string} url
+ */
+function isAuthors(url) {
+  return url.startsWith("file:") && !url.startsWith(LIBRARY) && !/\/(node_modules|\.telegraft)\/|\.test\.\w+$/.test(url);
+}
+
+/**
+ * The names that a declaration's pattern binds.
+ * @param {import("acorn").Pattern | import("acorn").AssignmentProperty | null} pattern
+ * @returns {string[]}
+ */
+function namesIn(pattern) {
+  switch (pattern?.type) {
+    case "Identifier":
+      return [pattern.name];
+    case "ObjectPattern":
+      return pattern.properties.flatMap(namesIn);
+    case "ArrayPattern":
+      return pattern.elements.flatMap(namesIn);
+    case "Property":
+      return namesIn(pattern.value);
+    case "AssignmentPattern":
+      return namesIn(pattern.left);
+    case "RestElement":
+      return namesIn(pattern.argument);
+    default:
+      return [];
+  }
+}
+
+/**
+ * A file's code, with a last statement that records the variables of its top level.
+ * @param {string} code
+ */
+function withRecordOfVariables(code) {
+  const { parse } = /** @type {typeof import("acorn")} */ (require("acorn"));
+  /** @type {import("acorn").Program} */
+  let program;
+  try {
+    program = parse(code, { ecmaVersion: "latest", sourceType: "module" });
+  } catch {
+    // Node.js reports a syntax error with its file.
+    return code;
+  }
+  const variables = program.body.flatMap((statement) => {
+    const declaration = "declaration" in statement ? statement.declaration : statement;
+    if (declaration?.type === "ClassDeclaration" && declaration.id) {
+      return [`{ get: () => ${declaration.id.name} }`];
+    }
+    if (declaration?.type !== "VariableDeclaration") {
+      return [];
+    }
+    const isAssignable = declaration.kind === "let" || declaration.kind === "var";
+    const names = declaration.declarations.flatMap(({ id }) => namesIn(id));
+    return names.map((name) => `{ get: () => ${name}, ${isAssignable ? `set: ($telegraft) => ${name} = $telegraft` : ""} }`);
+  });
+  return `${code}\n;globalThis[globalThis.Symbol.for("${RECORDS}")]?.variables.set(import.meta.url, [${variables.join(", ")}]);`;
 }
 
 /** @type {import("node:module").ResolveHook} */
@@ -39,11 +117,15 @@ export async function resolve(specifier, context, next) {
 export async function load(url, context, next) {
   const ending = /^file:.*\.(ts|json)$/.exec(url)?.[1];
   if (ending !== "ts" && ending !== "json") {
-    return next(url, context);
+    const loaded = await next(url, context);
+    if (loaded.format !== "module" || !isAuthors(url)) {
+      return loaded;
+    }
+    return { ...loaded, source: withRecordOfVariables(String(loaded.source)) };
   }
   const { transform } = /** @type {typeof import("esbuild")} */ (require("esbuild"));
   /** @type {import("esbuild").TransformOptions} */
   const options = { loader: ending, format: "esm", target: "es2022", sourcemap: "inline", sourcefile: fileURLToPath(url) };
   const { code } = await transform(readFileSync(new URL(url)), options);
-  return { format: "module", source: code, shortCircuit: true };
+  return { format: "module", source: isAuthors(url) ? withRecordOfVariables(code) : code, shortCircuit: true };
 }

@@ -10,8 +10,9 @@ import { isStatus } from "./failure.js";
 import { AlarmSchema, Caller, Context, Failure, ON_ALARM, ON_RESULT, Status, encode, type CallError, type Method } from "./index.js";
 import { ON_STREAM, type AnyModule } from "./module.js";
 import { OpenStream, WaitingCall, type Observer } from "./native/calls.js";
-import { withoutLocales } from "./native/locales.js";
+import { withModuleGlobals } from "./native/globals.js";
 import { MemoryStore, type Emitted, type PendingAlarm } from "./native/store.js";
+import { saveVariables } from "./native/variables.js";
 import type { Port } from "./network.js";
 import { ServerRequest, failed, responded, type Outgoing, type Pending, type Retried, type ServerResponse } from "./pending.js";
 import { contentOfCallback, type Outcome } from "./results.js";
@@ -454,7 +455,12 @@ function answered<Reply>(method: string, reply: Reply | undefined): Reply {
 }
 
 function asModule<T>(run: () => T): T {
-  return withoutLocales(() => withEntrySources(run));
+  const restoreVariables = saveVariables();
+  try {
+    return withModuleGlobals(() => withEntrySources(run));
+  } finally {
+    restoreVariables();
+  }
 }
 
 function pending({ id, callback, dueUs, failures, failure }: Omit<Outgoing, "http" | "write">): Pending {
