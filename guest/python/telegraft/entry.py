@@ -1,6 +1,7 @@
 """Makes Python's clocks and random sources give the time and the entropy of the running entry, on a host and in tests.
 
 Importing this file replaces them for the whole process. Outside of a call, and on other threads, they work as usual.
+The import also chooses the source of time zones.
 """
 
 import _thread
@@ -14,6 +15,8 @@ import sys
 import time
 from collections.abc import Callable
 from typing import Any
+
+from .zones import use_packaged_zones
 
 Function = Callable[..., Any]
 
@@ -212,3 +215,4 @@ def _generators() -> list[tuple[object, object]]:
 
 replace(_functions() + _generators())
 _replace_now()
+use_packaged_zones()

@@ -15,7 +15,7 @@ import time
 import uuid
 import zlib
 
-from . import ON_ALARM, ON_RESULT, ON_STREAM, RECHECK, Caller, Context, Failure, calls, codec, entry
+from . import ON_ALARM, ON_RESULT, ON_STREAM, RECHECK, Caller, Context, Failure, calls, codec, entry, variables, zones
 from .native import MemoryStore, PendingAlarm
 from .network import Network
 from .open_calls import OpenStream, StillWaiting, WaitingCall
@@ -373,7 +373,8 @@ class Machine:
         wishes = self.store.wishes = wishes or Wishes(self.module, None)
         entry.begin(self.index, self.time_us, entropy, is_read)
         try:
-            return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
+            with variables.restoring_variables(), zones.without_system_zones():
+                return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
         except Failure as failure:
             failure._hand_over(self.store)
             raise
@@ -421,6 +422,7 @@ def module_of(project):
     try:
         module = importlib.import_module(importlib.import_module("telegraft_description").MAIN).module
         module.check()
+        variables.note_sources()
         return module
     finally:
         take_out()

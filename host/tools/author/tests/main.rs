@@ -8,3 +8,4 @@ mod python;
 mod rig;
 mod rust;
 mod typescript;
+mod zones;
