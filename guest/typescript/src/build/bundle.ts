@@ -61,7 +61,13 @@ export const withoutNode: Plugin = {
   },
 };
 
-async function bundleWith(main: string, globals: string[]): Promise<Bundle & { warnings: string[] }> {
+interface RawBundle extends Bundle {
+  /** The bundled files. For one with a source map of its own, `map` has the files that it was made from instead. */
+  files: string[];
+  warnings: string[];
+}
+
+async function bundleWith(main: string, globals: string[]): Promise<RawBundle> {
   const preamble = globals.map((name) => `import "./engine/${name}.js";`).join("");
   const define: Record<string, string> = { global: "globalThis" };
   if (globals.includes("zones")) {
@@ -98,7 +104,7 @@ async function bundleWith(main: string, globals: string[]): Promise<Bundle & { w
   const parts = Object.values(metafile.outputs).flatMap(({ inputs }) => Object.entries(inputs));
   const usedFiles = parts.filter(([, { bytesInOutput }]) => bytesInOutput > 0).map(([file]) => resolve(file));
   const imports = OPTIONAL_INTERFACES.filter((name) => usedFiles.includes(`${LIBRARY}${name}.ts`));
-  return { code, map: JSON.parse(map), imports, warnings: texts };
+  return { code, map: JSON.parse(map), imports, files: Object.keys(metafile.inputs), warnings: texts };
 }
 
 /** The name of a file in stacks. Those of the library begin with "telegraft/", wherever it is installed. */
@@ -110,15 +116,15 @@ function named(file: string): string {
 }
 
 /** The code of the author's files and packages. A comment names each file. */
-function withoutLibrary({ code, map }: Bundle): string {
-  const files = new Set(map.sources);
-  const heads = [...code.matchAll(/^\/\/ (.+)$/gm)].filter((head) => files.has(head[1]));
+function withoutLibrary({ code, files }: RawBundle): string {
+  const known = new Set(files);
+  const heads = [...code.matchAll(/^\/\/ (.+)$/gm)].filter((head) => known.has(head[1]));
   const parts = heads.map((head, at) => (resolve(head[1]).startsWith(LIBRARY) ? "" : code.slice(head.index, heads[at + 1]?.index)));
   return parts.join("");
 }
 
 /** The files of the engine for the large globals that a bundle names. */
-function optionalGlobals(bundled: Bundle): string[] {
+function optionalGlobals(bundled: RawBundle): string[] {
   const globals = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code) ? ["url"] : [];
   const code = withoutLibrary(bundled);
   if (/\b(DateTimeFormat|supportedValuesOf)\b|\.toLocale(Date|Time)?String\b/.test(code)) {

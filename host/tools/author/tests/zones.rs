@@ -158,6 +158,15 @@ fn check_zone_at_top_level(project: &NewProject) -> Result<()> {
     Ok(())
 }
 
+/// Only the package names the zones here, and it has a source map of its own.
+fn check_zones_for_a_package(project: &NewProject) -> Result<()> {
+    fs::write(project.folder.join("module.ts"), include_str!("zones/luxon.ts"))?;
+    let mut rig = Rig::new(&component(project)?)?;
+    let time = outcome_on_host(&mut rig, &json!({ "method": "Try", "request": { "name": "Asia/Kolkata" } }))?;
+    ensure!(time == "1970-01-01T05:30:00.000+05:30", "{time}");
+    Ok(())
+}
+
 #[test]
 fn packages_for_dates_work_with_named_zones_on_a_host_and_in_native_tests() -> Result<()> {
     let (_folder, project) = project(Language::Typescript)?;
@@ -176,7 +185,8 @@ fn packages_for_dates_work_with_named_zones_on_a_host_and_in_native_tests() -> R
     let mut rig = Rig::new(&module)?;
     check_conversions(&project, &mut rig)?;
     check_native_tests(&project, &mut rig)?;
-    check_zone_at_top_level(&project)
+    check_zone_at_top_level(&project)?;
+    check_zones_for_a_package(&project)
 }
 
 /// The cases of `module.py`, and their replies.
