@@ -102,9 +102,10 @@ async function bundleWith(main: string, globals: string[]): Promise<RawBundle> {
   const [map, code] = [".map", ".js"].map((ending) => outputFiles.find(({ path }) => path.endsWith(ending))!.text);
   const texts = warnings.map(({ text, location }) => `warning: ${location ? `${location.file}:${location.line}: ` : ""}${text}`);
   const parts = Object.values(metafile.outputs).flatMap(({ inputs }) => Object.entries(inputs));
-  const usedFiles = parts.filter(([, { bytesInOutput }]) => bytesInOutput > 0).map(([file]) => resolve(file));
+  const files = parts.filter(([, { bytesInOutput }]) => bytesInOutput > 0).map(([file]) => file);
+  const usedFiles = files.map((file) => resolve(file));
   const imports = OPTIONAL_INTERFACES.filter((name) => usedFiles.includes(`${LIBRARY}${name}.ts`));
-  return { code, map: JSON.parse(map), imports, files: Object.keys(metafile.inputs), warnings: texts };
+  return { code, map: JSON.parse(map), imports, files, warnings: texts };
 }
 
 /** The name of a file in stacks. Those of the library begin with "telegraft/", wherever it is installed. */
@@ -143,7 +144,9 @@ export async function bundle(main: string): Promise<Bundle> {
   }
   bundled.warnings.forEach((warning) => console.error(warning));
   // A comment names each file, and `instrument` splits the bundle there.
-  const names = new Map(bundled.map.sources.map((file) => [file, named(file)]));
+  // The map lacks a package's file that has a map of its own. That would count as part of the file before it, perhaps the author's.
+  const sources = [...new Set([...bundled.map.sources, ...bundled.files.filter((file) => packageOf(file))])];
+  const names = new Map(sources.map((file) => [file, named(file)]));
   const code = bundled.code.replace(/^\/\/ (.+)$/gm, (_, file: string) => `// ${names.get(file) ?? file}`);
-  return { code, map: { ...bundled.map, sources: bundled.map.sources.map(named) }, imports };
+  return { code, map: { ...bundled.map, sources: sources.map(named) }, imports };
 }

@@ -57,12 +57,18 @@ export function calendarOf(year: number): number {
   return new Date(Date.UTC(year)).getUTCDay() + (isLeapYear ? 7 : 0);
 }
 
+/** The year of the last lookup. Most lookups of a call are in one year, and making Dates is a large part of their fuel. */
+let lastYear = { startMs: 0, endMs: 0, calendar: 0 };
+
 /** The same date and time in a sample year. */
 function inSampleYear(timeMs: number, { sampleYears }: Recurrence): number {
   // The first cycle after 1970 has all calendars, and is far from the limits of a Date.
   const inCycleMs = timeMs % CYCLE_MS;
-  const year = new Date(inCycleMs).getUTCFullYear();
-  return inCycleMs - Date.UTC(year) + Date.UTC(sampleYears[calendarOf(year)]);
+  if (inCycleMs < lastYear.startMs || inCycleMs >= lastYear.endMs) {
+    const year = new Date(inCycleMs).getUTCFullYear();
+    lastYear = { startMs: Date.UTC(year), endMs: Date.UTC(year + 1), calendar: calendarOf(year) };
+  }
+  return inCycleMs - lastYear.startMs + Date.UTC(sampleYears[lastYear.calendar]);
 }
 
 function fixedZone(name: string, period: Period): Zone {
