@@ -15,6 +15,7 @@ from .backfills import Backfill, Migration
 from .calls import DROP_MACHINE, Callback, CallError, CallResult, Handler, HttpResult, Reply, Value, Write
 from .first import limited
 from .http import HttpResponse, Retry, Secret, checked, host_request, secret
+from .migration_records import MigrationRecords, check_names
 from .streams import Responder
 
 __all__ = [
@@ -302,7 +303,7 @@ class Module:
     `migrations` are functions that take a `Store`: the first creates the tables of schema version 1 in an empty store, the
     second migrates from 1 to 2, and so on. The module's schema version is the number of migrations. An element can also be a
     pair: the migration, and a function that undoes it for a rollback to the version before. Or it is a `Migration`, which can
-    also have backfills.
+    also have a name and backfills.
     """
 
     def __init__(self, migrations):
@@ -313,13 +314,11 @@ class Module:
         self.version = description.VERSION
         self.service = description.SERVICE
         self.schema = len(migrations)
-        steps = [Migration(*step) if isinstance(step, tuple) else Migration(step) for step in migrations]
-        self._migrations = [step.up for step in steps]
-        self._downgrades = [step.down for step in steps]
-        #: The backfills of the migration to each schema version.
-        self._backfills = backfills.by_schema(steps)
+        self._migrations = [Migration(*step) if isinstance(step, tuple) else Migration(step) for step in migrations]
+        backfills.check_backfills(self._migrations)
+        check_names(self._migrations)
         #: Whether the module can migrate its data back. Read during the build: hosts ask only such a module.
-        self.is_reversible = any(self._downgrades)
+        self.is_reversible = any(step.down for step in self._migrations)
         self._methods = codec.methods_of(description.SERVICE)
         self._handlers = {}
         self._streams = {method.path: streams.StreamFunctions(method) for method in self._methods if method.runs_in_steps}
@@ -465,9 +464,9 @@ class Module:
 
     def functions(self):
         """The author's functions that the module calls."""
-        found = [*self._migrations, *self._downgrades, self._on_alarm, *(function for _, function in self._handlers.values())]
+        found = [self._on_alarm, *(function for _, function in self._handlers.values())]
         found += [function for stream in self._streams.values() for function in stream.by_kind.values()]
-        found += [backfill.run for listed in self._backfills.values() for backfill in listed]
+        found += [function for step in self._migrations for function in (step.up, step.down, *(it.run for it in step.backfills))]
         return [*filter(None, found), *(handler.function for handler in self.result_handlers.values())]
 
     def init(self, store, context, from_schema):
@@ -486,37 +485,51 @@ class Module:
         """Answers one query, bytes in and bytes out; raises only `Failure`."""
         return self._guarded(lambda: self._answer(True, store, context, path, request))
 
-    def _backfills_of(self, schema, store, context):
-        listed = self._backfills.get(schema)
-        return listed and backfills.Backfills(listed, store, context, self.tracker.enter)
+    def _backfills_of(self, migration, store, context):
+        return migration.backfills and backfills.Backfills(migration.backfills, store, context, self.tracker.enter)
 
     def _migrate(self, store, context, from_schema):
-        for schema in range(from_schema or 0, self.schema):
-            if earlier := self._backfills_of(schema, store, context):
+        applied_count = from_schema or 0
+        records = MigrationRecords(store, self.name, self._migrations)
+        order = records.run_order(applied_count)
+        for place, migration in enumerate(order):
+            if place < applied_count:
+                # A migration may have got its name after it ran.
+                records.add(place + 1, migration)
+                continue
+            if place > 0 and (earlier := self._backfills_of(order[place - 1], store, context)):
                 earlier.finish()
-            migration = self._migrations[schema]
-            self.tracker.enter(migration)
-            migration(store)
-            if own := self._backfills_of(schema + 1, store, context):
+            records.add(place + 1, migration)
+            self.tracker.enter(migration.up)
+            migration.up(store)
+            if own := self._backfills_of(migration, store, context):
                 own.start()
+
+    def _unfinished_backfills(self, store, context):
+        """The backfills of the migration that this machine has run last."""
+        order = MigrationRecords(store, self.name, self._migrations).run_order(self.schema)
+        return order and self._backfills_of(order[-1], store, context)
 
     def _migrate_back(self, store, context, to_schema):
         if not 1 <= to_schema < self.schema:
             problem = f"a downgrade goes from schema {self.schema} to an earlier one, not to schema {to_schema}"
             raise Failure("FAILED_PRECONDITION", problem)
+        records = MigrationRecords(store, self.name, self._migrations)
+        order = records.run_order(self.schema)
         for schema in range(self.schema, to_schema, -1):
-            down = self._downgrades[schema - 1]
+            down = order[schema - 1].down
             if down is None:
                 raise Failure("FAILED_PRECONDITION", f"there is no downgrade from schema {schema} to schema {schema - 1}")
             self.tracker.enter(down)
             down(store)
-            if own := self._backfills_of(schema, store, context):
+            if own := self._backfills_of(order[schema - 1], store, context):
                 own.abandon()
+        records.remove_after(to_schema)
 
     def _answer(self, is_query, store, context, path, request):
         if path == ON_ALARM and not is_query:
             alarm = codec.decode(codec.Alarm, request)
-            if alarm.name == backfills.ALARM and (own := self._backfills_of(self.schema, store, context)):
+            if alarm.name == backfills.ALARM and (own := self._unfinished_backfills(store, context)):
                 own.on_alarm(alarm.failures)
                 return b""
             if self._on_alarm:

@@ -60,15 +60,20 @@ class Backfill:
 
 
 class Migration(NamedTuple):
-    """An element of a module's `migrations`, with the function that undoes it, and the backfills that it starts."""
+    """An element of a module's `migrations`, with the function that undoes it, and the backfills that it starts.
+
+    Machines record its `name`, so that branches that each add a migration can be merged in any order. All later migrations need
+    a name too.
+    """
 
     up: Callable[[Any], object]
     down: Callable[[Any], object] | None = None
     backfills: Sequence[Backfill] = ()
+    name: str | None = None
 
 
-def by_schema(migrations: Sequence[Migration]) -> dict[int, Sequence[Backfill]]:
-    """The backfills of the migrations that have any, by the schema versions that these lead to."""
+def check_backfills(migrations: Sequence[Migration]) -> None:
+    """Raises unless the migrations have lists of backfills with different names."""
     names = set()
     for migration in migrations:
         if not isinstance(migration.backfills, list | tuple) or not all(isinstance(it, Backfill) for it in migration.backfills):
@@ -77,7 +82,6 @@ def by_schema(migrations: Sequence[Migration]) -> dict[int, Sequence[Backfill]]:
             if backfill.name in names:
                 raise LookupError(f"two backfills have the name {backfill.name}")
             names.add(backfill.name)
-    return {schema: migration.backfills for schema, migration in enumerate(migrations, 1) if migration.backfills}
 
 
 def _unfinished(store: Any) -> list[tuple[str, str, int]]:

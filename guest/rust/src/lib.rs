@@ -23,6 +23,7 @@ mod first;
 mod heap;
 mod http;
 mod log;
+mod migration_records;
 mod migrations;
 mod module;
 #[cfg(feature = "sqlite")]

@@ -1,7 +1,13 @@
 //! Migrations: a list of a module's tables and their changes, with one [`Migration`] for each schema version, the
-//! oldest first. Its length is the module's schema version.
+//! oldest first. Its length is the module's schema version. A machine runs named migrations in its own order, which is
+//! that of the list unless a merge has put a new one before one that has run.
 
-use crate::{Backfill, Command, Failure, ON_ALARM, backfills::Backfills, params};
+use crate::{
+    Backfill, Command, Failure, ON_ALARM,
+    backfills::Backfills,
+    migration_records::{self, Record},
+    params,
+};
 
 /// The change from one schema version to the next, in SQL, and in code if SQL does not suffice.
 ///
@@ -12,12 +18,14 @@ use crate::{Backfill, Command, Failure, ON_ALARM, backfills::Backfills, params};
 ///     Migration::new(&["CREATE TABLE notes (id BLOB PRIMARY KEY, text TEXT NOT NULL) WITHOUT ROWID"]),
 ///     Migration::new(&["ALTER TABLE notes ADD COLUMN title TEXT NOT NULL DEFAULT ''"])
 ///         .down(&["ALTER TABLE notes DROP COLUMN title"]),
+///     Migration::new(&["CREATE TABLE tags (name TEXT PRIMARY KEY)"]).named("tags"),
 /// ];
 /// ```
 ///
 /// Never change a migration that was once active: add another one for a new schema version.
 #[derive(Clone, Copy)]
 pub struct Migration {
+    name: Option<&'static str>,
     up: &'static [&'static str],
     then: Option<Step>,
     down: Option<&'static [&'static str]>,
@@ -30,7 +38,15 @@ pub type Step = fn(&Command<'_>) -> Result<(), Failure>;
 impl Migration {
     /// A migration that runs these statements in order. Each must be a single statement.
     pub const fn new(up: &'static [&'static str]) -> Self {
-        Self { up, then: None, down: None, backfills: None }
+        Self { name: None, up, then: None, down: None, backfills: None }
+    }
+
+    /// Gives it a name, by which machines record that it has run. Two branches that each add a named migration can be
+    /// merged in any order. All later migrations need names too.
+    #[must_use]
+    pub const fn named(mut self, name: &'static str) -> Self {
+        self.name = Some(name);
+        self
     }
 
     /// Adds code that runs after the statements.
@@ -62,10 +78,50 @@ pub const fn schema_of(migrations: &[Migration]) -> u32 {
     migrations.len() as u32
 }
 
-/// Whether the newest migration has backfills. Only these can be unfinished.
+/// Whether the migration that a machine has run last may have backfills. Only these can be unfinished.
 #[doc(hidden)]
-pub const fn has_backfills(migrations: &[Migration]) -> bool {
-    matches!(migrations.last(), Some(Migration { backfills: Some(_), .. }))
+pub const fn has_backfills(mut migrations: &[Migration]) -> bool {
+    while let [earlier @ .., last] = migrations {
+        if last.backfills.is_some() {
+            return true;
+        }
+        if last.name.is_none() {
+            break;
+        }
+        migrations = earlier;
+    }
+    false
+}
+
+fn has_names(migrations: &[Migration]) -> bool {
+    migrations.iter().any(|migration| migration.name.is_some())
+}
+
+/// The migrations in the order in which this machine runs them, given the `records` of their module.
+fn in_run_order(migrations: &[Migration], records: &[Record], applied_count: u32) -> Result<Vec<Migration>, Failure> {
+    let names: Vec<_> = migrations.iter().map(|migration| migration.name).collect();
+    let order = migration_records::run_order(&names, records, applied_count)?;
+    Ok(order.into_iter().filter_map(|place| migrations.get(place).copied()).collect())
+}
+
+/// The records of the module that has run all these `migrations`. [`downgrade`] and [`continue_backfills`] are not told
+/// its name, so it is recognized by the names of its migrations.
+fn records_of_active_module(command: &Command<'_>, migrations: &[Migration]) -> Result<Vec<Record>, Failure> {
+    if !has_names(migrations) {
+        return Ok(Vec::new());
+    }
+    let mut records = migration_records::read(command)?;
+    let is_listed = |record: &Record| migrations.iter().any(|migration| migration.name == Some(record.name.as_str()));
+    let has_only_listed = |module: &str| records.iter().filter(|record| record.module == module).all(is_listed);
+    let mut newest = records.iter().filter(|one| one.position == schema_of(migrations) && has_only_listed(&one.module));
+    let module = newest.next().map(|record| record.module.clone());
+    if newest.next().is_some() {
+        return Err(Failure::failed_precondition(
+            "two modules of this machine have the same names for all their migrations",
+        ));
+    }
+    records.retain(|record| Some(&record.module) == module.as_ref());
+    Ok(records)
 }
 
 /// Takes the next step of a backfill, if that is what a call of [`Module::apply`](crate::Module::apply) with this
@@ -76,15 +132,33 @@ pub fn continue_backfills(
     request: &[u8],
     migrations: &[Migration],
 ) -> Option<Result<Vec<u8>, Failure>> {
-    let backfills = migrations.last()?.backfills?;
-    if method != ON_ALARM {
+    if method != ON_ALARM || !has_backfills(migrations) {
         return None;
     }
+    let records = records_of_active_module(command, migrations);
+    let backfills = match records.and_then(|records| in_run_order(migrations, &records, schema_of(migrations))) {
+        Ok(ordered) => ordered.last()?.backfills?,
+        Err(failure) => return Some(Err(failure)),
+    };
     Some(backfills.on_alarm(command, request)?.map(|()| Vec::new()))
 }
 
-/// Refuses backfills with one name, which could not be told apart.
+/// Refuses migrations or backfills that could not be told apart.
 fn check_names(migrations: &[Migration]) -> Result<(), Failure> {
+    for (place, migration) in migrations.iter().enumerate() {
+        let mut earlier_names = migrations.iter().take(place).filter_map(|earlier| earlier.name);
+        let mistake = match migration.name {
+            Some("") => format!("migration {} has an empty name", place + 1),
+            Some(name) if earlier_names.any(|earlier| earlier == name) => {
+                format!("two migrations have the name {name}")
+            }
+            None if earlier_names.next().is_some() => {
+                format!("migration {} needs a name, because an earlier one has a name", place + 1)
+            }
+            _ => continue,
+        };
+        return Err(Failure::failed_precondition(mistake));
+    }
     let names = || migrations.iter().filter_map(|migration| migration.backfills.as_ref()).flat_map(Backfills::names);
     match names().enumerate().find(|(position, name)| names().take(*position).any(|earlier| earlier == *name)) {
         Some((_, name)) => Err(Failure::failed_precondition(format!("two backfills have the name {name}"))),
@@ -120,12 +194,30 @@ pub fn migrate(
         }
     };
     check_names(migrations)?;
+    let mut records = Vec::new();
+    if has_names(migrations) {
+        migration_records::create_table(command)?;
+        records = migration_records::read(command)?;
+        records.retain(|record| record.module == name);
+    }
+    let migrations = in_run_order(migrations, &records, applied_count)?;
+    let record = |position: u32, migration: &Migration| match migration.name {
+        Some(own_name) => migration_records::add(command, name, position, own_name),
+        None => Ok(()),
+    };
+    // A migration may have got its name after it ran.
+    for (position, migration) in (1..=applied_count).zip(&migrations) {
+        if records.iter().all(|known| known.position != position) {
+            record(position, migration)?;
+        }
+    }
     let mut earlier = migrations.iter().take(applied_count as usize).next_back();
-    for migration in migrations.iter().skip(applied_count as usize) {
+    for (position, migration) in (1..=newest).zip(&migrations).skip(applied_count as usize) {
         // A migration may rely on the data that the previous migration's backfills write, so finish these first.
         if let Some(backfills) = earlier.replace(migration).and_then(|earlier| earlier.backfills) {
             (backfills.finish)(&backfills, command)?;
         }
+        record(position, migration)?;
         for statement in migration.up {
             command.execute(statement, params![])?;
         }
@@ -139,7 +231,8 @@ pub fn migrate(
     Ok(())
 }
 
-/// Migrates the tables from the newest schema version back to `to_schema`, newest migration first.
+/// Migrates the tables from the newest schema version back to `to_schema`, in the reverse of the order in
+/// which the migrations have run.
 /// For the field `downgrade` of [`module!`](macro@crate::module).
 ///
 /// # Errors
@@ -153,6 +246,8 @@ pub fn downgrade(command: &Command<'_>, to_schema: u32, migrations: &[Migration]
             "a downgrade goes from schema {newest} to an earlier one, not to schema {to_schema}"
         )));
     }
+    let records = records_of_active_module(command, migrations)?;
+    let migrations = in_run_order(migrations, &records, newest)?;
     for (earlier, migration) in migrations.iter().enumerate().skip(to_schema as usize).rev() {
         let Some(down) = migration.down else {
             return Err(Failure::failed_precondition(format!(
@@ -166,6 +261,9 @@ pub fn downgrade(command: &Command<'_>, to_schema: u32, migrations: &[Migration]
         if let Some(backfills) = migration.backfills {
             (backfills.abandon)(&backfills, command)?;
         }
+    }
+    if let Some(record) = records.first() {
+        migration_records::remove_after(command, &record.module, to_schema)?;
     }
     Ok(())
 }

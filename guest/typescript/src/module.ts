@@ -14,6 +14,7 @@ import { encode } from "./encode.js";
 import { enter } from "./entry.js";
 import { Failure, NOT_YET, StoreError, UsageError } from "./failure.js";
 import { hostRequest, type HttpRequest } from "./http.js";
+import { MigrationRecords, checkMigrationNames } from "./migration-records.js";
 import { callbackFor, readResult, type DropResult, type HttpResult } from "./results.js";
 import { END_LOGINS_URL, type Callback, type Store } from "./store.js";
 import { STEP_KINDS, StepResponder, checkedStreamFunctions, type AnyStreamFunctions, type StepKind, type StreamStep } from "./streams.js";
@@ -145,9 +146,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   beforeHandler: (handler: object) => void = () => {};
   /** Runs at the end of each call, and may still make it fail. */
   afterCall: (hasSucceeded: boolean) => void = () => {};
-  #migrations: Migration[];
-  #downgrades: (Migration | undefined)[];
-  #backfills: (readonly Backfill[])[];
+  #migrations: MigrationParts[];
   #methods: Map<string, Method>;
   #onAlarm: Definition["onAlarm"];
   #before: Definition["before"];
@@ -180,15 +179,13 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     this.#before = before;
     this.#handlers = new Map(Object.entries(handlers));
     this.schema = migrations.length;
-    const parts = migrations.map(partsOf);
-    this.#migrations = parts.map(({ up }) => up);
-    this.#downgrades = parts.map(({ down }) => down);
-    this.#backfills = parts.map(({ backfills = [] }) => backfills);
-    const names = this.#backfills.flat().map(({ name }) => name);
+    this.#migrations = migrations.map(partsOf);
+    checkMigrationNames(this.#migrations);
+    const names = this.#migrations.flatMap(({ backfills = [] }) => backfills).map(({ name }) => name);
     for (const name of names.filter((it, position) => names.indexOf(it) < position)) {
       throw new Error(`two backfills have the name ${name}`);
     }
-    this.isReversible = this.#downgrades.some((down) => down);
+    this.isReversible = this.#migrations.some(({ down }) => down);
     this.#methods = new Map(methodsOf(this.registry).map((it) => new Method(it)).map((method) => [method.path, method]));
     const given = [commands, queries, internal].flatMap(Object.keys);
     for (const name of Object.keys(internal).filter((it) => given.indexOf(it) < given.lastIndexOf(it))) {
@@ -265,7 +262,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   /** All of the author's functions that the module has been given. */
   functions(): object[] {
     const ofMethods = this.methods().flatMap<object | undefined>(({ handler, steps }) => [handler, ...STEP_KINDS.map((kind) => steps?.[kind])]);
-    const ofMigrations = [...this.#migrations, ...this.#downgrades, ...this.#backfills.flat().map(({ run }) => run)];
+    const ofMigrations = this.#migrations.flatMap(({ up, down, backfills = [] }) => [up, down, ...backfills.map(({ run }) => run)]);
     return [...ofMigrations, this.#onAlarm, this.#before, ...this.#handlers.values(), ...ofMethods].filter((it) => it !== undefined);
   }
 
@@ -363,17 +360,26 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   /** Migrates the tables from `fromSchema` (undefined: the store is empty) to this module's schema. */
   init(store: Store, context: Context, fromSchema?: number): void {
     this.#guarded(context, false, () => {
-      for (let schema = fromSchema ?? 0; schema < this.schema; schema += 1) {
-        this.#backfillsOf(schema, store, context)?.finish();
-        finished(this.#entered(this.#migrations[schema])(store), "a migration");
-        this.#backfillsOf(schema + 1, store, context)?.start();
+      const appliedCount = fromSchema ?? 0;
+      const records = new MigrationRecords(store, this.name, this.#migrations);
+      const order = records.runOrder(appliedCount);
+      for (const [place, migration] of order.entries()) {
+        if (place < appliedCount) {
+          // A migration may have got its name after it ran.
+          records.add(place + 1, migration);
+          continue;
+        }
+        this.#backfillsOf(order[place - 1], store, context)?.finish();
+        records.add(place + 1, migration);
+        finished(this.#entered(migration.up)(store), "a migration");
+        this.#backfillsOf(migration, store, context)?.start();
       }
     });
   }
 
-  /** The backfills of the migration to this schema version, if it has any. */
-  #backfillsOf(schema: number, store: Store, context: Context): Backfills | undefined {
-    const all = this.#backfills[schema - 1];
+  /** The backfills of a migration, if it has any. */
+  #backfillsOf(migration: MigrationParts | undefined, store: Store, context: Context): Backfills | undefined {
+    const all = migration?.backfills;
     if (!all?.length) {
       return undefined;
     }
@@ -387,14 +393,17 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
         const problem = `a downgrade goes from schema ${this.schema} to an earlier one, not to schema ${toSchema}`;
         throw new Failure("FAILED_PRECONDITION", problem);
       }
+      const records = new MigrationRecords(store, this.name, this.#migrations);
+      const order = records.runOrder(this.schema);
       for (let schema = this.schema; schema > toSchema; schema -= 1) {
-        const down = this.#downgrades[schema - 1];
+        const { down } = order[schema - 1];
         if (!down) {
           throw new Failure("FAILED_PRECONDITION", `there is no downgrade from schema ${schema} to schema ${schema - 1}`);
         }
         finished(this.#entered(down)(store), "a downgrade");
-        this.#backfillsOf(schema, store, context)?.abandon();
+        this.#backfillsOf(order[schema - 1], store, context)?.abandon();
       }
+      records.removeAfter(toSchema);
     });
   }
 
@@ -411,7 +420,8 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   #answer(isQuery: boolean, store: Store, context: Context, path: string, bytes: Uint8Array): Uint8Array {
     if (path === ON_ALARM && !isQuery) {
       const alarm = fromBinary(AlarmSchema, bytes) as unknown as Alarm;
-      const backfills = alarm.name === BACKFILL_ALARM && this.#backfillsOf(this.schema, store, context);
+      const lastMigration = () => new MigrationRecords(store, this.name, this.#migrations).runOrder(this.schema).at(-1);
+      const backfills = alarm.name === BACKFILL_ALARM && this.#backfillsOf(lastMigration(), store, context);
       if (backfills) {
         backfills.onAlarm(alarm.failures);
         return new Uint8Array();
@@ -537,19 +547,22 @@ function requestOf(method: Method, bytes: Uint8Array): object {
   }
 }
 
-function partsOf(step: Migration | [Migration, Migration?] | MigrationParts): MigrationParts {
+function partsOf(step: Migration | [Migration, Migration?] | Migration[] | MigrationParts): MigrationParts {
   if (Array.isArray(step)) {
+    if (typeof step[0] !== "function" || step.length > 2) {
+      throw new Error("a migration that is an array has two functions: [up, down]");
+    }
     return { up: step[0], down: step[1] };
   }
   if (typeof step === "function") {
     return { up: step };
   }
-  const { up, down, backfills = [], ...unknown } = step;
+  const { name, up, down, backfills = [], ...unknown } = step;
   const areBackfills = Array.isArray(backfills) && backfills.every((it) => it instanceof Backfill);
   if (typeof up !== "function" || !areBackfills || Object.keys(unknown).length > 0) {
-    throw new Error("a migration is a function, or has the function `up`, and perhaps `down` and `backfills: [new Backfill({ … })]`");
+    throw new Error("a migration is a function, or has the function `up`, and perhaps `name`, `down` and `backfills: [new Backfill({ … })]`");
   }
-  return { up, down, backfills };
+  return { name, up, down, backfills };
 }
 
 /** What the function for `name` has returned, unless that is a promise. */

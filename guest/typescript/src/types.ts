@@ -132,8 +132,10 @@ export type ValueFor<H, Name extends keyof H> = [Name] extends [never]
 
 export type Migration<S extends Service = Service> = (store: S["store"]) => unknown;
 
-/** A migration with the function that undoes it, and the backfills that it starts. */
+/** A migration with its name, the function that undoes it, and the backfills that it starts. */
 export interface MigrationParts<S extends Service = Service> {
+  /** Machines record it, so that branches that each add a migration can be merged in any order. All later migrations need one too. */
+  name?: string;
   up: Migration<S>;
   down?: Migration<S>;
   backfills?: readonly Backfill[];
@@ -198,9 +200,9 @@ export interface Definition<S extends Service = Service, C = Commands<S>, Q = Qu
   /**
    * The first creates the tables of schema version 1 in an empty store, the second migrates from 1 to 2, and so on. An element can
    * also be an array of two: the migration, and a function that undoes it for a rollback to the version before. Or it
-   * is an object, which can also have `backfills`.
+   * is an object, which can also have a `name` and `backfills`.
    */
-  migrations: (Migration<S> | [up: Migration<S>, down?: Migration<S>] | MigrationParts<S>)[];
+  migrations: (Migration<S> | [up: Migration<S>, down?: Migration<S>] | Migration<S>[] | MigrationParts<S>)[];
   commands?: C & Partial<Commands<S>>;
   queries?: Q & Partial<Queries<S>>;
   /** Commands that only machines can call, with `module.call`. Anybody else gets PERMISSION_DENIED. */

@@ -105,6 +105,31 @@ class Names(unittest.TestCase):
         self.assertEqual(Machine(module).apply("Name", self_="e").self, "e")
 
 
+class NamedMigrations(unittest.TestCase):
+    def test_a_merged_one_runs_once_with_its_backfill_and_is_undone_first(self) -> None:
+        def adding(name: str) -> Migration:
+            return Migration(
+                lambda store: store.execute("INSERT INTO services VALUES (?)", name),
+                lambda store: store.execute("DELETE FROM services WHERE lower(name) = ?", name),
+                name=name,
+            )
+
+        create = Migration(lambda store: store.execute("CREATE TABLE services (name TEXT)"))
+        massage = adding("massage")
+        yoga = adding("yoga")._replace(backfills=[Backfill("upper", table="services", key="rowid", set="name = upper(name)")])
+        store = Machine(Module([create, massage])).store
+        with self.assertRaisesRegex(Failure, "massage has run, and this version does not have it"):
+            Machine(Module([create, adding("renamed"), yoga]), store).upgrade(2)
+        with self.assertRaisesRegex(LookupError, "migration 3 needs a name"):
+            Module([create, massage, yoga.up])
+        merged = Machine(Module([create, yoga, massage]), store)
+        merged.upgrade(2)
+        merged.advance(1)
+        self.assertEqual(store.query("SELECT name FROM services ORDER BY rowid"), [("MASSAGE",), ("YOGA",)])
+        merged.downgrade(2)
+        self.assertEqual(store.query("SELECT name FROM services"), [("MASSAGE",)])
+
+
 class Backfills(unittest.TestCase):
     def test_they_run_in_steps_stop_at_a_bad_row_end_with_a_rollback_and_are_finished_by_a_later_migration(self):
         machine = Machine(module)

@@ -1,0 +1,74 @@
+//! Migrations with names run once each, in whichever order branches are merged.
+
+use telegraft_guest::{
+    Backfill, Command, Context, Failure, MemoryStore, Migration, downgrade, has_backfills, migrate, params,
+};
+
+const CREATE: Migration = Migration::new(&["CREATE TABLE services (name TEXT)"]);
+const MASSAGE: Migration =
+    Migration::new(&["INSERT INTO services VALUES ('massage')"]).down(&["DELETE FROM services WHERE name = 'massage'"]);
+const YOGA: Migration =
+    Migration::new(&["INSERT INTO services VALUES ('yoga')"]).down(&["DELETE FROM services WHERE name = 'yoga'"]);
+const CONTEXT: Context = Context { index: 1, time_us: 5, entropy: (0, 0), caller: None };
+
+fn services(command: &Command<'_>) -> Result<Vec<String>, Failure> {
+    let rows: Vec<(String,)> = command.query_as("SELECT name FROM services ORDER BY rowid", params![])?;
+    Ok(rows.into_iter().map(|(name,)| name).collect())
+}
+
+#[test]
+fn a_merged_migration_runs_once_and_is_undone_first() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    let merged = [CREATE, YOGA.named("yoga"), MASSAGE.named("massage")];
+    migrate("other", &command, None, &[Migration::new(&[]).named("yoga")])?;
+    migrate("spa", &command, None, &[CREATE, MASSAGE.named("massage")])?;
+    for _ in 0..2 {
+        migrate("spa", &command, Some(2), &merged)?;
+        assert_eq!(services(&command)?, ["massage", "yoga"]);
+        downgrade(&command, 2, &merged)?;
+        assert_eq!(services(&command)?, ["massage"]);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_migration_can_get_its_name_after_it_ran() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    let nothing = Migration::new(&[]);
+    migrate("spa", &command, None, &[CREATE, MASSAGE])?;
+    migrate("spa", &command, Some(2), &[CREATE, MASSAGE.named("massage"), nothing.named("nothing")])?;
+    let merged = [CREATE, YOGA.named("yoga"), MASSAGE.named("massage"), nothing.named("nothing")];
+    migrate("spa", &command, Some(3), &merged)?;
+    assert_eq!(services(&command)?, ["massage", "yoga"]);
+    Ok(())
+}
+
+#[test]
+fn a_list_that_does_not_continue_the_machines_is_refused_with_advice() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    let massage = MASSAGE.named("massage");
+    migrate("spa", &command, None, &[CREATE, massage])?;
+    for (migrations, words) in [
+        ([CREATE, MASSAGE.named("renamed"), YOGA.named("yoga")], "massage has run, and this version does not have it"),
+        ([CREATE, YOGA, massage], "migration 2 has no name, and massage has run in its place"),
+        ([massage, CREATE.named("create"), YOGA.named("yoga")], "stands before one that has run without a name"),
+        ([CREATE, massage, YOGA], "migration 3 needs a name"),
+        ([CREATE, massage, YOGA.named("massage")], "two migrations have the name massage"),
+    ] {
+        let message = migrate("spa", &command, Some(2), &migrations).unwrap_err().message;
+        assert!(message.contains(words), "{message}");
+    }
+    assert_eq!(services(&command)?, ["massage"]);
+    Ok(())
+}
+
+#[test]
+fn the_backfills_of_any_named_migration_may_be_unfinished() {
+    const UPPER: Migration =
+        Migration::new(&[]).backfills(&[Backfill::update("upper", "services", "rowid", "name = 1")]);
+    assert!(has_backfills(&[CREATE, UPPER.named("upper"), YOGA.named("yoga")]));
+    assert!(!has_backfills(&[CREATE, UPPER, YOGA]));
+}
